@@ -87,9 +87,15 @@ fn disturb(subscribers: &[Subscriber], dice: &mut Dice) {
     subscribers.iter().for_each(|subscriber| subscriber.group.resume());
 }
 
-fn storm(retain: Retain, most: usize, publishers: u64, clock: &Arc<SystemClock>, run: &dyn Fn() -> Run) {
+fn storm(
+    retain: Retain,
+    (capacity, most): (usize, usize),
+    publishers: u64,
+    clock: &Arc<SystemClock>,
+    run: &dyn Fn() -> Run,
+) {
     let broker = Broker::with(BrokerConfig::new().clock(clock.clone()));
-    let topic = broker.create_topic("t", TopicConfig::new().capacity(4 + most).retain(retain).block(None)).unwrap();
+    let topic = broker.create_topic("t", TopicConfig::new().capacity(capacity).retain(retain).block(None)).unwrap();
     let order = Order::default();
     let subscribers = rules::rules(most).map(|rule| Subscriber::new(&topic, rule, run(), &order));
     let mut dice = Dice::new(most as u64 * 31 + publishers);
@@ -122,8 +128,9 @@ fn storms(run: &dyn Fn() -> Run) {
     // One clock for all: a pool knows one only.
     let clock = Arc::new(SystemClock::new());
     for (retain, most) in [Retain::Unacked, Retain::Recent].into_iter().flat_map(|r| (1..=4).map(move |n| (r, n))) {
-        for publishers in [1, 3] {
-            storm(retain, most, publishers, &clock, run);
+        // A run is an eighth of the capacity at most: only the last has runs of several records.
+        for (capacity, publishers) in [(4 + most, 1), (4 + most, 3), (64, 3)] {
+            storm(retain, (capacity, most), publishers, &clock, run);
         }
     }
 }

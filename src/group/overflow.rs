@@ -346,7 +346,8 @@ impl<T: Send + Sync + 'static> Lane<T> {
         match &self.own {
             None => budget,
             Some(own) if own.is_by_key() => 1,
-            Some(own) if singly && self.watch.is_some() => 1,
+            // A lease is of one record; and what has become too old while it waited is found only by reading.
+            Some(_) if singly && (self.watch.is_some() || self.log.ages()) => 1,
             Some(_) if singly => budget.min(eighth),
             Some(own) => budget.min(own.most).min(eighth),
         }

@@ -168,12 +168,13 @@ impl<T: Send + Sync + 'static, D: Deliver<T>> MemberTask<T, D> {
         let (Some(held), Some(handlers)) = (held, &mut self.handlers) else { return Ran::Stopped(0) };
         let spent = is_spent(group, held);
         let bound = if turn.panic || spent { 1 } else { lane.bound(budget, D::BLAMES, group.commit_bound) };
-        let most = held.limit(bound);
+        let (most, singly) = (held.limit(bound), lane.takes_singly(D::BLAMES));
         let read = lane.own_gap(held).map_or_else(|| lane.log.read(&mut held.reader, most), Read::Gap);
         let run = match read {
             Read::Ready(run) => run,
             Read::Pending => return Ran::Nothing,
-            Read::Gap(gap) => match behind(group, lane, *seen, held, gap, most) {
+            // All that is read behind a gap is in hand while the gap is told.
+            Read::Gap(gap) => match behind(group, lane, *seen, held, gap, if singly { 1 } else { most }) {
                 Some(len) => held.reader.lent(len),
                 None => return Ran::Stopped(0),
             },
@@ -189,9 +190,9 @@ impl<T: Send + Sync + 'static, D: Deliver<T>> MemberTask<T, D> {
         }
         let (mut done, len, epoch) = (0, batch.len(), held.epoch);
         let one_by_one = |offset| lane.takes_one(offset, epoch);
-        let told = if lane.takes_singly(D::BLAMES) { Told::Lane(&one_by_one) } else { Told::Nobody };
+        let told = if singly { Told::Lane(&one_by_one) } else { Told::Nobody };
         if lane.tells {
-            let taken = if matches!(told, Told::Nobody) { len } else { 1 };
+            let taken = if singly { 1 } else { len };
             lane.took(first.plus(taken as u64), held.epoch);
         }
         let interrupt = Interrupt { word: &lane.word, seen: *seen, told };
