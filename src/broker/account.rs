@@ -13,7 +13,8 @@ use std::time::Duration;
 pub struct Account {
     /// One entry for each group, by topic and group name. Its lag is what the group left.
     pub groups: Vec<GroupStats>,
-    /// What those came to that were no more when it closed; they are in none of the sums below.
+    /// What those came to that were no more when it closed; they are in none of the sums below. One that another thread is
+    /// ending just then may be neither here nor among the groups.
     pub ended: Ended,
     /// Whether every lane with a member had handled everything before it was stopped.
     pub drained: bool,

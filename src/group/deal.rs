@@ -254,8 +254,12 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.lanes.iter().for_each(|lane| self.settle_down(lane));
         self.call_back();
         self.progress.notify();
+        // Of several at once each may have ended some lanes, or none: it is counted once, before any of them returns.
+        if self.accounted.get().is_none() {
+            let stats = self.stats(); // outside: it asks the clock, which is user code
+            self.accounted.get_or_init(|| self.home.closing.has_ended(&stats));
+        }
         if ended > 0 {
-            self.home.closing.has_ended(&self.stats());
             let _reported = self.save_at_end();
         }
         ended > 0

@@ -24,6 +24,7 @@ use crate::sync::{Arc, Mutex, lock};
 use crate::time::{Clock, Random};
 use crate::wait::Event;
 use std::fmt;
+use std::sync::OnceLock;
 
 /// What a group needs from its topic and its broker.
 pub struct GroupSpec<T> {
@@ -87,6 +88,8 @@ pub struct Group<T> {
     pub(super) retire: Retire<T>,
     pub(super) saved: Saved,
     pub(super) raised: Raised,
+    /// Its entry among the groups that are no more.
+    pub(super) accounted: OnceLock<()>,
 }
 
 impl<T: Send + Sync + 'static> Group<T> {
@@ -125,6 +128,7 @@ impl<T: Send + Sync + 'static> Group<T> {
             home: Home { topic: topic.clone(), closing, term: None, loan: None, grasp: None },
             saved: Saved::new(found.stored, found.now, &config.storing),
             raised: Raised::default(),
+            accounted: OnceLock::new(),
             roster: Mutex::new(Roster::default()),
             bad_deals: AtomicU64::new(0),
             retire,
