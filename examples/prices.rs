@@ -86,7 +86,8 @@ pub(crate) struct Report {
 pub(crate) fn run(args: &Args) -> Result<Report, Box<dyn std::error::Error>> {
     let quotes = quotes(args)?;
     let broker = Broker::new();
-    let prices = broker.create_topic("prices", TopicConfig::new().block(None))?;
+    // Room for the whole built-in series: a screen that the topic overtakes may lose the only quote of a quiet carrier.
+    let prices = broker.create_topic("prices", TopicConfig::new().capacity(32_768).block(None))?;
     let screen = Screen::default();
     let groups = readers(&prices, args, &screen)?;
     let board = Board::new(&groups, quotes.len() as u64, args.quiet);

@@ -3,6 +3,7 @@ use ringlog::{Broker, Last, LastValue, LastValues, Topic, TopicConfig};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::thread;
+use std::time::{Duration, Instant};
 
 /// Counts itself, and does something when it is dropped.
 struct Value {
@@ -70,9 +71,12 @@ impl Scene {
     }
 }
 
-/// Publishes until it is so: other tests pin too, and may be halted while they do.
-fn patiently(so: impl Fn() -> bool, topic: &Topic<u64>) {
-    while !so() {
+/// Publishes until it is so: other tests pin too, and may be halted while they do. `so` is told how many it took so far.
+#[track_caller]
+fn patiently(so: impl Fn(u64) -> bool, topic: &Topic<u64>) {
+    let begun = Instant::now();
+    for _ in (0..).take_while(|more| !so(*more)) {
+        assert!(begun.elapsed() < Duration::from_secs(60), "old values are not dropped");
         topic.publish(1).unwrap();
         thread::yield_now();
     }
@@ -103,7 +107,7 @@ fn destructors_that_panic_disturb_nobody() {
             assert_eq!((number(last(topic).get()), number(by_digit(topic).get(&(n % 10)))), (Some(n), Some(n)));
         }
         assert!(by_digit(topic).forget(&1).is_some());
-        patiently(|| scene.dropped.load(SeqCst) > 1_000, topic);
+        patiently(|_| scene.dropped.load(SeqCst) > 1_000, topic);
     });
     let _ = std::panic::take_hook();
 }
@@ -120,7 +124,7 @@ fn destructors_may_publish_to_their_own_topic_and_look_at_it() {
         for n in 0..1_000 {
             topic.publish(n).unwrap();
         }
-        assert!(topic.end(0).unwrap() > 1_500, "the destructors have published");
+        patiently(|more| topic.end(0).unwrap() > 1_500 + more, topic); // the destructors have published
         let newest = last(topic).get().unwrap();
         assert_eq!(newest.position().offset + 1, topic.end(0).unwrap());
     });
@@ -141,6 +145,7 @@ fn destructors_that_publish_for_ever_nest_no_deeper_than_allowed() {
         for n in 0..1_000 {
             topic.publish(n).unwrap();
         }
+        patiently(|_| DEEPEST.load(SeqCst) > 0, topic);
         let deepest = DEEPEST.load(SeqCst);
         assert!((1..=10).contains(&deepest), "{deepest} destructors in each other");
     });
@@ -154,7 +159,7 @@ fn few_old_values_are_about_and_each_is_dropped_once() {
             (0..10_000).for_each(|n| assert!(topic.publish(n).is_ok()));
             let kept = last(topic).get().unwrap();
             // Eleven are in use: one for each digit, one for the topic.
-            patiently(|| scene.alive.load(SeqCst) < 11 + 70, topic);
+            patiently(|_| scene.alive.load(SeqCst) < 11 + 70, topic);
             assert_eq!(kept.n, 9_999);
         },
     );

@@ -16,8 +16,9 @@ fn a_full_partition_makes_wait_then_gives_up_then_goes_on_when_a_group_has_read(
         let config = config(1, slots).retain(Retain::Backlog).block(Some(limit));
         let topic = broker.create_topic("orders", config).unwrap();
         (0..slots).for_each(|n| _ = topic.publish(event("alice:paid", n)).unwrap());
-        let mut waits = 0;
-        for _ in 0..times {
+        let (mut waits, mut tries) = (0, 0);
+        while tries < times || (waits == 0 && tries < times + 100) {
+            tries += 1;
             let called = Instant::now();
             match topic.publish(event("bob:paid", slots)) {
                 Err(PublishError::Full { full, .. }) => {
@@ -32,7 +33,7 @@ fn a_full_partition_makes_wait_then_gives_up_then_goes_on_when_a_group_has_read(
         }
         let counts = topic.counts();
         assert!(waits > 0, "nobody waited");
-        assert_eq!((counts.blocked, counts.rejected, topic.end(0)), (waits, times as u64, Some(slots as u64)));
+        assert_eq!((counts.blocked, counts.rejected, topic.end(0)), (waits, tries as u64, Some(slots as u64)));
         let group = topic.group("billing", GroupConfig::earliest()).unwrap();
         let seen = Recorder::new();
         group.subscribe("m", seen.handler()).unwrap();

@@ -5,6 +5,7 @@ use super::{Fresh, Newest, Yard};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
 use std::thread;
+use std::time::{Duration, Instant};
 
 type Text = (u64, String);
 
@@ -41,12 +42,26 @@ fn a_value_stays_for_whom_it_was_given_to() {
     assert_eq!(Arc::strong_count(&alive), 1);
 }
 
+/// Waits until all who are pinned now have unpinned: other tests of this process pin too, and may be halted while they do.
+fn wait_for_the_collector() {
+    let (begun, token) = (Instant::now(), Arc::new(()));
+    let out = token.clone();
+    crossbeam_epoch::pin().defer(move || drop(out));
+    while Arc::strong_count(&token) > 1 {
+        assert!(begun.elapsed() < Duration::from_secs(60), "somebody stays pinned");
+        crossbeam_epoch::pin().flush();
+        thread::yield_now();
+    }
+}
+
 #[test]
 fn old_values_go_a_few_at_a_time_and_all_with_the_yard() {
     let (yard, counted) = (Yard::new(), Arc::new(()));
     let cell = Newest::new(yard.clone());
-    // Other tests of this process pin too: now and then they keep the collector from getting on.
     let few = (0..100_000).find(|n| {
+        if *n > 1_000 {
+            wait_for_the_collector();
+        }
         cell.offer(Fresh::new((*n, counted.clone())), |_, _| true).unwrap();
         drop(yard.sweep());
         *n > 100 && Arc::strong_count(&counted) < 36
