@@ -122,7 +122,7 @@ fn publish_at_once(topic: &Topic<Note>, each: u64) -> HashMap<Note, (u32, u64)> 
     stored.map(|(note, at)| (note, (at.partition, at.offset))).collect()
 }
 
-// B-18
+// B-18, C-E4
 #[test]
 fn each_key_is_handled_in_order_by_one_at_a_time_with_many_publishers_and_members() {
     for capacity in [1, 2, 3, 64] {

@@ -11,7 +11,7 @@ use ringlog::{
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-// X14, B-18: by offset, each record as often as it needs before the next of its key
+// X14, B-18, C-E4: by offset, each record as often as it needs before the next of its key
 #[test]
 fn each_key_is_in_order_whatever_fails() {
     for (seed, capacity) in (1..).zip([1, 2, 3, 4, 8, 64, 1_000]) {
@@ -46,6 +46,7 @@ fn each_key_is_in_order_whatever_fails() {
     }
 }
 
+// C-E4
 #[test]
 fn a_key_that_fails_holds_up_itself_and_no_other() {
     let lab = Lab::new(1);

@@ -37,7 +37,8 @@
 //! 3. An outlet is shown every record from its door on, once, in order: it is on the list before it looks where the partition
 //!    ends (a barrier between the two), and whoever publishes behind that end finds the list with it on it.
 //! 4. Where the baton is 0 or 1 and nothing is undone, all has been shown whose publish has returned: who left a record to the holder
-//!    made the baton 2 or more, and it is 0 again when that is shown, or undone says otherwise until it is.
+//!    made the baton 2 or more, and it is 0 again when that is shown, or undone says otherwise until it is. But for a record
+//!    behind a gap: it comes, and finds the room there is, only when the publish before it has filled that.
 //!
 //! # Orderings
 //!

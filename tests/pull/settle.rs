@@ -15,7 +15,7 @@ fn fenced(settled: Result<(), SettleError>) -> FencedBy {
     }
 }
 
-// A-E6, B-3, B-5, B-33
+// A-E6, B-3, B-5, B-33, C-E9
 #[test]
 fn a_poll_gives_what_is_there_at_most_what_was_asked_for_and_goes_on_behind_it() {
     let lab = Lab::new(1);
