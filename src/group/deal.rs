@@ -57,27 +57,30 @@ thread_local! { static ASKING: RefCell<Vec<(usize, bool)>> = const { RefCell::ne
 struct Asking(usize);
 
 impl Asking {
-    /// `None` if it does so already, further up: there it is then asked no more.
+    /// `None` if it does so already, further up: there it is then asked no more. At the end of a thread, where a consumer
+    /// may be dropped after the list, that is not known.
     fn of<T>(group: &Group<T>) -> Option<Self> {
         let id = std::ptr::from_ref(group).addr();
-        ASKING.with_borrow_mut(|all| {
+        let first = ASKING.try_with(|all| {
+            let mut all = all.borrow_mut();
             if let Some((_, disturbed)) = all.iter_mut().find(|(one, _)| *one == id) {
                 *disturbed = true;
-                return None;
+                return false;
             }
             all.push((id, false));
-            Some(Asking(id))
-        })
+            true
+        });
+        first.unwrap_or(true).then(|| Asking(id))
     }
 
     fn is_disturbed(&self) -> bool {
-        ASKING.with_borrow(|all| all.contains(&(self.0, true)))
+        ASKING.try_with(|all| all.borrow().contains(&(self.0, true))).unwrap_or(false)
     }
 }
 
 impl Drop for Asking {
     fn drop(&mut self) {
-        ASKING.with_borrow_mut(|all| all.retain(|(one, _)| *one != self.0));
+        let _ = ASKING.try_with(|all| all.borrow_mut().retain(|(one, _)| *one != self.0));
     }
 }
 

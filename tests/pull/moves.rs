@@ -2,7 +2,10 @@
 
 use super::lab::{Inbox, Lab};
 use super::{SECOND, drained, figures, forever, group, peek, values};
-use ringlog::{Delivery, Failure, GroupConfig, PollError, Position, Record, Retry, SeekTo, Standing, SubscribeError};
+use ringlog::{
+    Consumer, Delivery, Failure, GroupConfig, PollError, Position, Record, Retry, SeekTo, Standing, SubscribeError,
+};
+use std::cell::OnceCell;
 use std::time::Duration;
 
 fn noting(inbox: &Inbox) -> impl FnMut(&Record<'_, u64>) + Send + 'static {
@@ -162,4 +165,19 @@ fn a_partition_in_flight_goes_over_at_once_when_its_cursor_is_moved() {
     lab.settle();
     assert_eq!(inbox.offsets(0), [2, 3]);
     assert!(receipt.ack().is_err());
+}
+
+// X29
+#[test]
+fn a_consumer_that_is_kept_by_its_thread_leaves_when_that_ends() {
+    thread_local! { static KEPT: OnceCell<Consumer<u64>> = const { OnceCell::new() }; }
+    let lab = Lab::new(1);
+    let (topic, group) = group(&lab, 4, forever());
+    topic.publish(7).unwrap();
+    let theirs = group.clone();
+    let joins = move || {
+        KEPT.with(|kept| _ = kept.get_or_init(|| theirs.consumer("kept").unwrap()));
+        theirs.consumer("heir").unwrap()
+    };
+    assert_eq!(peek(&mut std::thread::spawn(joins).join().unwrap()), [7]);
 }
