@@ -60,6 +60,14 @@ fn nothing_is_allocated_for_a_message_in_the_steady_state() {
     let topic = broker.create_topic("polled", config()).expect("a new topic");
     let group = topic.group("pollers", GroupConfig::earliest().lease(Duration::from_secs(600))).expect("a new group");
     let mut consumer = group.consumer("only").expect("a new member");
+    // Lapped all the time: one reader that keeps its page for ever, and one that comes by now and then.
+    let [(held, mut stuck), (lossy, mut slow)] = ["held", "lossy"].map(|name| {
+        let topic = broker.create_topic(name, config().drop_oldest()).expect("a new topic");
+        let group = topic.group("lapped", GroupConfig::earliest()).expect("a new group");
+        (topic, group.consumer("only").expect("a new member"))
+    });
+    held.publish(0).expect("there is always room");
+    let _kept = stuck.try_poll(1).expect("the group is there");
     let mut run = |count: u64| {
         for counter in [&of_exclusive, &of_shared] {
             counter.store(0, Ordering::Release);
@@ -67,6 +75,12 @@ fn nothing_is_allocated_for_a_message_in_the_steady_state() {
         bursts(count, &of_exclusive, |value| producer.publish(value).map(drop));
         bursts(count, &of_shared, |value| shared.publish(value).map(drop));
         polled(count, &topic, &mut consumer);
+        for number in 0..count {
+            held.publish(number).and(lossy.publish(number)).expect("there is always room");
+            if number % BURST == 0 {
+                slow.try_poll(8).expect("the group is there").ack().expect("nobody else is about");
+            }
+        }
     };
     run(20 * CAPACITY);
     let region = Region::new(ALLOCATOR);

@@ -83,6 +83,8 @@ pub(super) fn behind<T: Send + Sync + 'static>(
         return None;
     }
     held.passed(&gap);
+    // What comes now may have failed in a consumer's hands: then it has its pause, or is to be given up.
+    (held.failures, held.due) = lane.carried(held);
     if len == 0 {
         // Where nothing is shown but to the cursor, it had to come here first.
         len = held.reach(gap.to, most);
@@ -92,7 +94,7 @@ pub(super) fn behind<T: Send + Sync + 'static>(
     group.tell(lane.partition, &gap);
     // What lies behind a gap that was found by reading may have a later one of its key: that is to be asked first.
     let chosen = held.conflater.as_ref().is_none_or(|conflater| conflater.chose(gap.to));
-    (len > 0 && chosen && !unasked && !lane.word.differs(seen)).then_some(len)
+    (len > 0 && held.failures == 0 && chosen && !unasked && !lane.word.differs(seen)).then_some(len)
 }
 
 /// Who wants to hear of an event: user code, run under no lock.

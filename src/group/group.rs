@@ -176,14 +176,16 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Rings who owns or holds a lane.
     pub(super) fn ring_for(&self, partition: usize) {
         let word = self.lanes[partition].word.load();
-        let seats: Rings = if self.shares() {
-            lock(&self.roster).everybody().filter_map(|member| member.seat(partition)).cloned().collect()
-        } else {
+        if self.shares() {
+            let seats: Rings =
+                lock(&self.roster).everybody().filter_map(|member| member.seat(partition)).cloned().collect();
+            return seats.iter().for_each(|seat| seat.ring());
+        }
+        let seats = {
             let roster = lock(&self.roster);
-            let concerned = [word.owner(), word.target()].into_iter().filter_map(|id| roster.find(id));
-            concerned.filter_map(|member| member.seat(partition)).cloned().collect()
+            [word.owner(), word.target()].map(|id| roster.find(id)?.seat(partition).cloned())
         };
-        seats.iter().for_each(|seat| seat.ring());
+        seats.iter().flatten().for_each(|seat| seat.ring());
     }
 
     /// Pauses the whole group: each lane stops at its next record, which it may still hand over. Returns at once.

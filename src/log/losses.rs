@@ -45,7 +45,7 @@ impl Losses {
 
     /// What of `range` would be dropped if it were lost, and is not yet.
     fn dropped_of(&self, range: &Range<u64>) -> u64 {
-        self.lost.missing(range).iter().map(|part| self.missed(part).overwritten).sum()
+        self.lost.missing(range).map(|part| self.missed(&part).overwritten).sum()
     }
 
     /// Why `range`, which is gone, is.

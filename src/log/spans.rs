@@ -33,15 +33,11 @@ impl Spans {
     }
 
     /// The parts of `range` that are not in the set.
-    pub(super) fn missing(&self, range: &Range<u64>) -> Vec<Range<u64>> {
-        let (mut at, mut parts) = (range.start, Vec::new());
-        for span in &self.0[self.near(range)] {
-            parts.push(at..span.start.min(range.end));
-            at = at.max(span.end);
-        }
-        parts.push(at..range.end);
-        parts.retain(|part| !part.is_empty());
-        parts
+    pub(super) fn missing(&self, range: &Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        let near = &self.0[self.near(range)];
+        let starts = std::iter::once(range.start).chain(near.iter().map(|span| span.end));
+        let ends = near.iter().map(|span| span.start).chain([range.end]);
+        starts.zip(ends).map(|(start, end)| start..end).filter(|part| !part.is_empty())
     }
 
     /// Forgets the ranges that lie wholly before `at`.
@@ -95,7 +91,7 @@ mod tests {
                 let range = start..end;
                 let bits = range.clone().fold(0u32, |mask, at| mask | 1 << at);
                 assert_eq!(before.within(&range), u64::from((of & bits).count_ones()), "{before:?} within {range:?}");
-                let missing = before.missing(&range);
+                let missing = before.missing(&range).collect::<Vec<_>>();
                 let missed = missing.iter().flat_map(Clone::clone).fold(0, |mask, at| mask | 1 << at);
                 assert_eq!(missed, bits & !of, "{before:?} misses of {range:?}: {missing:?}");
                 let mut after = before.clone();

@@ -124,3 +124,27 @@ fn a_spent_record_that_is_gone_is_a_gap_and_stops_nobody() {
         assert_eq!((stats.skipped(), stats.lag(), stats.balances()), (3, 0, true), "{stats:?}");
     }
 }
+
+#[test]
+fn a_handler_behind_a_gap_keeps_to_the_pause_and_the_attempts_of_what_a_consumer_failed() {
+    for retry in [Retry::never(), Retry::constant(2, SECOND)] {
+        let lab = Lab::new(1);
+        let topic = lab.broker.create_topic("ticks", TopicConfig::<u64>::new().capacity(2).drop_oldest()).unwrap();
+        let group = topic.group("g", GroupConfig::earliest().retry(retry)).unwrap();
+        topic.publish_batch(0..2).unwrap();
+        let mut consumer = group.consumer("c").unwrap();
+        consumer.try_poll(1).unwrap().detach().leave_in_flight();
+        consumer.try_poll(1).unwrap().nack(Failure::new("no")).unwrap();
+        drop(consumer);
+        topic.publish(2).unwrap();
+        let (tell, told) = std::sync::mpsc::channel();
+        let handler = move |record: &ringlog::Record<'_, u64>| tell.send((**record, record.attempt())).unwrap();
+        group.member("h").run(&lab.manual).subscribe(handler).unwrap();
+        lab.settle();
+        let seen: Vec<_> = told.try_iter().collect();
+        assert!(seen.iter().all(|(value, _)| *value != 1), "{seen:?}");
+        lab.finish();
+        let again = told.try_iter().filter(|seen| *seen == (1, 2)).count() as u64;
+        assert_eq!((again + group.stats().dead(), group.lag()), (1, 0));
+    }
+}
