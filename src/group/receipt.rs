@@ -113,7 +113,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         let acked = match tie {
             Tie::Flight => return self.ack(lane, Who::Batch(*ticket), through),
             Tie::Claim(hand) => self.settle_claim(lane, hand, Some(*ticket), Ask::Ack(through), None),
-            Tie::Letter(number) => self.settle_letter(lane, *number, Ask::Ack(through)),
+            Tie::Letter(number) => self.settle_letter(lane, Some(ticket.holder), *number, Ask::Ack(through)),
         };
         acked.map_err(|refusal| self.refused(lane, Who::Batch(*ticket), through, refusal))
     }
@@ -132,7 +132,9 @@ impl<T: Send + Sync + 'static> Group<T> {
             Tie::Claim(hand) => {
                 self.settle_claim(lane, hand, Some(*ticket), Ask::Nack(from, Cause::Failed(failure)), in_hand)
             }
-            Tie::Letter(number) => self.settle_letter(lane, *number, Ask::Nack(from, Cause::Failed(failure))),
+            Tie::Letter(number) => {
+                self.settle_letter(lane, Some(ticket.holder), *number, Ask::Nack(from, Cause::Failed(failure)))
+            }
         };
         nacked.map_err(|refusal| self.refused(lane, who, from, refusal))
     }
@@ -142,7 +144,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         let extended = match tie {
             Tie::Flight => return self.extend(lane, *ticket, by),
             Tie::Claim(hand) => self.extend_claim(lane, (hand, *ticket), by),
-            Tie::Letter(number) => self.extend_letter(lane, *number, by),
+            Tie::Letter(number) => self.extend_letter(lane, ticket.holder, *number, by),
         };
         extended.map_err(|refusal| self.refused(lane, Who::Batch(*ticket), None, refusal))
     }
@@ -152,7 +154,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         let _void = match &bond.tie {
             Tie::Flight => return self.release(lane, bond.ticket),
             Tie::Claim(hand) => self.settle_claim(lane, hand, Some(bond.ticket), ask, None),
-            Tie::Letter(number) => self.settle_letter(lane, *number, ask),
+            Tie::Letter(number) => self.settle_letter(lane, Some(bond.ticket.holder), *number, ask),
         };
     }
 }

@@ -134,3 +134,22 @@ fn failures_that_wait_for_their_turn_are_dropped_under_no_lock_when_the_cursor_m
         *home.lock().unwrap() = None;
     }
 }
+
+#[test]
+fn the_panic_of_a_letter_s_destructor_does_not_reach_who_acknowledges_it() {
+    struct Bomb(bool);
+    impl Drop for Bomb {
+        fn drop(&mut self) {
+            assert!(!self.0, "as planned");
+        }
+    }
+    let lab = Lab::new(1);
+    let topic = lab.broker.create_topic("t", TopicConfig::<Bomb>::new()).unwrap();
+    let group = topic.group("g", GroupConfig::earliest().retry(Retry::never()).bury_with(|_, _| Bomb(true))).unwrap();
+    assert!(topic.publish(Bomb(false)).is_ok());
+    let mut consumer = group.consumer("c").unwrap();
+    consumer.try_poll(1).unwrap().nack(Failure::new("no")).unwrap();
+    assert_eq!(group.redrive(ringlog::Pick::all()).unwrap().queued, 1);
+    consumer.try_poll(1).unwrap().ack().unwrap();
+    assert_eq!(group.stats().acked(), 1);
+}

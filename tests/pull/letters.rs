@@ -235,3 +235,31 @@ fn a_letter_that_is_being_buried_is_not_extended() {
     let late = out.lock().unwrap().take().unwrap();
     assert_eq!((reason(late.ack()), group.letters().len()), (FencedBy::Expired, 1));
 }
+
+// X9
+#[test]
+fn who_hangs_with_a_letter_is_told_of_and_left_behind_until_it_settles() {
+    for order in [Order::Partition, Order::Shared] {
+        let (lab, (tell, told)) = (Lab::new(1), std::sync::mpsc::channel());
+        let config = GroupConfig::earliest().retry(Retry::never()).order(order).lease(30 * SECOND);
+        let config = config.on_expired(move |it| tell.send((it.member.clone(), it.offset, it.lease)).unwrap());
+        let (_topic, group, mut hangs) = sent_back(&lab, config);
+        let late = hangs.try_poll(1).unwrap().detach();
+        let mut spare = group.consumer("spare").unwrap();
+        lab.clock.advance(30 * SECOND);
+        assert_eq!(peek(&mut spare), [1], "{order:?}");
+        assert_eq!(reason(late.ack()), FencedBy::Expired);
+        assert_eq!(told.try_iter().collect::<Vec<_>>(), [("c".into(), 0, 30 * SECOND)]);
+        assert_eq!(group.assignment()[0].partitions, [0], "it is back");
+    }
+}
+
+// X36
+#[test]
+fn of_a_letter_that_was_out_at_a_close_it_is_not_said_that_it_comes_again() {
+    let lab = Lab::new(1);
+    let (_topic, _group, mut consumer) = sent_back(&lab, GroupConfig::earliest().retry(Retry::never()));
+    let late = consumer.try_poll(1).unwrap().detach();
+    let _account = lab.broker.close(Some(Duration::ZERO));
+    assert_eq!((reason(late.extend(SECOND)), reason(late.ack())), (FencedBy::Deleted, FencedBy::Deleted));
+}

@@ -80,7 +80,8 @@ impl<'a, T: Send + Sync + 'static> Polled<'a, T> {
         let Consumer { group, hands, .. } = &mut *self.consumer;
         let Hand { lane, reader, .. } = &mut hands[catch.hand];
         let (from, to) = (catch.bond.ticket.from, catch.bond.ticket.to);
-        if catch.letter.is_some() {
+        if let Some(letter) = catch.letter {
+            drop_contained(letter);
             return group.ack_batch(lane, &catch.bond, None);
         }
         reader.advance(to);

@@ -10,6 +10,7 @@ use super::super::contain::drop_contained;
 use super::super::fence::{Cause, FencedBy, Refusal};
 use super::super::flight::Ticket;
 use super::super::handler::Verdict;
+use super::super::hung::Overdue;
 use super::super::lane::Lane;
 use super::super::letters::Letter;
 use super::super::outcome::Outcome;
@@ -154,7 +155,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         }
         let lease = self.config.sharing.lease().map(|lease| lease.time);
         let now = self.clock.now();
-        self.end_letter(lane, now);
+        self.end_letter(lane, Some(me), now);
         let Entry { ticket: number, letter, value, failures, .. } = lane.redrives.post(me, now, lease)?;
         let from = Seq::new(letter.offset());
         let ticket = Ticket { holder: me, epoch: lane.gate.epoch(), from, to: from.plus(1) };
@@ -162,12 +163,12 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Ends the lease of a letter that is out, if it is over; else says when it is. User code.
-    pub(in crate::group) fn end_letter(&self, lane: &Lane<T>, now: Time) -> Option<Time> {
+    pub(in crate::group) fn end_letter(&self, lane: &Lane<T>, by: Option<MemberId>, now: Time) -> Option<Time> {
         match lane.redrives.get().map_or(Err(None), |redrives| redrives.overdue(now)) {
             Err(deadline) => deadline,
             Ok(number) => {
                 // Refused, if somebody settles it at this very moment.
-                let _ended = self.settle_letter(lane, number, Ask::GiveBack(FencedBy::Expired));
+                let _ended = self.settle_letter(lane, by, number, Ask::GiveBack(FencedBy::Expired));
                 None
             }
         }
@@ -176,19 +177,30 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// The consumer goes: what it has of letters goes back.
     pub(in crate::group) fn leave_letters(&self, lane: &Lane<T>, me: MemberId) {
         if let Some(number) = lane.redrives.get().and_then(|redrives| redrives.numbers_of(me)) {
-            let _gone = self.settle_letter(lane, number, Ask::GiveBack(FencedBy::Moved));
+            let _gone = self.settle_letter(lane, Some(me), number, Ask::GiveBack(FencedBy::Moved));
         }
+    }
+
+    /// Whether no letter of the lane is out, or ever will be again.
+    fn is_done_with_letters(&self, lane: &Lane<T>) -> bool {
+        let word = lane.word.load();
+        word.is_ended() || (!word.redrives() && self.is_closed())
     }
 
     /// The lease of a letter goes on; says for how long from now on.
     pub(in crate::group) fn extend_letter(
         &self,
         lane: &Lane<T>,
+        me: MemberId,
         number: u64,
         by: Duration,
     ) -> Result<Duration, Refusal> {
+        self.is_back(me);
+        if self.is_done_with_letters(lane) {
+            return Err(Refusal::Fenced(FencedBy::Deleted));
+        }
         let now = self.clock.now();
-        self.end_letter(lane, now);
+        self.end_letter(lane, Some(me), now);
         let longest = self.config.sharing.lease().and_then(|lease| lease.longest);
         let mut queue = lane.redrives.lock();
         let past = queue.past.iter().rev().find(|(known, _)| *known == number).map(|(_, why)| *why);
@@ -204,9 +216,16 @@ impl<T: Send + Sync + 'static> Group<T> {
         Ok(until.since(now))
     }
 
-    /// Does with a letter that is out as it is asked, or nothing. User code.
-    pub(in crate::group) fn settle_letter(&self, lane: &Lane<T>, number: u64, ask: Ask) -> Result<(), Refusal> {
-        if lane.word.load().is_ended() {
+    /// Does with a letter that is out as it is asked, or nothing; `by` whom, if by a consumer. User code.
+    pub(in crate::group) fn settle_letter(
+        &self,
+        lane: &Lane<T>,
+        by: Option<MemberId>,
+        number: u64,
+        ask: Ask,
+    ) -> Result<(), Refusal> {
+        by.into_iter().for_each(|member| self.is_back(member));
+        if self.is_done_with_letters(lane) {
             return Err(Refusal::Fenced(FencedBy::Deleted));
         }
         // Of one that is not out any more it is said what became of it, whatever is asked.
@@ -242,6 +261,13 @@ impl<T: Send + Sync + 'static> Group<T> {
         let stored = self.write_down(lane, &head, settled, (fate, expired));
         self.progress.notify();
         self.ring_for(lane.partition as usize);
+        if let Some(Out { member, since, deadline: Some(deadline), .. }) = head.out.filter(|_| stored && expired) {
+            if by != Some(member) {
+                self.misses(member, lane.partition);
+            }
+            let (offset, lease) = (head.letter.offset(), deadline.since(since));
+            self.tell_overdue(lane.partition, Overdue { member, offset, records: 1, lease });
+        }
         drop_contained(head);
         match stored {
             true if over => Err(refused(FencedBy::Expired)),
