@@ -57,7 +57,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         }
         let (mut told, now) = ([None, None], self.clock.now());
         let look = self.fly(lane, Some(me), None, |flight, at, _| {
-            if flight.busy || flight.holder.is_some_and(|holder| holder != me) {
+            // The word once more: a close may have fenced the lane since, and what is handed out behind that would count.
+            if flight.busy || flight.holder.is_some_and(|holder| holder != me) || !lane.word.load().is_of(me) {
                 return Look::Nothing;
             }
             if flight.holder.is_none() {

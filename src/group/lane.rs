@@ -324,6 +324,18 @@ mod tests {
     // of its end.
     #[test]
     fn a_lane_that_ends_while_it_is_taken_acknowledges_nothing() {
+        acknowledges_nothing_if_taken_during(|group| assert!(group.lanes[0].end()));
+    }
+
+    #[test]
+    fn a_lane_that_a_close_fences_while_it_is_taken_acknowledges_nothing() {
+        acknowledges_nothing_if_taken_during(|group| {
+            group.stop();
+            group.fence();
+        });
+    }
+
+    fn acknowledges_nothing_if_taken_during(end: impl FnOnce(&Group<u64>)) {
         let group = group();
         let lane = &group.lanes[0];
         let parked = lock(&lane.parked);
@@ -332,7 +344,7 @@ mod tests {
         while !lane.word.load().is_held() {
             thread::yield_now();
         }
-        assert!(lane.end());
+        end(&group);
         drop(parked);
         while lane.word.load().is_held() {
             thread::yield_now();

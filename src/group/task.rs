@@ -136,7 +136,9 @@ impl<T: Send + Sync + 'static, D: Deliver<T>> MemberTask<T, D> {
         }
         // An end marks the word, then takes the gate to a new epoch. If that is the epoch that we have now, the mark is seen
         // here; if not, our next commit is refused. Either way nothing is acknowledged once the lane is over.
-        if slot.lane.word.load().is_ended() {
+        // So it is with a close, which takes the lane from its member before it fences it.
+        let word = slot.lane.word.load();
+        if word.is_ended() || !word.is_of(self.member) {
             return self.obey(index, turn);
         }
         let redrives = slot.seen.redrives();

@@ -70,7 +70,8 @@ impl<T> GroupConfig<T> {
     ///
     /// The broker's timer looks ten times a second (on a clock that is moved by hand, at each move), so what goes up and
     /// down in between is not seen. The hook runs on the timer's thread, under no lock, and holds up what else the timer does;
-    /// its panic stops there. Settings with another hook are other settings.
+    /// its panic stops there. As in a handler, a drain of the broker is refused there and a close does not wait. Settings with
+    /// another hook are other settings.
     ///
     /// ```
     /// use ringlog::{Broker, BrokerConfig, GroupConfig, ManualClock, TopicConfig};
@@ -124,6 +125,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         if self.raised.edge(lag, *high) {
             let (topic, group) = (self.topic.clone(), self.name.clone());
             let alarm = LagAlarm { topic, group, lag, high: *high, raised: lag >= *high };
+            let _here = self.enter_timer();
             hook.tell(&alarm);
         }
         Some(now.after(LOOK))

@@ -5,6 +5,7 @@
 mod lab;
 
 mod bury;
+mod closes;
 mod hostile;
 mod inside;
 mod leases;

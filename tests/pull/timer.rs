@@ -3,8 +3,8 @@
 use super::SECOND;
 use super::lab::Lab;
 use ringlog::{
-    Broker, Canceller, Consumer, Group, GroupConfig, Position, PublishError, Retain, Retry, Select, Topic, TopicConfig,
-    WaitError,
+    Broker, Canceller, Consumer, DrainError, Group, GroupConfig, Order, Position, PublishError, Retain, Retry, Select,
+    Topic, TopicConfig, WaitError,
 };
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -158,4 +158,26 @@ fn a_poll_on_the_timer_gives_what_is_there_and_does_not_wait() {
         assert_eq!(said, ["bury", "expired", "lost"].map(|what| (what, seen.clone())), "{case}");
         moves.join().unwrap();
     }
+}
+
+#[test]
+fn a_hook_is_told_the_lease_that_a_consumer_had_not_the_one_it_could_have_had() {
+    for order in [Order::Partition, Order::Shared] {
+        let (lab, (tell, told)) = (Lab::new(1), channel());
+        let config = GroupConfig::earliest().order(order).lease(SECOND).lease_renewed_up_to(60 * SECOND);
+        let config = config.on_expired(move |expired| tell.send(expired.lease).unwrap());
+        let _hung = hangs(&full(&lab.broker, "t").group("g", config).unwrap());
+        lab.clock.advance(SECOND);
+        assert_eq!(told.try_recv(), Ok(SECOND), "{order:?}");
+    }
+}
+
+#[test]
+fn a_hook_of_lag_does_not_wait_for_the_broker_whose_leases_it_holds_up() {
+    let (lab, (tell, told)) = (Lab::new(1), channel());
+    let broker = lab.broker.clone();
+    let config = GroupConfig::earliest().lease(9 * SECOND).on_lag(1, move |_| tell.send(broker.drain(LONG)).unwrap());
+    let _hung = hangs(&full(&lab.broker, "t").group("g", config).unwrap());
+    thread::spawn(move || lab.clock.advance(SECOND));
+    assert!(matches!(told.recv_timeout(LONG), Ok(Err(DrainError::WouldDeadlock))));
 }

@@ -189,3 +189,16 @@ fn what_was_acknowledged_before_is_not_refused_later() {
     assert_eq!(reason(receipt.ack()), FencedBy::Expired);
     assert_eq!((group.stats().refused(), group.stats().acked()), (1 + 2, 3));
 }
+
+#[test]
+fn a_refusal_takes_nothing_from_a_consumer_that_was_put_out() {
+    let lab = Lab::new(1);
+    let (_topic, group) = filled(&lab, queue().straggler(Straggler::Evict(LEASE)), 3);
+    let mut slow = group.consumer("slow").unwrap();
+    let [_straggler, done, mut other] = [(); 3].map(|()| slow.try_poll(1).unwrap().detach());
+    done.ack().unwrap();
+    lab.clock.advance(LEASE);
+    assert!(slow.try_poll(1).is_err(), "it is out");
+    assert!(matches!(other.ack_through(9), Err(SettleError::NotInFlight { .. })));
+    assert_eq!(other.ack(), Ok(()));
+}

@@ -22,6 +22,7 @@ use crate::seq::Seq;
 use crate::sync::Arc;
 use crate::sync::atomic::AtomicBool;
 use crate::time::Time;
+use crate::wait::Event;
 use std::time::Duration;
 
 /// The kind of the failure that is a straggler which was given up.
@@ -78,19 +79,20 @@ fn nobodys(executor: Id) -> Arc<Hand> {
 }
 
 /// Shows that somebody is at work on the lane, while what ended is given on.
-struct Shown<'a>(&'a Shared, Arc<Hand>);
+struct Shown<'a>(&'a Shared, Arc<Hand>, &'a Event);
 
 impl<'a> Shown<'a> {
-    fn new(shared: &'a Shared) -> Self {
+    fn new(shared: &'a Shared, progress: &'a Event) -> Self {
         let hand = nobodys(Id::fresh());
         shared.join(&hand);
-        Shown(shared, hand)
+        Shown(shared, hand, progress)
     }
 }
 
 impl Drop for Shown<'_> {
     fn drop(&mut self) {
         self.0.leave(&self.1);
+        self.2.notify(); // who waits for quiet may have seen it, also where nothing ended
     }
 }
 
@@ -221,7 +223,7 @@ impl<T: Send + Sync + 'static> Work<'_, T> {
             }
             over
         };
-        let shown = Shown::new(self.shared);
+        let shown = Shown::new(self.shared, &self.group.progress);
         (hand.end(ticket, is_over).ok_or(Some(now.after(SOON))), Some(shown))
     }
 
@@ -245,9 +247,9 @@ impl<T: Send + Sync + 'static> Work<'_, T> {
         count.more(ended);
         self.put_back(split.behind);
         self.tell();
-        let (member, lease) = (split.member, self.group.lease().filter(|_| end == End::Lease && ended > 0));
+        let (member, lease) = (split.member, split.lease.filter(|_| end == End::Lease && ended > 0));
         let offset = split.begun.claim.first().get();
-        let overdue = |lease: Lease| Overdue { member, offset, records: ended, lease: lease.limit() };
+        let overdue = |lease| Overdue { member, offset, records: ended, lease };
         Ending { graves, overdue: lease.map(overdue).into_iter().collect(), passed }
     }
 
@@ -356,7 +358,7 @@ impl<T: Send + Sync + 'static> Work<'_, T> {
         if last.is_none_or(|last| !held.claim().first().precedes(last)) {
             return Some(now.after((age / 8).max(SOON)));
         }
-        let shown = Shown::new(self.shared);
+        let shown = Shown::new(self.shared, &self.group.progress);
         let evicts = matches!(self.group.config.sharing.straggler, Straggler::Evict(_));
         let ends = |_: &InHand| {
             hand.fated(if evicts { FencedBy::Moved } else { FencedBy::Buried });

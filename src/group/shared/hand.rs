@@ -92,8 +92,9 @@ pub(super) struct Split {
     pub(super) begun: Given,
     /// These it has not begun, and will not.
     pub(super) behind: Given,
-    /// Whose it is.
+    /// Whose it is, and for how long it may be at most.
     pub(super) member: MemberId,
+    pub(super) lease: Option<Duration>,
 }
 
 /// Whether what the handler made of its run counts.
@@ -241,7 +242,8 @@ impl Hand {
         let begun = if held.singly { at.lag_behind(first).min(last as u64) as usize } else { 0 };
         let len = if held.singly { 1 } else { given.claim.len() };
         let (done, rest) = (given.head(begun), given.behind(begun));
-        Split { done, begun: rest.head(len), behind: rest.behind(len), member }
+        let lease = held.limit.map(|limit| limit.since(held.since));
+        Split { done, begun: rest.head(len), behind: rest.behind(len), member, lease }
     }
 
     /// The handler has returned, at `now` if anybody looks at the time: does it count? Until [`resumes`](Self::resumes), or until it

@@ -210,7 +210,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// What is left of a claim stays in hand, unless its consumer has gone meanwhile.
     fn keep(&self, work: &Work<'_, T>, hand: &Arc<Hand>, rest: Given) {
         hand.resumes(rest);
-        if hand.has_left() {
+        // A move of the cursor, or a close, does not empty a hand that is being settled.
+        let is_void = rest.claim.epoch() != work.lane.gate.epoch();
+        if is_void || (hand.has_left() && !work.shared.has_stall_of(hand.member)) {
             let _gone = self.settle_claim(work.lane, hand, None, Ask::GiveBack(FencedBy::Moved), None);
         }
     }

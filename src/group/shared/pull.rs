@@ -49,15 +49,19 @@ pub(in crate::group) struct Picked {
 }
 
 /// A hand that is in the list of the lane's, until it is dropped or has something.
-struct Reach<'a> {
-    shared: &'a Shared,
+struct Reach<'a, T: Send + Sync + 'static> {
+    work: &'a Work<'a, T>,
     hand: Option<Arc<Hand>>,
 }
 
-impl Drop for Reach<'_> {
+impl<T: Send + Sync + 'static> Drop for Reach<'_, T> {
     fn drop(&mut self) {
         if let Some(hand) = self.hand.take() {
-            self.shared.leave(&hand);
+            self.work.shared.leave(&hand);
+            if hand.has_left() {
+                // Who waits for quiet may have seen it.
+                self.work.group.handed_over(MemberId::NOBODY, self.work.lane.partition as usize);
+            }
         }
     }
 }
@@ -74,10 +78,10 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// It goes: what it has in flight there goes back.
     pub(in crate::group) fn leave_stall(&self, lane: &Lane<T>, stall: &Stall) {
         let Some(shared) = lane.shared.as_deref() else { return };
+        shared.leave(&stall.standing); // first: who settles a part just now gives back the rest
         for hand in shared.polled_by(stall.standing.member) {
             let _gone = self.settle_claim(lane, &hand, None, Ask::GiveBack(FencedBy::Moved), None);
         }
-        shared.leave(&stall.standing);
         lane.log.not_full().wake_all();
         self.handed_over(MemberId::NOBODY, lane.partition as usize);
     }
@@ -129,7 +133,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         let hand = stall.standing.of_a_batch();
         hand.reach();
         shared.join_polled(&hand);
-        let mut reach = Reach { shared, hand: Some(hand) };
+        let mut reach = Reach { work, hand: Some(hand) };
         let word = lane.word.load();
         if word.is_ended() || word.paused() != 0 || stall.standing.has_left() {
             return None;
@@ -141,6 +145,12 @@ impl<T: Send + Sync + 'static> Group<T> {
         } else {
             again(self, &mut reaches).or_else(|| fresh(self, &mut reaches, most))
         }?;
+        if stall.standing.has_left() {
+            // It may have been claimed behind the fence of a close, and would count.
+            reader.put_down();
+            work.release(given);
+            return None;
+        }
         // What was given back is read only now; if it is not to be had, the cursor was moved, and the claim is void.
         let Read::Ready(run) = lane.log.read(reader, given.claim.len()) else { return None };
         // By key a claim may go over the border of a page, and a batch does not: what is behind it is given back.
@@ -210,6 +220,11 @@ impl Shared {
     /// The hands of the batches that a consumer has in flight.
     pub(super) fn polled_by(&self, member: MemberId) -> Vec<Arc<Hand>> {
         lock(&self.hands).iter().filter(|hand| hand.polled && hand.member == member).cloned().collect()
+    }
+
+    /// Whether a consumer has not been dropped, be it in the group or put out.
+    pub(super) fn has_stall_of(&self, member: MemberId) -> bool {
+        lock(&self.hands).iter().any(|hand| !hand.polled && hand.member == member)
     }
 
     /// A hand of a batch comes, if it is not there; those in which nothing is any more go.

@@ -53,6 +53,11 @@ impl<T: Send + Sync + 'static, D: Deliver<T>> ShareTask<T, D> {
         let Some((given, now)) = claimed else { return Claimed::Nothing };
         slot.fresh_next = given.again;
         slot.hand.take(group.in_hand(given, D::BLAMES, now));
+        if has_left(left) {
+            // It may have been claimed behind the fence of a close, and would count.
+            self.give_back(index);
+            return Claimed::Stopped;
+        }
         Claimed::Given(given)
     }
 
