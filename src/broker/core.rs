@@ -359,7 +359,9 @@ impl<T: Send + Sync + 'static> Timed for Core<T> {
             log.next_expiry().unwrap_or(now.after(age))
         };
         let late = (age / 8).clamp(*LATE.start(), *LATE.end());
-        self.logs.iter().map(next).min().map(|next| next.max(now.after(late)))
+        let first = self.logs.iter().map(next).min();
+        self.life.progress().notify(); // a drain may wait for what is too old now
+        first.map(|next| next.max(now.after(late)))
     }
 }
 

@@ -181,3 +181,17 @@ fn a_hook_of_lag_does_not_wait_for_the_broker_whose_leases_it_holds_up() {
     thread::spawn(move || lab.clock.advance(SECOND));
     assert!(matches!(told.recv_timeout(LONG), Ok(Err(DrainError::WouldDeadlock))));
 }
+
+// X21
+#[test]
+fn a_drain_that_sleeps_goes_on_when_what_it_waits_for_is_too_old() {
+    let lab = Lab::new(1);
+    let topic = lab.broker.create_topic("t", TopicConfig::<u64>::new().max_age(SECOND)).unwrap();
+    let _idle = topic.group("g", GroupConfig::earliest()).unwrap().consumer("c").unwrap();
+    topic.publish(1).unwrap();
+    let (broker, (tell, told)) = (lab.broker.clone(), channel());
+    thread::spawn(move || tell.send(broker.drain(Duration::MAX).is_ok()));
+    lab.clock.wait_for_sleepers(1);
+    lab.clock.advance(2 * SECOND);
+    assert_eq!(told.recv_timeout(LONG), Ok(true));
+}
