@@ -52,7 +52,7 @@ fn open(capacity: usize, producers: Producers) -> (Ring<Event>, RingRx) {
     let ring = make(capacity, producers, false);
     let gate = ring.join(Start::Earliest, 0);
     let reader = ring.reader(gate.position());
-    (ring, RingRx { epoch: gate.epoch(), gate, reader, pace: ticks_in(WaitPolicy::Balanced.pace()), leave_until: 0 })
+    (ring, RingRx { epoch: gate.epoch(), gate, reader, pace: Pace::of(WaitPolicy::Balanced) })
 }
 
 /// The exclusive producer.
@@ -105,32 +105,54 @@ impl Transmit for SharedTx {
     }
 }
 
+/// A worker's rule: who has handled something and has caught up, also at the end of a page, leaves the ring alone for as long as
+/// the wait policy says.
+#[derive(Debug)]
+struct Pace {
+    rest: Ticks,
+    until: Option<Ticks>,
+}
+
+impl Pace {
+    fn of(policy: WaitPolicy) -> Self {
+        Pace { rest: ticks_in(policy.pace()), until: None }
+    }
+
+    #[inline(always)]
+    fn rests(&mut self) -> bool {
+        self.until = self.until.filter(|until| ticks() < *until);
+        self.until.inspect(|_| machine::make_way()).is_some()
+    }
+
+    /// The reader has caught up after `seen` records; says that number again.
+    #[inline(always)]
+    fn after(&mut self, seen: usize) -> usize {
+        self.until = (seen > 0 && self.rest > 0).then(|| ticks() + self.rest);
+        seen
+    }
+}
+
 /// A reader with a gate.
 #[derive(Debug)]
 pub struct RingRx {
     reader: Reader<Event>,
     gate: Arc<Gate>,
     epoch: u32,
-    pace: Ticks,
-    leave_until: Ticks,
+    pace: Pace,
 }
 
 impl RingRx {
     /// The same reader, looking again at once: the latency policy.
     pub fn eager(self) -> Self {
-        RingRx { pace: 0, ..self }
+        RingRx { pace: Pace::of(WaitPolicy::Latency), ..self }
     }
 }
 
 impl Receive for RingRx {
     #[inline(always)]
     fn drain(&mut self, mut see: impl FnMut(&Event)) -> usize {
-        if self.leave_until > 0 {
-            if ticks() < self.leave_until {
-                machine::make_way();
-                return 0;
-            }
-            self.leave_until = 0;
+        if self.pace.rests() {
+            return 0;
         }
         let mut seen = 0;
         while let Peek::Ready(run) = self.reader.peek(RUN) {
@@ -140,13 +162,11 @@ impl Receive for RingRx {
             self.reader.advance(to);
             self.gate.commit(self.epoch, from, to).expect("nobody moves the gate");
             seen += len;
-            if self.reader.caught_up() && self.pace > 0 {
-                // The line that is being written is left alone, for as long as the wait policy says.
-                self.leave_until = ticks() + self.pace;
+            if self.reader.caught_up() {
                 break;
             }
         }
-        seen
+        self.pace.after(seen)
     }
 }
 
@@ -154,14 +174,12 @@ impl Receive for RingRx {
 #[derive(Debug)]
 pub struct LossyRx {
     reader: Reader<Event>,
-    pace: Ticks,
-    leave_until: Ticks,
+    pace: Pace,
 }
 
 impl LossyRx {
     fn new(ring: &Ring<Event>) -> Self {
-        let (reader, pace) = (ring.reader(Seq::ZERO), ticks_in(WaitPolicy::Balanced.pace()));
-        LossyRx { reader, pace, leave_until: 0 }
+        LossyRx { reader: ring.reader(Seq::ZERO), pace: Pace::of(WaitPolicy::Balanced) }
     }
 
     /// What was lost up to `earliest`, made up.
@@ -176,12 +194,8 @@ impl LossyRx {
 impl Receive for LossyRx {
     #[inline(always)]
     fn drain(&mut self, mut see: impl FnMut(&Event)) -> usize {
-        if self.leave_until > 0 {
-            if ticks() < self.leave_until {
-                machine::make_way();
-                return 0;
-            }
-            self.leave_until = 0;
+        if self.pace.rests() {
+            return 0;
         }
         let mut seen = 0;
         loop {
@@ -197,13 +211,13 @@ impl Receive for LossyRx {
                     self.skip(earliest, &mut see);
                     seen += earliest.since(at) as usize;
                 }
-                Peek::Pending => return seen,
+                Peek::Pending => break,
             }
-            if self.reader.caught_up() && self.pace > 0 {
-                self.leave_until = ticks() + self.pace;
-                return seen;
+            if self.reader.caught_up() {
+                break;
             }
         }
+        self.pace.after(seen)
     }
 
     fn sit(&mut self, mut see: impl FnMut(&Event), ready: &Barrier, sent: &AtomicBool) {

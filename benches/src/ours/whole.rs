@@ -11,7 +11,7 @@ use ringlog::{
 
 use crate::event::{Event, Tally};
 use crate::exchange::Transmit;
-use crate::exchange::{Load, per_message, produce};
+use crate::exchange::{Load, per_message, produce, sending_alone};
 use crate::machine;
 
 /// Partitions of the topic; its capacity is shared out among them.
@@ -297,4 +297,18 @@ fn subscribe(load: &Load, setup: Setup, topic: &Topic<Event>, worker: &Worker) -
         subscribed.expect("the member is new");
     }
     watch
+}
+
+/// The producer's side with nobody reading: what is left when no line has to come from another core.
+pub fn exclusive_alone(load: &Load) -> f64 {
+    let broker = Broker::new();
+    let made = broker.create_exclusive("bench", config(load, Setup::default(), ByCrc32));
+    sending_alone(load, ExclusiveTx(made.expect("the topic is new").1))
+}
+
+/// The same of a shared topic.
+pub fn shared_alone(load: &Load) -> f64 {
+    let broker = Broker::new();
+    let made = broker.create_topic("bench", config(load, Setup::default(), ByCrc32));
+    sending_alone(load, SharedTx(made.expect("the topic is new")))
 }
