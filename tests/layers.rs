@@ -29,6 +29,7 @@ const KERNEL: &[&str] = &[
     "src/ring/batch.rs",
     "src/ring/slot.rs",
     "src/ring/storage.rs",
+    "src/ring/warm.rs",
 ];
 
 /// Names that only the given folders may spell: everybody else goes through the facade or the clock.

@@ -39,20 +39,24 @@ impl<'a, T> Batch<'a, T> {
     }
 
     /// Publishes the next `count` values in slots `from..` of `page`, which has number `number`.
-    pub(super) fn put(&mut self, page: &Page<T>, number: u64, from: usize, count: usize) {
+    #[inline(always)]
+    pub(super) fn put(&mut self, page: Page<T>, number: u64, from: usize, count: usize) {
         debug_assert!(self.moved + count <= self.len, "more slots than values");
         if page.tagged() {
             (from..from + count).for_each(|i| self.move_one(page, page.tagged_cell(i), i));
-            (from..from + count).for_each(|i| page.tag(i, number));
+            for i in from..from + count {
+                page.tag(i, number);
+                page.mark(i);
+            }
         } else {
             (from..from + count).for_each(|i| self.move_one(page, page.bare_cell(i), i));
+            (from..from + count).for_each(|i| page.mark(i));
         }
-        (from..from + count).for_each(|i| page.mark(i));
     }
 
     /// Moves the next value into `cell` of slot `i`.
     #[inline(always)]
-    fn move_one(&mut self, page: &Page<T>, cell: *const Cell<T>, i: usize) {
+    fn move_one(&mut self, page: Page<T>, cell: *const Cell<T>, i: usize) {
         // SAFETY: within the vector's room.
         let next = unsafe { self.values.as_ptr().add(self.moved) };
         self.moved += 1;

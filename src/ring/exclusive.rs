@@ -37,7 +37,7 @@ pub struct Exclusive<T> {
 impl<T: Send + Sync + 'static> Exclusive<T> {
     pub(super) fn new(ring: Arc<Body<T>>) -> Self {
         // No room at first, so this page is never written before the first grant names one.
-        let (page, mask, tail) = (*ring.pages.page(0), ring.geometry.slots() as u64 - 1, ring.tail.clone());
+        let (page, mask, tail) = (ring.pages.page(0), ring.geometry.slots() as u64 - 1, ring.tail.clone());
         Self { next: 0, staged: 0, end: 0, limit: 0, mask, page, physical: 0, tail, ring }
     }
 
@@ -66,15 +66,8 @@ impl<T: Send + Sync + 'static> Exclusive<T> {
         if self.next == self.limit {
             self.grant()?;
         }
-        if !self.tail.begin(self.next) {
-            return Err(Why::Sealed);
-        }
-        let slot = self.slot();
-        let old = self.page.put_bare_from(slot, from);
-        stamp.put(&self.ring.pages, self.physical, slot..slot + 1);
-        let at = self.publish(slot);
-        contain(old);
-        Ok(at)
+        assert!(from.is_some(), "there is a value to publish");
+        self.publish(stamp, |page, slot| page.put_bare_from(slot, from))
     }
 
     /// Publishes one value. What you did before is visible to whoever receives the record.
@@ -85,14 +78,9 @@ impl<T: Send + Sync + 'static> Exclusive<T> {
                 return Err(Refused { value, why });
             }
         }
-        if !self.tail.begin(self.next) {
-            return Err(Refused { value, why: Why::Sealed });
-        }
-        let slot = self.slot();
-        let old = self.page.put_bare(slot, value);
-        let at = self.publish(slot);
-        contain(old);
-        Ok(at)
+        let mut from = Some(value);
+        self.publish(Unstamped, |page, slot| page.put_bare(slot, from.take()?))
+            .map_err(|why| Refused { value: from.expect("a refusal leaves the value where it was"), why })
     }
 
     /// Publishes in place, and uses the memory of earlier records again: `fill` gets the value that lies in the slot,
@@ -128,11 +116,7 @@ impl<T: Send + Sync + 'static> Exclusive<T> {
         }
         let slot = self.slot();
         fill(self.page.lend(slot, fresh));
-        if !self.tail.begin(self.next) {
-            return Err(Why::Sealed);
-        }
-        stamp.put(&self.ring.pages, self.physical, slot..slot + 1);
-        Ok(self.publish(slot))
+        self.publish(stamp, |_, _| None)
     }
 
     /// Puts a value into its slot without publishing it: batches are built in place, value by value.
@@ -201,12 +185,19 @@ impl<T: Send + Sync + 'static> Exclusive<T> {
         if !self.tail.begin(first) {
             return Err(Why::Sealed);
         }
-        for (number, slot, len) in self.ring.geometry.parts(first, count) {
-            // Found by `stage`, and replaced by nobody but this producer.
-            if let Ok(Some(physical)) = self.ring.find(number) {
-                let page = self.ring.pages.page(physical);
-                stamp.put(&self.ring.pages, physical, slot..slot + len);
-                (slot..slot + len).for_each(|slot| page.mark(slot));
+        let mark = |page: Page<T>, physical, slots: Range<usize>| {
+            stamp.put(&self.ring.pages, physical, slots.clone());
+            slots.for_each(|slot| page.mark(slot));
+        };
+        if self.end <= (first | self.mask) + 1 {
+            // Nearly always: all of it lies on the page in hand.
+            mark(self.page, self.physical, self.slot()..self.slot() + count as usize);
+        } else {
+            for (number, slot, len) in self.ring.geometry.parts(first, count) {
+                // Found by `stage`, and replaced by nobody but this producer.
+                if let Ok(Some(physical)) = self.ring.find(number) {
+                    mark(self.ring.pages.page(physical), physical, slot..slot + len);
+                }
             }
         }
         (self.next, self.staged, self.limit) = (first + count, 0, self.end);
@@ -289,13 +280,23 @@ impl<T: Send + Sync + 'static> Exclusive<T> {
         (self.next & self.mask) as usize
     }
 
+    /// Has `put` fill the next slot, for which there is room, and publishes it; or neither, if the ring is sealed. What `put`
+    /// gives back is dropped behind the mark.
     #[inline(always)]
-    fn publish(&mut self, slot: usize) -> Seq {
-        let nth = self.next;
-        self.page.mark(slot);
+    fn publish(&mut self, stamp: impl Stamp, put: impl FnOnce(Page<T>, usize) -> Option<T>) -> Result<Seq, Why> {
+        // Read once: behind the barrier in `begin`, and behind each store, they would be read again.
+        let (nth, tail) = (self.next, &*self.tail);
+        if !tail.begin(nth) {
+            return Err(Why::Sealed);
+        }
         self.next = nth + 1;
-        self.tail.finish(nth + 1);
-        self.tail.seq(nth)
+        let (page, slot) = (self.page, (nth & self.mask) as usize);
+        let old = put(page, slot);
+        stamp.put(&self.ring.pages, self.physical, slot..slot + 1);
+        page.mark(slot);
+        tail.finish(nth + 1);
+        contain(old);
+        Ok(tail.seq(nth))
     }
 
     /// Room for one more.
@@ -315,6 +316,7 @@ impl<T: Send + Sync + 'static> Exclusive<T> {
         }
         self.reserve(count)?;
         self.aim(at);
+        self.page.warm((at & self.mask) as usize, (self.end - at) as usize);
         Ok(())
     }
 
@@ -338,7 +340,7 @@ impl<T: Send + Sync + 'static> Exclusive<T> {
             return;
         }
         if let Ok(Some(physical)) = self.ring.find(self.ring.geometry.page(at)) {
-            (self.page, self.physical) = (*self.ring.pages.page(physical), physical);
+            (self.page, self.physical) = (self.ring.pages.page(physical), physical);
             self.end = (at + room).min((at | self.mask) + 1);
             self.limit = if self.staged == 0 { self.end } else { self.next };
         }

@@ -41,7 +41,7 @@ impl<T: Send + Sync + 'static> Body<T> {
 
     pub(super) fn lift_floor(&self, nth: u64) {
         // ORD(floor:B) Relaxed: see the table.
-        self.floor.fetch_max(nth, Relaxed);
+        self.turning.floor.fetch_max(nth, Relaxed);
     }
 
     /// The floor, as an offset.
@@ -71,6 +71,6 @@ impl<T> Body<T> {
     #[inline]
     pub(super) fn floor(&self) -> u64 {
         // ORD(floor:A) Relaxed: see the table.
-        self.floor.load(Relaxed)
+        self.turning.floor.load(Relaxed)
     }
 }

@@ -41,6 +41,7 @@
 //! 1. A position is claimed once: by the CAS on `tail`, by the one exclusive producer, or by the one owner of a shared
 //!    ring, while it has one (`bias` keeps the last two claims apart). Until it is marked, its slot is
 //!    the claimant's alone. No user code runs between claim and mark: values are built before and old ones dropped after.
+//!    Nobody reads a slot that is not claimed yet: an exclusive producer may touch its value before (`warm`).
 //! 2. Nobody claims at or beyond `granted`, and no gate stands further back than `granted` less the capacity, unless the
 //!    floor does not, below which nothing counts as covered. A raise counts only if no gate came or was moved since it
 //!    loaded the word: the stamp says so. Page n is installed only once `granted` has reached its first position; it replaces page n - N, which lies wholly below
@@ -167,6 +168,8 @@ mod table;
 mod tail;
 mod times;
 mod types;
+#[allow(unsafe_code)]
+mod warm;
 
 pub use batch::push_from;
 pub use exclusive::Exclusive;
@@ -197,24 +200,23 @@ use tail::Tail;
 
 type Shared = Arc<Gate>;
 
-/// How far producers may go, and what is kept of the last look at the gates: written together.
+/// What producers write and readers read when a page is turned. Each line of it is a round trip between cores for both, so
+/// it lies in as few as can be.
 #[derive(Debug)]
-struct Promise {
+#[repr(C)]
+struct Turning {
+    /// How far producers may go.
     granted: AtomicU64,
-    narrowest: Narrowest,
-}
-
-impl Promise {
-    fn new(first: Seq) -> Self {
-        Self { granted: AtomicU64::new(Stamped::new(first, 0).word()), narrowest: Narrowest::default() }
-    }
+    /// Positions below it are gone; see `floor`.
+    floor: AtomicU64,
+    table: Table,
 }
 
 /// What nobody but producers touches, and nearly always one of them; joins, seeks and seals seldom.
 #[derive(Debug)]
 struct Producing {
     bias: Bias,
-    promise: Promise,
+    narrowest: Narrowest,
 }
 
 /// Pages beyond those in the table that a ring has from the start.
@@ -228,9 +230,7 @@ pub struct Ring<T>(Arc<Body<T>>);
 #[repr(C)]
 pub struct Body<T> {
     producing: CachePadded<Producing>,
-    table: CachePadded<Table>,
-    /// Positions below it are gone; see `floor`.
-    floor: CachePadded<AtomicU64>,
+    turning: CachePadded<Turning>,
     geometry: Geometry,
     tail: Arc<Tail>,
     /// If it is a prompt one, and has records that care.
@@ -258,11 +258,14 @@ impl<T: Send + Sync + 'static> Ring<T> {
         let body = Body {
             geometry,
             tail: Arc::new(Tail::new(producers, first)),
-            producing: CachePadded::new(Producing { bias: Bias::new(producers), promise: Promise::new(first) }),
-            floor: CachePadded::new(AtomicU64::new(0)),
+            producing: CachePadded::new(Producing { bias: Bias::new(producers), narrowest: Narrowest::default() }),
+            turning: CachePadded::new(Turning {
+                granted: AtomicU64::new(Stamped::new(first, 0).word()),
+                floor: AtomicU64::new(0),
+                table: Table::new(geometry.pages()),
+            }),
             lossy,
             aged,
-            table: CachePadded::new(Table::new(geometry.pages())),
             pages: Pages::new(geometry.pages() + spares, geometry.slots(), options)?,
             holds: Holds::new(),
             gates: EpochCell::new(Gates::default()),
@@ -327,7 +330,7 @@ impl<T: Send + Sync + 'static> Body<T> {
     pub(crate) fn skip_to(&self, nth: u64) {
         self.tail.finish(nth);
         let granted = self.granted().at(self.tail.seq(nth));
-        self.producing.promise.granted.store(granted.word(), Relaxed);
+        self.turning.granted.store(granted.word(), Relaxed);
     }
 
     /// One past the last offset claimed (shared producers) or published (an exclusive one, or the one thread that publishes

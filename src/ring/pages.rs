@@ -89,7 +89,8 @@ pub(super) struct Pages<T> {
     slots: usize,
     tagged: bool,
     timed: bool,
-    fixed: Box<[(Page<T>, State)]>,
+    /// Of the pages in the slab. Producers write these lines, so readers find nothing in them.
+    fixed: Box<[State]>,
     slab: Block<T>,
     extra: Chunks<Extra<T>>,
     extras: AtomicUsize,
@@ -109,7 +110,7 @@ impl<T> Pages<T> {
         if options.prefault {
             slab.prefault();
         }
-        let fixed = (0..count).map(|nth| (slab.page(nth), State::default())).collect();
+        let fixed = (0..count).map(|_| State::default()).collect();
         let (extra, extras) = (Chunks::new(), AtomicUsize::new(0));
         let released = options.prompt.then(|| (0..count).map(|_| CachePadded::default()).collect());
         let (tagged, claims_may_stall) = (shared, shared);
@@ -125,7 +126,7 @@ impl<T> Pages<T> {
     fn state(&self, physical: u16) -> Option<&State> {
         let at = usize::from(physical);
         match self.fixed.get(at) {
-            Some((_, state)) => Some(state),
+            Some(state) => Some(state),
             None => self.extra.get(at - self.fixed.len()).filter(|extra| extra.0.get().is_some()).map(|extra| &extra.1),
         }
     }
@@ -182,11 +183,9 @@ impl<T> Pages<T> {
 
     /// Where a physical page lies that was found in the table or made by `spare`.
     #[inline(always)]
-    pub(super) fn page(&self, physical: u16) -> &Page<T> {
-        match self.fixed.get(usize::from(physical)) {
-            Some((page, _)) => page,
-            None => self.extra_page(physical),
-        }
+    pub(super) fn page(&self, physical: u16) -> Page<T> {
+        let at = usize::from(physical);
+        if at < self.fixed.len() { self.slab.page(at) } else { *self.extra_page(physical) }
     }
 
     #[cold]

@@ -78,7 +78,7 @@ enum Take {
 
 impl<T: Send + Sync + 'static> Reader<T> {
     pub(super) fn new(ring: Arc<Body<T>>, at: Seq) -> Self {
-        let (position, hold, page) = (ring.tail.nth(at), ring.holds.register(), *ring.pages.page(0));
+        let (position, hold, page) = (ring.tail.nth(at), ring.holds.register(), ring.pages.page(0));
         let (sheds, timed, prompt) = (ring.sheds(), ring.pages.has_times(), ring.is_prompt());
         let (number, physical, held, in_hand, cursor) = (0, 0, false, None, None);
         Self {
@@ -262,7 +262,7 @@ impl<T: Send + Sync + 'static> Reader<T> {
     fn take(&mut self, number: u64) -> Take {
         let hold: &Hold = self.ring.holds.cell(self.hold);
         loop {
-            let physical = match self.ring.table.look(number) {
+            let physical = match self.ring.turning.table.look(number) {
                 Found::Here(physical) => physical,
                 Found::Gone => return Take::Gone,
                 Found::Missing(_) => return Take::Missing,
@@ -271,8 +271,8 @@ impl<T: Send + Sync + 'static> Reader<T> {
             explore();
             // ORD(hold:A) SeqCst: the announcement before the second look. Pairs with ORD(scan:A).
             fence(SeqCst);
-            if self.ring.table.still(number, physical) {
-                (self.page, self.number, self.held) = (*self.ring.pages.page(physical), number, true);
+            if self.ring.turning.table.still(number, physical) {
+                (self.page, self.number, self.held) = (self.ring.pages.page(physical), number, true);
                 self.physical = physical;
                 return Take::Held;
             }

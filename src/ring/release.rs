@@ -242,7 +242,7 @@ impl<T> Body<T> {
         self.past();
         let Some(low) = self.lowest_above(Some(self.tail.nth(from))) else { return };
         for (number, _, _) in self.geometry.parts(self.tail.nth(from), count) {
-            let complete = match self.table.look(number) {
+            let complete = match self.turning.table.look(number) {
                 Found::Here(physical) => self.release_page(physical, low),
                 _ => false,
             };

@@ -14,6 +14,7 @@
 //! | functions                           | caller                                                                 |
 //! |-------------------------------------|------------------------------------------------------------------------|
 //! | `put_*`, `stage`, `tag`, `mark`, `batch` | who claimed the slot, once (inv. 1), on the page found before the claim (inv. 4) |
+//! | `warm`                              | the exclusive producer, on slots that it has not filled yet            |
 //! | `unstage`                           | who staged there and has not published since                           |
 //! | `published`, `record`               | who holds the page (inv. 3), up to what it saw marked                  |
 //! | `all_marked`, `all_dropped`, `clear`, `empty` | who took the page out of RETIRED (inv. 5)                    |

@@ -8,7 +8,8 @@ use crate::ring::OutOfMemory;
 use crate::ring::slot::Page;
 use crate::sync::atomic::AtomicU64;
 
-const LINE: usize = 64;
+/// A cache line, in bytes.
+pub(super) const LINE: usize = 64;
 
 /// Memory for some pages, side by side: first all their marks, then all their slots, then, if asked for, all their times.
 /// Zero is a valid state of each.
@@ -85,6 +86,7 @@ impl<T> Block<T> {
     }
 
     /// The `nth` page of the block.
+    #[inline(always)]
     pub(super) fn page(&self, nth: usize) -> Page<T> {
         // SAFETY: inside the block, by the plan in `new`.
         let marks = unsafe { self.memory.add(self.marks_from + nth * self.marks_each) };

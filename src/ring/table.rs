@@ -5,6 +5,9 @@ use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use crate::sync::explore;
 
+/// A page is an eighth of the capacity at least, rounded down: nine hold it, and one more is being filled.
+const MOST_PLACES: usize = 10;
+
 /// One entry per place, side by side (there are 2 to 10): one changes with each page.
 ///
 /// ```text
@@ -17,10 +20,12 @@ use crate::sync::explore;
 /// Page n lies in place n mod N, and only ever gives way to page n + N. The number never recurs (2^48 pages), so that an
 /// entry that is unchanged was never changed.
 #[derive(Debug)]
+#[repr(C)]
 pub(super) struct Table {
-    entries: Box<[AtomicU64]>,
+    places: u64,
     /// A copy of the newest entry, or of one that was the newest a moment ago: it spares producers the division.
     newest: AtomicU64,
+    entries: [AtomicU64; MOST_PLACES],
 }
 
 /// What the table says about a page.
@@ -38,11 +43,16 @@ impl Table {
     pub(super) fn new(places: usize) -> Self {
         // Nothing lies there, as page i - N: what comes before the first page of place i.
         let before = |place: u64| AtomicU64::new(place.wrapping_sub(places as u64) << 16);
-        Self { entries: (0..places as u64).map(before).collect(), newest: before(places as u64 - 1) }
+        assert!(places <= MOST_PLACES, "a table of {places} places");
+        Self {
+            places: places as u64,
+            entries: std::array::from_fn(|place| before(place as u64)),
+            newest: before(places as u64 - 1),
+        }
     }
 
     fn entry(&self, page: u64) -> &AtomicU64 {
-        &self.entries[(page % self.entries.len() as u64) as usize]
+        &self.entries[(page % self.places) as usize]
     }
 
     /// The word that says page `page` lies at `physical`.

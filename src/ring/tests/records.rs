@@ -158,3 +158,19 @@ fn two_rings_do_not_share_their_limits() {
     ga.commit(0, Seq::ZERO, Seq::new(1)).unwrap();
     assert!(a.try_push(1).is_ok());
 }
+
+#[test]
+fn warming_slots_leaves_the_values_in_them_as_they_were() {
+    let capacity = if cfg!(miri) { 4 } else { 4_096 };
+    let mut producer = ring::<[u8; 24]>(capacity, Producers::Exclusive).exclusive().unwrap();
+    let mut met_again = 0;
+    for n in 0..8 * capacity {
+        let fill = |old: &mut [u8; 24]| {
+            assert_eq!(*old, [old[23]; 24]);
+            met_again += usize::from(old[23] != 0);
+            old.fill(n as u8 | 1);
+        };
+        producer.try_push_with(|| [0; 24], fill).unwrap();
+    }
+    assert!(met_again >= capacity, "only {met_again} slots were used again");
+}
