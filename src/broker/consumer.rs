@@ -7,6 +7,37 @@ use crate::group::{Consumer, SubscribeError};
 impl<T: Send + Sync + 'static> Group<T> {
     /// Adds a member that polls: see [`Consumer`]. It leaves when it is dropped.
     ///
+    /// # Leaving when it is done
+    ///
+    /// Only who polls can do a consumer's work, so there is no call that waits for it, as [`leave_drained`](crate::Member::leave_drained)
+    /// does for a handler. Note where the partitions end, and poll until its own are committed up to there. (An empty batch does not
+    /// say so: a record may wait for its next attempt.) "Leaving" in `docs/consumers.md` says more.
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, TopicConfig};
+    /// use std::time::{Duration, Instant};
+    ///
+    /// let broker = Broker::new();
+    /// let topic = broker.create_topic("orders", TopicConfig::<u64>::new().partitions(2))?;
+    /// let group = topic.group("billing", GroupConfig::earliest())?;
+    /// let mut consumer = group.consumer("billing-1")?;
+    /// topic.publish_batch(0..100)?;
+    ///
+    /// let ends: Vec<u64> = (0..topic.partitions()).filter_map(|partition| topic.end(partition)).collect();
+    /// let owes = |name: &str| {
+    ///     let lanes = group.stats().lanes;
+    ///     let own = group.assignment().into_iter().filter(|dealt| &*dealt.member == name);
+    ///     own.flat_map(|dealt| dealt.partitions).any(|p| lanes[p as usize].committed < ends[p as usize])
+    /// };
+    /// let limit = Instant::now() + Duration::from_secs(60);
+    /// while owes(consumer.name()) && Instant::now() < limit {
+    ///     consumer.poll(64, Duration::from_millis(10))?.ack()?; // with your work before the ack
+    /// }
+    /// drop(consumer);
+    /// assert_eq!(group.stats().acked(), 100);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
     /// # Errors
     ///
     /// Name bad or taken, group or broker closed; see [`SubscribeError`].

@@ -112,7 +112,11 @@ impl<T: Clone + Send + Sync + 'static> GroupConfig<T> {
 
 impl<T> GroupConfig<T> {
     /// A group with leases: starts behind the last record; what is not acknowledged within 30 seconds is handed out again, as
-    /// is what was nacked, at once and as often as it takes; nothing is ever buried.
+    /// is what was nacked, at once and as often as it takes. Nothing is buried for failing, or for waiting behind what fails, in
+    /// any [order](Self::order).
+    ///
+    /// **It keeps no letters**: what a handler [rejects](crate::Outcome::reject), or a [`retry`](Self::retry) or a rule for
+    /// [stragglers](Self::straggler) of yours gives up, is only counted, unless you ask for [`letters`](Self::letters) as well.
     ///
     /// A consumer has one lease for each partition, and every batch begins it anew. A handler has one for each record, and is not
     /// renewed: after 30 seconds with one record another member takes over. See [`lease`](Self::lease) and [`TopicConfig::leased`].

@@ -32,7 +32,8 @@ use crate::time::Time;
 use crate::wait::{Bell, Event, Sleeper, Wake};
 use std::fmt;
 
-/// A member of a group that asks for records, and says itself when they are done. Drop it to leave.
+/// A member of a group that asks for records, and says itself when they are done. Drop it to leave: now, or
+/// [when it is done](crate::Group::consumer).
 ///
 /// It is dealt partitions like every member. What it was handed is *in flight* until it is settled: acknowledged, nacked, or
 /// released. Of one partition it may have several batches in flight, and they are acknowledged in order: an ack covers the

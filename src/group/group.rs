@@ -15,6 +15,7 @@ use super::overflow::sort;
 use super::place::{Found, start_in};
 use super::roster::Roster;
 use super::saving::Saved;
+use super::shared::Behind;
 use super::stats::{GroupStats, LaneStats};
 use super::watermark::Raised;
 use super::word::{MemberId, PauseReason};
@@ -114,10 +115,11 @@ impl<T: Send + Sync + 'static> Group<T> {
             return Err(GroupError::NoKeys { topic, group: name });
         }
         config.overflow.fits(&topic, &name, &logs)?;
+        let behind = if config.retry.attempts().is_some() { Behind::Bury } else { Behind::Wait };
         let lanes = logs.into_iter().zip(0..).map(|(log, partition)| {
             let start = start_in(&log, config.start, found.place(partition));
             let lease = config.sharing.lease().filter(|_| !shares).map(|lease| (lease, clock.clone()));
-            let kind = Kind { order: config.sharing.order, overflow: config.overflow.clone() };
+            let kind = Kind { order: config.sharing.order, behind, overflow: config.overflow.clone() };
             Arc::new(Lane::new(log, partition, start, found.stored(partition), lease, kind))
         });
         let lanes = lanes.collect();

@@ -11,7 +11,7 @@ use super::lease::{Lease, Order};
 use super::overflow::{Overflow, Own};
 use super::place::within;
 use super::redrive::Redrives;
-use super::shared::Shared;
+use super::shared::{Behind, Shared};
 use super::sight::Notice;
 use super::stats::Counters;
 use super::watch::{Kept, Watch};
@@ -63,6 +63,7 @@ pub(super) struct Lane<T> {
 /// What kind of lane it is to be.
 pub(super) struct Kind<T> {
     pub(super) order: Order,
+    pub(super) behind: Behind,
     pub(super) overflow: Overflow<T>,
 }
 
@@ -169,7 +170,7 @@ impl<T: Send + Sync + 'static> Lane<T> {
         start: Start,
         stored: Option<u64>,
         lease: Option<(Lease, Arc<dyn Clock>)>,
-        Kind { order, overflow }: Kind<T>,
+        Kind { order, behind, overflow }: Kind<T>,
     ) -> Self {
         let start = stored.map_or(start, |stored| Start::At(within(&log, stored)));
         let newest = Newest::of(overflow.0.as_ref(), &log);
@@ -178,7 +179,7 @@ impl<T: Send + Sync + 'static> Lane<T> {
             newest.begin(&gate);
         }
         let (next, epoch) = gate.snapshot();
-        let shared = Shared::new(order, log.ring().capacity().get(), gate.clone()).map(Box::new);
+        let shared = Shared::new(order, behind, log.ring().capacity().get(), gate.clone()).map(Box::new);
         let begun = stored.map_or(next, |stored| Seq::new(stored.min(next.get())));
         let counters = Counters::default();
         counters.skipped.add(next.since(begun));

@@ -24,6 +24,11 @@ pub enum Order {
     /// what has failed holds up its own key and no other. The key is the topic's ([`TopicConfig::key`](crate::TopicConfig::key)),
     /// which must have one; records without a key come in no order. "Order by key" in `docs/queues.md` says what it costs.
     ///
+    /// **Where attempts are limited, records may be buried that were never tried**: once a quarter of the capacity waits behind keys
+    /// that have failed, further records of those keys become letters of the kind `"behind"`. To have them back, keep enough
+    /// [letters](crate::GroupConfig::letters), [with their records](crate::GroupConfig::bury_cloned). Where the retry is
+    /// [unlimited](crate::Retry::unlimited) they all wait, and in the end publishers do.
+    ///
     /// ```
     /// use ringlog::{Broker, GroupConfig, Order, Outcome, Record, TopicConfig};
     /// use std::sync::{Arc, Mutex};

@@ -237,7 +237,7 @@ impl Receipt {
         })
     }
 
-    /// The partition.
+    /// The partition. Of an empty batch, whose [offsets](Self::offsets) are empty and which settles nothing, it means nothing.
     pub fn partition(&self) -> u32 {
         self.partition
     }

@@ -102,6 +102,8 @@ impl<'a, T> Record<'a, T> {
 
     /// How many records this group lost right before this one, because they were overwritten or became too old before they
     /// were handed over, or by the group's [own rule](crate::GroupConfig::overflow): 0 where nothing is missing. See [`Gap`](crate::Gap).
+    ///
+    /// Not for adding up: if this record is lost in turn before it is done, the next one says these again, with it.
     pub fn lost_before(&self) -> u64 {
         self.lost
     }

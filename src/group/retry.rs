@@ -74,7 +74,7 @@ impl Retry {
 
     /// No limit: nothing is buried for failing, and the attempts given before do not count any more; the pauses stay. A record that
     /// always fails holds its partition for ever (its key, or only itself, where the group's [`Order`](crate::Order) says so), and
-    /// is seen in the lag.
+    /// is seen in the lag. Nor is anything buried for waiting behind it.
     pub fn unlimited(mut self) -> Self {
         self.attempts = None;
         self

@@ -50,6 +50,7 @@ mod tests;
 
 pub(super) use due::Ending;
 pub(super) use hand::{Grasp, Hand, Progress};
+pub(super) use keys::Behind;
 pub(super) use polled::Ask;
 pub(super) use pull::{Picked, Stall};
 pub(super) use task::ShareTask;
@@ -72,13 +73,13 @@ pub(super) struct Shared {
 
 impl Shared {
     /// Of a lane of so many records; `None` in partition order.
-    pub(super) fn new(order: Order, capacity: u64, gate: Arc<Gate>) -> Option<Self> {
+    pub(super) fn new(order: Order, behind: Behind, capacity: u64, gate: Arc<Gate>) -> Option<Self> {
         let keyed = match order {
             Order::Partition => return None,
             Order::Shared => false,
             Order::Key => true,
         };
-        let (failed, hands, tally) = (Failed::new(capacity, keyed), Mutex::default(), Tally::default());
+        let (failed, hands, tally) = (Failed::new(capacity, keyed, behind), Mutex::default(), Tally::default());
         Some(Shared { claims: Claims::new(capacity, gate), failed, hands, tally })
     }
 

@@ -93,15 +93,38 @@ fn behind_a_key_that_fails_some_wait_and_the_rest_is_buried_by_who_polls() {
 }
 
 #[test]
+fn where_retries_have_no_end_all_waits_behind_a_key_that_fails_and_nothing_is_buried() {
+    for capacity in [4, 5, 8, 200] {
+        let lab = Lab::new(1);
+        let ones: Vec<u64> = (0..capacity - 1).map(|n| 10 * n + 1).collect();
+        let (topic, group) = keyed(&lab, capacity as usize, GroupConfig::leased().order(Order::Key), &ones);
+        let mut consumer = group.consumer("c").unwrap();
+        consumer.try_poll(1).unwrap().nack(Failure::new("no")).unwrap();
+        let failing = consumer.try_poll(1).unwrap().detach();
+        topic.publish(2).unwrap();
+        let other = consumer.try_poll(9).unwrap();
+        assert_eq!((values(&other), group.stats().dead()), (vec![2], 0), "other keys go on");
+        other.ack().unwrap();
+        assert!(topic.publish(3).unwrap_err().full().is_some(), "the capacity is the bound");
+        drop(failing);
+        for one in ones {
+            let batch = consumer.try_poll(1).unwrap();
+            assert_eq!(values(&batch), [one]);
+            batch.ack().unwrap();
+        }
+        assert_eq!(super::figures(&group), (capacity, 0, capacity, 0));
+    }
+}
+
+#[test]
 fn of_each_key_one_is_polled_after_the_other_is_done() {
     let (records, keys) = if cfg!(miri) { (60, 5) } else { (3_000, 5) };
     let broker = Broker::new();
-    let topic =
-        TopicConfig::new().capacity(4 * records as usize).key(move |n: &u64| KEYS[(n % keys) as usize]).block(None);
+    let topic = TopicConfig::new().capacity(16).key(move |n: &u64| KEYS[(n % keys) as usize]).block(Some(60 * SECOND));
     let topic = broker.create_topic("keyed", topic).unwrap();
     let config = by_key(Retry::constant(1, Duration::ZERO).unlimited());
     let group = topic.group("g", config).unwrap();
-    // Nothing is buried because too much waits.
+    // More than a quarter of the capacity may wait behind keys that fail, and none of it is buried.
     let done: Vec<AtomicBool> = (0..records).map(|_| AtomicBool::new(false)).collect();
     let failed = AtomicBool::new(false);
     let works = |name: u64| {

@@ -348,6 +348,16 @@ impl Case {
         for name in self.twin.groups.keys() {
             self.compare_group(*name)?;
         }
+        self.compare_last_values()
+    }
+
+    fn compare_last_values(&self) -> Checked {
+        let Ok(values) = self.real.topic.last_values::<u64, u64>() else { return Ok(()) };
+        for key in 0..crate::own::KEYS {
+            let real = values.get(&key).map(|last| (last.position().partition, last.position().offset, *last));
+            same!(real, self.twin.latest.get(&key).copied(), "the last value of key {key}");
+        }
+        same!(values.iter().count(), self.twin.latest.len(), "how many keys have a last value");
         Ok(())
     }
 

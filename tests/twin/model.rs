@@ -25,6 +25,8 @@ pub(crate) struct Twin {
     pub(crate) stored_in: Vec<u32>,
     /// There was a group whose records wait in clones.
     pub(crate) clones_waited: bool,
+    /// Partition, offset and number of what was stored last of each key.
+    pub(crate) latest: BTreeMap<u64, (u32, u64, u64)>,
     robin: u64,
 }
 
@@ -43,6 +45,7 @@ impl Twin {
             now: 0,
             stored_in: Vec::new(),
             clones_waited: false,
+            latest: BTreeMap::new(),
             robin: 0,
         }
     }
@@ -122,6 +125,7 @@ impl Twin {
         log.promised = log.promised.max(offset.saturating_add(least.min(count.max(capacity / 8))));
         for serial in serials {
             let log = &mut self.logs[p as usize];
+            self.latest.insert(serial % crate::own::KEYS, (p, log.end(), *serial));
             log.serials.push(*serial);
             log.created.push(self.now);
             log.gone.push(None);

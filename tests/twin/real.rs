@@ -96,6 +96,8 @@ impl Real {
         let config = if setup.timed { config.timestamps(Timestamps::Coarse) } else { config };
         // Every second case keeps last values: publishing takes another way then.
         let config = if setup.seed % 2 == 0 { config } else { config.last_value(|event| event.serial) };
+        let (key, serial) = (|event: &Event| event.serial % KEYS, |event: &Event| event.serial);
+        let config = if setup.seed % 4 < 2 { config } else { config.last_value_by_key(key, serial) };
         let (topic, producer) = if setup.exclusive {
             let (topic, producer) = broker.create_exclusive("t", config).expect("good settings");
             (topic, Some(producer))

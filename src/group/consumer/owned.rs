@@ -20,6 +20,10 @@ pub struct OwnedRecord<T> {
     pub attempt: u32,
     /// When it was published, where the topic has [timestamps](crate::TopicConfig::timestamps).
     pub published_at: Option<Time>,
+    /// How many records the group lost right before this one; see [`Record::lost_before`](crate::Record::lost_before).
+    pub lost_before: u64,
+    /// Whether it is a letter that was [sent back](crate::Group::redrive), and so comes out of the order of offsets.
+    pub redriven: bool,
 }
 
 /// What [`Consumer::poll_owned`](crate::Consumer::poll_owned) gives: clones of the records, in order, and the receipt for them.
@@ -39,6 +43,8 @@ impl<T: Clone + Send + Sync + 'static> OwnedBatch<T> {
             offset: record.offset(),
             attempt: record.attempt(),
             published_at: record.published_at(),
+            lost_before: record.lost_before(),
+            redriven: record.is_redriven(),
         };
         let records = batch.iter().map(own).collect();
         OwnedBatch { records, receipt: batch.detach() }

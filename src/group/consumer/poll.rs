@@ -127,6 +127,23 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         Ok(OwnedBatch::of(self.poll(max, wait)?))
     }
 
+    /// As [`poll_owned`](Self::poll_owned); a `cancel` ends the wait as it does that of [`poll_or_cancel`](Self::poll_or_cancel).
+    ///
+    /// # Errors
+    ///
+    /// As [`poll`](Self::poll).
+    pub fn poll_owned_or_cancel(
+        &mut self,
+        max: usize,
+        wait: Duration,
+        cancel: &Canceller,
+    ) -> Result<OwnedBatch<T>, PollError>
+    where
+        T: Clone,
+    {
+        Ok(OwnedBatch::of(self.poll_or_cancel(max, wait, cancel)?))
+    }
+
     fn find(
         &mut self,
         max: usize,

@@ -22,7 +22,11 @@ impl Dealt {
     /// Over a ring of as many records as there are `keys`, all of them there.
     pub fn new(gate: Arc<Gate>, keys: &[Option<u64>]) -> Self {
         let capacity = keys.len() as u64;
-        Dealt { claims: Claims::new(capacity, gate), failed: Failed::new(capacity, true), keys: keys.into() }
+        Dealt {
+            claims: Claims::new(capacity, gate),
+            failed: Failed::new(capacity, true, super::keys::Behind::Bury),
+            keys: keys.into(),
+        }
     }
 
     /// As `keyed` claims records that nobody has had in hand, at most `most` of them.

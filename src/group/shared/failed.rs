@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 use super::super::claims::{Claim, Claims, Closed, RUN, Reset};
-use super::keys::{Change, Keys, Way};
+use super::keys::{Behind, Change, Keys, Way};
 use crate::seq::Seq;
 use crate::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use crate::sync::{Mutex, MutexGuard, lock};
@@ -93,8 +93,8 @@ impl All {
 
 impl Failed {
     /// Of a lane of so many records, in which each key is in order if `keyed`.
-    pub(super) fn new(capacity: u64, keyed: bool) -> Self {
-        let all = All { keys: keyed.then(|| Keys::new(capacity)), ..All::default() };
+    pub(super) fn new(capacity: u64, keyed: bool, behind: Behind) -> Self {
+        let all = All { keys: keyed.then(|| Keys::new(capacity, behind)), ..All::default() };
         Failed { keyed, all: Mutex::new(all), waiting: AtomicUsize::new(0), stays: AtomicBool::new(false) }
     }
 

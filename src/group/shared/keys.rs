@@ -16,7 +16,8 @@
 //! 1. Of a key, either records are in hand or the first one that waits is queued, and nothing else of it; if neither, it is not
 //!    in `busy`. While one is in hand to be buried behind a failure the first one stays queued, and may be handed out beside that.
 //! 2. What is dealt is parked only as long as fewer than a quarter of the capacity are: behind keys that have failed, and
-//!    behind keys that are only in hand, each counted by itself.
+//!    behind keys that are only in hand, each counted by itself. With [`Behind::Wait`] the first of these has no bound but the ring,
+//!    whose cursor does not pass what has failed.
 //! 3. `numbers` knows the key of every record that is in hand or waits, and that does not change, whatever the extractor says a second
 //!    time: nothing is learned while the cursor is being moved, and then only behind what is known, or from the next record to be
 //!    dealt on; nothing that is a ring or more before what was learned last.
@@ -67,6 +68,14 @@ pub(super) enum Way {
     Stay,
 }
 
+/// What becomes of further records of a key that has failed, once a quarter of the capacity waits behind such keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::group) enum Behind {
+    Bury,
+    /// For groups that never give up on a record that fails: nor do they on one that has not even been tried.
+    Wait,
+}
+
 /// A key that is busy.
 #[derive(Debug, Default)]
 struct Busy {
@@ -111,10 +120,11 @@ pub(super) struct Keys {
     /// How many are parked, behind failing keys and behind others.
     parked: [usize; 2],
     most: usize,
+    behind: Behind,
 }
 
 impl Keys {
-    pub(super) fn new(capacity: u64) -> Self {
+    pub(super) fn new(capacity: u64, behind: Behind) -> Self {
         let words = capacity.max(1).next_power_of_two();
         Keys {
             numbers: (0..words).map(|_| NONE).collect(),
@@ -124,6 +134,7 @@ impl Keys {
             busy: HashMap::default(),
             parked: [0; 2],
             most: usize::try_from(capacity / 4).unwrap_or(usize::MAX).max(1),
+            behind,
         }
     }
 
@@ -176,7 +187,7 @@ impl Keys {
     fn way_of_busy(&self, at: u64) -> Way {
         let Some(key) = self.busy.get(&self.of(at)) else { return Way::Park };
         let failing = key.failing > 0;
-        if self.parked[usize::from(failing)] < self.most {
+        if self.parked[usize::from(failing)] < self.most || (failing && self.behind == Behind::Wait) {
             Way::Park
         } else if failing && key.burying.is_none() {
             Way::Bury
@@ -260,7 +271,7 @@ impl Busy {
 
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests {
-    use super::{Change, Keys, NONE, UNKNOWN, Way, number};
+    use super::{Behind, Change, Keys, NONE, UNKNOWN, Way, number};
     use crate::seq::Seq;
 
     fn at(offset: u64) -> Seq {
@@ -268,7 +279,7 @@ mod tests {
     }
 
     fn keys(capacity: u64, numbers: &[u64]) -> Keys {
-        let mut keys = Keys::new(capacity);
+        let mut keys = Keys::new(capacity, Behind::Bury);
         keys.learn(at(0), numbers);
         keys
     }

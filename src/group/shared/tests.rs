@@ -28,7 +28,7 @@ fn lane(order: Order) -> Lane {
     let ring = Ring::new(Options::new(Capacity::new(4).unwrap(), Producers::Shared)).unwrap();
     let gate = ring.join(Start::Earliest, 1);
     (0..4).for_each(|n| ring.try_push(n).map(drop).unwrap());
-    Lane { shared: Shared::new(order, 4, gate.clone()).unwrap(), gate, ring }
+    Lane { shared: Shared::new(order, super::Behind::Bury, 4, gate.clone()).unwrap(), gate, ring }
 }
 
 impl Lane {
