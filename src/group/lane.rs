@@ -266,9 +266,12 @@ impl<T: Send + Sync + 'static> Lane<T> {
             let _control = lock(&self.control);
             let ended = self.word.end();
             let closed = self.shared.as_ref().filter(|_| ended).map(|shared| shared.claims.close());
-            if ended && self.loses {
-                // From here on no commit is stored; and the log forgets what it lost to a group that has left.
+            if ended && self.shared.is_none() {
+                // From here on no commit is stored: also who comes second to end the lane finds its figures final.
                 self.gate.bump();
+            }
+            if ended && self.loses {
+                // The log forgets what it lost to a group that has left.
                 let last = self.view();
                 self.over.get_or_init(|| last);
             }

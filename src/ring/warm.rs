@@ -21,7 +21,7 @@ use crate::ring::storage::LINE;
 /// The longest stretch. Further on the processor has noticed the stream and fetches ahead by itself.
 const MOST_BYTES: usize = 64 * LINE;
 /// Of a shorter stretch, a reader that keeps up takes most lines back before they are written. Checkers see every stretch.
-const LEAST_BYTES: usize = if cfg!(any(ringlog_loom, miri)) { 0 } else { 32 * LINE };
+const LEAST_BYTES: usize = if cfg!(any(ringlog_loom, miri)) { 1 } else { 32 * LINE };
 
 impl<T> Page<T> {
     /// Brings the lines of `count` slots of a bare page, from slot `from` on, to this core, where that pays.

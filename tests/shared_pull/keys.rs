@@ -223,3 +223,35 @@ fn what_was_claimed_behind_the_border_of_a_page_is_not_acknowledged_with_what_li
     behind.sort_unstable(); // what was given back has its turns with what is fresh
     assert_eq!((behind, group.lag()), ((PAGE..PAGE + 8).collect(), 0));
 }
+
+#[test]
+fn a_record_that_fails_for_ever_without_a_pause_lets_others_have_their_turn() {
+    for order in [Order::Key, Order::Shared] {
+        let lab = Lab::new(1);
+        let (_topic, group) = keyed(&lab, 8, GroupConfig::leased().order(order), &[1, 2, 3]);
+        let mut consumer = group.consumer("c").unwrap();
+        drop(consumer.try_poll(3).unwrap());
+        for _ in 0..6 {
+            let batch = consumer.try_poll(1).unwrap();
+            if values(&batch) == [1] { batch.nack(Failure::new("poison")) } else { batch.ack() }.unwrap();
+        }
+        assert_eq!(group.stats().acked(), 2, "{order:?}");
+    }
+}
+
+#[test]
+fn nor_does_it_keep_one_waiting_whose_pause_is_over() {
+    let lab = Lab::new(1);
+    let first_only = Retry::list(3, [SECOND, Duration::ZERO]).unlimited();
+    let (_topic, group) = keyed(&lab, 8, by_key(first_only), &[1, 2]);
+    let mut consumer = group.consumer("c").unwrap();
+    let mut fail = || {
+        let batch = consumer.try_poll(1).unwrap();
+        let value = values(&batch)[0];
+        batch.nack(Failure::new("no")).unwrap();
+        value
+    };
+    assert_eq!([fail(), fail()], [1, 2]);
+    lab.clock.advance(2 * SECOND);
+    assert_eq!([fail(), fail()], [1, 2]);
+}

@@ -154,8 +154,8 @@ impl<T: Send + Sync + 'static> Group<T> {
             return Err(None);
         }
         let lease = self.config.sharing.lease().map(|lease| lease.time);
-        let now = self.clock.now();
-        self.end_letter(lane, Some(me), now);
+        self.end_letter(lane, Some(me), self.clock.now());
+        let now = self.clock.now(); // anew: hooks may have taken their time
         let Entry { ticket: number, letter, value, failures, .. } = lane.redrives.post(me, now, lease)?;
         let from = Seq::new(letter.offset());
         let ticket = Ticket { holder: me, epoch: lane.gate.epoch(), from, to: from.plus(1) };

@@ -157,6 +157,7 @@ impl<T: Send + Sync + 'static> Group<T> {
             return None;
         }
         let next = self.lanes.iter().filter_map(|lane| self.watch_claims_of(lane, now)).min();
+        self.retire_when_empty(); // its last member may have left while the timer was seen at work
         // What is claimed from now on is not over before that.
         let soonest = self.config.sharing.lease().map(|lease| lease.time).into_iter().chain(self.straggler_age()).min();
         let soonest = now.after(soonest.unwrap_or(Duration::MAX));

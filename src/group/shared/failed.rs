@@ -23,8 +23,10 @@ pub(super) struct Failed {
 #[derive(Debug, Default)]
 struct All {
     entries: BTreeMap<u64, Entry>,
-    /// Those that wait, by the time when they are due; of those that have a key that is in order, its first.
-    queue: BTreeSet<(Time, u64)>,
+    /// Those that wait, in their turns; of those that have a key that is in order, its first.
+    queue: BTreeSet<Turn>,
+    /// When one was last taken from the queue.
+    taken_at: Time,
     /// Where keys are in order.
     keys: Option<Keys>,
 }
@@ -52,6 +54,22 @@ struct Entry {
     due: Option<Time>,
 }
 
+/// A record's place in the queue. One that fails again and again without a pause must not be the first for ever: from its second
+/// failure on it is due no earlier than it was taken, and of those due at one time it comes behind those that failed less often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Turn {
+    due: Time,
+    relapses: u32,
+    at: u64,
+}
+
+impl Entry {
+    /// Of the record at `at`, while it waits.
+    fn turn(&self, at: u64) -> Option<Turn> {
+        Some(Turn { due: self.due?, relapses: self.failures.saturating_sub(1), at })
+    }
+}
+
 const _: () = assert!(RUN <= 64, "a bit for each record of a claim");
 
 /// What a settlement did.
@@ -66,13 +84,12 @@ pub(super) struct Settlement {
 impl All {
     /// Puts in the queue what a change of its key put at the head.
     fn queue(&mut self, change: Change) -> bool {
-        let due = |at: &u64| self.entries.get(at).and_then(|entry| entry.due);
+        let turn = |at: u64| self.entries.get(&at)?.turn(at);
         if let Some(at) = change.out {
-            let Some(due) = due(&at) else { return false };
-            self.queue.remove(&(due, at));
+            let Some(turn) = turn(at) else { return false };
+            self.queue.remove(&turn);
         }
-        let Some((at, due)) = change.queued.and_then(|at| Some((at, due(&at)?))) else { return false };
-        self.queue.insert((due, at))
+        change.queued.and_then(turn).is_some_and(|turn| self.queue.insert(turn))
     }
 
     fn put(&mut self, at: Seq, entry: Entry) {
@@ -80,7 +97,7 @@ impl All {
         let fails = entry.failures > 0 && !failed;
         match self.keys.as_mut().and_then(|keys| keys.back(at, fails)) {
             Some(change) => _ = self.queue(change),
-            None => _ = self.queue.insert((entry.due.unwrap_or(Time::ZERO), at.get())),
+            None => self.queue.extend(entry.turn(at.get())),
         }
     }
 
@@ -137,6 +154,7 @@ impl Failed {
         if !claims.give_back(claim, at) {
             return false;
         }
+        let due = if failures > 1 { due.max(all.taken_at) } else { due };
         all.put(at, Entry { failures, epoch: claim.epoch(), due: Some(due) });
         self.set_stays(false);
         self.note(&all);
@@ -146,8 +164,9 @@ impl Failed {
     /// Claims the record that has been due for longest; with how often it has failed.
     pub(super) fn take(&self, claims: &Claims, now: Time) -> Option<(Claim, u32)> {
         let mut all = self.lock();
-        let &(due, at) = all.queue.first().filter(|(due, _)| *due <= now)?;
-        all.queue.remove(&(due, at));
+        let at = all.queue.first().filter(|turn| turn.due <= now)?.at;
+        all.queue.pop_first();
+        all.taken_at = now;
         self.note(&all);
         let entry = all.entries.get_mut(&at)?;
         entry.due = None;
@@ -227,12 +246,12 @@ impl Failed {
 
     /// The one that would be taken at `now`.
     pub(super) fn next(&self, now: Time) -> Option<u64> {
-        self.lock().queue.first().filter(|(due, _)| *due <= now).map(|(_, at)| *at)
+        self.lock().queue.first().filter(|turn| turn.due <= now).map(|turn| turn.at)
     }
 
     /// When the next one is due.
     pub(super) fn due(&self) -> Option<Time> {
-        if self.any() { self.lock().queue.first().map(|(due, _)| *due) } else { None }
+        if self.any() { self.lock().queue.first().map(|turn| turn.due) } else { None }
     }
 
     /// How often a record has failed, and when it is due if it waits.
@@ -244,7 +263,7 @@ impl Failed {
     /// or for what is in hand.
     pub(super) fn first(&self) -> Option<(u32, Time)> {
         let all = self.lock();
-        let (due, at) = all.queue.iter().min_by_key(|(_, at)| *at)?;
+        let Turn { due, at, .. } = all.queue.iter().min_by_key(|turn| turn.at)?;
         all.entries.get(at).map(|entry| (entry.failures, *due))
     }
 
