@@ -77,6 +77,9 @@ mod counter;
 mod faults;
 mod flaky;
 mod lab;
+#[cfg(all(feature = "internals", debug_assertions))]
+#[doc(hidden)]
+pub mod prebuilt;
 mod recorder;
 mod stuck;
 
