@@ -244,9 +244,11 @@ fn the_partitions_of_who_hangs_in_a_pool_go_to_another_member_there_and_come_bac
     for capacity in [1, 2, 16] {
         let setting = Setting::new(TopicConfig::new().partitions(4).capacity(capacity), leased());
         let deal = || setting.group.assignment().into_iter().map(|of| of.partitions).collect::<Vec<_>>();
-        while deal() != [[0, 2], [1, 3]] {
-            thread::yield_now(); // each has its own in hand
+        // Who hangs before it has handed a partition over keeps that one too, until its lease is over.
+        while setting.group.assignment().iter().any(|of| !of.coming.is_empty()) {
+            thread::yield_now();
         }
+        assert_eq!(deal(), [[0, 2], [1, 3]]);
         setting.topic.publish_to(0, 0).unwrap();
         assert_eq!(setting.next(), ("a", 0, 1));
         (1..4).for_each(|partition| _ = setting.topic.publish_to(partition, 0).unwrap());
