@@ -170,7 +170,8 @@ fn as_many_handlers_run_at_once_as_a_pool_has_threads() {
 #[test]
 fn who_has_much_to_do_does_not_keep_others_from_their_turn() {
     const TURN: u64 = 256;
-    let broker = Broker::with(BrokerConfig::new().clock(Arc::new(ManualClock::new())));
+    let clock = Arc::new(ManualClock::new());
+    let broker = Broker::with(BrokerConfig::new().clock(clock.clone()));
     let pool = one_thread();
     let seen = Arc::new(AtomicU64::new(0));
     let count = seen.clone();
@@ -193,6 +194,8 @@ fn who_has_much_to_do_does_not_keep_others_from_their_turn() {
             notes.lock().unwrap().push((turn / 3 + 1, seen.load(SeqCst)));
         }
     };
+    // Who stands by begins awake: until it rests there are two threads, and no order of turns between them.
+    clock.wait_for_sleepers(2);
     group.member("m").run(&pool).subscribe(handler).unwrap();
     broker.close(None);
     let late = late.lock().unwrap();
