@@ -1,5 +1,5 @@
 //! What a subscription costs, in bytes and in time, when there are many: `scale [topics|groups] [polled|pushed] [COUNT..]`,
-//! `scale churn [COUNT]`, `scale idle [COUNT..]`, `scale ends [COUNT..]`.
+//! `scale churn [COUNT]`, `scale ends [COUNT..]`, and against their bounds `scale P19 [COUNT..]` (idle) and `scale P22` (memory).
 //!
 //! Two shapes: so many topics of one subscription each, and one topic with so many subscriptions; a subscription is a group
 //! of one member, with nothing published. Members are consumers (`polled`), or handlers on an executor that steps nobody by
@@ -134,8 +134,47 @@ fn idle(count: usize) {
     let before = processor();
     std::thread::sleep(SPAN);
     let spent = (processor() - before).as_secs_f64() / SPAN.as_secs_f64();
-    println!("idle: {count:>7} members of a pool, {:.4} % of a processor", spent * 100.0);
+    judge(&format!("P19: {count} idle members of a pool, % of a processor"), spent * 100.0, [0.5, 0.01]);
     drop(members);
+}
+
+/// Prints a figure beside its bounds: the foundation, and the goal.
+fn judge(what: &str, figure: f64, bounds: [f64; 2]) {
+    let [foundation, goal] = bounds.map(|most| format!("{most} {}", if figure <= most { "holds" } else { "MISSED" }));
+    println!("{what:<72} {figure:>10.4}   foundation {foundation}, goal {goal}");
+}
+
+/// Bytes that are in use after `make` and were not before, for each of `count`.
+fn bytes_each(count: usize, make: impl FnOnce()) -> f64 {
+    let before = in_use();
+    make();
+    (in_use() - before) as f64 / count as f64
+}
+
+/// What a subscription in a pool takes once it has handled a record and rests, and a record beyond its value.
+fn memory() {
+    const COUNT: usize = 100_000;
+    const SLOTS: usize = 65_536;
+    // Nothing is given back while bytes are counted.
+    let (broker, pool) = (Broker::new(), Pool::new());
+    for shape in [1, COUNT] {
+        let topic = |n| broker.create_topic(&format!("t{shape}-{n}"), settings()).expect("a topic");
+        let topics: Vec<Topic<u64>> = (0..shape).map(topic).collect();
+        let each = bytes_each(COUNT, || {
+            for (n, topic) in (0..COUNT).zip(topics.iter().cycle()) {
+                group(topic, &format!("g{n}")).member("m").run(&pool).subscribe(|_| ()).expect("a member");
+            }
+            topics.iter().for_each(|topic| _ = topic.publish(1).expect("room"));
+            broker.drain(Duration::from_secs(600)).expect("drained");
+        });
+        judge(&format!("P22: a subscription, of {COUNT} on {shape} topics, bytes"), each, [512.0, 192.0]);
+    }
+    // Of values of no size all that is reserved is beyond them, spare pages included.
+    let config = || TopicConfig::<()>::new().capacity(SLOTS);
+    let shared = bytes_each(SLOTS, || drop(broker.create_topic("shared", config()).expect("a topic")));
+    let exclusive = bytes_each(SLOTS, || drop(broker.create_exclusive("exclusive", config()).expect("a topic")));
+    judge("P22: a record beyond its value, shared producers, bytes", shared, [16.0, 8.0]);
+    judge("P22: a record beyond its value, an exclusive producer, bytes", exclusive, [16.0, 8.0]);
 }
 
 /// What asking, draining and closing take where one topic has so many subscribers that lose by a rule of their own.
@@ -203,7 +242,10 @@ fn main() {
         let counts = if counts.is_empty() { &COUNTS } else { &*counts };
         return counts.iter().copied().for_each(ends);
     }
-    if has("idle") {
+    if has("P22") {
+        return memory();
+    }
+    if has("P19") {
         let counts = if counts.is_empty() { &[1, 100_000] } else { &*counts };
         return counts.iter().copied().for_each(idle);
     }
