@@ -100,10 +100,11 @@ impl<T: Send + Sync + 'static> Core<T> {
     }
 
     /// Routes and appends, waiting no longer than `block` says. Inlined, so that the value is built where it is routed
-    /// from, and then moved once.
+    /// from, and then moved once. `logs` are its own, by the shortest way.
     #[inline(always)]
     pub(crate) fn append(
         &self,
+        logs: &[Arc<Log<T>>],
         at: impl FnOnce(&T) -> u32,
         value: T,
         block: impl FnOnce(&Self) -> Option<Duration>,
@@ -111,7 +112,7 @@ impl<T: Send + Sync + 'static> Core<T> {
         let mut value = Some(value);
         let at = value.as_ref().map_or(0, at);
         if self.life.admits() && self.direct && !self.plans() {
-            if let Some(log) = self.logs.get(at as usize) {
+            if let Some(log) = logs.get(at as usize) {
                 if let Ok(appended) = log.offer(&mut value) {
                     return Ok(published(at, appended));
                 }

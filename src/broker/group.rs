@@ -8,8 +8,8 @@ use super::life::{BrokerState, Life};
 use super::member::NewMember;
 use super::topic::Topic;
 use crate::group::{
-    ControlError, Found, Group as Inner, GroupConfig, GroupError, GroupSpec, GroupStats, IntoOutcome, LaneStats,
-    Record, SeekTo, SubscribeError,
+    ControlError, Group as Inner, GroupConfig, GroupError, GroupSpec, GroupStats, Home, IntoOutcome, LaneStats, Record,
+    SeekTo, SubscribeError,
 };
 use crate::sync::Arc;
 use std::fmt;
@@ -71,11 +71,11 @@ impl<T: Send + Sync + 'static> Topic<T> {
             };
             let (mut made, mut gone) = (false, false);
             // A handle goes in, so that nothing of the user's is dropped while the list is being changed.
-            let settings = found.is_some().then(|| core.groups.settings(&config));
+            let spec = found.is_some().then(|| core.groups.alike(&config).unwrap_or_else(|| self.spec(config.clone())));
             let make = || {
                 (made, gone) = (found.is_some(), found.is_none());
-                let (found, settings) = found.zip(settings.clone()).ok_or_else(closed)?;
-                Inner::new(GroupSpec { found, ..self.spec(name, settings) })
+                let (found, spec) = found.zip(spec.clone()).ok_or_else(closed)?;
+                Inner::new(spec, name.into(), &core.logs, found)
             };
             // One that is just going does not go by its settings any more.
             let accept = |there: &Inner<T>| if there.is_retired() { Ok(()) } else { refuse(there) };
@@ -119,24 +119,21 @@ impl<T: Send + Sync + 'static> Topic<T> {
 }
 
 impl<T: Send + Sync + 'static> Topic<T> {
-    fn spec(&self, name: &str, config: Arc<GroupConfig<T>>) -> GroupSpec<T> {
+    fn spec(&self, config: GroupConfig<T>) -> Arc<GroupSpec<T>> {
         let core = &self.0;
         // The list holds the group, so the group holds it weakly.
         let topic = Arc::downgrade(core);
-        GroupSpec {
+        Arc::new(GroupSpec {
             topic: core.name.clone(),
-            name: name.into(),
-            logs: core.logs.to_vec(),
+            key: core.key.clone().filter(|_| config.is_by_key()),
             config,
-            key: core.key.clone(),
-            found: Found::default(),
             clock: core.life.clock().clone(),
             random: core.life.random().clone(),
             progress: core.life.progress().clone(),
             broker: core.life.id(),
-            closing: core.life.closing().clone(),
+            home: Home::new(core.name.clone(), core.life.closing().clone()),
             retire: Box::new(move |group| _ = topic.upgrade().map(|topic| topic.groups.remove(group))),
-        }
+        })
     }
 }
 
@@ -171,7 +168,7 @@ impl<T: Send + Sync + 'static> Group<T> {
 
     /// The settings it was made by.
     pub fn config(&self) -> &GroupConfig<T> {
-        self.inner.config()
+        &self.inner.config
     }
 
     /// Adds a member with a thread of its own, whose handler is called for one record at a time.

@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 use super::names::{Named, Names};
-use crate::group::{Group, GroupConfig, GroupError, context};
+use crate::group::{Group, GroupConfig, GroupError, GroupSpec, context};
 use crate::sync::cow::Cow;
 use crate::sync::trie::Trie;
 use crate::sync::{Arc, Weak};
@@ -16,7 +16,7 @@ struct List<T> {
     /// By the tags of their gates.
     by_gate: Trie<Arc<Group<T>>>,
     /// The settings of the one that was made last, as long as a group goes by them.
-    settings: Weak<GroupConfig<T>>,
+    settings: Weak<GroupSpec<T>>,
     closed: bool,
 }
 
@@ -54,11 +54,10 @@ impl<T: Send + Sync + 'static> Groups<T> {
         !self.are_all(|group| !of(group))
     }
 
-    /// Settings equal to `config`: those of the group that was made last, if they are; groups that are alike share them.
-    pub(crate) fn settings(&self, config: &GroupConfig<T>) -> Arc<GroupConfig<T>> {
+    /// The spec of the group that was made last, if its settings are equal to `config`: groups that are alike share it.
+    pub(crate) fn alike(&self, config: &GroupConfig<T>) -> Option<Arc<GroupSpec<T>>> {
         let last = self.0.load().settings.upgrade();
-        let alike = last.filter(|last| last.differs_in(config).is_none());
-        alike.unwrap_or_else(|| Arc::new(config.clone()))
+        last.filter(|last| last.config.differs_in(config).is_none())
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<Arc<Group<T>>> {
@@ -86,7 +85,7 @@ impl<T: Send + Sync + 'static> Groups<T> {
             }
             let (mut next, group) = (now.clone(), make()?);
             next.by_name.insert(group.clone());
-            next.settings = Arc::downgrade(group.config());
+            next.settings = Arc::downgrade(group.spec());
             group.gates().for_each(|tag| _ = next.by_gate.insert(tag, group.clone()));
             Ok((next, group))
         });

@@ -79,7 +79,7 @@ impl Broker {
     {
         let core = self.build(name, config, Producers::Shared)?;
         self.0.topics.insert(&core)?;
-        Ok(Topic(core))
+        Ok(Topic::of(core))
     }
 
     /// Makes a topic with one producer, which is faster and can publish in place; see [`Producer`].
@@ -99,7 +99,7 @@ impl Broker {
         self.0.topics.insert(&core)?;
         // Nobody has seen these logs before, so each still has its producer to give away.
         let producers = core.logs.iter().filter_map(LogProducer::new).collect();
-        Ok((Topic(core.clone()), Producer::new(core, producers)))
+        Ok((Topic::of(core.clone()), Producer::new(core, producers)))
     }
 
     /// The topic of that name, or a new one made by `config` if there is none. Atomic: of several at once one makes it
@@ -114,7 +114,7 @@ impl Broker {
     {
         loop {
             match self.0.topics.get(name) {
-                Ok(core) => return Ok(Topic(core)),
+                Ok(core) => return Ok(Topic::of(core)),
                 Err(LookupError::WrongType { topic, holds, asked }) => {
                     return Err(CreateError::WrongType { topic, holds, asked });
                 }
@@ -140,7 +140,7 @@ impl Broker {
                 let not_made = |why| LookupError::NotMade { topic: name.to_owned(), why: Box::new(why) };
                 self.topic_or_create(name, config).map_err(not_made)
             }
-            found => found.map(Topic),
+            found => found.map(Topic::of),
         }
     }
 

@@ -40,6 +40,7 @@ mod sight;
 mod subscription;
 mod timer;
 mod topic;
+mod way;
 mod why;
 
 pub use self::account::{Account, Behind, DrainError};

@@ -5,6 +5,7 @@ use super::batch::{self, Spoilt};
 use super::cancel::Patience;
 use super::core::{self, Core, Published, ctl};
 use super::error::{BatchError, PublishError, Share};
+use super::way::Way;
 use crate::log::Log;
 use crate::sync::Arc;
 use crate::time::Deadline;
@@ -19,7 +20,7 @@ use std::time::Duration;
 /// publish is visible to whoever receives the record.
 ///
 /// A handle stays valid after its topic was deleted or its broker closed; it then refuses to publish and says why.
-pub struct Topic<T>(pub(crate) Arc<Core<T>>);
+pub struct Topic<T>(pub(crate) Arc<Core<T>>, Option<Way<T>>);
 
 /// How publishes to a topic fared. Each only grows; read one after the other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,6 +36,20 @@ pub struct PublishCounts {
 }
 
 impl<T: Send + Sync + 'static> Topic<T> {
+    pub(super) fn of(core: Arc<Core<T>>) -> Self {
+        let way = Way::of(&core);
+        Self(core, way)
+    }
+
+    /// Its partitions, for a publish.
+    #[inline(always)]
+    fn approach(&self) -> &[Arc<Log<T>>] {
+        match &self.1 {
+            Some(way) => way.fetch(&self.0),
+            None => &self.0.logs,
+        }
+    }
+
     /// The name it was created under.
     pub fn name(&self) -> &str {
         &self.0.name
@@ -67,13 +82,13 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// ```
     #[inline(always)]
     pub fn publish(&self, value: T) -> Result<Published, PublishError<T>> {
-        self.0.append(|value| self.0.route(value), value, |core| core.block)
+        self.0.append(self.approach(), |value| self.0.route(value), value, |core| core.block)
     }
 
     /// Like [`Topic::publish`], but never waits.
     #[inline(always)]
     pub fn try_publish(&self, value: T) -> Result<Published, PublishError<T>> {
-        self.0.append(|value| self.0.route(value), value, |_| Some(Duration::ZERO))
+        self.0.append(self.approach(), |value| self.0.route(value), value, |_| Some(Duration::ZERO))
     }
 
     /// Like [`Topic::try_publish`], but wakes nobody, so that the call makes no system call: for real-time threads.
@@ -115,13 +130,13 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// allows.
     #[inline]
     pub fn publish_within(&self, value: T, limit: Duration) -> Result<Published, PublishError<T>> {
-        self.0.append(|value| self.0.route(value), value, |core| Some(core.no_longer_than(limit)))
+        self.0.append(self.approach(), |value| self.0.route(value), value, |core| Some(core.no_longer_than(limit)))
     }
 
     /// Like [`Topic::publish`], to a partition of the caller's choice; nothing is routed.
     #[inline]
     pub fn publish_to(&self, partition: u32, value: T) -> Result<Published, PublishError<T>> {
-        self.0.append(|_| partition, value, |core| core.block)
+        self.0.append(self.approach(), |_| partition, value, |core| core.block)
     }
 
     /// Stores many values: routed first, then one claim for each partition's share, in order of the partitions.
@@ -262,7 +277,7 @@ impl<T: Send + Sync + 'static> Core<T> {
 
 impl<T> Clone for Topic<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self(self.0.clone(), self.1.clone())
     }
 }
 

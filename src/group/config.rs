@@ -242,6 +242,11 @@ impl<T> GroupConfig<T> {
         Ok(())
     }
 
+    /// Whether the order of each key is kept, and no other.
+    pub(crate) fn is_by_key(&self) -> bool {
+        self.sharing.order == super::lease::Order::Key
+    }
+
     /// The first setting in which `other` differs; functions are equal when they are the same one.
     pub fn differs_in(&self, other: &Self) -> Option<&'static str> {
         if self.start != other.start {

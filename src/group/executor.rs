@@ -5,6 +5,7 @@
 use super::context::Id;
 use crate::log::Log;
 use crate::sync::Arc;
+use crate::sync::ahead::Footprint;
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::time::{Clock, Time};
 use crate::wait::{Event, WaitPolicy};
@@ -109,6 +110,8 @@ pub trait Task: Send {
     fn origin(&self, lane: usize) -> Arc<dyn Origin>;
     /// The next offset that a lane held by this task will hand over.
     fn next(&self, lane: usize) -> Option<u64>;
+    /// Adds the memory that the next step of a lane will touch, as far as that is known.
+    fn footprint(&self, _lane: usize, _to: &mut Footprint) {}
     /// The member's way of waiting.
     fn wait(&self) -> WaitPolicy;
     /// The clock that backoffs are measured on.

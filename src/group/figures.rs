@@ -61,7 +61,7 @@ impl<T: Send + Sync + 'static> Lane<T> {
     /// hand and what the partition can hold, whatever is published meanwhile.
     pub(super) fn view(&self) -> View {
         if let Some(last) = self.over.get() {
-            return *last;
+            return **last;
         }
         // In this order: what is done, taken or published meanwhile is not mistaken for a loss.
         let done = self.newest.as_ref().map_or(0, |newest| newest.done());

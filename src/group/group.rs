@@ -6,7 +6,7 @@ use super::context::{self, Id};
 use super::deal::Rings;
 use super::error::{ControlError, GroupError};
 use super::gap::Gap;
-use super::home::{Closing, Home};
+use super::home::Home;
 use super::lane::{Kind, Lane};
 use super::lease::Order;
 use super::letters::Letters;
@@ -25,79 +25,74 @@ use crate::sync::{Arc, Mutex, lock};
 use crate::time::{Clock, Random};
 use crate::wait::Event;
 use std::fmt;
+use std::ops::Deref;
 use std::sync::OnceLock;
 
-/// What a group needs from its topic and its broker.
+/// A group's settings, and what it needs from its topic and its broker. Groups of a topic that are alike share one.
+#[repr(C)]
 pub struct GroupSpec<T> {
-    /// The topic's name.
-    pub topic: Arc<str>,
-    /// The group's name.
-    pub name: Arc<str>,
-    /// The topic's partitions.
-    pub logs: Vec<Arc<Log<T>>>,
-    /// The settings, which groups that are alike may share.
-    pub config: Arc<GroupConfig<T>>,
-    /// The key of a record, if records of the topic have keys.
-    pub key: Option<KeyOf<T>>,
-    /// Where it begins.
-    pub found: Found,
-    /// The broker's clock.
-    pub clock: Arc<dyn Clock>,
-    /// The broker's dice.
-    pub random: Arc<dyn Random>,
     /// Notified on every commit, skip and hand-over: for those who wait for a group to get somewhere.
-    pub progress: Arc<Event>,
+    pub(crate) progress: Arc<Event>,
     /// The broker, for [`context::inside`].
-    pub broker: Id,
-    /// Whether the broker is closing.
-    pub closing: Closing,
-    /// Takes the group off the list of its topic; called when the last member of an ephemeral group has left.
-    pub retire: Retire<T>,
+    pub(crate) broker: Id,
+    pub(crate) topic: Arc<str>,
+    /// The key of a record, if records of the topic have keys and the group keeps the order of each.
+    pub(crate) key: Option<KeyOf<T>>,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) random: Arc<dyn Random>,
+    /// Takes a group off the list of its topic; called when the last member of an ephemeral group has left.
+    pub(crate) retire: Retire<T>,
+    pub(crate) home: Home,
+    pub(crate) config: GroupConfig<T>,
 }
 
 /// The key of a record as a number; `None`: it has none. Keys with one number are one key. User code.
 pub type KeyOf<T> = Arc<dyn Fn(&T) -> Option<u64> + Send + Sync>;
 
-/// See [`GroupSpec::retire`].
+/// Takes a group off the list of its topic.
 pub type Retire<T> = Box<dyn Fn(&Group<T>) + Send + Sync>;
 
 impl<T> fmt::Debug for GroupSpec<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GroupSpec({}/{})", self.topic, self.name)
+        write!(f, "GroupSpec({})", self.topic)
     }
 }
 
-/// A consumer group of one topic.
+/// A consumer group of one topic; it gives way to its spec. What every step reads comes first, in both.
+#[repr(C)]
 pub struct Group<T> {
-    pub(super) topic: Arc<str>,
-    pub(super) name: Arc<str>,
-    pub(super) config: Arc<GroupConfig<T>>,
-    /// Where it keeps the order of each key.
-    pub(super) key: Option<KeyOf<T>>,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) random: Arc<dyn Random>,
-    pub(super) progress: Arc<Event>,
-    pub(super) broker: Id,
-    pub(super) lanes: Vec<Arc<Lane<T>>>,
-    pub(super) letters: Letters,
+    spec: Arc<GroupSpec<T>>,
     /// At most this many finished records are uncommitted: an eighth of the capacity.
     pub(super) commit_bound: usize,
-    pub(super) home: Home,
+    pub(super) name: Arc<str>,
+    pub(super) lanes: Box<[Arc<Lane<T>>]>,
+    pub(super) letters: Letters,
     pub(super) roster: Mutex<Roster>,
     pub(super) bad_deals: AtomicU64,
-    /// Called when the last member of an ephemeral group has left: takes it off its topic's list.
-    pub(super) retire: Retire<T>,
     pub(super) saved: Saved,
     pub(super) raised: Raised,
     /// Its entry among the groups that are no more.
     pub(super) accounted: OnceLock<()>,
 }
 
+impl<T> Deref for Group<T> {
+    type Target = GroupSpec<T>;
+
+    #[inline]
+    fn deref(&self) -> &GroupSpec<T> {
+        &self.spec
+    }
+}
+
 impl<T: Send + Sync + 'static> Group<T> {
-    /// Makes the group and its lanes; from now on it gates.
-    pub fn new(spec: GroupSpec<T>) -> Result<Arc<Self>, GroupError> {
-        let GroupSpec { topic, name, logs, config, key, found, clock, random, progress, broker, closing, retire } =
-            spec;
+    /// Makes the group and a lane on each of `logs`, where it was `found` to begin; from now on it gates.
+    pub fn new(
+        spec: Arc<GroupSpec<T>>,
+        name: Arc<str>,
+        logs: &[Arc<Log<T>>],
+        found: Found,
+    ) -> Result<Arc<Self>, GroupError> {
+        let (topic, GroupSpec { config, key, clock, .. }) = (spec.topic.clone(), &*spec);
         if let Err(reason) = name::check(&name) {
             return Err(GroupError::Name { topic, reason });
         }
@@ -110,13 +105,12 @@ impl<T: Send + Sync + 'static> Group<T> {
         if shares && logs.iter().any(|log| log.sheds()) {
             return Err(GroupError::Sheds { topic, group: name });
         }
-        let key = key.filter(|_| config.sharing.order == Order::Key);
         if config.sharing.order == Order::Key && key.is_none() {
             return Err(GroupError::NoKeys { topic, group: name });
         }
-        config.overflow.fits(&topic, &name, &logs)?;
+        config.overflow.fits(&topic, &name, logs)?;
         let behind = if config.retry.attempts().is_some() { Behind::Bury } else { Behind::Wait };
-        let lanes = logs.into_iter().zip(0..).map(|(log, partition)| {
+        let lanes = logs.iter().cloned().zip(0..).map(|(log, partition)| {
             let start = start_in(&log, config.start, found.place(partition));
             let lease = config.sharing.lease().filter(|_| !shares).map(|lease| (lease, clock.clone()));
             let kind = Kind { order: config.sharing.order, behind, overflow: config.overflow.clone() };
@@ -127,21 +121,13 @@ impl<T: Send + Sync + 'static> Group<T> {
             lanes,
             letters: Letters::new(config.letters),
             commit_bound: usize::try_from(eighth).unwrap_or(usize::MAX).max(1),
-            home: Home { topic: topic.clone(), closing, term: None, loan: None, grasp: None },
             saved: Saved::new(found.stored, found.now, &config.storing),
             raised: Raised::default(),
             accounted: OnceLock::new(),
             roster: Mutex::new(Roster::default()),
             bad_deals: AtomicU64::new(0),
-            retire,
-            topic,
             name,
-            config,
-            key,
-            clock,
-            random,
-            progress,
-            broker,
+            spec,
         }))
     }
 
@@ -155,9 +141,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         &self.name
     }
 
-    /// The settings.
-    pub fn config(&self) -> &Arc<GroupConfig<T>> {
-        &self.config
+    /// What it shares with its like.
+    pub fn spec(&self) -> &Arc<GroupSpec<T>> {
+        &self.spec
     }
 
     /// Whether the group is this one for settings `config`; names the first that differs.

@@ -50,7 +50,7 @@ impl Closing {
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Home {
+pub(crate) struct Home {
     pub(super) topic: Arc<str>,
     pub(super) closing: Closing,
     /// The lease of the run in hand, where there is one.
@@ -62,9 +62,14 @@ pub(super) struct Home {
 }
 
 impl Home {
+    /// Of the records of a topic, under no lease.
+    pub(crate) fn new(topic: Arc<str>, closing: Closing) -> Self {
+        Home { topic, closing, term: None, loan: None, grasp: None }
+    }
+
     /// The same, for runs under a lease.
     pub(super) fn of_its_own(&self) -> Self {
-        Home { topic: self.topic.clone(), closing: self.closing.clone(), term: None, loan: None, grasp: None }
+        Home::new(self.topic.clone(), self.closing.clone())
     }
 
     /// The same, for what a member of a work queue has in hand under a lease.

@@ -19,6 +19,7 @@ use super::word::{LaneWord, MemberId, Word};
 use crate::log::{self, Log};
 use crate::ring::{Gate, Peek, Reader, Start};
 use crate::seq::Seq;
+use crate::sync::ahead::Footprint;
 use crate::sync::rare::Rare;
 use crate::sync::{Arc, Mutex, lock};
 use crate::time::{Clock, Time};
@@ -42,7 +43,7 @@ pub(super) struct Lane<T> {
     pub(super) newest: Option<Arc<Newest<T>>>,
     pub(super) counters: Counters,
     /// What was to be seen when the lane ended, where records may be lost.
-    pub(super) over: OnceLock<View>,
+    pub(super) over: OnceLock<Box<View>>,
     /// Up to where records were in hand when commits were refused from then on.
     pub(super) stopped: OnceLock<Seq>,
     /// The state, while nobody holds the lane (word inv. 2), or a consumer does.
@@ -85,7 +86,7 @@ pub(super) struct Held<T> {
     /// Records behind `next` may have failed before, in a consumer's hands: then they are handed over one by one.
     pub(super) carries: bool,
     /// What the group had missed when it was made, if that has not been told.
-    pub(super) untold: Option<log::Gap>,
+    pub(super) untold: Option<Box<log::Gap>>,
     /// Of how many the group has been told that the cursor was lifted over them.
     pub(super) lifted: u64,
     /// How many records are handed over between two looks at the clock.
@@ -183,7 +184,7 @@ impl<T: Send + Sync + 'static> Lane<T> {
         let begun = stored.map_or(next, |stored| Seq::new(stored.min(next.get())));
         let counters = Counters::default();
         counters.skipped.add(next.since(begun));
-        let untold = (begun != next).then_some(log::Gap { from: begun, to: next, expired: 0, conflated: 0 });
+        let untold = (begun != next).then(|| Box::new(log::Gap { from: begun, to: next, expired: 0, conflated: 0 }));
         let mut reader = log.reader(next).covered_by(gate.clone());
         reader.release();
         let (failures, due, single_until, lost) = (0, None, Seq::ZERO, next.since(begun));
@@ -245,6 +246,16 @@ impl<T: Send + Sync + 'static> Lane<T> {
         word.ok().map(Word::owner)
     }
 
+    /// Adds what a step touches that has `held` in hand.
+    pub(super) fn footprint(&self, held: Option<&Held<T>>, to: &mut Footprint) {
+        let Some(held) = held else { return };
+        to.add(self);
+        to.add(held);
+        to.add(&*self.gate);
+        self.log.footprint(to);
+        held.reader.footprint(to);
+    }
+
     /// Commits over a gap and counts it. False: the cursor was moved meanwhile.
     pub(super) fn pass(&self, epoch: u32, gap: &log::Gap) -> bool {
         let passed = {
@@ -273,7 +284,7 @@ impl<T: Send + Sync + 'static> Lane<T> {
             if ended && self.loses {
                 // The log forgets what it lost to a group that has left.
                 let last = self.view();
-                self.over.get_or_init(|| last);
+                self.over.get_or_init(|| Box::new(last));
             }
             (ended, closed)
         };
@@ -299,7 +310,7 @@ impl<T: Send + Sync + 'static> Lane<T> {
 
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests {
-    use super::super::{Closing, Found, Group, GroupConfig, GroupSpec, Join, Run};
+    use super::super::{Closing, Found, Group, GroupConfig, GroupSpec, Home, Join, Run};
     use super::Id;
     use crate::log::{Log, LogConfig, Retain};
     use crate::ring::Producers;
@@ -315,13 +326,11 @@ mod tests {
         let log = Log::new(config, clock.clone()).unwrap();
         log.try_append(1).unwrap();
         let (progress, broker) = (Arc::new(Event::new(Wake::All)), Id::fresh());
-        let (topic, name, config) = ("t".into(), "g".into(), Arc::new(GroupConfig::earliest()));
-        let random = Arc::new(SeededRandom::new(1));
-        let (logs, key, found, closing) = (vec![log], None, Found::default(), Closing::default());
+        let (topic, config, key) = ("t".into(), GroupConfig::earliest(), None);
+        let (random, home) = (Arc::new(SeededRandom::new(1)), Home::new("t".into(), Closing::default()));
         let retire = Box::new(|_: &Group<u64>| ());
-        let spec =
-            GroupSpec { topic, name, logs, config, key, found, clock, random, progress, broker, closing, retire };
-        Group::new(spec).unwrap()
+        let spec = GroupSpec { topic, config, key, clock, random, progress, broker, home, retire };
+        Group::new(Arc::new(spec), "g".into(), &[log], Found::default()).unwrap()
     }
 
     // The member is halted between the word, in which the lane is not over, and the gate, which already is in the epoch

@@ -3,6 +3,7 @@
 
 use super::contain::{contain, drop_contained};
 use super::outcome::Failure;
+use crate::sync::rare::Rare;
 use crate::sync::{Arc, Mutex, lock};
 use crate::time::Time;
 use std::any::Any;
@@ -205,7 +206,7 @@ impl fmt::Display for Letter {
 #[derive(Debug)]
 pub(super) struct Letters {
     capacity: usize,
-    kept: Mutex<Kept>,
+    kept: Rare<Mutex<Kept>>,
 }
 
 #[derive(Debug, Default)]
@@ -229,7 +230,7 @@ impl Kept {
 
 impl Letters {
     pub(super) fn new(capacity: usize) -> Self {
-        Letters { capacity, kept: Mutex::new(Kept::default()) }
+        Letters { capacity, kept: Rare::default() }
     }
 
     /// Adds a letter. The oldest goes when there is no room: it is counted, and returned to be told of and dropped where no
@@ -287,17 +288,17 @@ impl Letters {
 
     /// Copies of all letters, oldest first.
     pub(super) fn all(&self) -> Vec<Letter> {
-        lock(&self.kept).letters.iter().cloned().collect()
+        self.kept.get().map_or_else(Vec::new, |kept| lock(kept).letters.iter().cloned().collect())
     }
 
     /// How many letters there are.
     pub(super) fn len(&self) -> usize {
-        lock(&self.kept).letters.len()
+        self.kept.get().map_or(0, |kept| lock(kept).letters.len())
     }
 
     /// How many letters went because there was no room.
     pub(super) fn lost(&self) -> u64 {
-        lock(&self.kept).lost
+        self.kept.get().map_or(0, |kept| lock(kept).lost)
     }
 }
 

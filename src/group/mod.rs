@@ -78,6 +78,7 @@ pub use fence::FencedBy;
 pub use gap::Gap;
 pub use group::{Group, GroupSpec, KeyOf, Retire};
 pub use home::Closing;
+pub(crate) use home::Home;
 pub use hung::Expired;
 pub use inbox::{Ends, Inbox};
 pub use join::Join;

@@ -107,7 +107,7 @@ impl<T: Send + Sync + 'static> Lane<T> {
         let lifted = if self.loses { held.lifted_over(&self.gate) } else { None };
         let at = Cursor { committed: held.next, epoch: held.epoch };
         flight.open(me, at, held.failures, held.due, held.lost, retry);
-        Some([held.untold.take(), lifted])
+        Some([held.untold.take().map(|gap| *gap), lifted])
     }
 
     /// Lets the lane go, with nothing in flight; says whose it is now.

@@ -16,7 +16,7 @@ pub(super) struct Member {
     /// Who steps its lanes: one for all, or one for each partition.
     pub(super) seats: Arc<[Arc<dyn Seat>]>,
     /// The partitions that it wants, and no others; empty: it takes what it is given.
-    pub(super) only: Arc<[u32]>,
+    pub(super) only: Box<[u32]>,
     /// Set when it is told to leave.
     pub(super) left: Arc<AtomicBool>,
     /// How many tasks it still has: one for each seat.

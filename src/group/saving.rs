@@ -11,6 +11,7 @@ use super::error::{GroupError, StoreFailure};
 use super::gap::Hook;
 use super::offset_store::{GroupOffset, OffsetStore, StoreError};
 use super::outcome::Failure;
+use crate::sync::rare::Rare;
 use crate::sync::{Arc, Mutex, lock, thread_number};
 use crate::time::Time;
 use crate::wait::Sleeper;
@@ -156,7 +157,8 @@ fn called<R>(store: impl FnOnce() -> Result<R, StoreError>) -> Result<R, String>
 
 /// What has been saved, and who is at it.
 pub(super) struct Saved {
-    state: Mutex<State>,
+    /// Where there is a store.
+    state: Rare<Mutex<State>>,
 }
 
 #[derive(Default)]
@@ -175,13 +177,21 @@ struct State {
 impl Saved {
     /// As it was loaded, at `now`.
     pub(super) fn new(stored: Vec<Option<u64>>, now: Time, storing: &Storing) -> Self {
-        Saved { state: Mutex::new(State { stored, due: now.after(storing.every), ..State::default() }) }
+        let saved = Saved { state: Rare::default() };
+        if storing.store.is_some() {
+            *lock(&saved.state) = State { stored, due: now.after(storing.every), ..State::default() };
+        }
+        saved
+    }
+
+    /// The thread that is at it.
+    fn busy(&self) -> Option<u64> {
+        lock(self.state.get()?).busy
     }
 
     /// How many saves succeeded, and how many failed.
     pub(super) fn counts(&self) -> (u64, u64) {
-        let state = lock(&self.state);
-        (state.saves, state.failed)
+        self.state.get().map(lock).map_or((0, 0), |state| (state.saves, state.failed))
     }
 }
 
@@ -278,7 +288,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// The same, and when it returns it has been done. From the store or its hook it does nothing.
     pub fn save(&self) -> Result<(), StoreFailure> {
         let Some(store) = &self.config.storing.store else { return Ok(()) };
-        let busy = || lock(&self.saved.state).busy;
+        let busy = || self.saved.busy();
         loop {
             if lock(&self.saved.state).begin() {
                 return self.save_begun(&**store);
@@ -292,12 +302,12 @@ impl<T: Send + Sync + 'static> Group<T> {
 
     /// Whether nobody is saving, but for the store, or its hook, that asks.
     pub fn is_saved(&self) -> bool {
-        lock(&self.saved.state).busy.is_none_or(|busy| busy == thread_number())
+        self.saved.busy().is_none_or(|busy| busy == thread_number())
     }
 
     /// Whether the store, or its hook, asks: this thread is saving, further up.
     pub fn is_saving_here(&self) -> bool {
-        lock(&self.saved.state).busy == Some(thread_number())
+        self.saved.busy() == Some(thread_number())
     }
 
     /// Saves if it is time to, and says when it is the next time; `None` if it never is.

@@ -39,6 +39,7 @@ use super::settle::{Ran, commit, finish, settle};
 use super::word::{MemberId, Word};
 use crate::log::Read;
 use crate::sync::Arc;
+use crate::sync::ahead::Footprint;
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::time::{Clock, Ticks, ticks, ticks_in};
 use crate::wait::{Event, WaitPolicy};
@@ -303,6 +304,15 @@ impl<T: Send + Sync + 'static, D: Deliver<T>> Task for MemberTask<T, D> {
         let Slot { lane, held, .. } = &self.slots[index];
         let next = held.as_ref()?.next.get();
         Some(if lane.word.load().redrives() { lane.redrives.next().unwrap_or(next) } else { next })
+    }
+
+    fn footprint(&self, index: usize, to: &mut Footprint) {
+        let slot = &self.slots[index];
+        to.add(slot);
+        to.add(&self.group.commit_bound);
+        to.add(&self.group.progress);
+        to.add(&*self.left);
+        slot.lane.footprint(slot.held.as_deref(), to);
     }
 
     fn wait(&self) -> WaitPolicy {

@@ -99,6 +99,7 @@ pub struct Log<T> {
     /// Nothing is done behind an append but to tell those who wait for records.
     plain: AtomicBool,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) tally: Tally,
     not_empty: Event,
     not_full: Event,
     pub(super) gates: Gates,
@@ -106,7 +107,6 @@ pub struct Log<T> {
     pub(super) wary: AtomicU64,
     /// Sleepers of appends that have waited, for the next that must.
     pub(super) sleepers: Mutex<Vec<Sleeper>>,
-    pub(super) tally: Tally,
     pub(super) handout: Handout<T>,
 }
 

@@ -5,6 +5,7 @@ use super::Log;
 use crate::{
     ring::{Fenced, Gate, Moved, Peek, Reader, Run},
     seq::Seq,
+    sync::ahead::Footprint,
 };
 
 /// What a reader finds at its position.
@@ -80,7 +81,7 @@ impl<T: Send + Sync + 'static> Log<T> {
     /// What there is to read for `reader`: at most `max` records (at least one).
     ///
     /// Where records are lost before they are read, the loss is found here, in its place among the records.
-    #[inline]
+    #[inline(always)]
     pub fn read<'r>(&self, reader: &'r mut Reader<T>, max: usize) -> Read<'r, T> {
         self.look();
         let from = reader.position();
@@ -119,6 +120,11 @@ impl<T: Send + Sync + 'static> Log<T> {
     #[inline]
     pub fn gone_on(&self, from: Seq, to: Seq) {
         self.ring().release(from, to);
+    }
+
+    /// Adds what is touched of it by who reads, commits and waits for more.
+    pub fn footprint(&self, to: &mut Footprint) {
+        to.add_bytes(self, std::mem::offset_of!(Self, gates));
     }
 
     /// A reader at `at`. Where it reads what no gate protects it may be lapped.

@@ -13,7 +13,7 @@ use crate::seq::{Seq, Stamped};
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::atomic::{AtomicBool, AtomicU64};
 use crate::sync::{Arc, explore};
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 
 /// What a cursor holds producers back by.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,7 +62,9 @@ pub struct Gate {
     tag: u64,
     /// Its number in the order in which they came in.
     number: u64,
-    gating: Gating,
+    /// Its [`Gating`], taken apart so that all of it is one line.
+    holds_back: bool,
+    may_wait: Option<NonZeroU32>,
     /// Up to where records are in hand, under which epoch.
     hand: AtomicU64,
     /// How many records it was lifted over, and where it was lifted to last.
@@ -81,7 +83,10 @@ impl Gate {
         let [word, hand] = std::array::from_fn(|_| AtomicU64::new(Stamped::new(at, 0).word()));
         let [lifted, lifted_to] = std::array::from_fn(|_| AtomicU64::new(0));
         let gone = AtomicBool::new(false);
-        Self { word, tail, tag, number, gating, hand, lifted, lifted_to, gone }
+        let holds_back = gating != Gating::Follows;
+        // No ring holds as many as are cut off here.
+        let may_wait = gating.waiting().and_then(|most| NonZeroU32::new(most.try_into().unwrap_or(u32::MAX)));
+        Self { word, tail, tag, number, holds_back, may_wait, hand, lifted, lifted_to, gone }
     }
 
     /// Its number in the order in which they came into its ring.
@@ -92,13 +97,17 @@ impl Gate {
     /// Whether producers wait for it. Those that they do not wait for may be overtaken.
     #[inline]
     pub fn holds_back(&self) -> bool {
-        self.gating != Gating::Follows
+        self.holds_back
     }
 
     /// What it holds producers back by.
     #[inline]
     pub fn gating(&self) -> Gating {
-        self.gating
+        match self.may_wait {
+            Some(most) => Gating::Waiting(most.into()),
+            None if self.holds_back => Gating::Uncommitted,
+            None => Gating::Follows,
+        }
     }
 
     /// How many records from `here` on it leaves room for, on a ring of `capacity`, of which those below `floor` count for
@@ -106,7 +115,7 @@ impl Gate {
     /// again.
     pub(super) fn room(&self, here: Seq, floor: Seq, capacity: u64) -> (u64, u64) {
         let room = |at: Seq, most: u64| most.saturating_sub(here.lag_behind(at.later(floor)));
-        match self.gating {
+        match self.gating() {
             Gating::Follows => (capacity, capacity),
             Gating::Uncommitted => {
                 let room = room(self.read().widen(here), capacity);

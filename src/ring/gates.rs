@@ -158,7 +158,8 @@ impl Narrowest {
     }
 
     /// How many of the records from `here` on there is room for at least, under the stamp of `granted`.
-    fn at_least(&self, granted: Stamped, here: Seq, capacity: u64) -> u64 {
+    #[inline]
+    pub(super) fn at_least(&self, granted: Stamped, here: Seq, capacity: u64) -> u64 {
         // ORD(limit:A) Acquire: what the groups did before the commits that made the room. Pairs with ORD(limit:B).
         let limit = Stamped::from_word(self.limit.load(Acquire));
         let room = limit.ahead_of(here);
@@ -202,9 +203,9 @@ impl Narrowest {
         if gates.gating.len() > 1 {
             // ORD(narrowest:B) Relaxed: the same.
             self.number.store(narrowest, Relaxed);
-            // ORD(limit:B) Release: what the gates showed, for whoever goes by the limit. Pairs with ORD(limit:A).
-            self.limit.store(granted.at(here.plus(sure)).word(), Release);
         }
+        // ORD(limit:B) Release: what the gates showed, for whoever goes by the limit. Pairs with ORD(limit:A).
+        self.limit.store(granted.at(here.plus(sure)).word(), Release);
         least
     }
 

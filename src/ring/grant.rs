@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 use crate::ring::gate::FAR;
+use crate::ring::shared::AHEAD;
 use crate::ring::table::{Found, Table};
 use crate::ring::{Body, Producers, Why};
 use crate::seq::Stamped;
@@ -76,6 +77,11 @@ impl<T: Send + Sync + 'static> Body<T> {
         let (here, capacity, floor) = (self.tail.seq(nth), self.geometry.capacity(), self.floor_seq());
         let wanted = (count, capacity.eighth());
         let narrowest = &self.producing.narrowest;
+        let known = narrowest.at_least(granted, here, capacity.get());
+        if known >= count.max(capacity.eighth()) {
+            passed("by the limit");
+            return known;
+        }
         self.gates.read(|gates| narrowest.allowed(gates, granted, (here, floor), capacity.get(), wanted))
     }
 
@@ -119,6 +125,10 @@ impl<T: Send + Sync + 'static> Body<T> {
                 Found::Missing(old) => old,
             };
             let spare = self.pages.spare(&self.holds).map_err(|_| Why::OutOfMemory)?;
+            if self.producers() == Producers::Shared {
+                // No claim comes before these slots on their page that would ask for them.
+                (0..AHEAD.min(self.geometry.slots())).for_each(|slot| self.pages.page(spare).prefetch(slot));
+            }
             if self.lossy || self.is_prompt() {
                 self.lift_floor(self.geometry.first_mapped(page));
             }

@@ -12,16 +12,15 @@
 #![forbid(unsafe_code)]
 
 use crate::ring::chunks::Chunks;
+use crate::sync::Mutex;
+use crate::sync::ahead::Address;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
-use crate::sync::{CachePadded, Mutex};
 
-/// What a reader looks at. Written by its reader only.
+/// What a reader looks at. Written by its reader only, in a line of its own.
 #[derive(Debug, Default)]
-pub(super) struct Hold(CachePadded<Words>);
-
-#[derive(Debug, Default)]
-struct Words {
+#[repr(align(64))]
+pub(super) struct Hold {
     /// The physical page, plus one; 0 for none.
     page: AtomicU32,
     /// On prompt rings: the position of the first record in hand, plus one; 0 for none.
@@ -34,44 +33,44 @@ impl Hold {
     /// Announces physical page `page`. It is held once the caller has fenced and found it still in the table.
     pub(super) fn announce(&self, page: u16) {
         // ORD(announce:A) Release: what we read on the page that this store lets go. Pairs with ORD(needed:A).
-        self.0.page.store(u32::from(page) + 1, Release);
+        self.page.store(u32::from(page) + 1, Release);
     }
 
     /// Lets go.
     pub(super) fn clear(&self) {
         // ORD(let_go:A) Release: what we read on the page that this store lets go. Pairs with ORD(needed:A).
-        self.0.page.store(0, Release);
+        self.page.store(0, Release);
     }
 
     /// The records from `position` on, to the end of their page, are in hand, once the caller has fenced and found its
     /// cursor there.
     pub(super) fn take_in_hand(&self, position: u64) {
         // ORD(take_in_hand:A) Release: what we read of earlier records is over for who sees this. Pairs with ORD(hand:A).
-        self.0.hand.store(position + 1, Release);
+        self.hand.store(position + 1, Release);
     }
 
     /// Nothing is in hand.
     pub(super) fn put_down(&self) {
         // ORD(put_down:A) Release: what we read of the records that were in hand. Pairs with ORD(hand:A).
-        self.0.hand.store(0, Release);
+        self.hand.store(0, Release);
     }
 
     fn hand(&self) -> Option<u64> {
         // ORD(hand:A) Acquire: who drops the records comes after what the reader read. Pairs with ORD(take_in_hand:A)
         // and ORD(put_down:A).
-        self.0.hand.load(Acquire).checked_sub(1)
+        self.hand.load(Acquire).checked_sub(1)
     }
 
     /// What the reader's owner calls it.
     pub(super) fn say(&self, tag: Option<u64>) {
         // ORD(say:A) Relaxed: see the table.
-        self.0.tag.store(tag.map_or(0, |tag| tag.wrapping_add(1)), Relaxed);
+        self.tag.store(tag.map_or(0, |tag| tag.wrapping_add(1)), Relaxed);
     }
 
     fn names(&self, page: u16) -> bool {
         // ORD(needed:A) Acquire: the next writers come after what the reader read. Pairs with ORD(announce:A)
         // and ORD(let_go:A).
-        self.0.page.load(Acquire) == u32::from(page) + 1
+        self.page.load(Acquire) == u32::from(page) + 1
     }
 }
 
@@ -116,6 +115,11 @@ impl Holds {
         self.cells.make(index)
     }
 
+    /// Asks for the line of the first cell, which is mostly the only one.
+    pub(super) fn fetch(&self) {
+        self.cells.get(0).into_iter().for_each(|hold| Address::of(hold).fetch(0, 1));
+    }
+
     /// True when some reader may be looking at physical page `page`. Fence first.
     pub(super) fn needed(&self, page: u16) -> bool {
         // ORD(needed:B) Relaxed: by the fences, as for the count's other end. Pairs with ORD(register:B).
@@ -129,7 +133,7 @@ impl Holds {
         let used = self.used.load(Relaxed);
         let there = (0..used).filter_map(|index| self.cells.get(index)).filter(|hold| hold.names(page));
         // ORD(keepers:A) Relaxed: see the table.
-        there.map(|hold| hold.0.tag.load(Relaxed).checked_sub(1)).collect()
+        there.map(|hold| hold.tag.load(Relaxed).checked_sub(1)).collect()
     }
 
     /// The first record in hand of those that `here` accepts; `u64::MAX` if none is. Fence first.

@@ -170,6 +170,7 @@ mod times;
 mod types;
 #[allow(unsafe_code)]
 mod warm;
+mod way;
 
 pub use batch::push_from;
 pub use exclusive::Exclusive;
@@ -179,6 +180,7 @@ pub use run::{Records, Run};
 pub use stall::{Keeper, Kept};
 pub use times::{TimeOf, Times};
 pub use types::{Fenced, Moved, Options, OutOfMemory, Producers, Refused, Start, Why};
+pub use way::Way;
 
 use std::fmt;
 use std::mem::needs_drop;

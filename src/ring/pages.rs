@@ -84,16 +84,17 @@ impl<T> Default for Extra<T> {
 }
 
 /// The pages of a ring. Those it always needs are reserved together; more only while readers or claims keep some aside,
-/// and are kept for use again.
+/// and are kept for use again. What every publish reads comes first.
+#[repr(C)]
 pub(super) struct Pages<T> {
-    slots: usize,
-    tagged: bool,
-    timed: bool,
     /// Of the pages in the slab. Producers write these lines, so readers find nothing in them.
     fixed: Box<[State]>,
     slab: Block<T>,
+    slots: usize,
     extra: Chunks<Extra<T>>,
     extras: AtomicUsize,
+    tagged: bool,
+    timed: bool,
     /// Whether a page may retire with claims unfinished. Those of an exclusive producer are finished before it goes on.
     claims_may_stall: bool,
     /// On prompt rings: how far the records of each of the fixed pages have been released, in lines of their own.
@@ -239,6 +240,8 @@ impl<T> Pages<T> {
     /// A page that is the caller's alone, with cleared marks: a free one, or one set aside that nobody needs any more, or
     /// a new one.
     pub(super) fn spare(&self, holds: &Holds) -> Result<u16, OutOfMemory> {
+        holds.fetch();
+        self.slab.fetch_marks();
         // Twice: pages come and go while one looks, in front of him and behind.
         let found = (0..2).find_map(|_| self.free().or_else(|| self.scan(holds)));
         found.map_or_else(|| self.allocate(), Ok)

@@ -6,10 +6,12 @@ use std::fmt;
 use crate::ring::hold::Hold;
 use crate::ring::run::Run;
 use crate::ring::slot::Page;
+use crate::ring::storage::LINE;
 use crate::ring::table::Found;
 use crate::ring::times::Times;
 use crate::ring::{Body, Gate};
 use crate::seq::Seq;
+use crate::sync::ahead::Footprint;
 use crate::sync::atomic::Ordering::SeqCst;
 use crate::sync::atomic::fence;
 use crate::sync::{Arc, explore, passed};
@@ -135,7 +137,7 @@ impl<T: Send + Sync + 'static> Reader<T> {
     ///
     /// What is known to be published is handed out before the marks are looked at again. Where the log goes on without its
     /// readers, what it has gone past is not: but a run that was handed out is the reader's.
-    #[inline]
+    #[inline(always)]
     pub fn peek(&mut self, max: usize) -> Peek<'_, T> {
         if self.sheds && self.ring.is_gone(self.position) {
             self.known = self.position;
@@ -225,6 +227,15 @@ impl<T: Send + Sync + 'static> Reader<T> {
     #[inline]
     pub fn caught_up(&self) -> bool {
         self.position == self.known && self.ring.geometry.slot(self.position) != 0
+    }
+
+    /// Adds what its next look will touch.
+    pub fn footprint(&self, to: &mut Footprint) {
+        self.ring.footprint(to);
+        match self.ring.geometry.slot(self.position) {
+            0 => to.add(self.ring.holds.cell(self.hold)),
+            slot => to.add_bytes(self.page.address(slot), 2 * LINE),
+        }
     }
 
     /// Lets go of the page, while idle.

@@ -15,7 +15,7 @@ use crate::sync::explore;
 /// More than the pages that a batch of at most the capacity can touch.
 const SPAN: usize = 12;
 /// How many slots ahead of a claim by exchange the line is asked for: the next exchange waits until it is here.
-const AHEAD: usize = 8;
+pub(super) const AHEAD: usize = 8;
 
 /// Positions that are ours alone.
 struct Claim {

@@ -248,7 +248,13 @@ impl<T> Page<T> {
     /// Asks for the line of slot `i`, to write to it soon.
     #[inline(always)]
     pub(super) fn prefetch(&self, i: usize) {
-        prefetch_write(self.slots.as_ptr().wrapping_add(i * self.stride));
+        prefetch_write(self.address(i));
+    }
+
+    /// Where slot `i` lies; for hints.
+    #[inline(always)]
+    pub(super) fn address(&self, i: usize) -> *const u8 {
+        self.slots.as_ptr().wrapping_add(i * self.stride)
     }
 
     /// How many slots from `from` on, and before `to`, hold a record of page number `page`, without a gap.

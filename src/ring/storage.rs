@@ -7,6 +7,7 @@ use std::ptr::NonNull;
 use crate::ring::OutOfMemory;
 use crate::ring::slot::Page;
 use crate::sync::atomic::AtomicU64;
+use crate::sync::hint::prefetch;
 
 /// A cache line, in bytes.
 pub(super) const LINE: usize = 64;
@@ -94,6 +95,11 @@ impl<T> Block<T> {
         let slots = unsafe { self.memory.add(self.slots_from + nth * self.slots_each) };
         // SAFETY: by the plan in `new` there is room for both, zeroed; all that keep pages keep the ring alive (inv. 6).
         unsafe { Page::at(marks, slots, self.tagged) }
+    }
+
+    /// Asks for the first marks: in a small ring those of every page.
+    pub(super) fn fetch_marks(&self) {
+        (0..4).for_each(|line| prefetch(self.memory.addr().get() + self.marks_from + line * LINE));
     }
 
     /// The times of the `nth` page's slots; none if they were not asked for.

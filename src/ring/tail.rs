@@ -15,12 +15,13 @@ use crate::sync::{CachePadded, explore, give_way, passed};
 /// | shared    | records claimed so far (by its owner: published) | SEALED: no claim succeeds any more               |
 /// | exclusive | records published so far | BUSY: the producer is between its look at `sealed` and its next position |
 #[derive(Debug)]
+#[repr(C)]
 pub(super) struct Tail {
     word: CachePadded<AtomicU64>,
     /// Exclusive producers only.
     sealed: AtomicBool,
     producers: Producers,
-    first: Seq,
+    pub(super) first: Seq,
 }
 
 /// What a shared claim finds.

@@ -30,3 +30,15 @@ pub fn prefetch_write<T>(line: *const T) {
     #[cfg(not(all(target_arch = "x86_64", not(ringlog_loom), not(miri))))]
     let _ = line;
 }
+
+/// Asks for the cache line at `address`, to read it soon. Only a hint: any address is harmless.
+#[inline(always)]
+pub fn prefetch(address: usize) {
+    #[cfg(all(target_arch = "x86_64", not(ringlog_loom), not(miri)))]
+    // SAFETY: SSE is part of every x86-64 processor, and a prefetch ignores addresses that are not mapped.
+    unsafe {
+        core::arch::x86_64::_mm_prefetch(core::ptr::without_provenance(address), core::arch::x86_64::_MM_HINT_T0);
+    }
+    #[cfg(not(all(target_arch = "x86_64", not(ringlog_loom), not(miri))))]
+    let _ = address;
+}

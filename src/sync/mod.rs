@@ -10,6 +10,7 @@
 //! | thread_number:A | next number, add    | Relaxed | wants different numbers only; carries nothing   |
 
 pub mod affinity;
+pub mod ahead;
 pub mod barrier;
 pub mod cell;
 pub mod cow;

@@ -21,8 +21,8 @@
 //!
 //! # Invariants
 //!
-//! 1. `waiters` is the length of the list whenever the lock is free. Notified waiters are not in the list, so a burst of
-//!    publishes takes the lock once for each waiter, not once for each record.
+//! 1. `waiters` is 0 exactly if the list is empty, whenever the lock is free; else it is where to prefetch for the first.
+//!    Notified waiters are not in the list, so a burst of publishes takes the lock once for each waiter, not for each record.
 //! 2. A waiter leaves the list by its own hand or by exactly one waker, who then rings it. So a waiter that does not find
 //!    itself in the list has been notified since it last armed.
 //! 3. The list is sorted by ticket. A waiter keeps its ticket for as long as it waits for one thing, and so its place.
@@ -44,8 +44,8 @@
 use super::sleeper::Bell;
 use crate::sync::{
     CachePadded, Mutex, MutexGuard,
-    atomic::{AtomicU32, Ordering},
-    hint::{heavy_barrier, light_barrier},
+    atomic::{AtomicUsize, Ordering},
+    hint::{heavy_barrier, light_barrier, prefetch},
     lock,
 };
 use std::{
@@ -69,15 +69,18 @@ pub enum Wake {
 pub struct Event(CachePadded<Body>);
 
 #[derive(Debug)]
+#[repr(C)]
 struct Body {
-    waiters: AtomicU32,
+    waiters: AtomicUsize,
     wake: Wake,
     list: Mutex<List>,
 }
 
 #[derive(Debug, Default)]
 struct List {
-    entries: VecDeque<Entry>,
+    /// The one with the lowest ticket, who is mostly the only one: it is found in the event's own lines.
+    first: Option<Entry>,
+    rest: VecDeque<Entry>,
     next: u64,
 }
 
@@ -94,6 +97,14 @@ pub(super) enum Waiter {
 }
 
 impl Waiter {
+    /// Where what its wake touches first may lie; never 0.
+    fn address(&self) -> usize {
+        match self {
+            Waiter::Thread(bell) => std::ptr::from_ref(bell).addr(),
+            Waiter::Task(waker) => waker.data().addr().max(1),
+        }
+    }
+
     fn notify(self) {
         match self {
             Waiter::Thread(bell) => bell.notify(),
@@ -110,7 +121,7 @@ impl Waiter {
 impl Event {
     /// An event nobody waits for yet.
     pub fn new(wake: Wake) -> Self {
-        Self(CachePadded::new(Body { waiters: AtomicU32::new(0), wake, list: Mutex::new(List::default()) }))
+        Self(CachePadded::new(Body { waiters: AtomicUsize::new(0), wake, list: Mutex::new(List::default()) }))
     }
 
     /// Says that it happened: call it after the store that a waiter's look would see. Costs one load if nobody waits.
@@ -118,8 +129,9 @@ impl Event {
     pub fn notify(&self) {
         light_barrier();
         // ORD(notify:A) Relaxed: after the data, by the barrier above. Pairs with ORD(relist:A).
-        if self.0.waiters.load(Ordering::Relaxed) != 0 {
-            self.notify_waiters();
+        let waiters = self.0.waiters.load(Ordering::Relaxed);
+        if waiters != 0 {
+            self.notify_waiters(waiters);
         }
     }
 
@@ -133,12 +145,12 @@ impl Event {
     /// Wakes everyone who waits, whatever the mode: for closing, and for changes that concern all.
     pub fn wake_all(&self) {
         light_barrier();
-        self.notify_range(0);
+        self.notify_all();
     }
 
     /// How many wait and have not been notified. A hint.
     pub fn waiting(&self) -> usize {
-        self.lock().entries.len()
+        self.lock().len()
     }
 
     /// Registers a task to be woken once. Look again after this; the barrier is inside.
@@ -150,8 +162,8 @@ impl Event {
 
     /// The same for a task that stays until it is notified or [withdrawn](Event::withdraw) by the ticket returned. The caller
     /// executes the heavy barrier before it looks again: one for many events.
-    pub fn arm_waker(&self, waker: &Waker) -> u64 {
-        self.arm(None, || Waiter::Task(waker.clone()))
+    pub fn arm_waker(&self, waker: Waker) -> u64 {
+        self.arm(None, || Waiter::Task(waker))
     }
 
     /// Takes a task out that [stayed](Registration::stay), if it has not been notified; an unused notification is handed on.
@@ -161,10 +173,11 @@ impl Event {
 
     #[cold]
     #[inline(never)]
-    fn notify_waiters(&self) {
+    fn notify_waiters(&self, first: usize) {
+        prefetch(first);
         match self.0.wake {
             Wake::One => self.notify_next(0),
-            Wake::All => self.notify_range(0),
+            Wake::All => self.notify_all(),
         }
     }
 
@@ -177,11 +190,19 @@ impl Event {
     }
 
     /// Notifies everyone who waits now. It walks upwards, so that one who arms again meanwhile is not met twice.
-    fn notify_range(&self, mut from: u64) {
-        let end = self.lock().next;
-        while let Some(entry) = self.take(from, end) {
+    fn notify_all(&self) {
+        let mut list = self.lock();
+        let (mut from, end) = (0, list.next);
+        while let Some(entry) = list.take(from, end) {
+            self.relist(&list);
+            let last = list.len() == 0;
+            drop(list);
             from = entry.ticket + 1;
             entry.who.notify();
+            if last {
+                return;
+            }
+            list = self.lock();
         }
     }
 
@@ -192,8 +213,8 @@ impl Event {
         let mut list = self.lock();
         let ticket = ticket.unwrap_or(list.next);
         list.next = list.next.max(ticket + 1);
-        if let Err(at) = list.find(ticket) {
-            list.entries.insert(at, Entry { ticket, who });
+        if !list.has(ticket) {
+            list.insert(Entry { ticket, who });
         }
         self.relist(&list);
         ticket
@@ -220,24 +241,20 @@ impl Event {
 
     /// Whether the waiter with this ticket has been taken out of the list by a waker.
     pub(super) fn is_notified(&self, ticket: u64) -> bool {
-        self.lock().find(ticket).is_err()
+        !self.lock().has(ticket)
     }
 
     /// Takes the first entry with `from <= ticket < end` out of the list.
     fn take(&self, from: u64, end: u64) -> Option<Entry> {
         let mut list = self.lock();
-        let at = list.find(from).unwrap_or_else(|at| at);
-        if list.entries.get(at)?.ticket >= end {
-            return None;
-        }
-        let entry = list.entries.remove(at);
+        let entry = list.take(from, end)?;
         self.relist(&list);
-        entry
+        Some(entry)
     }
 
     /// Restores inv. 1 while the lock is held.
     fn relist(&self, list: &List) {
-        let waiting = u32::try_from(list.entries.len()).unwrap_or(u32::MAX);
+        let waiting = list.first.as_ref().map_or(0, |first| first.who.address());
         // ORD(relist:A) Relaxed: before the look, by the heavy barrier after every arm. Pairs with ORD(notify:A).
         self.0.waiters.store(waiting, Ordering::Relaxed);
     }
@@ -248,8 +265,34 @@ impl Event {
 }
 
 impl List {
-    fn find(&self, ticket: u64) -> Result<usize, usize> {
-        self.entries.binary_search_by_key(&ticket, |entry| entry.ticket)
+    fn len(&self) -> usize {
+        usize::from(self.first.is_some()) + self.rest.len()
+    }
+
+    /// Where `ticket` is, or would be, among the rest.
+    fn place(&self, ticket: u64) -> usize {
+        self.rest.partition_point(|entry| entry.ticket < ticket)
+    }
+
+    fn has(&self, ticket: u64) -> bool {
+        let is_it = |entry: &Entry| entry.ticket == ticket;
+        self.first.as_ref().is_some_and(|first| is_it(first) || self.rest.get(self.place(ticket)).is_some_and(is_it))
+    }
+
+    fn insert(&mut self, entry: Entry) {
+        match &mut self.first {
+            None => self.first = Some(entry),
+            Some(first) if entry.ticket < first.ticket => self.rest.push_front(std::mem::replace(first, entry)),
+            Some(_) => self.rest.insert(self.place(entry.ticket), entry),
+        }
+    }
+
+    fn take(&mut self, from: u64, end: u64) -> Option<Entry> {
+        if (from..end).contains(&self.first.as_ref()?.ticket) {
+            return std::mem::replace(&mut self.first, self.rest.pop_front());
+        }
+        let at = self.place(from);
+        if self.rest.get(at)?.ticket < end { self.rest.remove(at) } else { None }
     }
 }
 

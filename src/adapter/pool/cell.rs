@@ -8,6 +8,7 @@ use super::{Item, Shared};
 use crate::group::contain::{contain, drop_contained};
 use crate::group::context::Id;
 use crate::group::{Origin, Seat, Step, Task, Turn};
+use crate::sync::ahead::Footprint;
 use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use crate::sync::{Arc, Mutex, StdArc, lock};
 use crate::time::Time;
@@ -114,9 +115,17 @@ impl Cell {
         self.word.is_idle()
     }
 
-    /// Whether data would make a lane step. Who runs, or will, is taken to want some.
-    pub(super) fn listens(&self, lane: usize) -> bool {
-        lock(&self.task).as_ref().is_none_or(|task| task.event(lane).is_some())
+    /// Whether data would make a lane step. Who runs, or will, is taken to want some. Adds what that step will touch.
+    pub(super) fn listens(&self, lane: usize, footprint: &mut Footprint) -> bool {
+        let Some(task) = &*lock(&self.task) else { return true };
+        let listens = task.event(lane).is_some();
+        if listens {
+            footprint.add_shared(self);
+            footprint.add(self.links());
+            footprint.add(&**task);
+            task.footprint(lane, footprint);
+        }
+        listens
     }
 
     /// Whether a step of a lane would find something. Who runs has perhaps looked too early.

@@ -76,6 +76,12 @@ impl<I> Hand<I> {
         first.or_else(|| self.own()).or_else(|| self.fetch()).or_else(|| self.steal())
     }
 
+    /// Looks at the two things that this thread is to do next, under the lock of its bench. False: there is none.
+    pub fn looks_ahead(&self, look: impl FnOnce(&I, Option<&I>)) -> bool {
+        let both = |places: &mut Places<I>| places.queue.front().map(|next| look(next, places.queue.get(1)));
+        self.bench.has() > 0 && self.bench.with(both).is_some()
+    }
+
     /// Behind what this thread has to do.
     pub fn put(&self, item: I) {
         self.bench.with(|places| places.queue.push_back(item));

@@ -24,6 +24,7 @@
 //!    A step that handed a failed record over again ends without a new look: so if it is armed by then, whoever stepped looks.
 //! 3. It falls asleep before its lanes are asked whether they want data; who has stepped one looks whether it is asleep after
 //!    that. Both take the task's lock in between, so of the two not both miss the other side.
+//! 4. A task's lock and a bench's are taken under the list's. Who holds one of those never waits for the list.
 //!
 //! # Orderings
 //!
@@ -38,9 +39,10 @@ use super::cell::Cell;
 use super::hand::Hand;
 use super::{Item, Shared};
 use crate::group::Origin;
+use crate::sync::ahead::Footprint;
 use crate::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use crate::sync::hint::heavy_barrier;
-use crate::sync::{Arc, Mutex, MutexGuard, StdArc, lock, passed};
+use crate::sync::{Arc, Mutex, MutexGuard, StdArc, lock, passed, try_lock};
 use std::fmt;
 use std::task::{Wake, Waker};
 
@@ -57,11 +59,12 @@ enum State {
     Drying,
 }
 
-/// See the module.
+/// See the module. What a publisher touches comes first.
+#[repr(C)]
 pub(super) struct Source {
-    key: usize,
     pool: Arc<Shared>,
     state: AtomicU8,
+    key: usize,
     list: Mutex<List>,
 }
 
@@ -71,6 +74,8 @@ struct List {
     origin: Option<Arc<dyn Origin>>,
     /// Where it stands, or stood, in the list of those to be woken.
     ticket: Option<u64>,
+    /// What the next step of its first lane will touch, as it was when the source was armed.
+    footprint: Footprint,
 }
 
 /// What `origin` is known by, as long as anybody keeps it.
@@ -87,7 +92,8 @@ struct Entry {
 impl Source {
     pub(super) fn new(origin: Arc<dyn Origin>, pool: Arc<Shared>) -> StdArc<Self> {
         let (key, state) = (key(&*origin), AtomicU8::new(State::Asleep as u8));
-        let list = Mutex::new(List { lanes: Vec::new(), origin: Some(origin), ticket: None });
+        let (lanes, footprint) = (Vec::with_capacity(1), Footprint::default());
+        let list = Mutex::new(List { lanes, origin: Some(origin), ticket: None, footprint });
         StdArc::new(Source { key, pool, state, list })
     }
 
@@ -149,19 +155,18 @@ impl Source {
             return None;
         }
         self.becomes(State::Drying);
-        let (mut wanted, all) = self.filter(|cell, lane| cell.want(lane));
-        if all == 1 {
-            return wanted.pop();
+        match &*self.list().lanes {
+            [Entry { cell, lane }] => return cell.want(*lane).then(|| cell.clone()),
+            lanes => hand.put_all(filter(lanes, Cell::want)),
         }
-        hand.put_all(wanted.into_iter().map(Item::Cell));
         None
     }
 
-    /// The lanes that `is` says so of, and how many there are in all.
-    fn filter(&self, is: impl Fn(&Cell, usize) -> bool) -> (Vec<StdArc<Cell>>, usize) {
-        let list = self.list();
-        let some = list.lanes.iter().filter(|entry| is(&entry.cell, entry.lane)).map(|entry| entry.cell.clone());
-        (some.collect(), list.lanes.len())
+    /// Asks for what its visit will touch. Waits for nobody, so it may be called under any lock.
+    pub(super) fn fetch(&self) {
+        if let Some(list) = try_lock(&self.list) {
+            list.footprint.fetch();
+        }
     }
 
     /// Whether it is in no queue, and the next publish queues it.
@@ -181,11 +186,15 @@ impl Source {
     fn listens(self: &StdArc<Self>) -> bool {
         self.becomes(State::Asleep);
         let mut list = self.list();
-        if !list.lanes.iter().any(|entry| entry.cell.listens(entry.lane)) || !self.goes(State::Asleep, State::Armed) {
+        let List { lanes, footprint, .. } = &mut *list;
+        footprint.clear();
+        footprint.add(&**lanes);
+        let wanted = lanes.iter().any(|entry| entry.cell.listens(entry.lane, footprint));
+        if !wanted || !self.goes(State::Asleep, State::Armed) {
             return false;
         }
         // It has lanes, so it is of something still.
-        list.ticket = list.origin.as_ref().map(|origin| origin.event().arm_waker(&Waker::from(self.clone())));
+        list.ticket = list.origin.as_ref().map(|origin| origin.event().arm_waker(Waker::from(self.clone())));
         true
     }
 
@@ -210,13 +219,18 @@ impl Source {
     }
 
     fn queues_ready(&self, hand: &Hand<Item>, which: impl Fn(&Cell) -> bool) -> bool {
-        let (ready, _) = self.filter(|cell, lane| which(cell) && cell.is_ready(lane) && cell.want(lane));
-        let any = !ready.is_empty();
-        if any {
-            hand.put_all(ready.into_iter().map(Item::Cell));
+        let mut any = false;
+        for ready in filter(&self.list().lanes, |cell, lane| which(cell) && cell.is_ready(lane) && cell.want(lane)) {
+            hand.put(ready);
+            any = true;
         }
         any
     }
+}
+
+/// The cells of the lanes that `is` says so of.
+fn filter(lanes: &[Entry], is: impl Fn(&Cell, usize) -> bool) -> impl Iterator<Item = Item> {
+    lanes.iter().filter(move |entry| is(&entry.cell, entry.lane)).map(|entry| Item::Cell(entry.cell.clone()))
 }
 
 /// Arms all of `sources` behind one barrier, and queues those of their lanes that have something to do.
@@ -232,8 +246,7 @@ impl Wake for Source {
     fn wake(self: StdArc<Self>) {
         passed("woken");
         self.becomes(State::Queued);
-        let pool = self.pool.clone();
-        pool.crew.submit(Item::Source(self));
+        self.pool.crew.submit(Item::Source(self.clone()));
     }
 }
 

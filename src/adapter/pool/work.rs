@@ -4,6 +4,7 @@
 use super::hand::{Hand, Rest};
 use super::source::{Source, arm};
 use super::{Item, Shared};
+use crate::sync::ahead::Address;
 use crate::sync::{Arc, StdArc};
 use crate::wait::{Spin, WaitPolicy};
 
@@ -17,7 +18,7 @@ const TURNS: u32 = 16;
 /// Works until the crew ends.
 pub(super) fn until_the_end(pool: &Arc<Shared>, mut hand: Hand<Item>) {
     let mut spin = Spin::new(WaitPolicy::Balanced);
-    let (mut turn, mut done, mut long) = (0_u32, 0, false);
+    let (mut turn, mut done, mut long, mut fetched) = (0_u32, 0, false, false);
     loop {
         turn = turn.wrapping_add(1);
         if turn % TURNS == 0 {
@@ -25,6 +26,8 @@ pub(super) fn until_the_end(pool: &Arc<Shared>, mut hand: Hand<Item>) {
         }
         match hand.take(long) {
             Some(item) => {
+                // Hints change nothing that a model could see, and their locks would multiply its schedules.
+                fetched = !cfg!(ringlog_loom) && fetches(&item, fetched, &hand);
                 long = step(item, &mut hand);
                 done += 1;
                 spin.reset();
@@ -45,6 +48,24 @@ pub(super) fn until_the_end(pool: &Arc<Shared>, mut hand: Hand<Item>) {
             }
         }
     }
+}
+
+/// Asks for the memory of what comes behind `item`, which arrives while that is done; and for its own, unless that was
+/// `fetched` in the same way. Whether anything comes.
+fn fetches(item: &Item, fetched: bool, hand: &Hand<Item>) -> bool {
+    if let (Item::Source(source), false) = (item, fetched) {
+        source.fetch();
+    }
+    hand.looks_ahead(|next, then| {
+        match then {
+            Some(Item::Source(source)) => Address::of(&**source).fetch(0, 4),
+            Some(Item::Cell(cell)) => Address::of(&**cell).fetch(0, 2),
+            None => {}
+        }
+        if let Item::Source(source) = next {
+            source.fetch();
+        }
+    })
 }
 
 /// Does it; whether it took a whole turn, and more is left.
