@@ -121,21 +121,31 @@ fn processor() -> Duration {
     Duration::from_nanos(threads.filter_map(|thread| spent(thread.path())).sum())
 }
 
+fn mailboxes(broker: &Broker, count: usize) -> Vec<Topic<u64>> {
+    (0..count).map(|n| broker.create_topic(&format!("t{count}-{n}"), settings()).expect("a topic")).collect()
+}
+
+/// So many subscriptions in `pool`, to `topics` in turn.
+fn subscribe(count: usize, topics: &[Topic<u64>], pool: &Pool) {
+    for (n, topic) in (0..count).zip(topics.iter().cycle()) {
+        group(topic, &format!("g{n}")).member("m").run(pool).subscribe(|_| ()).expect("a member");
+    }
+}
+
 /// What members of a pool cost that have nothing to do, for a minute.
-fn idle(count: usize) {
+fn idle(count: usize, topics: usize) {
     const SPAN: Duration = Duration::from_secs(60);
     let (broker, pool) = (Broker::new(), Pool::new());
-    let member = |n: usize| {
-        let topic = broker.create_topic(&format!("t{n}"), settings()).expect("a topic");
-        group(&topic, "g").member("m").run(&pool).subscribe(|_| ()).expect("a member")
-    };
-    let members: Vec<Member<u64>> = (0..count).map(member).collect();
+    subscribe(count, &mailboxes(&broker, topics), &pool);
     std::thread::sleep(Duration::from_secs(3)); // threads that are not needed any more end
     let before = processor();
     std::thread::sleep(SPAN);
     let spent = (processor() - before).as_secs_f64() / SPAN.as_secs_f64();
-    judge(&format!("P19: {count} idle members of a pool, % of a processor"), spent * 100.0, [0.5, 0.01]);
-    drop(members);
+    judge(
+        &format!("P19: {count} idle members of a pool on {topics} topics, % of a processor"),
+        spent * 100.0,
+        [0.5, 0.01],
+    );
 }
 
 /// Prints a figure beside its bounds: the foundation, and the goal.
@@ -158,12 +168,9 @@ fn memory() {
     // Nothing is given back while bytes are counted.
     let (broker, pool) = (Broker::new(), Pool::new());
     for shape in [1, COUNT] {
-        let topic = |n| broker.create_topic(&format!("t{shape}-{n}"), settings()).expect("a topic");
-        let topics: Vec<Topic<u64>> = (0..shape).map(topic).collect();
+        let topics = mailboxes(&broker, shape);
         let each = bytes_each(COUNT, || {
-            for (n, topic) in (0..COUNT).zip(topics.iter().cycle()) {
-                group(topic, &format!("g{n}")).member("m").run(&pool).subscribe(|_| ()).expect("a member");
-            }
+            subscribe(COUNT, &topics, &pool);
             topics.iter().for_each(|topic| _ = topic.publish(1).expect("room"));
             broker.drain(Duration::from_secs(600)).expect("drained");
         });
@@ -203,18 +210,23 @@ fn ends(count: usize) {
     timed("close, 100 ms given", 1, &mut || _ = broker.close(Some(Duration::from_millis(100))));
 }
 
-/// Makes and deletes a topic, its group and its subscription over and over, and says what is in use now and then.
+/// Makes and deletes a topic, its group and member, and a mailbox of a lasting topic, over and over in one pool, and says
+/// what is in use now and then.
 fn churn(count: usize) {
-    let broker = Broker::new();
+    let (broker, pool) = (Broker::new(), Pool::new());
+    let lasting = broker.create_topic("lasting", settings()).expect("a topic");
+    let rules = [Overflow::block(2), Overflow::drop_oldest(2), Overflow::drop_newest(2), Overflow::latest()];
     let once = |n: usize| {
         let topic = broker
             .create_topic(&format!("t{n}"), TopicConfig::<String>::mailbox().capacity(CAPACITY))
             .expect("a topic");
         let group = topic.group("g", GroupConfig::latest()).expect("a group");
-        let manual = Manual::new(1);
-        let member = group.member("m").run(&manual).subscribe(|_| ()).expect("a member");
+        let member = group.member("m").run(&pool).subscribe(|_| ()).expect("a member");
+        let mailbox = GroupConfig::mailbox(rules[n % rules.len()].clone());
+        let subscription = lasting.subscribe_on(&pool, mailbox, |_| ()).expect("a subscription");
         topic.publish(format!("record {n}")).expect("room");
-        manual.run(10);
+        lasting.publish(1).expect("room");
+        subscription.unsubscribe(Duration::from_secs(60)).expect("drained");
         assert!(member.leave() && group.delete());
         broker.delete_topic(topic.name()).expect("there");
     };
@@ -247,7 +259,9 @@ fn main() {
     }
     if has("P19") {
         let counts = if counts.is_empty() { &[1, 100_000] } else { &*counts };
-        return counts.iter().copied().for_each(idle);
+        return counts
+            .iter()
+            .for_each(|&count| [count, 1].into_iter().take(count).for_each(|topics| idle(count, topics)));
     }
     let counts = if counts.is_empty() { COUNTS.to_vec() } else { counts };
     for pushed in [false, true] {

@@ -197,7 +197,7 @@ impl Board {
             let stats = group.stats();
             let lost = stats.dropped() + stats.conflated();
             bar.set_position(stats.acked());
-            bar.set_message(format!("{} of {published}, lost {lost}, {} waiting", stats.acked(), stats.lag()));
+            bar.set_message(format!("{} of {published}, lost {lost}, {} waiting", stats.acked(), stats.waiting()));
         }
     }
 

@@ -1,5 +1,5 @@
 //! The mailbox broker's own tests, in their hardest form: with one to four slots, and with one and with many publishers.
-use ringlog::{Broker, GroupConfig, Overflow, Record, Retry, Subscription, Topic, TopicConfig};
+use ringlog::{Broker, GroupConfig, Overflow, Pool, Record, Retry, Run, Subscription, Topic, TopicConfig};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -18,13 +18,31 @@ fn mailbox(overflow: Overflow<u64>) -> GroupConfig<u64> {
     GroupConfig::mailbox(overflow).retry(Retry::constant(3, Duration::ZERO))
 }
 
-/// One to four slots, one publisher and many.
-fn sizes() -> impl Iterator<Item = (usize, u64)> {
-    (1..=4).flat_map(|slots| [(slots, 1), (slots, 4)])
+#[derive(Clone, Copy)]
+struct Case {
+    slots: usize,
+    publishers: u64,
+    ring: usize,
+    pooled: bool,
 }
 
-fn topic(broker: &Broker, name: &str) -> Topic<u64> {
-    broker.create_topic(name, TopicConfig::mailbox().capacity(16)).unwrap()
+/// One to four slots, one publisher and many, the smallest ring that will do and a roomy one, threads of their own and a pool.
+fn cases() -> impl Iterator<Item = Case> {
+    let sizes = (1..=4).flat_map(|slots| [(slots, 1), (slots, 4)]);
+    sizes.flat_map(|(slots, publishers)| {
+        let places = [(slots + 1, false), (slots + 1, true), (16, false), (16, true)];
+        places.map(|(ring, pooled)| Case { slots, publishers, ring, pooled })
+    })
+}
+
+impl Case {
+    fn topic(self, broker: &Broker, name: &str) -> Topic<u64> {
+        broker.create_topic(name, TopicConfig::mailbox().capacity(self.ring)).unwrap()
+    }
+
+    fn run(self) -> Run {
+        if self.pooled { Run::from(&Pool::new()) } else { Run::OwnThread }
+    }
 }
 
 /// So many publishers publish `values` between them.
@@ -39,6 +57,7 @@ fn publish(topic: &Topic<u64>, publishers: u64, values: std::ops::Range<u64>) {
 
 /// A handler that says when it has a record, and waits to be let go; once nobody lets it go any more, it goes on.
 fn stuck(
+    run: &Run,
     topic: &Topic<u64>,
     overflow: Overflow<u64>,
 ) -> (Subscription<u64>, Seen, mpsc::Receiver<()>, mpsc::Sender<()>) {
@@ -50,16 +69,18 @@ fn stuck(
         let _ = released.recv();
         keep(record);
     };
-    (topic.subscribe(mailbox(overflow), handle).unwrap(), seen, started, release)
+    (topic.subscribe_on(run.clone(), mailbox(overflow), handle).unwrap(), seen, started, release)
 }
 
 // C-T1: both get everything, in one order, which with one publisher is its own.
 #[test]
 fn every_subscriber_gets_every_record_in_order() {
-    for (slots, publishers) in sizes() {
-        let broker = Broker::new();
-        let (topic, seen) = (topic(&broker, "t"), [Seen::default(), Seen::default()]);
-        let all = seen.each_ref().map(|seen| topic.subscribe(mailbox(Overflow::block(slots)), keeper(seen)).unwrap());
+    for case @ Case { slots, publishers, .. } in cases() {
+        let (broker, run) = (Broker::new(), case.run());
+        let (topic, seen) = (case.topic(&broker, "t"), [Seen::default(), Seen::default()]);
+        let all = seen
+            .each_ref()
+            .map(|seen| topic.subscribe_on(run.clone(), mailbox(Overflow::block(slots)), keeper(seen)).unwrap());
         publish(&topic, publishers, 0..100);
         broker.close(None);
         let [one, other] = seen.each_ref().map(|seen| seen.lock().unwrap().clone());
@@ -73,12 +94,12 @@ fn every_subscriber_gets_every_record_in_order() {
 // C-T2
 #[test]
 fn only_a_topic_s_subscribers_hear_it() {
-    for (slots, publishers) in sizes() {
-        let broker = Broker::new();
+    for case @ Case { slots, publishers, .. } in cases() {
+        let (broker, run) = (Broker::new(), case.run());
         let (orders, prices, seen) =
-            (topic(&broker, "orders"), topic(&broker, "prices"), [Seen::default(), Seen::default()]);
-        let _orders = orders.subscribe(mailbox(Overflow::block(slots)), keeper(&seen[0])).unwrap();
-        let _prices = prices.subscribe(mailbox(Overflow::block(slots)), keeper(&seen[1])).unwrap();
+            (case.topic(&broker, "orders"), case.topic(&broker, "prices"), [Seen::default(), Seen::default()]);
+        let _orders = orders.subscribe_on(run.clone(), mailbox(Overflow::block(slots)), keeper(&seen[0])).unwrap();
+        let _prices = prices.subscribe_on(run.clone(), mailbox(Overflow::block(slots)), keeper(&seen[1])).unwrap();
         publish(&orders, publishers, 0..publishers);
         broker.close(None);
         assert_eq!(seen.each_ref().map(|seen| seen.lock().unwrap().len() as u64), [publishers, 0]);
@@ -88,16 +109,18 @@ fn only_a_topic_s_subscribers_hear_it() {
 // C-T3, C-1: whatever the stuck one's rule, as long as what it lets wait is not used up.
 #[test]
 fn one_stuck_subscriber_leaves_the_rest_undisturbed() {
-    for (slots, publishers) in sizes() {
+    for case @ Case { slots, publishers, .. } in cases() {
         let rules =
             [Overflow::block(slots), Overflow::drop_oldest(slots), Overflow::drop_newest(slots), Overflow::latest()];
         for rule in rules {
-            let broker = Broker::new();
-            let topic = topic(&broker, "t");
+            let (broker, run) = (Broker::new(), case.run());
+            let topic = case.topic(&broker, "t");
             let blocks = format!("{rule:?}").starts_with("block");
-            let (_slow, _, started, release) = stuck(&topic, rule);
+            let (_slow, _, started, release) = stuck(&run, &topic, rule);
             let (tell, told) = mpsc::channel();
-            let _fast = topic.subscribe(mailbox(Overflow::block(slots)), move |record| tell.send(**record)).unwrap();
+            let _fast = topic
+                .subscribe_on(run.clone(), mailbox(Overflow::block(slots)), move |record| tell.send(**record))
+                .unwrap();
             let count = if blocks { 1 + slots as u64 } else { 50 };
             topic.publish(0).unwrap();
             started.recv().unwrap();
@@ -113,9 +136,9 @@ fn one_stuck_subscriber_leaves_the_rest_undisturbed() {
 // C-T4, C-18: three attempts, then a letter with its record and its error's text; and those behind it are delivered.
 #[test]
 fn what_fails_every_time_ends_as_a_dead_letter() {
-    for (slots, publishers) in sizes() {
-        let broker = Broker::new();
-        let (topic, seen) = (topic(&broker, "t"), Seen::default());
+    for case @ Case { slots, publishers, .. } in cases() {
+        let (broker, run) = (Broker::new(), case.run());
+        let (topic, seen) = (case.topic(&broker, "t"), Seen::default());
         let mut keep = keeper(&seen);
         let parse = move |record: &Record<'_, u64>| {
             if **record == 1 {
@@ -124,9 +147,10 @@ fn what_fails_every_time_ends_as_a_dead_letter() {
             keep(record);
             Ok(())
         };
-        let subscription = topic.subscribe(mailbox(Overflow::block(slots)), parse).unwrap();
+        let subscription = topic.subscribe_on(run.clone(), mailbox(Overflow::block(slots)), parse).unwrap();
         publish(&topic, publishers, 0..9);
         broker.close(None);
+        assert!(seen.lock().unwrap().is_sorted(), "in the order of their offsets");
         let mut good: Vec<u64> = seen.lock().unwrap().iter().map(|(_, value)| *value).collect();
         good.sort_unstable();
         assert_eq!(good, [0, 2, 3, 4, 5, 6, 7, 8]);
@@ -140,9 +164,9 @@ fn what_fails_every_time_ends_as_a_dead_letter() {
 // C-T5
 #[test]
 fn a_brief_failure_is_retried() {
-    for (slots, publishers) in sizes() {
-        let broker = Broker::new();
-        let (topic, seen) = (topic(&broker, "t"), Seen::default());
+    for case @ Case { slots, publishers, .. } in cases() {
+        let (broker, run) = (Broker::new(), case.run());
+        let (topic, seen) = (case.topic(&broker, "t"), Seen::default());
         let mut keep = keeper(&seen);
         let fails = move |record: &Record<'_, u64>| {
             if record.attempt() == 1 {
@@ -151,7 +175,7 @@ fn a_brief_failure_is_retried() {
             keep(record);
             Ok(())
         };
-        let subscription = topic.subscribe(mailbox(Overflow::block(slots)), fails).unwrap();
+        let subscription = topic.subscribe_on(run.clone(), mailbox(Overflow::block(slots)), fails).unwrap();
         publish(&topic, publishers, 0..9);
         broker.close(None);
         assert_eq!((seen.lock().unwrap().len(), subscription.group().stats().dead()), (9, 0));
@@ -163,20 +187,21 @@ fn a_brief_failure_is_retried() {
 // publishers: of many more, all but so many.
 #[test]
 fn dropping_the_oldest_keeps_the_latest_and_dropping_the_newest_the_backlog() {
-    for (slots, publishers) in sizes() {
+    for case @ Case { slots, publishers, .. } in cases() {
         let count = slots as u64 + if publishers == 1 { 1 } else { 40 };
         let lost = count - slots as u64;
         let cases =
             [(Overflow::drop_oldest(slots), lost + 1..count + 1), (Overflow::drop_newest(slots), 1..slots as u64 + 1)];
         for (rule, kept) in cases {
-            let broker = Broker::new();
-            let topic = topic(&broker, "t");
-            let (subscription, seen, started, release) = stuck(&topic, rule);
+            let (broker, run) = (Broker::new(), case.run());
+            let topic = case.topic(&broker, "t");
+            let (subscription, seen, started, release) = stuck(&run, &topic, rule);
             topic.publish(0).unwrap();
             started.recv().unwrap();
             publish(&topic, publishers, 1..count + 1);
             let stats = subscription.group().stats();
             assert_eq!((stats.dropped(), stats.waiting()), (lost, slots as u64), "{stats:?}");
+            assert_eq!(stats.lanes[0].end - stats.lanes[0].committed, count + 1, "the age of the one in hand");
             drop(release);
             broker.close(None);
             let seen: Vec<u64> = seen.lock().unwrap().iter().map(|(offset, _)| *offset).collect();
@@ -189,10 +214,10 @@ fn dropping_the_oldest_keeps_the_latest_and_dropping_the_newest_the_backlog() {
 // C-T8, C-36: who finds no room waits until there is some, and each place admits one.
 #[test]
 fn a_full_mailbox_makes_its_publishers_wait() {
-    for (slots, publishers) in sizes() {
-        let broker = Broker::new();
-        let topic = topic(&broker, "t");
-        let (_subscription, seen, started, release) = stuck(&topic, Overflow::block(slots));
+    for case @ Case { slots, publishers, .. } in cases() {
+        let (broker, run) = (Broker::new(), case.run());
+        let topic = case.topic(&broker, "t");
+        let (_subscription, seen, started, release) = stuck(&run, &topic, Overflow::block(slots));
         topic.publish(0).unwrap();
         started.recv().unwrap();
         let first = 1 + slots as u64;
@@ -227,14 +252,28 @@ fn a_full_mailbox_makes_its_publishers_wait() {
     }
 }
 
+// C-11, C-12: however much room publishers had been promised before.
+#[test]
+fn a_mailbox_that_comes_late_has_its_exact_capacity_at_once() {
+    for slots in 1..=4 {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", TopicConfig::mailbox()).unwrap();
+        topic.publish(0).unwrap();
+        let (_subscription, _, started, _release) = stuck(&Run::OwnThread, &topic, Overflow::block(slots));
+        topic.publish(1).unwrap();
+        started.recv().unwrap();
+        assert_eq!((2..100).filter(|value| topic.try_publish(*value).is_ok()).count(), slots);
+    }
+}
+
 // C-T9
 #[test]
 fn nothing_arrives_after_unsubscribing() {
-    for (slots, publishers) in sizes() {
+    for case @ Case { slots, publishers, .. } in cases() {
         for rule in [Overflow::block(slots), Overflow::drop_oldest(slots), Overflow::drop_newest(slots)] {
-            let broker = Broker::new();
-            let (topic, seen) = (topic(&broker, "t"), Seen::default());
-            let subscription = topic.subscribe(mailbox(rule), keeper(&seen)).unwrap();
+            let (broker, run) = (Broker::new(), case.run());
+            let (topic, seen) = (case.topic(&broker, "t"), Seen::default());
+            let subscription = topic.subscribe_on(run.clone(), mailbox(rule), keeper(&seen)).unwrap();
             topic.publish(1).unwrap();
             subscription.unsubscribe(LONG).unwrap();
             publish(&topic, publishers, 2..10);

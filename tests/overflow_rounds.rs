@@ -28,6 +28,8 @@ type Order = Arc<Mutex<HashMap<u64, u64>>>;
 struct Subscriber {
     group: Group<u64>,
     done: Arc<AtomicU64>,
+    /// Records that others saw with another value; a panic of the handler would be contained.
+    astray: Arc<AtomicU64>,
 }
 
 impl Subscriber {
@@ -36,11 +38,12 @@ impl Subscriber {
         let config = GroupConfig::latest().retry(Retry::constant(2, Duration::ZERO)).overflow(rule);
         let group = topic.group(&name, config).unwrap();
         let (done, order) = (Arc::new(AtomicU64::new(0)), order.clone());
-        let count = done.clone();
+        let astray = Arc::new(AtomicU64::new(0));
+        let (count, differs) = (done.clone(), astray.clone());
         let handle = move |record: &Record<'_, u64>| {
             thread::yield_now();
             let known = *order.lock().unwrap().entry(record.offset()).or_insert(**record);
-            assert_eq!(known, **record, "not the one order");
+            differs.fetch_add(u64::from(known != **record), SeqCst);
             match **record % 7 {
                 0 => Err("never"),
                 1 if record.attempt() == 1 => Err("not yet"),
@@ -51,7 +54,7 @@ impl Subscriber {
             }
         };
         group.member("only").run(run).subscribe(handle).unwrap();
-        Subscriber { group, done }
+        Subscriber { group, done, astray }
     }
 
     /// Nothing moves any more: waits until all of that shows.
@@ -63,6 +66,8 @@ impl Subscriber {
             // Who came back after a seek had taken its record away was refused.
             let told = (stats.acked()..=stats.acked() + stats.refused()).contains(&done);
             if stats.balances() && stats.lag() == 0 && stats.waiting() == 0 && stats.lanes[0].end == end && told {
+                assert_eq!(self.astray.load(SeqCst), 0, "not the one order");
+                assert!(!stats.group.starts_with("block") || stats.dropped() + stats.conflated() == 0, "{stats:?}");
                 return;
             }
             assert!(begun.elapsed() < LONG, "{done} done, {end} published: {stats:?}");

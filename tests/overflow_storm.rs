@@ -4,9 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-const PUBLISHERS: u64 = 4;
-const EACH: u64 = if cfg!(miri) { 10 } else { 250 };
-const ALL: u64 = PUBLISHERS * EACH;
+const ALL: u64 = if cfg!(miri) { 40 } else { 1_000 };
 
 struct Subscriber {
     group: ringlog::Group<u64>,
@@ -61,7 +59,8 @@ impl Subscriber {
 #[test]
 fn every_subscriber_sees_the_one_order_and_accounts_for_what_it_lost() {
     for (retain, most) in [Retain::Unacked, Retain::Recent].into_iter().flat_map(|r| (1..=4).map(move |n| (r, n))) {
-        for (capacity, fails) in [(8, 0), (64, 7)] {
+        for (capacity, fails, publishers) in [(most + 1, 0, 1), (most + 1, 0, 4), (8, 0, 4), (64, 7, 4)] {
+            let each = ALL / publishers;
             let broker = Broker::new();
             let config = TopicConfig::new().capacity(capacity).retain(retain).block(None);
             let topic = broker.create_topic("t", config).unwrap();
@@ -75,9 +74,9 @@ fn every_subscriber_sees_the_one_order_and_accounts_for_what_it_lost() {
             ];
             let subscribers: Vec<_> = rules.map(|rule| subscriber(&topic, rule, fails)).into();
             thread::scope(|scope| {
-                for publisher in 0..PUBLISHERS {
+                for publisher in 0..publishers {
                     let topic = topic.clone();
-                    scope.spawn(move || (0..EACH).for_each(|n| _ = topic.publish(publisher * EACH + n).unwrap()));
+                    scope.spawn(move || (0..each).for_each(|n| _ = topic.publish(publisher * each + n).unwrap()));
                 }
             });
             broker.drain(Duration::from_secs(60)).unwrap();

@@ -1,4 +1,4 @@
-//! The example `prices` on its built-in series: whoever loses says how much, and the screen ends with the latest of each carrier.
+//! The example `prices` on its built-in series: whoever loses says how much.
 #![forbid(unsafe_code)]
 
 #[allow(dead_code)]

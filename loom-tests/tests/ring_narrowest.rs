@@ -10,12 +10,12 @@ use ringlog::internals::ring::{Gate, Options, Peek, Producers, Reader, Ring, Sta
 use ringlog::internals::seq::{Capacity, Seq};
 use ringlog::internals::sync::{no_points, points};
 
-/// A ring of two records and its two groups, who have had both. By the third there is room for two more, of which one is
+/// A ring of two records and its groups, who have had both. By the third there is room for two more, of which one is
 /// promised.
-fn ring() -> (Ring<u64>, [Arc<Gate>; 2]) {
+fn ring<const GROUPS: usize>() -> (Ring<u64>, [Arc<Gate>; GROUPS]) {
     let ring = Ring::with_spares(Options::new(Capacity::new(2).unwrap(), Producers::Shared), 0).unwrap();
     ring.share();
-    let gates = [(); 2].map(|()| ring.join(Start::End, 0));
+    let gates = [(); GROUPS].map(|()| ring.join(Start::End, 0));
     (0..2).for_each(|n| assert!(ring.try_push(n).is_ok()));
     (ring, gates)
 }
@@ -46,8 +46,13 @@ fn publisher(ring: &Ring<u64>, tally: &Tally) -> thread::JoinHandle<()> {
 /// Somebody comes in behind the limit that is kept.
 #[test]
 fn joining_behind_what_is_kept() {
+    joining::<1>();
+    joining::<2>();
+}
+
+fn joining<const GROUPS: usize>() {
     Model::new("join, kept").preemptions(2).at_least(50).run(&["by what was kept", "full"], |tally| {
-        let (ring, gates) = ring();
+        let (ring, gates) = ring::<GROUPS>();
         gates.iter().for_each(|gate| commit(gate));
         assert!(ring.try_push(2).is_ok());
         no_points();
@@ -70,14 +75,19 @@ fn joining_behind_what_is_kept() {
 /// Somebody is moved back behind it.
 #[test]
 fn a_seek_back_behind_what_is_kept() {
+    seeking::<1>();
+    seeking::<2>();
+}
+
+fn seeking<const GROUPS: usize>() {
     Model::new("seek back, kept").preemptions(2).at_least(50).run(&["by what was kept", "full"], |tally| {
-        let (ring, gates) = ring();
+        let (ring, gates) = ring::<GROUPS>();
         gates.iter().for_each(|gate| commit(gate));
         assert!(ring.try_push(2).is_ok());
         no_points();
         let producer = publisher(&ring, tally);
         let seeker = {
-            let (ring, reader, [gate, _]) = (ring.clone(), ring.reader(Seq::ZERO), gates);
+            let (ring, reader, gate) = (ring.clone(), ring.reader(Seq::ZERO), gates[0].clone());
             thread::spawn(move || {
                 let moved = ring.seek(&gate, Seq::ZERO);
                 ringlog::internals::sync::explore();

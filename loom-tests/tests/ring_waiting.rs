@@ -109,3 +109,24 @@ fn two_shared_producers_never_have_more_waiting_than_may() {
         },
     );
 }
+
+/// Four records are promised when a gate comes that lets one wait: only a publish that is under way then may go beyond it.
+#[test]
+fn a_gate_that_comes_late_recalls_what_was_promised() {
+    Model::new("waiting, late").preemptions(2).at_least(20).run(&["before it", "behind it", "full"], |tally| {
+        let ring = Ring::with_spares(Options::new(Capacity::new(32).unwrap(), Producers::Shared), 0).unwrap();
+        ring.share();
+        assert!(ring.try_push(0_u64).is_ok());
+        let other = ring.clone();
+        let under_way = thread::spawn(move || other.try_push(1).ok());
+        let from = ring.admit(Start::End, 0, Gating::Waiting(NonZeroU64::new(MOST).unwrap())).position();
+        for at in (0..2).filter_map(|_| ring.try_push(2).ok()) {
+            assert!(at.since(from) < MOST, "more wait than may");
+        }
+        tally.saw(match under_way.join().unwrap() {
+            Some(at) if at.precedes(from) => "before it",
+            Some(_) => "behind it",
+            None => "full",
+        });
+    });
+}

@@ -98,8 +98,9 @@ pub struct Log<T> {
     age: Option<Box<Age<T>>>,
     /// Nothing is done behind an append but to tell those who wait for records.
     plain: AtomicBool,
+    /// Whether the largest backlog is kept.
+    pub(super) measured: bool,
     pub(super) clock: Arc<dyn Clock>,
-    pub(super) tally: Tally,
     not_empty: Event,
     not_full: Event,
     pub(super) gates: Gates,
@@ -107,6 +108,7 @@ pub struct Log<T> {
     pub(super) wary: AtomicU64,
     /// Sleepers of appends that have waited, for the next that must.
     pub(super) sleepers: Mutex<Vec<Sleeper>>,
+    pub(super) tally: Tally,
     pub(super) handout: Handout<T>,
 }
 
@@ -120,7 +122,7 @@ impl<T: Send + Sync + 'static> Log<T> {
         let stamps = Stamps::of(timestamps, &clock);
         let log = Self::aged_around(ring, retain, max_age, clock);
         let stamps = log.stamps.or(stamps);
-        Ok(Arc::new(Self { stamps, tally: Tally::new(measured), ..log }))
+        Ok(Arc::new(Self { stamps, measured, ..log }))
     }
 
     /// A partition around a ring that nobody uses yet.
@@ -141,6 +143,7 @@ impl<T: Send + Sync + 'static> Log<T> {
             wary: AtomicU64::new(0),
             sleepers: Mutex::new(Vec::new()),
             tally: Tally::default(),
+            measured: false,
             handout: Handout::default(),
             plain: AtomicBool::new(retain != Retain::Unacked),
         }

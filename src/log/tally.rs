@@ -44,14 +44,10 @@ pub(super) struct Tally {
     blocked: AtomicU64,
     rejected: AtomicU64,
     /// Where it is measured.
-    largest: Option<AtomicU64>,
+    largest: AtomicU64,
 }
 
 impl Tally {
-    pub(super) fn new(measured: bool) -> Self {
-        Self { largest: measured.then(AtomicU64::default), ..Self::default() }
-    }
-
     /// An append finds no room and is going to wait.
     pub(super) fn waits(&self) {
         count(&self.blocked);
@@ -72,7 +68,7 @@ impl<T: Send + Sync + 'static> Log<T> {
         // ORD(counts:B) Relaxed: a counter.
         let rejected = rejected.load(Ordering::Relaxed);
         // ORD(counts:C) Relaxed: a figure.
-        let largest_backlog = largest.as_ref().map(|largest| largest.load(Ordering::Relaxed));
+        let largest_backlog = self.measured.then(|| largest.load(Ordering::Relaxed));
         self.look();
         let (dropped, expired) = self.gates.lost(self.ring());
         LogCounts { blocked, rejected, dropped, expired, largest_backlog }
@@ -89,8 +85,8 @@ impl<T: Send + Sync + 'static> Log<T> {
     /// The log goes up to `end` now: notes the backlog, where that is measured.
     #[inline]
     pub(super) fn measure(&self, end: Seq) {
-        if let Some(largest) = &self.tally.largest {
-            self.note_backlog(largest, end);
+        if self.measured {
+            self.note_backlog(&self.tally.largest, end);
         }
     }
 

@@ -20,7 +20,7 @@ impl<T: Send + Sync + 'static> Body<T> {
     }
 
     /// Adds a cursor that holds producers back as `gating` says, where it is wanted as nearly as what is retained allows. What
-    /// has been promised to producers before, an eighth of the capacity at most, they may use all the same.
+    /// has been promised to producers before, an eighth of the capacity at most, an exclusive one may use all the same.
     pub fn admit(&self, want: Start, tag: u64, gating: Gating) -> Arc<Gate> {
         let at = match want {
             Start::At(seq) => self.within(seq),
@@ -37,7 +37,11 @@ impl<T: Send + Sync + 'static> Body<T> {
         });
         // Not below what is being dropped; and from its stamp on grants keep to the gate, up to it to what was retained before.
         let front = self.come_in();
-        let kept = if gate.holds_back() { self.tail.seq(self.retained(self.stamp())).later(front) } else { front };
+        let promised = gate.holds_back().then(|| self.stamp());
+        if let (Some(promised), Gating::Waiting(_)) = (promised, gating) {
+            self.producing.recalled.up_to(promised);
+        }
+        let kept = promised.map_or(front, |promised| self.tail.seq(self.retained(promised)).later(front));
         if at.precedes(kept) {
             gate.lift(at, kept);
         }

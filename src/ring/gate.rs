@@ -74,6 +74,8 @@ pub struct Gate {
     gone: AtomicBool,
 }
 
+const _: () = assert!(cfg!(ringlog_loom) || size_of::<Gate>() == 64, "a gate is one line");
+
 /// How far a cursor may stay behind before it is lifted, where it may at all: half of what a packed offset can tell apart
 /// from the end, so that there is plenty of time to do it.
 pub(super) const FAR: u64 = 1 << 38;

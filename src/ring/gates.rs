@@ -27,7 +27,6 @@ use crate::ring::{Gate, Shared};
 use crate::seq::{Seq, Stamped};
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use crate::sync::passed;
 use crate::sync::trie::Trie;
 use std::ops::ControlFlow;
 
@@ -188,7 +187,6 @@ impl Narrowest {
                 return at_most;
             }
             if at_least >= count.max(enough.min(at_most)) {
-                passed("by the limit");
                 return at_least;
             }
         }

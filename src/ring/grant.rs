@@ -44,10 +44,7 @@ impl<T: Send + Sync + 'static> Body<T> {
             if self.tail.end() != nth || self.room(granted, nth) >= count {
                 return Ok(());
             }
-            let allowed = self.allowed(granted, nth, count);
-            if allowed < count {
-                return Err(if count > 1 && self.narrowest() < count { Why::TooLarge } else { Why::Full });
-            }
+            let allowed = self.ask_gates(granted, nth, count)?;
             let upto = allowed.min(count.max(self.geometry.capacity().eighth()));
             let raised = granted.at(self.tail.seq(nth + upto));
             explore();
@@ -61,6 +58,16 @@ impl<T: Send + Sync + 'static> Body<T> {
                 }
                 return Ok(());
             }
+        }
+    }
+
+    /// How many records from `nth` on the gates leave room for, if that is `count` at least.
+    #[cold]
+    pub(super) fn ask_gates(&self, granted: Stamped, nth: u64, count: u64) -> Result<u64, Why> {
+        match self.allowed(granted, nth, count) {
+            allowed if allowed >= count => Ok(allowed),
+            _ if count > 1 && self.narrowest() < count => Err(Why::TooLarge),
+            _ => Err(Why::Full),
         }
     }
 

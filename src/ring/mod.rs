@@ -26,7 +26,7 @@
 //! | `tail`              | producers: each claim (shared), each publish (exclusive, or the owner of a shared ring); `seal` | producers, joiners, statistics |
 //! | owner and flags of a shared ring | see `bias`                               | its producers                       |
 //! | `granted` (offset, stamp) | `raise` upwards; `join` and `seek` add a stamp; all by RMW | producers out of room, joiners |
-//! | what is kept of the last look at the gates | see `gates` | producers out of room; who drops records |
+//! | what is kept of the last look at the gates; a promise recalled | see `gates`, `recall` | producers out of room; who drops records |
 //! | table entry, `newest` | who installs page n, by CAS; `newest` by the winner  | producers and readers, once per page |
 //! | time of a slot      | its claimant, before the mark                         | readers of timed rings              |
 //! | mark, tag of a slot | its claimant; marks also by `clear`, `empty`, releasers | readers (marks of bare, tags of tagged pages); `scan` |
@@ -156,6 +156,7 @@ mod grant;
 mod hold;
 mod pages;
 mod reader;
+mod recall;
 mod release;
 mod run;
 mod shared;
@@ -196,6 +197,7 @@ use bias::Bias;
 use gates::{Gates, Joining, Narrowest};
 use hold::Holds;
 use pages::Pages;
+use recall::Recalled;
 use release::Lines;
 use table::Table;
 use tail::Tail;
@@ -219,6 +221,7 @@ struct Turning {
 struct Producing {
     bias: Bias,
     narrowest: Narrowest,
+    recalled: Recalled,
 }
 
 /// Pages beyond those in the table that a ring has from the start.
@@ -257,10 +260,11 @@ impl<T: Send + Sync + 'static> Ring<T> {
         let Options { capacity, producers, first, lossy, aged, .. } = options;
         let options = Options { prompt: options.prompt && needs_drop::<T>(), ..options };
         let geometry = Geometry::new(capacity);
+        let (bias, narrowest, recalled) = (Bias::new(producers), Narrowest::default(), Recalled::default());
         let body = Body {
             geometry,
             tail: Arc::new(Tail::new(producers, first)),
-            producing: CachePadded::new(Producing { bias: Bias::new(producers), narrowest: Narrowest::default() }),
+            producing: CachePadded::new(Producing { bias, narrowest, recalled }),
             turning: CachePadded::new(Turning {
                 granted: AtomicU64::new(Stamped::new(first, 0).word()),
                 floor: AtomicU64::new(0),

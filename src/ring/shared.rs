@@ -131,6 +131,9 @@ impl<T: Send + Sync + 'static> Body<T> {
                 self.raise(nth, count)?;
                 continue;
             }
+            if self.producing.recalled.covers(nth) {
+                self.ask_gates(granted, nth, count)?;
+            }
             // Before the claim (inv. 4): found after it, it might already be another page.
             let Some(()) = find(nth)? else { continue };
             let won = match stand {

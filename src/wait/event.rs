@@ -100,7 +100,7 @@ impl Waiter {
     /// Where what its wake touches first may lie; never 0.
     fn address(&self) -> usize {
         match self {
-            Waiter::Thread(bell) => std::ptr::from_ref(bell).addr(),
+            Waiter::Thread(bell) => bell.address(),
             Waiter::Task(waker) => waker.data().addr().max(1),
         }
     }

@@ -49,6 +49,11 @@ const RUNG: u32 = 2;
 pub struct Bell(Arc<Futex>);
 
 impl Bell {
+    /// Where its word lies; for hints.
+    pub(super) fn address(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+
     /// Ends the sleeper's wait, or its next one if it is not waiting. All that the caller did before, the rung one sees.
     pub fn ring(&self) {
         self.set(RUNG);

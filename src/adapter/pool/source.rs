@@ -74,7 +74,7 @@ struct List {
     origin: Option<Arc<dyn Origin>>,
     /// Where it stands, or stood, in the list of those to be woken.
     ticket: Option<u64>,
-    /// What the next step of its first lane will touch, as it was when the source was armed.
+    /// What the next step of its first lane that listens will touch, as it was when the source was armed.
     footprint: Footprint,
 }
 
