@@ -1,5 +1,5 @@
 //! The mailbox broker's own tests, in their hardest form: with one to four slots, and with one and with many publishers.
-use ringlog::{Broker, GroupConfig, Overflow, Pool, Record, Retry, Run, Subscription, Topic, TopicConfig};
+use ringlog::{Broker, GroupConfig, Manual, Overflow, Pool, Record, Retry, Run, Subscription, Topic, TopicConfig};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -266,6 +266,23 @@ fn a_mailbox_that_comes_late_has_its_exact_capacity_at_once() {
     }
 }
 
+// C-X6: also where its page happens to be there still.
+#[test]
+fn what_was_counted_as_dropped_stays_so_for_who_keeps_the_latest_of_each_key() {
+    for published in [64, 70, 200, 500] {
+        let (broker, manual, seen) = (Broker::new(), Manual::new(1), Seen::default());
+        let topic = broker.create_topic("t", TopicConfig::mailbox().capacity(64)).unwrap();
+        let quiet = published - 56;
+        let rule = Overflow::latest_by(2, move |value| *value == quiet);
+        let subscription = topic.subscribe_on(&manual, mailbox(rule), keeper(&seen)).unwrap();
+        publish(&topic, 1, 0..published);
+        let dropped = subscription.group().stats().dropped();
+        manual.run(1_000);
+        assert_eq!(subscription.group().stats().dropped(), dropped, "of {published}");
+        assert_eq!(*seen.lock().unwrap(), [quiet, published - 1].map(|at| (at, at)));
+    }
+}
+
 // C-T9
 #[test]
 fn nothing_arrives_after_unsubscribing() {
@@ -279,6 +296,7 @@ fn nothing_arrives_after_unsubscribing() {
             publish(&topic, publishers, 2..10);
             broker.close(None);
             assert_eq!(*seen.lock().unwrap(), [(0, 1)]);
+            assert_eq!(subscription.group().lag(), 0, "nor does anything wait for it");
         }
     }
 }

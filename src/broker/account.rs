@@ -20,6 +20,7 @@ pub struct Account {
     pub drained: bool,
     /// Whether every handler had returned when the account was taken, not to be called again. If not, a handler outlasted the
     /// deadline, or closed the broker itself; what it had in hand counts as left and its acknowledgement is refused.
+    /// Handlers of groups that [ended](Self::ended) before are neither waited for nor counted.
     ///
     /// A member that merely sleeps has to wake and go before it counts. A close that has no time for that (a limit of zero, or
     /// one that was used up waiting for what was not done; a canceller already used, a close from inside a handler, the drop of

@@ -68,7 +68,8 @@ impl Broker {
 
     /// Makes a topic that any number of threads publish to. Of several at once with one name, exactly one succeeds.
     ///
-    /// Allocates the whole capacity of each partition, as address space that is touched page by page.
+    /// Allocates the whole capacity of each partition, as address space that is touched page by page, unless the allocator
+    /// clears it by hand: give topics of which there are thousands a small capacity.
     ///
     /// # Errors
     ///

@@ -9,7 +9,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// How old the oldest record is that is not done, over all partitions, by the broker's clock; zero if all are done.
     /// `None` on topics without [timestamps](crate::TopicConfig::timestamps).
     ///
-    /// A hint while anybody is at work. Waits for nobody; costs a look at one page of each partition.
+    /// A hint while anybody is at work. Waits for nobody; costs a look at one page of each partition. Only what the topic still
+    /// has is seen, not a record in hand that it has overwritten: a group that loses and whose handler hangs shows by its
+    /// growing losses, not here.
     ///
     /// ```
     /// use ringlog::{Broker, BrokerConfig, GroupConfig, ManualClock, Timestamps, TopicConfig};

@@ -129,7 +129,8 @@ impl<T> GroupConfig<T> {
 
     /// Calls `hook` whenever the group has lost records: they were overwritten on a topic that
     /// [drops its oldest](crate::TopicConfig::drop_oldest), or became older than
-    /// [the topic allows](crate::TopicConfig::max_age), before the group had read them.
+    /// [the topic allows](crate::TopicConfig::max_age), before the group had read them; or its own
+    /// [overflow](Self::overflow) dropped or conflated them. What has not been told when the group ends is only counted.
     ///
     /// It is called in their place: on the thread that serves the lane, after the records before the gap and before the one
     /// behind it, when the group's cursor has already moved on. No lock is held, so it may publish, seek, pause or leave. If

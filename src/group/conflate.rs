@@ -209,11 +209,17 @@ impl<T: Send + Sync + 'static> Lane<T> {
         let conflater = held.conflater.as_deref_mut()?;
         let from = held.next;
         for _ in 0..LOOKS {
-            conflater.scout(&self.log, from, self.log.end());
+            // What lies before the earliest has been counted as lost, though its page may be there still.
+            let kept = from.later(self.log.earliest_ahead());
+            conflater.scout(&self.log, kept, self.log.end());
+            if kept != from {
+                held.reader.jump(kept);
+            }
             let found = conflater.first(&self.log, &mut held.reader);
             held.reader.jump(from);
             if let Some((to, expired, conflated)) = found {
                 conflater.last = to;
+                let expired = expired + if kept == from { 0 } else { self.log.missed(from, kept).expired };
                 return (to != from).then_some(log::Gap { from, to, expired, conflated });
             }
             if !matches!(self.log.read(&mut held.reader, 1), Read::Ready(_)) {

@@ -157,7 +157,9 @@ pub enum PlaceError {
     #[error("the executor has stopped")]
     Stopped,
     /// It already serves members that are timed by another clock.
-    #[error("the executor already serves members of a broker with another clock")]
+    #[error(
+        "the executor already serves members of a broker with another clock; give both the same BrokerConfig::clock"
+    )]
     OtherClock,
     /// The operating system refused a thread.
     #[error("the system refused a thread: {0}")]

@@ -35,7 +35,7 @@ impl<T: Send + Sync + 'static> Lane<T> {
                 self.log.time_of(self.line(behind_hand, end).unwrap_or(behind_hand))
             }
         };
-        let oldest = oldest.into_iter().chain(self.redrives.oldest()).min();
+        let oldest = oldest.into_iter().chain(self.redrives.get().and_then(|redrives| redrives.oldest())).min();
         Some(oldest.map_or(Duration::ZERO, |oldest| now - oldest))
     }
 

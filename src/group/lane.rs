@@ -42,7 +42,7 @@ pub(super) struct Lane<T> {
     /// What waits, where the newest are dropped.
     pub(super) newest: Option<Arc<Newest<T>>>,
     pub(super) counters: Counters,
-    /// What was to be seen when the lane ended, where records may be lost.
+    /// What was to be seen when the lane ended, where it `tells`.
     pub(super) over: OnceLock<Box<View>>,
     /// Up to where records were in hand when commits were refused from then on.
     pub(super) stopped: OnceLock<Seq>,
@@ -281,8 +281,8 @@ impl<T: Send + Sync + 'static> Lane<T> {
                 // From here on no commit is stored: also who comes second to end the lane finds its figures final.
                 self.gate.bump();
             }
-            if ended && self.loses {
-                // The log forgets what it lost to a group that has left.
+            if ended && self.tells {
+                // The log forgets what it lost to a group that has left, and nothing more comes to wait in a mailbox.
                 let last = self.view();
                 self.over.get_or_init(|| Box::new(last));
             }

@@ -52,7 +52,8 @@ pub use self::config::{PoolConfig, PoolError};
 /// effect in a pool.
 ///
 /// Dropping the last handle does not stop it: it goes on until its members have left. [`stop`](Pool::stop) has them leave.
-/// All of its members are timed by one clock, that of its first member: brokers on other clocks want pools of their own.
+/// All of its members are timed by one clock, that of its first member: brokers on other clocks want pools of their own, and each
+/// broker has its own clock unless it is [given](crate::BrokerConfig::clock) one.
 ///
 /// ```
 /// use ringlog::{Broker, GroupConfig, Pool, TopicConfig};
