@@ -14,11 +14,11 @@ pub mod pool {
     mod work;
 
     use crate::group::context::Id;
-    use crate::group::{Origin, Task};
+    use crate::group::{Origin, Seat, Task};
     use crate::sync::atomic::AtomicBool;
     use crate::sync::{Arc, Mutex, StdArc, lock};
     use crate::time::Clock;
-    use cell::Cell;
+    use cell::{Cell, PoolSeat};
     use crew::{Crew, Size};
     use hand::Hand;
     use source::Source;
@@ -88,9 +88,15 @@ pub mod pool {
 
         /// A member of these partitions, lane by lane.
         pub fn place(&self, task: Box<dyn Task>, of: &[&Partition]) {
+            self.seats(task, of);
+        }
+
+        /// The same, for who wants to ring it.
+        pub fn seats(&self, task: Box<dyn Task>, of: &[&Partition]) -> Box<dyn Seat> {
             *lock(&self.0.members) += 1;
             let cell = Cell::new(self.0.clone());
             cell.begin(task, of.iter().map(|partition| partition.0.clone()).collect());
+            Box::new(PoolSeat(cell))
         }
 
         /// A thread's part, until the last member has left.

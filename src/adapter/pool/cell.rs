@@ -8,8 +8,9 @@ use super::{Item, Shared};
 use crate::group::contain::{contain, drop_contained};
 use crate::group::context::Id;
 use crate::group::{Origin, Seat, Step, Task, Turn};
-use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use crate::sync::{Arc, Mutex, StdArc, lock};
+use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use crate::sync::{Arc, Mutex, StdArc, lock, passed};
 use crate::time::Time;
 use std::fmt;
 use std::sync::OnceLock;
@@ -21,7 +22,9 @@ const BUDGET: usize = 256;
 ///
 /// | label       | operation           | order   | why this much, and why no more                                        |
 /// |-------------|---------------------|---------|-----------------------------------------------------------------------|
-/// | cell_due:A, cell_due:B, cell_due:C | a lane's flag, store and swap | Relaxed | before and after the turn word's own orderings |
+/// | cell_due:A  | a lane's flag on, swap | Release | a run that has begun may take the flag before the turn word is wanted, and the next run then passes the lane over: so what there is to do goes with the flag; pairs with cell_due:B. No store, which would cut off who set it before |
+/// | cell_due:B  | the flag off, swap  | Acquire | the step sees what all who set it had done                            |
+/// | cell_due:C  | the flag on again, swap | Relaxed | by who runs it, and publishes nothing; no store, as cell_due:A    |
 /// | cell_at:A, cell_at:B | a lane's place, store and load | Relaxed | under the source's lock                                |
 /// | cell_timed:A, cell_timed:E, cell_timed:B, cell_timed:C, cell_timed:D | a lane's time, CAS, store and load | Relaxed | by who runs it, and by who takes the entry off the list of timers: at worst there is one entry too many |
 pub(super) struct Cell {
@@ -67,6 +70,7 @@ impl Cell {
     pub(super) fn rings(self: &StdArc<Self>) {
         let wanted = (0..self.links().len()).filter(|lane| self.want(*lane)).count();
         if wanted > 0 {
+            passed("rung while idle");
             self.pool.crew.submit(Item::Cell(self.clone()));
         }
     }
@@ -96,8 +100,8 @@ impl Cell {
 
     /// A lane has something to do. True: the caller has to queue the cell.
     pub(super) fn want(&self, lane: usize) -> bool {
-        // ORD(cell_due:A) Relaxed: see the table.
-        self.links()[lane].due.store(true, Relaxed);
+        // ORD(cell_due:A) Release: what there is to do. Pairs with ORD(cell_due:B).
+        self.links()[lane].due.swap(true, Release);
         self.word.want()
     }
 
@@ -163,14 +167,14 @@ impl Cell {
             if turn.is_ended() {
                 return true;
             }
-            // ORD(cell_due:B) Relaxed: see the table.
-            if !link.due.swap(false, Relaxed) {
+            // ORD(cell_due:B) Acquire: what is to be done. Pairs with ORD(cell_due:A).
+            if !link.due.swap(false, Acquire) {
                 continue;
             }
             match task.step(lane, turn) {
                 Step::Worked { more: some, .. } if some || (link.source.is_armed() && task.ready(lane)) => {
-                    // ORD(cell_due:C) Relaxed: as cell_due:A.
-                    link.due.store(true, Relaxed);
+                    // ORD(cell_due:C) Relaxed: see the table.
+                    link.due.swap(true, Relaxed);
                     more = true;
                 }
                 Step::Backoff { until } => self.waits(lane, until),
