@@ -1,5 +1,5 @@
 //! What a subscription costs, in bytes and in time, when there are many: `scale [topics|groups] [polled|pushed] [COUNT..]`,
-//! `scale churn [COUNT]`, `scale idle [COUNT..]`, `scale ends [COUNT..]`.
+//! `scale churn [COUNT]`, `scale idle [COUNT..]`, `scale ends [topics] [COUNT..]`.
 //!
 //! Two shapes: so many topics of one subscription each, and one topic with so many subscriptions; a subscription is a group
 //! of one member, with nothing published. Members are consumers (`polled`), or handlers on an executor that steps nobody by
@@ -138,17 +138,21 @@ fn idle(count: usize) {
     drop(members);
 }
 
-/// What asking, draining and closing take where one topic has so many subscribers that lose by a rule of their own.
-fn ends(count: usize) {
+/// What asking, draining and closing take with so many subscribers that lose by a rule of their own, spread over so many topics.
+fn ends(count: usize, topics: usize) {
     let (broker, pool) = (Broker::new(), Pool::new());
-    let topic = broker.create_topic("t", TopicConfig::mailbox().capacity(1_024)).expect("a topic");
+    let topic = |n| broker.create_topic(&format!("t{n}"), TopicConfig::mailbox().capacity(1_024)).expect("a topic");
+    let topics: Vec<_> = (0..topics).map(topic).collect();
+    let records = (100 / topics.len() as u64).max(1);
+    let publish = || topics.iter().for_each(|topic| (0..records).for_each(|n| _ = topic.publish(n).expect("room")));
     let subscriber = |n: usize| {
         let rule = if n.is_multiple_of(2) { Overflow::drop_oldest(16) } else { Overflow::latest() };
+        let topic = &topics[n % topics.len()];
         let group = topic.group(&format!("g{n}"), GroupConfig::latest().overflow(rule)).expect("a group");
         (group.member("m").run(&pool).subscribe(|_| ()).expect("a member"), group)
     };
     let all: Vec<(Member<u64>, Group<u64>)> = (0..count).map(subscriber).collect();
-    (0..100).for_each(|n| _ = topic.publish(n).expect("room"));
+    publish();
     let timed = |what: &str, per: usize, act: &mut dyn FnMut()| {
         let start = Instant::now();
         act();
@@ -160,7 +164,7 @@ fn ends(count: usize) {
     timed("drain", 1, &mut || broker.drain(Duration::from_secs(600)).expect("drained"));
     timed("lag of one", count, &mut || assert_eq!(all.iter().map(|(_, group)| group.lag()).sum::<u64>(), 0));
     timed("figures of one", count, &mut || all.iter().for_each(|(_, group)| assert!(group.stats().balances())));
-    (0..100).for_each(|n| _ = topic.publish(n).expect("room"));
+    publish();
     timed("close, 100 ms given", 1, &mut || _ = broker.close(Some(Duration::from_millis(100))));
 }
 
@@ -201,7 +205,7 @@ fn main() {
     }
     if has("ends") {
         let counts = if counts.is_empty() { &COUNTS } else { &*counts };
-        return counts.iter().copied().for_each(ends);
+        return counts.iter().for_each(|&count| ends(count, if has("topics") { count } else { 1 }));
     }
     if has("idle") {
         let counts = if counts.is_empty() { &[1, 100_000] } else { &*counts };
