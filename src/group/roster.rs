@@ -131,9 +131,11 @@ impl Roster {
     pub(super) fn close(&mut self) -> Vec<Member> {
         self.closed = true;
         self.version += 1;
-        let all = std::mem::take(&mut self.members);
+        let all = self.members.clone();
         self.hung.retain(|hung| !hung.polls);
-        self.leaving.extend(all.iter().cloned());
+        // The members' list becomes that of who is leaving: to close many groups asks for no memory that stays.
+        let before = std::mem::replace(&mut self.leaving, std::mem::take(&mut self.members));
+        self.leaving.splice(..0, before);
         all
     }
 
