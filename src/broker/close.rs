@@ -25,6 +25,7 @@ use super::account::{Account, DrainError};
 use super::handle::Inner;
 use super::life::BrokerState;
 use super::registry::AnyTopic;
+use crate::group::context;
 use crate::sync::{Arc, Mutex, MutexGuard, thread_number};
 use crate::time::Deadline;
 use crate::wait::{Canceller, Event, Sleeper, Wait};
@@ -123,7 +124,7 @@ impl Inner {
     /// Whether waiting on this thread for the handlers to finish would never end: it runs one of them, or one of another
     /// broker's on an executor that serves both.
     fn waits_for_itself(&self) -> bool {
-        self.life.inside() || self.topics.all().iter().any(|topic| topic.served_here())
+        self.life.inside() || (context::current().is_some() && self.topics.is_any(|topic| topic.served_here()))
     }
 
     pub(super) fn close(&self, limit: Option<Duration>, cancel: Option<&Canceller>) -> Account {
@@ -133,7 +134,7 @@ impl Inner {
             Role::Works => self.shut(inside, cancel),
             Role::Is => self.account(false),
             // Whoever is at work may wait for what this thread saves.
-            Role::Waits if inside || self.topics.all().iter().any(|topic| topic.saving_here()) => self.account(false),
+            Role::Waits if inside || self.topics.is_any(|topic| topic.saving_here()) => self.account(false),
             Role::Waits => self.wait_for_account(cancel),
             Role::Reads(account) => account,
         }
@@ -146,7 +147,7 @@ impl Inner {
         self.topics.close();
         let drained = self.wait_for(until, cancel, settled);
         self.life.advance(BrokerState::Closed);
-        let topics = self.topics.all();
+        let (version, topics) = (self.topics.version(), self.topics.all());
         topics.iter().for_each(|topic| topic.seal());
         // What read `Open` before the close and was stored before the seal is not refused any more, so it is delivered.
         let drained = drained && self.wait_for(until, cancel, settled);
@@ -155,18 +156,25 @@ impl Inner {
             topics.iter().for_each(|topic| topic.fence());
         }
         // Lanes have let go since: letters that were queued to be handed over again are letters.
-        topics.iter().for_each(|topic| topic.stop());
-        topics.iter().for_each(|topic| topic.save());
-        self.wait_for(until, cancel, |topics| topics.iter().all(|topic| topic.saved()));
+        topics.iter().for_each(|topic| topic.call_back());
+        self.life.progress().notify();
+        if topics.iter().fold(false, |any, topic| topic.save() | any) {
+            self.wait_for(until, cancel, |topics| topics.iter().all(|topic| topic.saved()));
+        }
         self.life.timer().stop();
-        let account = self.account(drained);
+        // Topics may have been deleted meanwhile.
+        let account =
+            if self.topics.version() == version { self.account_of(&topics, drained) } else { self.account(drained) };
         self.closing.finish(&account);
         account
     }
 
     /// The account as things stand.
     fn account(&self, drained: bool) -> Account {
-        let topics = self.topics.all();
+        self.account_of(&self.topics.all(), drained)
+    }
+
+    fn account_of(&self, topics: &[Arc<dyn AnyTopic>], drained: bool) -> Account {
         // Who closes it from inside has not returned, whether he has a record in hand or not.
         let stopped = !self.life.inside() && topics.iter().all(|topic| topic.stopped());
         let ended = self.life.closing().ended();

@@ -277,7 +277,7 @@ impl<T: Send + Sync + 'static> AnyTopic for Core<T> {
     }
 
     fn behind(&self, lagging: &mut Vec<Behind>) {
-        for group in self.groups.all().iter().filter(|group| !group.is_drained()) {
+        for group in self.groups.those(|group| !group.is_drained()) {
             lagging.push(Behind { topic: self.name.clone(), group: group.name().clone(), lag: group.lag() });
         }
     }
@@ -292,13 +292,13 @@ impl<T: Send + Sync + 'static> AnyTopic for Core<T> {
         // ORD(delete:A) Release: before the seal that sends publishers to look. Pairs with ORD(is_deleted:A).
         self.deleted.store(true, Ordering::Release);
         self.seal();
-        for group in self.groups.close() {
+        for group in self.groups.close().sorted() {
             group.delete();
         }
     }
 
     fn stop(&self) {
-        self.groups.close().iter().for_each(|group| group.stop());
+        self.groups.close().each(|group| group.stop());
     }
 
     fn stopped(&self) -> bool {
@@ -310,15 +310,21 @@ impl<T: Send + Sync + 'static> AnyTopic for Core<T> {
     }
 
     fn fence(&self) {
-        for group in self.groups.all().iter().filter(|group| !group.is_quiet()) {
+        for group in self.groups.those(|group| !group.is_quiet()) {
             group.fence();
         }
     }
 
-    fn save(&self) {
-        for group in self.groups.all() {
+    fn call_back(&self) {
+        self.groups.each(|group| group.call_back_idle());
+    }
+
+    fn save(&self) -> bool {
+        let storing = self.groups.those(|group| group.has_store());
+        for group in &storing {
             let _reported = group.save_at_end();
         }
+        !storing.is_empty()
     }
 
     fn saved(&self) -> bool {

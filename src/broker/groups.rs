@@ -44,6 +44,16 @@ impl<T: Send + Sync + 'static> Groups<T> {
         self.0.load().by_name.sorted()
     }
 
+    /// Those that `is` says so of, by name.
+    pub(crate) fn those(&self, is: impl FnMut(&Arc<Group<T>>) -> bool) -> Vec<Arc<Group<T>>> {
+        self.0.load().by_name.sorted_where(is)
+    }
+
+    /// Shows all, in no order that means anything, and under no lock.
+    pub(crate) fn each(&self, show: impl FnMut(&Arc<Group<T>>)) {
+        self.0.load().by_name.each(show);
+    }
+
     /// Whether it is true of every one; asked until it is not.
     pub(crate) fn are_all(&self, of: impl FnMut(&Arc<Group<T>>) -> bool) -> bool {
         self.0.load().by_name.all(of)
@@ -106,8 +116,8 @@ impl<T: Send + Sync + 'static> Groups<T> {
     }
 
     /// No group is made afterwards; returns those there are.
-    pub(crate) fn close(&self) -> Vec<Arc<Group<T>>> {
-        self.0.update(|now| List { closed: true, ..now.clone() }).by_name.sorted()
+    pub(crate) fn close(&self) -> Names<Arc<Group<T>>> {
+        self.0.update(|now| List { closed: true, ..now.clone() }).by_name.clone()
     }
 
     /// The group whose gate has this tag.

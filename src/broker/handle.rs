@@ -185,6 +185,10 @@ impl Broker {
     /// A publish that returned before is delivered or counted as left. Idempotent: a later call returns the same
     /// account; of several at once one does the work, all return its account, and the shortest limit counts.
     ///
+    /// The limit is for the waiting. However short it is, each partition is sealed, and each group is stopped and entered in the
+    /// account: some ten microseconds for a group and as much again for a topic, so about a second beyond the limit with 100,000
+    /// groups of one topic, and two with as many topics. What offset stores take to save comes on top.
+    ///
     /// With the manual executor no lane lets go while this waits: give it no time, or step from another thread.
     ///
     /// From inside a handler of this broker (its destructor included), or of another one on a worker that serves both, it

@@ -26,6 +26,11 @@ fn hash(name: &str) -> u64 {
     hasher.finish()
 }
 
+/// Eight bytes of a name from `from` on, as a number that is ordered as they are.
+fn rank(name: &str, from: usize) -> u64 {
+    u64::from_be_bytes(std::array::from_fn(|at| name.as_bytes().get(from + at).copied().unwrap_or(0)))
+}
+
 impl<V> Default for Names<V> {
     fn default() -> Self {
         Self { all: Trie::default(), number: hash }
@@ -71,10 +76,27 @@ impl<V: Named> Names<V> {
 impl<V: Named + Clone> Names<V> {
     /// All, in order of their names.
     pub(crate) fn sorted(&self) -> Vec<V> {
+        self.sorted_where(|_| true)
+    }
+
+    /// Those that `is` says so of, in order of their names.
+    pub(crate) fn sorted_where(&self, mut is: impl FnMut(&V) -> bool) -> Vec<V> {
+        let mut some = Vec::new();
+        self.each(|value| some.extend(is(value).then(|| (value.named(), value))));
+        // Names lie all over the memory: most comparisons are settled by a number, made of what follows their common beginning.
+        let first = some.first().map_or("", |(name, _)| name);
+        let alike = |most, name: &str| first.bytes().zip(name.bytes()).take(most).take_while(|(a, b)| a == b).count();
+        let common = some.iter().fold(first.len(), |most, (name, _)| alike(most, name));
+        let mut some: Vec<_> = some.into_iter().map(|(name, value)| (rank(name, common), name, value)).collect();
+        some.sort_unstable_by_key(|&(rank, name, _)| (rank, name));
+        some.into_iter().map(|(.., value)| value.clone()).collect()
+    }
+
+    /// All, in no order that means anything.
+    pub(crate) fn unsorted(&self) -> Vec<V> {
         let mut all = Vec::with_capacity(self.len());
-        self.each(|value| all.push(value));
-        all.sort_unstable_by_key(|value| value.named());
-        all.into_iter().cloned().collect()
+        self.each(|value| all.push(value.clone()));
+        all
     }
 
     /// Puts it in, unless there is one of its name.
@@ -114,6 +136,17 @@ mod tests {
 
     fn nearly(name: &str) -> u64 {
         u64::from(name.as_bytes()[0] % 4)
+    }
+
+    #[test]
+    fn names_are_sorted_as_strings_whatever_they_have_in_common() {
+        let ends = ["", "\0", "a", "a\0", "ab", "abcdefgh", "abcdefgh0", "abcdefgh1", "b", "ä", "ö"];
+        for (common, from) in [("", 0), ("a long common beginning/", 0), ("x", 5), ("x", 9), ("x", 10), ("x", 11)] {
+            let all = ends.map(|end| format!("{common}{end}"));
+            let mut names = Names::default();
+            all.iter().for_each(|name| assert!(names.insert(name.clone())));
+            assert_eq!(names.sorted_where(|name| all[from..].contains(name)), all[from..]);
+        }
     }
 
     #[test]

@@ -40,8 +40,12 @@ pub(crate) trait AnyTopic: Send + Sync {
     fn served_here(&self) -> bool;
     /// Has late acknowledgements refused, of what is still in a handler's hands.
     fn fence(&self);
-    /// Has the groups with an offset store save what has changed. User code.
-    fn save(&self) {}
+    /// After a stop: letters that were queued in lanes that have let go since are letters again.
+    fn call_back(&self) {}
+    /// Has the groups with an offset store save what has changed; whether there are any. User code.
+    fn save(&self) -> bool {
+        false
+    }
     /// Whether none of them is at it, but for one whose store asks.
     fn saved(&self) -> bool {
         true
@@ -138,15 +142,20 @@ impl Registry {
         self.0.update(|now| Topics { closed: true, ..now.clone() });
     }
 
-    /// The number of changes so far, and the topics at that moment.
+    /// The number of changes so far, and the topics at that moment, in no order that means anything.
     pub(crate) fn versioned(&self) -> (u64, Vec<Arc<dyn AnyTopic>>) {
         let topics = self.0.load();
-        (topics.version, topics.by_name.sorted())
+        (topics.version, topics.by_name.unsorted())
     }
 
     /// The number of changes so far.
     pub(crate) fn version(&self) -> u64 {
         self.0.load().version
+    }
+
+    /// Whether it is true of any; asked until it is.
+    pub(crate) fn is_any(&self, of: impl Fn(&dyn AnyTopic) -> bool) -> bool {
+        !self.0.load().by_name.all(|topic| !of(&**topic))
     }
 
     /// All topics, in order of their names.

@@ -275,9 +275,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         count
     }
 
-    /// Once nobody joins any more: calls back what lies in lanes that nobody holds. For the others' the stop is repeated when they
+    /// Once nobody joins any more: calls back what lies in lanes that nobody holds. For the others' this is repeated when they
     /// have let go.
-    pub(super) fn call_back_idle(&self) {
+    pub fn call_back_idle(&self) {
         let idle = |partition: &usize| !self.lanes[*partition].word.load().is_held();
         (0..self.lanes.len()).filter(idle).for_each(|partition| {
             self.call_back_of(partition);

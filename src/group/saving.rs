@@ -295,6 +295,11 @@ impl<T: Send + Sync + 'static> Group<T> {
         lock(&self.saved.state).busy.is_none_or(|busy| busy == thread_number())
     }
 
+    /// Whether it has an offset store.
+    pub fn has_store(&self) -> bool {
+        self.config.storing.store.is_some()
+    }
+
     /// Whether the store, or its hook, asks: this thread is saving, further up.
     pub fn is_saving_here(&self) -> bool {
         lock(&self.saved.state).busy == Some(thread_number())
