@@ -119,6 +119,7 @@ fn a_gate_that_comes_late_recalls_what_was_promised() {
         assert!(ring.try_push(0_u64).is_ok());
         let other = ring.clone();
         let under_way = thread::spawn(move || other.try_push(1).ok());
+        ringlog::internals::sync::explore();
         let from = ring.admit(Start::End, 0, Gating::Waiting(NonZeroU64::new(MOST).unwrap())).position();
         for at in (0..2).filter_map(|_| ring.try_push(2).ok()) {
             assert!(at.since(from) < MOST, "more wait than may");

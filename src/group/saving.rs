@@ -305,6 +305,11 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.saved.busy().is_none_or(|busy| busy == thread_number())
     }
 
+    /// Whether it has an offset store.
+    pub fn has_store(&self) -> bool {
+        self.config.storing.store.is_some()
+    }
+
     /// Whether the store, or its hook, asks: this thread is saving, further up.
     pub fn is_saving_here(&self) -> bool {
         self.saved.busy() == Some(thread_number())
