@@ -5,7 +5,8 @@
 mod mailbox;
 
 use mailbox::{mailbox, one_thread};
-use ringlog::{Broker, BrokerConfig, GroupConfig, ManualClock, Pool, Record, Topic, TopicConfig};
+use ringlog::{Broker, BrokerConfig, GroupConfig, ManualClock, Pool, PoolConfig, Record, Topic, TopicConfig};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -112,6 +113,34 @@ fn what_a_thread_left_for_later_is_seen_when_who_stood_by_is_held_up_too() {
     let seen = moved(&clock, || seen.try_recv().ok());
     drop((go_a, go_b, go_c));
     assert_eq!(seen, Some(7), "nobody looks");
+    broker.close(None);
+}
+
+// C-1, C-30
+#[test]
+fn what_waits_behind_a_handler_that_blocks_is_done_although_who_stands_in_always_has_something() {
+    const MANY: u64 = 10_000;
+    let (clock, broker, _) = setting();
+    let pool = Pool::with(PoolConfig::new().threads(1).most(2)).unwrap();
+    let (both, entered, go) = gate(&broker, "both", &pool);
+    let served = Arc::new(AtomicBool::new(false));
+    let (serves, behind) = (served.clone(), both.group("behind", GroupConfig::earliest()).unwrap());
+    behind.member("m").run(&pool).subscribe(move |_| serves.store(true, SeqCst)).unwrap();
+    let busy = broker.create_topic("busy", TopicConfig::<u64>::new().capacity(16_384)).unwrap();
+    let (done, seen) = mpsc::channel();
+    let works = move |record: &Record<'_, u64>| {
+        if **record == MANY {
+            done.send(served.load(SeqCst)).unwrap();
+        }
+    };
+    busy.group("g", GroupConfig::earliest()).unwrap().member("m").run(&pool).subscribe(works).unwrap();
+    clock.wait_for_sleepers(2);
+    both.publish(1).unwrap();
+    entered.recv().unwrap();
+    (1..=MANY).for_each(|n| _ = busy.publish(n).unwrap());
+    let seen = moved(&clock, || seen.try_recv().ok());
+    drop(go);
+    assert_eq!(seen, Some(true), "all of the other's records came first");
     broker.close(None);
 }
 

@@ -8,8 +8,8 @@
 //! ```
 //! `size` threads work at once. One more stands by: a handler that does not return must not keep what waits behind it, and
 //! nobody else is there to see it. A thread in user code at the same call for two looks, `PATIENCE` apart, is *stuck*, and does
-//! not count; so another one works in its place, and one more is started to stand by, up to `most`. One that is not needed any
-//! more goes after `LINGER`, if another is parked that stands by then.
+//! not count; so its bench goes into the lobby, another one works in its place, and one more is started to stand by, up to `most`.
+//! One that is not needed any more goes after `LINGER`, if another is parked that stands by then.
 //!
 //! # Who writes what
 //!

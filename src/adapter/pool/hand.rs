@@ -201,7 +201,11 @@ impl<I> Hand<I> {
 
     /// What is in this thread's hands goes back to everybody.
     fn gives_back(&self) {
-        let all = self.bench.with(Places::empty);
+        self.clears(&self.bench);
+    }
+
+    fn clears(&self, bench: &Bench<I>) {
+        let all = bench.with(Places::empty);
         if !all.is_empty() {
             self.crew.admits(all.into_iter());
         }
@@ -217,7 +221,8 @@ impl<I> Hand<I> {
         known.filter(|(bench, _)| self.stuck.iter().any(|one| Arc::ptr_eq(one, bench))).count()
     }
 
-    /// Looks who has been in the same user code since the last look.
+    /// Looks who has been in the same user code since the last look. What waits behind those goes back to everybody: a thread
+    /// that always has something steals nothing, but it visits the lobby.
     fn ticks(&mut self) {
         let own = &self.bench;
         let others = self.all.load().iter().filter(|other| !Arc::ptr_eq(own, other));
@@ -227,6 +232,7 @@ impl<I> Hand<I> {
         let stuck = now.iter().filter(|(bench, runs)| runs % 2 == 1 && before(bench) == Some(*runs));
         self.stuck = stuck.map(|(bench, _)| bench.clone()).collect();
         self.seen = now;
+        self.stuck.iter().for_each(|bench| self.clears(bench));
     }
 
     /// Whether there is something for a thread that gets up now. To be asked after this one was counted as parked (inv. 1).
