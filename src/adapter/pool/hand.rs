@@ -92,6 +92,11 @@ impl<I> Hand<I> {
         self.bench.with(|places| places.queue.extend(items));
     }
 
+    /// How much this thread has to do.
+    pub fn has(&self) -> usize {
+        self.bench.has()
+    }
+
     /// Something to do once there is nothing else.
     pub fn put_later(&self, item: I) {
         self.bench.with(|places| places.later.push(item));

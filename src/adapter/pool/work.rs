@@ -12,6 +12,8 @@ use crate::wait::{Spin, WaitPolicy};
 const DRY: usize = 64;
 /// So many items may be done before what has run dry is armed, once there is nothing else.
 const DONE: u32 = 64;
+/// What has run dry is armed in any case after what was queued then and so many items more.
+const OVERDUE: usize = 256;
 /// So many turns come between two looks at the clock.
 const TURNS: u32 = 16;
 
@@ -19,6 +21,7 @@ const TURNS: u32 = 16;
 pub(super) fn until_the_end(pool: &Arc<Shared>, mut hand: Hand<Item>) {
     let mut spin = Spin::new(WaitPolicy::Balanced);
     let (mut turn, mut done, mut long, mut fetched) = (0_u32, 0, false, false);
+    let mut arming = Arming::default();
     loop {
         turn = turn.wrapping_add(1);
         if turn % TURNS == 0 {
@@ -29,13 +32,16 @@ pub(super) fn until_the_end(pool: &Arc<Shared>, mut hand: Hand<Item>) {
                 // Hints change nothing that a model could see, and their locks would multiply its schedules.
                 fetched = !cfg!(ringlog_loom) && fetches(&item, fetched, &hand);
                 long = step(item, &mut hand);
-                done += 1;
+                if arming.is_due(long, &hand) {
+                    arming = arms(&mut hand);
+                }
+                done = DONE.min(done + 1);
                 spin.reset();
             }
             None if pool.queue_due(&hand) => {}
             None if hand.has_later() > 0 => {
                 if done >= DONE || !hand.may_spin() || !spin.turn() || !peeks(&hand) {
-                    arms(&mut hand);
+                    arming = arms(&mut hand);
                     done = 0;
                 }
             }
@@ -78,20 +84,32 @@ fn step(item: Item, hand: &mut Hand<Item>) -> bool {
             (cell, 1)
         }
     };
-    // What runs dry behind somebody who has much to do is armed no later than after his turn.
-    let busy = cell.is_some_and(|cell| cell.run(hand, own));
-    if hand.has_later() >= if busy { 1 } else { DRY } {
-        arms(hand);
-    }
-    busy
+    cell.is_some_and(|cell| cell.run(hand, own))
 }
 
-fn arms(hand: &mut Hand<Item>) {
+/// When a thread that has other things to do arms what has run dry, in items from now.
+#[derive(Default)]
+struct Arming {
+    /// Once something has.
+    latest: Option<usize>,
+}
+
+impl Arming {
+    /// An item is done. What runs dry behind somebody who is `busy` is armed after his turn.
+    fn is_due(&mut self, busy: bool, hand: &Hand<Item>) -> bool {
+        let dry = hand.has_later();
+        self.latest = (dry > 0).then(|| self.latest.map_or_else(|| hand.has() + OVERDUE, |left| left - 1));
+        self.latest == Some(0) || dry >= if busy { 1 } else { DRY }
+    }
+}
+
+fn arms(hand: &mut Hand<Item>) -> Arming {
     let dry = hand.later().into_iter().filter_map(|item| match item {
         Item::Source(source) => Some(source),
         Item::Cell(_) => None,
     });
     arm(dry.collect::<Vec<StdArc<Source>>>(), hand);
+    Arming::default()
 }
 
 /// Looks at what has run dry, without arming it: what comes while this thread is awake costs its publisher nothing, and to arm
