@@ -182,11 +182,12 @@ impl Source {
     }
 
     /// Enters the list of those to be woken, if an idle lane wants data. Whether it did; then a barrier and a
-    /// [look](Self::look) have to follow.
-    fn listens(self: &StdArc<Self>) -> bool {
+    /// [look](Self::look) have to follow. Adds its lanes to `count`.
+    fn listens(self: &StdArc<Self>, count: &mut usize) -> bool {
         self.becomes(State::Asleep);
         let mut list = self.list();
         let List { lanes, footprint, .. } = &mut *list;
+        *count += lanes.len();
         footprint.clear();
         footprint.add(&**lanes);
         let wanted = lanes.iter().any(|entry| entry.cell.listens(entry.lane, footprint));
@@ -233,13 +234,15 @@ fn filter(lanes: &[Entry], is: impl Fn(&Cell, usize) -> bool) -> impl Iterator<I
     lanes.iter().filter(move |entry| is(&entry.cell, entry.lane)).map(|entry| Item::Cell(entry.cell.clone()))
 }
 
-/// Arms all of `sources` behind one barrier, and queues those of their lanes that have something to do.
-pub(super) fn arm(mut sources: Vec<StdArc<Source>>, hand: &Hand<Item>) {
-    sources.retain(Source::listens);
+/// Arms all of `sources` behind one barrier, and queues those of their lanes that have something to do. How many lanes they have.
+pub(super) fn arm(mut sources: Vec<StdArc<Source>>, hand: &Hand<Item>) -> usize {
+    let mut lanes = 0;
+    sources.retain(|source| source.listens(&mut lanes));
     if !sources.is_empty() {
         heavy_barrier();
     }
     sources.iter().for_each(|source| source.look(hand));
+    lanes
 }
 
 impl Wake for Source {

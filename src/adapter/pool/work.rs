@@ -14,6 +14,8 @@ const DRY: usize = 64;
 const DONE: u32 = 64;
 /// What has run dry is armed in any case after what was queued then and so many items more.
 const OVERDUE: usize = 256;
+/// So many lanes may be looked at to arm them, for each item that is done.
+const LANES: usize = 16;
 /// So many turns come between two looks at the clock.
 const TURNS: u32 = 16;
 
@@ -90,6 +92,8 @@ fn step(item: Item, hand: &mut Hand<Item>) -> bool {
 /// When a thread that has other things to do arms what has run dry, in items from now.
 #[derive(Default)]
 struct Arming {
+    /// To arm looks at every lane, and so does the next visit: while those are queued it is not done for each of them anew.
+    earliest: usize,
     /// Once something has.
     latest: Option<usize>,
 }
@@ -99,7 +103,8 @@ impl Arming {
     fn is_due(&mut self, busy: bool, hand: &Hand<Item>) -> bool {
         let dry = hand.has_later();
         self.latest = (dry > 0).then(|| self.latest.map_or_else(|| hand.has() + OVERDUE, |left| left - 1));
-        self.latest == Some(0) || dry >= if busy { 1 } else { DRY }
+        self.earliest = self.earliest.saturating_sub(1);
+        self.latest == Some(0) || (self.earliest == 0 && dry >= if busy { 1 } else { DRY })
     }
 }
 
@@ -108,8 +113,8 @@ fn arms(hand: &mut Hand<Item>) -> Arming {
         Item::Source(source) => Some(source),
         Item::Cell(_) => None,
     });
-    arm(dry.collect::<Vec<StdArc<Source>>>(), hand);
-    Arming::default()
+    let lanes = arm(dry.collect::<Vec<StdArc<Source>>>(), hand);
+    Arming { earliest: hand.has().min(lanes / LANES), latest: None }
 }
 
 /// Looks at what has run dry, without arming it: what comes while this thread is awake costs its publisher nothing, and to arm
@@ -137,5 +142,37 @@ impl Shared {
             due.into_iter().partition(|((at, (_, lane)), cell)| cell.is_due(*lane, *at));
         hand.put_all(wanted.into_iter().map(|(_, cell)| Item::Cell(cell)));
         any
+    }
+}
+
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests {
+    use crate::{Broker, BrokerConfig, GroupConfig, ManualClock, Overflow, Pool, PoolConfig, Record, TopicConfig};
+    use std::sync::{Arc, mpsc};
+
+    // C-1, C-30
+    #[test]
+    #[cfg_attr(miri, ignore = "a thousand subscriptions")]
+    fn a_partition_is_not_armed_anew_behind_each_of_many_members_that_fail_while_records_come() {
+        const MANY: usize = 1_000;
+        let clock = Arc::new(ManualClock::new());
+        let broker = Broker::with(BrokerConfig::new().clock(clock.clone()));
+        let pool = Pool::with(PoolConfig::new().threads(1).most(2)).unwrap();
+        let topic = broker.create_topic("t", TopicConfig::<u64>::mailbox()).unwrap();
+        let (tell, armed) = mpsc::channel();
+        for _ in 0..MANY {
+            let (own, tell) = (topic.clone(), tell.clone());
+            let fails = move |_: &Record<'_, u64>| {
+                let armed = own.0.logs[0].not_empty().waiting();
+                own.publish(1).unwrap();
+                tell.send(armed).unwrap();
+                Err::<(), _>("down")
+            };
+            topic.subscribe_on(&pool, GroupConfig::mailbox(Overflow::latest()), fails).unwrap();
+        }
+        clock.wait_for_sleepers(2);
+        topic.publish(0).unwrap();
+        let times: usize = armed.iter().take(MANY).sum();
+        assert!(times < MANY / 20, "all lanes were looked at {times} times");
     }
 }
