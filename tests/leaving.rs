@@ -1,13 +1,13 @@
 //! Leaving at once, leaving when done, and groups that go with their last member.
 
 use ringlog::{
-    Assignor, Broker, BrokerConfig, Canceller, Deal, Group, GroupConfig, GroupError, LeaveError, Manual, ManualClock,
-    Member, Outcome, Pick, Record, SubscribeError, Topic, TopicConfig, Worker,
+    Assignor, Broker, BrokerConfig, Canceller, Clock, Deal, Futex, Group, GroupConfig, GroupError, LeaveError, Manual,
+    ManualClock, Member, Outcome, Pick, Record, SubscribeError, Time, Topic, TopicConfig, Woken, Worker,
 };
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 const LONG: Duration = Duration::from_secs(60);
 
@@ -295,4 +295,53 @@ fn who_leaves_does_not_wait_for_what_another_has_in_hand_of_a_group_that_is_over
         assert!(matches!(left, Err(LeaveError::Stopped { left: 1, in_hand: false, .. })), "{left:?}");
         drop(go);
     });
+}
+
+/// Publishes when it is read for the so manieth time; who sleeps on it moves it.
+#[derive(Debug)]
+struct Meddles(ManualClock, Mutex<Option<(u32, Topic<u64>)>>);
+
+impl Clock for Meddles {
+    fn now(&self) -> Time {
+        let due = self.1.lock().unwrap().take_if(|(left, _)| {
+            *left -= 1;
+            *left == 0
+        });
+        if let Some((_, topic)) = due {
+            topic.publish(1).unwrap();
+        }
+        self.0.now()
+    }
+
+    fn wall(&self, at: Time) -> SystemTime {
+        self.0.wall(at)
+    }
+
+    fn sleep(&self, word: &Arc<Futex>, expected: u32, until: Option<Time>) -> Woken {
+        self.0.advance(LONG);
+        self.0.sleep(word, expected, until)
+    }
+
+    fn on_move(&self, act: Weak<dyn Fn() + Send + Sync>) -> bool {
+        self.0.on_move(act)
+    }
+}
+
+// C-19
+#[test]
+fn a_publish_just_when_nothing_is_left_to_do_is_no_time_out() {
+    for reading in 1..=8 {
+        let clock = Arc::new(Meddles(ManualClock::new(), Mutex::default()));
+        let (broker, manual) = (Broker::with(BrokerConfig::new().clock(clock.clone())), Manual::new(1));
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new().max_age(LONG)).unwrap();
+        let subscription = topic.subscribe_on(&manual, GroupConfig::earliest(), |_| ()).unwrap();
+        topic.publish(0).unwrap();
+        clock.0.advance(2 * LONG); // it is lost, and the cursor has not come by
+        *clock.1.lock().unwrap() = Some((reading, topic));
+        match subscription.unsubscribe(LONG) {
+            Err(LeaveError::TimedOut { waited, .. }) => assert_eq!(waited, LONG, "at reading {reading}"),
+            left => assert_eq!(left, Ok(())),
+        }
+        clock.1.lock().unwrap().take();
+    }
 }

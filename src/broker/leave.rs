@@ -139,11 +139,13 @@ impl<T: Send + Sync + 'static> Member<T> {
         }
         let (begun, deadline) = (self.life.clock().now(), self.life.within(Some(limit)));
         let mut goals = self.group.goals(self.id);
+        // Not asked again once it is 0: where the cursor stands before lost records, the next publish would count.
+        let mut left = 0;
         self.life.wait_until(deadline, cancel, || {
             self.group.cut_goals(self.id, &mut goals);
-            self.group.is_closed() || self.group.left_of(self.id, &goals) == 0
+            left = self.group.left_of(self.id, &goals);
+            left == 0 || self.group.is_closed()
         });
-        let mut left = self.group.left_of(self.id, &goals);
         let stopped = self.group.is_closed();
         self.leave();
         let ended = self.life.wait_until(deadline, cancel, || !self.group.has_in_hand(self.id));
