@@ -140,12 +140,13 @@ impl<T: Send + Sync + 'static> Member<T> {
         let (begun, deadline) = (self.life.clock().now(), self.life.within(Some(limit)));
         let mut goals = self.group.goals(self.id);
         // Not asked again once it is 0: where the cursor stands before lost records, the next publish would count.
-        let mut left = 0;
+        let mut done = false;
         self.life.wait_until(deadline, cancel, || {
             self.group.cut_goals(self.id, &mut goals);
-            left = self.group.left_of(self.id, &goals);
-            left == 0 || self.group.is_closed()
+            done = self.group.left_of(self.id, &goals) == 0;
+            done || self.group.is_closed()
         });
+        let mut left = if done { 0 } else { self.group.left_of(self.id, &goals) };
         let stopped = self.group.is_closed();
         self.leave();
         let ended = self.life.wait_until(deadline, cancel, || !self.group.has_in_hand(self.id));

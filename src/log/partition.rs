@@ -304,6 +304,7 @@ impl<T: Send + Sync + 'static> Log<T> {
         }
     }
 
+    #[cold]
     #[inline(never)]
     pub(super) fn push_timed(&self, created: u64, from: &mut Option<T>) -> Result<Seq, Why> {
         self.attempt(created, |created| self.ring.try_push_from_at(from, created))

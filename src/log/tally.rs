@@ -90,6 +90,7 @@ impl<T: Send + Sync + 'static> Log<T> {
         }
     }
 
+    #[cold]
     #[inline(never)]
     fn note_backlog(&self, largest: &AtomicU64, end: Seq) {
         let backlog = self.backlog(end);

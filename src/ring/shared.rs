@@ -132,7 +132,7 @@ impl<T: Send + Sync + 'static> Body<T> {
                 continue;
             }
             if self.producing.recalled.covers(nth) {
-                self.ask_gates(granted, nth, count)?;
+                self.ask_gates(self.granted(), nth, count)?;
             }
             // Before the claim (inv. 4): found after it, it might already be another page.
             let Some(()) = find(nth)? else { continue };

@@ -21,9 +21,9 @@ pub(super) struct Block<T> {
     memory: NonNull<u8>,
     layout: Layout,
     /// Where the marks begin: the first aligned address.
-    marks_from: usize,
+    marks: NonNull<u8>,
     marks_each: usize,
-    slots_from: usize,
+    slots: NonNull<u8>,
     slots_each: usize,
     times_from: usize,
     times_each: usize,
@@ -62,12 +62,15 @@ impl<T> Block<T> {
         // SAFETY: the size is not zero: every page has at least one mark.
         let memory = NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or(OutOfMemory { bytes: layout.size() })?;
         let marks_from = memory.addr().get().wrapping_neg() & (align - 1);
+        // SAFETY: inside the block, which has `align - 1` bytes to spare.
+        let marks = unsafe { memory.add(marks_from) };
         let block = Self {
             memory,
             layout,
-            marks_from,
+            marks,
             marks_each,
-            slots_from: marks_from + slots_from,
+            // SAFETY: inside the block, by the plan; one past its end for slots of no size.
+            slots: unsafe { marks.add(slots_from) },
             slots_each,
             times_from: marks_from + times_from,
             times_each,
@@ -90,16 +93,16 @@ impl<T> Block<T> {
     #[inline(always)]
     pub(super) fn page(&self, nth: usize) -> Page<T> {
         // SAFETY: inside the block, by the plan in `new`.
-        let marks = unsafe { self.memory.add(self.marks_from + nth * self.marks_each) };
+        let marks = unsafe { self.marks.add(nth * self.marks_each) };
         // SAFETY: inside the block, by the plan in `new`; one past its end for slots of no size.
-        let slots = unsafe { self.memory.add(self.slots_from + nth * self.slots_each) };
+        let slots = unsafe { self.slots.add(nth * self.slots_each) };
         // SAFETY: by the plan in `new` there is room for both, zeroed; all that keep pages keep the ring alive (inv. 6).
         unsafe { Page::at(marks, slots, self.tagged) }
     }
 
     /// Asks for the first marks: in a small ring those of every page.
     pub(super) fn fetch_marks(&self) {
-        (0..4).for_each(|line| prefetch(self.memory.addr().get() + self.marks_from + line * LINE));
+        (0..4).for_each(|line| prefetch(self.marks.addr().get() + line * LINE));
     }
 
     /// The times of the `nth` page's slots; none if they were not asked for.
@@ -152,7 +155,7 @@ mod tests {
         struct Wide;
         fn begins_at<T>(pages: usize, slots: usize) -> usize {
             let block = Block::<T>::new(pages, slots, true, false).unwrap();
-            block.memory.addr().get() + block.marks_from
+            block.marks.addr().get()
         }
         for (pages, slots) in [(1, 1), (3, 7), (10, 128), (2, if cfg!(miri) { 256 } else { 4_096 })] {
             assert_eq!(begins_at::<u8>(pages, slots) % (2 * LINE), 0);
