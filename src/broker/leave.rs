@@ -151,7 +151,7 @@ impl<T: Send + Sync + 'static> Member<T> {
         self.leave();
         let ended = self.life.wait_until(deadline, cancel, || !self.group.has_in_hand(self.id));
         let in_hand = self.group.has_in_hand(self.id);
-        if stopped {
+        if stopped && !done {
             left = self.group.left_of(self.id, &goals); // what it had in hand may have counted all the same
         }
         match ended {

@@ -217,8 +217,10 @@ impl<T: Send + Sync + 'static> Lane<T> {
             }
             let found = conflater.first(&self.log, &mut held.reader);
             held.reader.jump(from);
-            if let Some((to, expired, conflated)) = found {
+            if let Some((to, ..)) = found {
                 conflater.last = to;
+            }
+            if let Some((to, expired, conflated)) = found.or((kept != from).then_some((kept, 0, 0))) {
                 let expired = expired + if kept == from { 0 } else { self.log.missed(from, kept).expired };
                 return (to != from).then_some(log::Gap { from, to, expired, conflated });
             }

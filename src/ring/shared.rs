@@ -133,6 +133,9 @@ impl<T: Send + Sync + 'static> Body<T> {
             }
             if self.producing.recalled.covers(nth) {
                 self.ask_gates(self.granted(), nth, count)?;
+                if self.tail.end() != nth {
+                    continue; // a pin may run other crates' destructors, which may have published on this very thread (inv. 4)
+                }
             }
             // Before the claim (inv. 4): found after it, it might already be another page.
             let Some(()) = find(nth)? else { continue };
