@@ -144,10 +144,11 @@ fn a_settled_owner_and_a_taker() {
 }
 
 /// The second owner may still be waiting for the first when a third thread makes the ring everybody's. There is room for
-/// one record.
+/// one record, also for who goes by the limit that another found at the gate.
 #[test]
 fn a_taker_is_taken_over() {
-    Model::new("three, room for one").preemptions(1).at_least(300).run(&WAYS[..7], |tally| {
+    let ways = [&WAYS[..7], &["by the limit"]].concat().leak();
+    Model::new("three, room for one").preemptions(1).at_least(300).run(ways, |tally| {
         let ring = ring(1);
         let _gate = ring.join(Start::Earliest, 0);
         let producers: Vec<_> = (0..3)
