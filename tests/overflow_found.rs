@@ -348,3 +348,28 @@ fn what_a_moved_cursor_has_passed_takes_no_room_when_it_is_shown_only_then() {
         assert!(stats.balances());
     }
 }
+
+#[test]
+fn a_key_whose_record_expires_while_keys_are_looked_at_takes_no_room() {
+    let (clock, manual, seen) = (Arc::new(ManualClock::new()), Manual::new(1), Seen::default());
+    let broker = Broker::with(BrokerConfig::new().clock(clock.clone()));
+    let topic = broker.create_topic("t", TopicConfig::new().capacity(64).max_age(Duration::from_secs(10))).unwrap();
+    let (moved, first) = (clock.clone(), AtomicBool::new(true));
+    let key = move |value: &u64| {
+        if *value == 2 && first.swap(false, SeqCst) {
+            moved.advance(Duration::from_secs(6));
+        }
+        *value
+    };
+    let group = topic.group("g", GroupConfig::latest().overflow(Overflow::latest_by(2, key))).unwrap();
+    group.member("m").run(&manual).subscribe(keeper(&seen)).unwrap();
+    topic.publish(0).unwrap();
+    clock.advance(Duration::from_secs(6));
+    for two in [1..3, 3..5] {
+        topic.publish_batch(two).unwrap();
+        manual.run(100);
+    }
+    assert_eq!(*seen.lock().unwrap(), [1, 2, 3, 4]);
+    let stats = group.stats();
+    assert_eq!((stats.expired(), stats.dropped(), stats.balances()), (1, 0, true));
+}

@@ -170,9 +170,13 @@ impl<T: Send + Sync + 'static> Conflater<T> {
             let run = match log.read(reader, RUN) {
                 Read::Ready(run) => run,
                 Read::Pending => return None,
-                // Beyond what the scout has seen: not after it, or a producer that is faster would keep us here for ever.
-                Read::Gap(gap) if !gap.to.precedes(self.scout.position()) => return None,
                 Read::Gap(gap) => {
+                    // Gone since the scout came by: their keys would take the room of those that wait.
+                    let _ = contain(|| self.latest.as_mut().map(|latest| latest.forget_before(gap.to)));
+                    // Beyond what the scout has seen: not after it, or a producer that is faster would keep us here for ever.
+                    if !gap.to.precedes(self.scout.position()) {
+                        return None;
+                    }
                     expired += gap.expired;
                     reader.jump(gap.to);
                     continue;
