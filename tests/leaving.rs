@@ -297,7 +297,7 @@ fn who_leaves_does_not_wait_for_what_another_has_in_hand_of_a_group_that_is_over
     });
 }
 
-/// Publishes when it is read for the so manieth time; who sleeps on it moves it.
+/// Publishes when it is read for the so manieth time, and deletes the group "doomed" if there is one; who sleeps on it moves it.
 #[derive(Debug)]
 struct Meddles(ManualClock, Mutex<Option<(u32, Topic<u64>)>>);
 
@@ -309,6 +309,7 @@ impl Clock for Meddles {
         });
         if let Some((_, topic)) = due {
             topic.publish(1).unwrap();
+            let _ = topic.delete_group("doomed");
         }
         self.0.now()
     }
@@ -344,4 +345,24 @@ fn a_publish_just_when_nothing_is_left_to_do_is_no_time_out() {
         }
         clock.1.lock().unwrap().take();
     }
+}
+
+// C-19
+#[test]
+fn who_was_done_is_not_told_otherwise_for_a_publish_and_a_stop_just_then() {
+    let leaves = |name: &str, reading: u32| {
+        let clock = Arc::new(Meddles(ManualClock::new(), Mutex::default()));
+        let (broker, manual) = (Broker::with(BrokerConfig::new().clock(clock.clone())), Manual::new(1));
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new().max_age(LONG)).unwrap();
+        let group = topic.group(name, GroupConfig::earliest()).unwrap();
+        let member = group.member("m").run(&manual).subscribe(|_| ()).unwrap();
+        topic.publish(0).unwrap();
+        clock.0.advance(2 * LONG); // it is lost, and the cursor has not come by
+        *clock.1.lock().unwrap() = Some((reading, topic));
+        let left = member.leave_drained(LONG);
+        assert!(clock.1.lock().unwrap().take().is_none(), "there is no reading {reading}");
+        left
+    };
+    let just_then = (1..=8).find(|reading| leaves("spared", *reading).is_ok()).unwrap();
+    assert_eq!(leaves("doomed", just_then), Ok(()));
 }

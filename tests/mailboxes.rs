@@ -283,6 +283,26 @@ fn what_was_counted_as_dropped_stays_so_for_who_keeps_the_latest_of_each_key() {
     }
 }
 
+// C-X6: the one slot is promised to a publish under way, so what lay there is lost and nothing follows it yet.
+#[test]
+fn what_was_counted_as_dropped_is_not_handed_over_for_want_of_a_later_record() {
+    let (broker, manual, seen) = (Broker::new(), Manual::new(1), Seen::default());
+    let (topic, mut producer) = broker.create_exclusive("t", TopicConfig::new().capacity(1)).unwrap();
+    let rule = Overflow::latest_by(1, |value| *value);
+    let subscription = topic.subscribe_on(&manual, mailbox(rule), keeper(&seen)).unwrap();
+    producer.publish(0).unwrap();
+    let fill = |value: &mut u64| {
+        assert_eq!(subscription.group().stats().dropped(), 1);
+        assert!(manual.run(100) < 100, "it comes to rest");
+        *value = 1;
+    };
+    producer.publish_in_place(0, || 0, fill).unwrap();
+    manual.run(100);
+    assert_eq!(*seen.lock().unwrap(), [(1, 1)]);
+    let stats = subscription.group().stats();
+    assert_eq!((stats.acked(), stats.dropped(), stats.balances()), (1, 1, true));
+}
+
 // C-T9
 #[test]
 fn nothing_arrives_after_unsubscribing() {

@@ -329,3 +329,27 @@ impl Drop for Registration<'_> {
         self.event.disarm(self.ticket);
     }
 }
+
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests {
+    use super::{Entry, List, Waiter, Waker};
+
+    #[test]
+    fn waiters_stay_in_the_order_of_their_tickets_however_they_come_and_whoever_leaves() {
+        for came in [[1, 3, 5, 7], [7, 5, 3, 1], [3, 7, 1, 5]] {
+            for (from, end) in (0..9).flat_map(|from| (from..9).map(move |end| (from, end))) {
+                let mut list = List::default();
+                for ticket in came {
+                    list.insert(Entry { ticket, who: Waiter::Task(Waker::noop().clone()) });
+                }
+                let mut stay = vec![1, 3, 5, 7];
+                let leaves = stay.iter().position(|ticket| (from..end).contains(ticket)).map(|at| stay.remove(at));
+                assert_eq!(list.take(from, end).map(|entry| entry.ticket), leaves, "{from}..{end} of {came:?}");
+                assert_eq!(list.len(), stay.len());
+                assert_eq!((0..9).filter(|ticket| list.has(*ticket)).collect::<Vec<_>>(), stay);
+                let in_turn = std::iter::from_fn(|| list.take(0, u64::MAX)).map(|entry| entry.ticket);
+                assert_eq!(in_turn.collect::<Vec<_>>(), stay);
+            }
+        }
+    }
+}

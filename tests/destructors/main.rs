@@ -1,6 +1,7 @@
 //! Destructors of records that use the broker, wherever they happen to run.
 #![forbid(unsafe_code)]
 
+mod foreign;
 mod matrix;
 mod prompt;
 
