@@ -139,8 +139,13 @@ impl<T: Send + Sync + 'static> Body<T> {
             if self.lossy || self.is_prompt() {
                 self.lift_floor(self.geometry.first_mapped(page));
             }
-            self.pages.anew(spare, self.geometry.page_start(page));
-            let installed = self.turning.table.install(page, old, spare);
+            // Check the table again now that this thread owns the spare. If the page was installed
+            // in the meantime, the spare may be the block that held it. Resetting its `released`
+            // position would then let a stale `Released::give` succeed and drop a record twice.
+            let installed = matches!(self.turning.table.look(page), Found::Missing(_)) && {
+                self.pages.anew(spare, self.geometry.page_start(page));
+                self.turning.table.install(page, old, spare)
+            };
             if installed {
                 // Retired only now: as long as its entry stands, a reader may still take hold of it.
                 if let Some(physical) = Table::physical(old) {

@@ -24,6 +24,7 @@
 //! | label | operation | order | why this much, and why no more |
 //! |---|---|---|---|
 //! | drop_record:A | mark, store | Release | the record is out before the slot is empty; pairs with all_dropped:A |
+//! | clear_flags:A | flag, store | Relaxed | installing the page publishes the stores |
 
 use std::alloc::Layout;
 use std::marker::PhantomData;
@@ -101,7 +102,7 @@ impl<T> Page<T> {
     pub(super) fn mark_of(&self, i: usize) -> &AtomicU8 {
         // SAFETY: `i` is a slot of the page (masked by `Geometry::slot`, or below its bound), inside the block.
         let mark = unsafe { self.marks.add(i) };
-        // SAFETY: alive as long as the ring, and only ever touched as an atomic, but for `clear`.
+        // SAFETY: alive as long as the ring, and only ever touched as an atomic.
         unsafe { mark.as_ref() }
     }
 
@@ -322,18 +323,9 @@ impl<T> Page<T> {
 
     /// Makes the marks of a page that is full of old records ready for its next use.
     pub(super) fn clear(&self, slots: usize) {
-        // SAFETY: inv. 5: the page is the caller's alone: no claim is unfinished, nobody holds it, it is in no entry.
-        #[cfg(not(ringlog_loom))]
-        unsafe {
-            self.marks.as_ptr().write_bytes(OLD, slots)
-        };
-        #[cfg(ringlog_loom)]
-        for i in 0..slots {
-            // SAFETY: `i` is below the number of slots, inside the block.
-            let mut mark = unsafe { self.marks.add(i) };
-            // SAFETY: inv. 5, as above; loom checks it.
-            unsafe { mark.as_mut() }.with_mut(|mark| *mark = OLD);
-        }
+        // ORD(clear_flags:A) Relaxed: installing the page publishes these stores. They are atomic
+        // because `Pages::kept_aside` may load the flags concurrently.
+        (0..slots).for_each(|i| self.mark_of(i).store(OLD, Relaxed));
     }
 
     /// Drops every value that lies on the page, each once, whatever their destructors do.
