@@ -1,0 +1,198 @@
+//! End-to-end tests that run the program with captured output streams.
+
+use std::ffi::OsString;
+use std::io::{self, Cursor, Write};
+
+use tempfile::NamedTempFile;
+use zip::ZipWriter;
+use zip::write::SimpleFileOptions;
+
+use crate::{Status, run};
+
+const HEADER: &str = "dep_time,dep_delay,carrier,tailnum,origin,dest\n";
+const ROW: &str = "517,2,UA,N14228,EWR,IAH\n";
+
+/// Returns the exit status and stderr.
+fn run_with_stdout(args: &[&str], stdout: &mut dyn Write) -> (Status, String) {
+    let command_line = ["pipeline", "--no-progress"].iter().chain(args).map(OsString::from);
+    let mut stderr = Vec::new();
+    let status = run(command_line, stdout, &mut stderr);
+    (status, String::from_utf8(stderr).unwrap())
+}
+
+/// Returns the exit status, stdout and stderr.
+fn run_with(args: &[&str]) -> (Status, String, String) {
+    let mut stdout = Vec::new();
+    let (status, stderr) = run_with_stdout(args, &mut stdout);
+    (status, String::from_utf8(stdout).unwrap(), stderr)
+}
+
+fn temp_file(content: impl AsRef<[u8]>) -> NamedTempFile {
+    let mut file = NamedTempFile::new().unwrap();
+    file.write_all(content.as_ref()).unwrap();
+    file
+}
+
+fn path(file: &NamedTempFile) -> &str {
+    file.path().to_str().unwrap()
+}
+
+/// Returns an uncompressed archive in which each file has a header and one row.
+fn archive(names: &[&str]) -> Vec<u8> {
+    let options = SimpleFileOptions::default().compression_method(zip::CompressionMethod::Stored);
+    let mut writer = ZipWriter::new(Cursor::new(Vec::new()));
+    for name in names {
+        writer.start_file(*name, options).unwrap();
+        write!(writer, "{HEADER}{ROW}").unwrap();
+    }
+    writer.finish().unwrap().into_inner()
+}
+
+/// Asserts that `text` contains `expected`, ignoring the alignment of columns.
+#[track_caller]
+fn assert_contains(text: &str, expected: &str) {
+    let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(words.contains(expected), "`{expected}` is missing from:\n{text}");
+}
+
+#[test]
+fn sample_report_has_expected_values() {
+    let (status, stdout, stderr) = run_with(&[]);
+    assert_eq!((status, &*stderr), (Status::Success, ""));
+    for expected in [
+        "2013-01-01 to 2013-01-31",
+        "27,004 rows, 521 cancelled, 155 without a tail number, 0 malformed",
+        "delays 26,483 0 521",
+        "notices 27,004 27 0",
+        "the flight was cancelled",
+        "HA Hawaiian Airlines 54.4",
+        "1 JFK → LAX",
+        "ok order: 26,849 rows of 3,148 keys in order, 0 out of order, 155 without a key",
+        "ok audit: 27,004 rows received, 0 missing, 0 duplicated",
+    ] {
+        assert_contains(&stdout, expected);
+    }
+}
+
+#[test]
+fn failures_are_retried_or_dead_lettered() {
+    let file = temp_file(HEADER.to_owned() + &ROW.repeat(20));
+    for (options, expected) in [
+        (["--attempts=2", "--fail-every=9"], "2 retried, 0 dead-lettered; all checks passed"),
+        (["--attempts=1", "--fail-every=9"], "0 retried, 2 dead-lettered; all checks passed"),
+        (["--attempts=1", "--fail-every=0"], "0 retried, 0 dead-lettered; all checks passed"),
+    ] {
+        let (status, stdout, _) = run_with(&["-q", "-c1", options[0], options[1], path(&file)]);
+        assert_eq!((status, stdout.lines().count()), (Status::Success, 1));
+        assert_contains(&stdout, expected);
+    }
+}
+
+#[test]
+fn malformed_rows_are_reported_with_line_numbers() {
+    let file = temp_file(format!("{HEADER}a,b\n{ROW}\"\n{ROW}"));
+    let (status, stdout, stderr) = run_with(&[path(&file)]);
+    assert_eq!(status, Status::MalformedRows);
+    assert_contains(&stdout, "2 rows, 0 cancelled, 0 without a tail number, 2 malformed");
+    assert_eq!(
+        stderr,
+        "pipeline: skipped line 2: expected 6 fields, found 2\n\
+         pipeline: skipped line 4: the line has an unmatched quote\n"
+    );
+}
+
+#[test]
+fn archive_with_one_csv_file_is_read() {
+    let file = temp_file(archive(&["README", "__MACOSX/._a.csv", "a.CSV"]));
+    let (status, stdout, _) = run_with(&[path(&file)]);
+    assert_eq!(status, Status::Success);
+    assert_contains(&stdout, "read 1 row,");
+}
+
+#[test]
+fn unusable_input_fails_with_one_message() {
+    let mut corrupt = archive(&["a.csv"]);
+    let position = corrupt.windows(6).position(|bytes| bytes == b"N14228").unwrap();
+    corrupt[position] = b'X';
+    for (content, expected) in [
+        (Vec::new(), "the file is empty"),
+        (b"a,b\n1,2\n".to_vec(), "the header has no column `dep_time`"),
+        (b"\xff\xfe\n".to_vec(), "invalid header: field 1 is not UTF-8"),
+        (b"\x1f\x8b\x08".to_vec(), "gzip is not supported"),
+        (b"PK\x03\x04".to_vec(), "archive"),
+        (archive(&["a.txt"]), "the archive contains no CSV file"),
+        (archive(&["a.csv", "b.csv"]), "the archive contains more than one CSV file"),
+        (corrupt, "checksum"),
+    ] {
+        let file = temp_file(content);
+        let (status, stdout, stderr) = run_with(&[path(&file)]);
+        assert_eq!((status, &*stdout, stderr.lines().count()), (Status::Error, "", 1), "{stderr}");
+        assert_contains(&stderr, &format!("pipeline: cannot read {}: ", path(&file)));
+        assert_contains(&stderr, expected);
+    }
+}
+
+#[test]
+fn invalid_option_fails() {
+    let (status, _, stderr) = run_with(&["--partitions=0"]);
+    assert_eq!(status, Status::Error);
+    assert_contains(&stderr, "--partitions");
+}
+
+#[test]
+fn slow_audit_does_not_consume_the_file_argument() {
+    let args = <crate::Args as clap::Parser>::parse_from(["pipeline", "--slow-audit", "a.csv"]);
+    assert_eq!((args.slow_audit, args.file), (Some(200), Some("a.csv".into())));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn full_device_fails_with_one_message() {
+    let file = temp_file(format!("{HEADER}{ROW}"));
+    for (arg, output) in [(path(&file), "report"), ("--help", "help text")] {
+        // With a buffer, the error occurs only when the output is flushed.
+        let device = std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let (status, stderr) = run_with_stdout(&[arg], &mut io::BufWriter::new(device));
+        assert_eq!((status, stderr.lines().count()), (Status::Error, 1));
+        assert_contains(&stderr, &format!("pipeline: cannot write the {output}: No space left"));
+    }
+}
+
+#[test]
+fn closed_pipe_fails_with_one_message() {
+    struct ClosedPipe;
+
+    impl Write for ClosedPipe {
+        fn write(&mut self, _: &[u8]) -> io::Result<usize> {
+            Err(io::ErrorKind::BrokenPipe.into())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    let file = temp_file(format!("{HEADER}{ROW}"));
+    let (status, stderr) = run_with_stdout(&[path(&file)], &mut ClosedPipe);
+    assert_eq!(status, Status::Error);
+    assert_eq!(stderr, "pipeline: cannot write the report: broken pipe\n");
+}
+
+#[test]
+fn terminal_escape_sequences_are_escaped() {
+    let file = temp_file(format!(
+        "{HEADER}517,90,\x1b[2J,N1,\u{9b}31m,\u{202e}A\rB\n517,\x1b]0;title\x07,UA,N1,EWR,IAH\n"
+    ));
+    let (_, report, diagnostic) = run_with(&[path(&file)]);
+    assert_contains(&report, r"\u{1b}[2J");
+    assert_contains(&report, r"\u{9b}31m → \u{202e}A\rB");
+    assert_contains(&diagnostic, r"found `\u{1b}]0;title\u{7}`");
+
+    let (status, _, open_error) = run_with(&["missing\x1b[2J\n.csv"]);
+    assert_eq!(status, Status::Error);
+    assert_contains(&open_error, r"cannot read missing\u{1b}[2J\n.csv");
+
+    for output in [report, diagnostic, open_error] {
+        assert!(!output.contains(|c: char| c.is_control() && c != '\n'), "{output:?}");
+    }
+}
