@@ -1,0 +1,132 @@
+//! A record that a group has given up on.
+
+use std::any::Any;
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+
+use super::Position;
+use crate::time::Timestamp;
+
+/// A record that was rejected or that used all of its attempts, with the last error.
+///
+/// It displays as `topic/partition@offset failed in group after 3 attempts: Kind: message`.
+/// Cloning a dead letter does not clone its payload.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, Failure, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", TopicConfig::<i64>::new())?;
+/// let billing = orders.group("billing", GroupConfig::earliest())?;
+/// billing.subscribe("worker", |_| Err(Failure::reject("negative amount")))?;
+/// orders.publish(-5)?;
+/// broker.close();
+///
+/// let dead_letter = &billing.dead_letters()[0];
+/// assert_eq!(dead_letter.payload(), Some(&-5));
+/// assert_eq!(dead_letter.error().to_string(), "negative amount");
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct DeadLetter<T: ?Sized> {
+    pub(crate) payload: Option<Arc<T>>,
+    pub(crate) details: Details,
+}
+
+/// A dead letter whose payload type is known only at run time.
+pub(crate) type AnyDeadLetter = DeadLetter<dyn Any + Send + Sync>;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Details {
+    pub(crate) topic: Arc<str>,
+    pub(crate) group: Arc<str>,
+    pub(crate) position: Position,
+    pub(crate) timestamp: Option<Timestamp>,
+    pub(crate) attempts: u32,
+    pub(crate) kind: &'static str,
+    pub(crate) error: Arc<dyn Error + Send + Sync>,
+    pub(crate) failed_at: Timestamp,
+}
+
+impl<T: ?Sized> DeadLetter<T> {
+    /// Returns a copy of the record's value.
+    ///
+    /// This is `None` if the group was configured to omit it, if copying it panicked, or if the
+    /// topic had already dropped the record by its age or overflow rule.
+    pub fn payload(&self) -> Option<&T> {
+        self.payload.as_deref()
+    }
+
+    /// Returns the name of the record's topic.
+    pub fn topic(&self) -> &str {
+        &self.details.topic
+    }
+
+    /// Returns the name of the group in which the record failed.
+    pub fn group(&self) -> &str {
+        &self.details.group
+    }
+
+    /// Returns the record's partition and offset.
+    pub fn position(&self) -> Position {
+        self.details.position
+    }
+
+    /// Returns the number of deliveries that failed, which is at least 1.
+    pub fn attempts(&self) -> u32 {
+        self.details.attempts
+    }
+
+    /// Returns the error of the last attempt. It can be downcast to its original type.
+    pub fn error(&self) -> &(dyn Error + Send + Sync + 'static) {
+        &*self.details.error
+    }
+
+    /// Returns the short type name of the error. Failures that the broker detects have the kinds
+    /// `Panic`, `LeaseExpired` and `Unsettled`, the last for a dropped batch or receipt.
+    pub fn kind(&self) -> &'static str {
+        self.details.kind
+    }
+
+    /// Returns the time of the last failure on the broker's clock.
+    pub fn failed_at(&self) -> Timestamp {
+        self.details.failed_at
+    }
+}
+
+impl AnyDeadLetter {
+    pub(crate) fn downcast<T: Send + Sync + 'static>(self) -> DeadLetter<T> {
+        let downcast = |payload| Arc::downcast(payload).expect("the group has this payload type");
+        DeadLetter { payload: self.payload.map(downcast), details: self.details }
+    }
+}
+
+impl<T: ?Sized> Clone for DeadLetter<T> {
+    fn clone(&self) -> Self {
+        Self { payload: self.payload.clone(), details: self.details.clone() }
+    }
+}
+
+impl<T: fmt::Debug + ?Sized> fmt::Debug for DeadLetter<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DeadLetter")
+            .field("topic", &self.topic())
+            .field("group", &self.group())
+            .field("position", &self.position())
+            .field("attempts", &self.attempts())
+            .field("error", &self.error())
+            .field("payload", &self.payload())
+            .finish_non_exhaustive()
+    }
+}
+
+impl<T: ?Sized> fmt::Display for DeadLetter<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Details { topic, group, position, attempts, kind, error, .. } = &self.details;
+        let plural = if *attempts == 1 { "" } else { "s" };
+        write!(f, "{topic}/{position} failed in {group} after {attempts} attempt{plural}: ")?;
+        write!(f, "{kind}: {error}")
+    }
+}

@@ -1,0 +1,304 @@
+//! The library's errors.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{error, fmt, io};
+
+/// An error from setting up or controlling a broker, topic or group.
+///
+/// The other error types convert into this one, so `?` works on all calls in one function.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Error {
+    /// A setting or an argument is not valid.
+    InvalidConfig {
+        /// The name of the setting or argument.
+        field: &'static str,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// A topic with this name already exists.
+    TopicExists(String),
+    /// No topic has this name.
+    TopicNotFound(String),
+    /// The topic was created with a different payload type.
+    WrongType {
+        /// The topic's name.
+        topic: String,
+        /// The topic's payload type.
+        actual: &'static str,
+        /// The payload type that the caller asked for.
+        requested: &'static str,
+    },
+    /// The topic has no group with this name.
+    GroupNotFound(String),
+    /// The group already has a member with this name.
+    MemberExists {
+        /// The group's name.
+        group: String,
+        /// The member's name.
+        member: String,
+    },
+    /// The topic has no partition with this index.
+    PartitionNotFound(u32),
+    /// The offset is not in the log.
+    OffsetOutOfRange {
+        /// The offset that the caller gave.
+        offset: u64,
+        /// The valid offsets, from the oldest retained record to the end of the log.
+        valid: RangeInclusive<u64>,
+    },
+    /// The output would complete a cycle of blocking topics, which could deadlock when they fill.
+    /// Make one of the topics [drop its oldest records](crate::TopicConfig::drop_oldest).
+    OutputCycle {
+        /// The topic that the group reads.
+        from: String,
+        /// The topic that the output would publish to.
+        to: String,
+    },
+    /// The broker is closing or closed, or the topic or group has been deleted.
+    Closed,
+    /// The timeout passed first.
+    TimedOut,
+    /// The executor could not start a task.
+    Spawn(Arc<io::Error>),
+    /// The offset store returned an error or panicked.
+    Store(Arc<dyn error::Error + Send + Sync>),
+    /// A publish failed. The conversion has dropped the value.
+    Publish(PublishError<()>),
+    /// A receive failed.
+    Recv(RecvError),
+    /// An ack, nack, release or extension was refused.
+    Settle(SettleError),
+}
+
+impl Error {
+    pub(crate) fn invalid(field: &'static str, reason: impl Into<String>) -> Self {
+        Self::InvalidConfig { field, reason: reason.into() }
+    }
+
+    /// Returns `InvalidConfig` unless `valid` is true.
+    pub(crate) fn require(valid: bool, field: &'static str, reason: &str) -> Result<(), Self> {
+        if valid { Ok(()) } else { Err(Self::invalid(field, reason)) }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InvalidConfig { field, reason } => write!(f, "invalid {field}: {reason}"),
+            Self::TopicExists(topic) => write!(f, "topic `{topic}` already exists"),
+            Self::TopicNotFound(topic) => write!(f, "unknown topic `{topic}`"),
+            Self::WrongType { topic, actual, requested } => {
+                write!(f, "wrong payload type: topic `{topic}` stores {actual}, not {requested}")
+            }
+            Self::GroupNotFound(group) => write!(f, "unknown group `{group}`"),
+            Self::MemberExists { group, member } => {
+                write!(f, "member `{member}` is already in group `{group}`")
+            }
+            Self::PartitionNotFound(partition) => write!(f, "unknown partition {partition}"),
+            Self::OffsetOutOfRange { offset, valid } => {
+                write!(f, "offset {offset} is outside the log ({valid:?})")
+            }
+            Self::OutputCycle { from, to } => {
+                write!(f, "an output from `{from}` to `{to}` would form a cycle of blocking topics")
+            }
+            Self::Closed => f.write_str("the broker is closed, or the topic or group is deleted"),
+            Self::TimedOut => f.write_str("the operation timed out"),
+            Self::Spawn(error) => write!(f, "failed to start a task: {error}"),
+            Self::Store(error) => write!(f, "the offset store failed: {error}"),
+            Self::Publish(error) => error.fmt(f),
+            Self::Recv(error) => error.fmt(f),
+            Self::Settle(error) => error.fmt(f),
+        }
+    }
+}
+
+impl error::Error for Error {}
+
+impl<T> From<PublishError<T>> for Error {
+    fn from(error: PublishError<T>) -> Self {
+        Self::Publish(error.replace_value(()).0)
+    }
+}
+
+impl From<RecvError> for Error {
+    fn from(error: RecvError) -> Self {
+        Self::Recv(error)
+    }
+}
+
+impl From<SettleError> for Error {
+    fn from(error: SettleError) -> Self {
+        Self::Settle(error)
+    }
+}
+
+/// An error from publishing. Nothing was stored, and every variant contains the value.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PublishError<T> {
+    /// The partition stayed full for as long as the call could wait.
+    #[non_exhaustive]
+    Full {
+        /// The value that was not published.
+        value: T,
+        /// The topic's name.
+        topic: Arc<str>,
+        /// The partition that is full.
+        partition: u32,
+        /// The partition's capacity in records.
+        capacity: u64,
+        /// How long the call was allowed to wait.
+        timeout: Duration,
+        /// The group that is furthest behind, or `None` if the topic has no groups.
+        gating_group: Option<Arc<str>>,
+    },
+    /// The broker is closing or closed, or the topic has been deleted. An
+    /// [`Output`](crate::Output) also returns this when its stage stops while it waits.
+    Closed {
+        /// The value that was not published.
+        value: T,
+    },
+    /// The partition is full and the handle's token has been cancelled.
+    Cancelled {
+        /// The value that was not published.
+        value: T,
+    },
+    /// The caller or the partitioner chose a partition that the topic does not have.
+    PartitionNotFound {
+        /// The value that was not published.
+        value: T,
+        /// The partition that was chosen.
+        partition: u32,
+    },
+    /// Only the topic's [`Producer`](crate::Producer) can publish to it.
+    SingleProducer {
+        /// The value that was not published.
+        value: T,
+    },
+}
+
+impl<T> PublishError<T> {
+    /// Returns the value that was not published.
+    pub fn into_value(self) -> T {
+        self.replace_value(()).1
+    }
+
+    pub(crate) fn replace_value<U>(self, value: U) -> (PublishError<U>, T) {
+        use PublishError::{Cancelled, Closed, Full, PartitionNotFound, SingleProducer};
+        match self {
+            Full { value: old, topic, partition, capacity, timeout, gating_group } => {
+                (Full { value, topic, partition, capacity, timeout, gating_group }, old)
+            }
+            Closed { value: old } => (Closed { value }, old),
+            Cancelled { value: old } => (Cancelled { value }, old),
+            PartitionNotFound { value: old, partition } => {
+                (PartitionNotFound { value, partition }, old)
+            }
+            SingleProducer { value: old } => (SingleProducer { value }, old),
+        }
+    }
+}
+
+impl<T> fmt::Display for PublishError<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Full { topic, partition, capacity, timeout, gating_group, .. } => {
+                write!(f, "{topic}/{partition} is full (capacity {capacity})")?;
+                if !timeout.is_zero() {
+                    write!(f, " after {timeout:?}")?;
+                }
+                match gating_group {
+                    Some(group) => {
+                        write!(f, ": group `{group}` has not acknowledged the oldest record")
+                    }
+                    None => f.write_str(": the topic keeps its backlog and has no groups"),
+                }
+            }
+            Self::Closed { .. } => f.write_str("publish failed: the topic is closed"),
+            Self::Cancelled { .. } => f.write_str("publish was cancelled: the partition is full"),
+            Self::PartitionNotFound { partition, .. } => {
+                write!(f, "publish failed: unknown partition {partition}")
+            }
+            Self::SingleProducer { .. } => {
+                f.write_str("publish failed: only the topic's `Producer` can publish to it")
+            }
+        }
+    }
+}
+
+// This omits the value, so that `unwrap` and `?` work for any `T`.
+impl<T> fmt::Debug for PublishError<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("PublishError").field(&format_args!("{self}")).finish()
+    }
+}
+
+impl<T> error::Error for PublishError<T> {}
+
+/// An error from receiving with a [`Consumer`](crate::Consumer).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecvError {
+    /// `try_recv` found no record to deliver.
+    Empty,
+    /// `recv_timeout` found no record to deliver in time.
+    TimedOut,
+    /// There is no record to deliver and the consumer's token has been cancelled.
+    Cancelled,
+    /// The group has been deleted, or the broker is closed and all records of the consumer's
+    /// partitions are settled.
+    Closed,
+}
+
+impl fmt::Display for RecvError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Empty => "no record is available",
+            Self::TimedOut => "timed out waiting for a record",
+            Self::Cancelled => "the receive was cancelled",
+            Self::Closed => "the broker is closed or the group is deleted",
+        })
+    }
+}
+
+impl error::Error for RecvError {}
+
+/// An error from acknowledging or otherwise settling records. The call has changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SettleError {
+    /// The group has taken the records back. Their lease expired, an earlier record was nacked or
+    /// released, the group was moved by a seek or deleted, or the member left. A receipt also gets
+    /// this error after [`Consumer::ack_through`](crate::Consumer::ack_through) has covered it.
+    Fenced,
+    /// The offset is already settled, or was not part of this delivery.
+    #[non_exhaustive]
+    NotInFlight {
+        /// The offset that the caller gave.
+        offset: u64,
+        /// The group's name.
+        group: Arc<str>,
+        /// The lowest and highest offsets that the group has in flight in the partition.
+        in_flight: Option<RangeInclusive<u64>>,
+    },
+}
+
+impl fmt::Display for SettleError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fenced => f.write_str("the delivery is fenced: the group has taken it back"),
+            Self::NotInFlight { offset, group, in_flight } => {
+                write!(f, "offset {offset} is not in flight for {group} ")?;
+                match in_flight {
+                    Some(range) => write!(f, "({}..{} are)", range.start(), range.end()),
+                    None => f.write_str("(nothing is)"),
+                }
+            }
+        }
+    }
+}
+
+impl error::Error for SettleError {}

@@ -1,0 +1,230 @@
+//! The error type of handlers.
+
+use std::any::{Any, type_name};
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// The reason why a record could not be processed, and what should happen to the record.
+///
+/// | Created by | The record is |
+/// |---|---|
+/// | `?` or `into()` | retried according to the group's [`RetryPolicy`](crate::RetryPolicy) |
+/// | [`Failure::retry_after`] | retried after the given delay, if it has attempts left |
+/// | [`Failure::reject`] | dead-lettered without another attempt |
+///
+/// Every type that converts into `Box<dyn Error + Send + Sync>` converts into a `Failure`. This
+/// includes error types, strings and `anyhow::Error`. Because of that conversion, `Failure` cannot
+/// implement [`Error`] itself.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::Failure;
+///
+/// fn process(line: &str) -> Result<(), Failure> {
+///     // A malformed line stays malformed, so a retry would be useless.
+///     let quantity: u32 = line.parse().map_err(Failure::reject)?;
+///     if quantity > 100 {
+///         return Err("not enough stock".into());
+///     }
+///     Ok(())
+/// }
+///
+/// assert!(process("7").is_ok());
+/// assert_eq!(process("101").unwrap_err().to_string(), "not enough stock");
+/// ```
+pub struct Failure(Box<Inner>);
+
+// The fields are boxed so that a handler returns its `Result<(), Failure>` in one register.
+struct Inner {
+    disposition: Disposition,
+    kind: &'static str,
+    error: BoxError,
+}
+
+/// What should happen to a failed record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Disposition {
+    /// Retry after the delay that the retry policy computes.
+    Retry,
+    /// Retry after this delay. The retry policy still limits the attempts.
+    RetryAfter(Duration),
+    /// Dead-letter the record without another attempt.
+    Reject,
+}
+
+impl Failure {
+    /// Creates a failure that dead-letters the record, even if it has attempts left.
+    pub fn reject<E: Into<Box<dyn Error + Send + Sync>>>(error: E) -> Self {
+        Self::new(Disposition::Reject, error)
+    }
+
+    /// Creates a failure that retries the record after `delay` instead of the policy's delay.
+    ///
+    /// The failure uses an attempt. If that was the last one, the record is dead-lettered.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::Failure;
+    /// use std::time::Duration;
+    ///
+    /// let failure = Failure::retry_after(Duration::from_secs(30), "rate limit exceeded");
+    /// assert_eq!(failure.to_string(), "rate limit exceeded");
+    /// ```
+    pub fn retry_after<E: Into<Box<dyn Error + Send + Sync>>>(delay: Duration, error: E) -> Self {
+        Self::new(Disposition::RetryAfter(delay), error)
+    }
+
+    /// Creates a retryable failure that the library detected, such as an expired lease.
+    #[cold]
+    pub(crate) fn internal(kind: &'static str, message: &str) -> Failure {
+        Self(Box::new(Inner { disposition: Disposition::Retry, kind, error: message.into() }))
+    }
+
+    /// Creates a retryable failure from the payload of a caught panic.
+    ///
+    /// Pass `&*payload` for a boxed payload. `&payload` also compiles, but refers to the box.
+    pub(crate) fn from_panic(payload: &(dyn Any + Send)) -> Failure {
+        let message = payload.downcast_ref::<&str>().copied();
+        let message = message.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
+        Self::internal("Panic", message.unwrap_or("the panic payload is not a string"))
+    }
+
+    pub(crate) fn disposition(&self) -> Disposition {
+        self.0.disposition
+    }
+
+    /// Returns the kind, which is the short name of the error's type, and the error.
+    pub(crate) fn into_parts(self) -> (&'static str, Arc<dyn Error + Send + Sync>) {
+        (self.0.kind, self.0.error.into())
+    }
+
+    #[cold]
+    fn new<E: Into<BoxError>>(disposition: Disposition, error: E) -> Self {
+        Self(Box::new(Inner { disposition, kind: kind_of(type_name::<E>()), error: error.into() }))
+    }
+}
+
+impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
+    /// Creates a failure that retries the record according to the group's retry policy.
+    fn from(error: E) -> Self {
+        Self::new(Disposition::Retry, error)
+    }
+}
+
+impl fmt::Debug for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Inner { disposition, kind, error } = &*self.0;
+        f.debug_struct("Failure")
+            .field("disposition", disposition)
+            .field("kind", kind)
+            .field("error", error)
+            .finish()
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0.error, f)
+    }
+}
+
+/// Removes the path and the generic arguments from a type name. Returns `Error` for strings,
+/// pointers and trait objects, whose names do not describe the error.
+fn kind_of(type_name: &'static str) -> &'static str {
+    // Search from the end, because the path of a type that is declared inside a method can contain
+    // angle brackets too. The `>` of a function pointer's arrow is not a bracket.
+    let mut name = type_name;
+    let mut depth = 0_usize;
+    while let Some(rest) = name.strip_suffix(|c| c == '>' || depth > 0) {
+        if name.ends_with('<') {
+            depth -= 1;
+        } else if name.ends_with('>') && !rest.ends_with('-') {
+            depth += 1;
+        }
+        name = rest;
+    }
+    match name.rsplit([':', '&']).next() {
+        Some("str" | "String" | "Cow" | "Box" | "Arc") | None => "Error",
+        Some(_) if name.contains("dyn ") => "Error",
+        Some(short) => short,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::borrow::Cow;
+
+    use super::*;
+
+    #[derive(Debug)]
+    struct ConsumerError<T>(T);
+
+    impl<T> fmt::Display for ConsumerError<T> {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("cannot process")
+        }
+    }
+
+    impl<T: fmt::Debug> Error for ConsumerError<T> {}
+
+    fn describe(failure: impl Into<Failure>) -> String {
+        let (kind, error) = failure.into().into_parts();
+        format!("{kind}: {error}")
+    }
+
+    #[test]
+    fn handler_result_is_one_pointer_wide() {
+        assert_eq!(size_of::<Result<(), Failure>>(), size_of::<usize>());
+    }
+
+    #[test]
+    fn constructors_set_disposition() {
+        let delay = Duration::from_secs(3);
+        assert_eq!(Failure::from("x").disposition(), Disposition::Retry);
+        assert_eq!(Failure::internal("LeaseExpired", "x").disposition(), Disposition::Retry);
+        assert_eq!(Failure::retry_after(delay, "x").disposition(), Disposition::RetryAfter(delay));
+        assert_eq!(Failure::reject("x").disposition(), Disposition::Reject);
+    }
+
+    // A-27
+    #[test]
+    fn kind_is_short_type_name() {
+        let expected = "ConsumerError: cannot process";
+        assert_eq!(describe(ConsumerError(vec![String::new()])), expected);
+        assert_eq!(describe(ConsumerError(None::<fn() -> u8>)), expected);
+        assert_eq!(kind_of(type_name::<&ConsumerError<u8>>()), "ConsumerError");
+        assert_eq!(kind_of("<app::Job<u8> as app::Run>::run::LocalError"), "LocalError");
+    }
+
+    #[test]
+    fn kind_of_untyped_error_is_error() {
+        assert_eq!(describe("x"), "Error: x");
+        assert_eq!(describe(String::from("x")), "Error: x");
+        assert_eq!(describe(Cow::Borrowed("x")), "Error: x");
+        assert_eq!(describe(BoxError::from("x")), "Error: x");
+        assert_eq!(
+            describe(&ConsumerError(1) as &(dyn Error + Send + Sync)),
+            "Error: cannot process"
+        );
+        assert_eq!(kind_of("anyhow::Error"), "Error");
+    }
+
+    #[test]
+    fn into_parts_keeps_original_error() {
+        let (_, error) = Failure::from(ConsumerError(7_u8)).into_parts();
+        assert_eq!(error.downcast_ref::<ConsumerError<u8>>().unwrap().0, 7);
+    }
+
+    #[test]
+    fn from_panic_keeps_message() {
+        assert_eq!(describe(Failure::from_panic(&"literal")), "Panic: literal");
+        assert_eq!(describe(Failure::from_panic(&String::from("formatted"))), "Panic: formatted");
+        assert_eq!(describe(Failure::from_panic(&7)), "Panic: the panic payload is not a string");
+    }
+}

@@ -1,0 +1,40 @@
+//! Plain data shared by all layers: positions, policies, errors and stats.
+
+pub(crate) mod dead_letter;
+pub(crate) mod error;
+pub(crate) mod failure;
+pub mod message;
+pub(crate) mod partitioner;
+pub(crate) mod policy;
+pub(crate) mod retry;
+pub mod stats;
+pub mod store;
+
+use std::fmt;
+
+/// The place of a record in its topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Position {
+    /// The partition, from 0 to one less than the topic's number of partitions.
+    pub partition: u32,
+    /// The offset in the partition. Offsets start at 0 and have no holes.
+    pub offset: u64,
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.partition, self.offset)
+    }
+}
+
+/// Identifies a member within its group. Ids are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MemberId(pub(crate) u64);
+
+/// The oldest record that a log retains, and the reason why older ones are gone.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LogStart {
+    pub(crate) offset: u64,
+    /// Records below this offset were removed by age. It is at most `offset`.
+    pub(crate) expired_end: u64,
+}

@@ -1,0 +1,250 @@
+//! Counters and gauges for brokers, topics and groups.
+//!
+//! Reading stats does not stop publishers or consumers. The figures of one group partition are
+//! consistent with each other; different partitions and groups are read one after another.
+
+use std::fmt;
+use std::ops::AddAssign;
+use std::time::Duration;
+
+use super::error::Error;
+
+/// The stage of a broker's life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BrokerState {
+    /// The broker accepts publishes, topics, groups and members.
+    Running,
+    /// The broker is closing. It delivers what it has accepted, and only stages can publish.
+    Draining,
+    /// The broker is closed. Pull consumers can still read their backlog.
+    Stopped,
+}
+
+/// The state of one record in one group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DeliveryState {
+    /// The record is waiting to be delivered.
+    Pending,
+    /// A member has the record and has not settled it.
+    InFlight,
+    /// The record has failed and will be delivered again after its backoff.
+    RetryScheduled,
+    /// The group has finished with the record, and has no dead letter for it. This includes records
+    /// that the group skipped and those whose dead letters were taken or evicted.
+    Acked,
+    /// The record is in the group's dead-letter queue, or is being moved there.
+    DeadLettered,
+}
+
+/// The stats of a broker.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BrokerStats {
+    /// The stage of the broker's life.
+    pub state: BrokerState,
+    /// The topics in name order.
+    pub topics: Vec<TopicStats>,
+}
+
+/// The stats of a topic and its groups.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TopicStats {
+    /// The topic's name.
+    pub name: String,
+    /// The partitions in index order.
+    pub partitions: Vec<PartitionStats>,
+    /// The groups in name order.
+    pub groups: Vec<GroupStats>,
+}
+
+/// The stats of one partition's log. All figures count records unless stated otherwise.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PartitionStats {
+    /// The offset of the oldest retained record. `end - start` is at most the capacity.
+    pub start: u64,
+    /// The offset of the next record, which is also the number of records published.
+    pub end: u64,
+    /// The capacity.
+    pub capacity: u64,
+    /// The lowest committed offset of any group, or `None` if there are no groups.
+    pub min_committed: Option<u64>,
+    /// The retained records that some group has not committed, from 0 to the capacity.
+    pub backlog: u64,
+    /// The highest backlog seen. It is measured after each publish under
+    /// [`RetentionPolicy::Unacked`](crate::config::RetentionPolicy::Unacked). Otherwise it is
+    /// measured when stats are read and when publishers check for capacity, which includes every
+    /// time that they find the partition full.
+    pub peak_backlog: u64,
+    /// Records that left the log before every group had committed them, or while there were no
+    /// groups. A record that is overwritten while it is in flight may or may not be counted.
+    pub dropped: u64,
+    /// Records that were removed by age, whether or not they had been acknowledged.
+    pub expired: u64,
+    /// The number of times that a publish waited for capacity.
+    pub blocked: u64,
+    /// The number of publishes that failed because the partition was full.
+    pub rejected: u64,
+}
+
+/// What a group has done with its records.
+///
+/// A record is counted once each time that the group passes it, so for each partition:
+///
+/// ```text
+/// end - start + replayed = acked + dead_lettered + skipped + expired + dropped + unacked
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counters {
+    /// Records that were acknowledged.
+    pub acked: u64,
+    /// Records that became dead letters. A later redrive does not lower this.
+    pub dead_lettered: u64,
+    /// Records that were overwritten before the group got to them, or that a seek passed over.
+    pub skipped: u64,
+    /// Records that were removed by age before the group got to them.
+    pub expired: u64,
+    /// Records that the group's own overflow policy dropped.
+    pub dropped: u64,
+    /// Settled records that a backward seek made unacknowledged again.
+    pub replayed: u64,
+    /// Retries that were scheduled. A record that fails twice before it succeeds counts twice.
+    pub retried: u64,
+}
+
+impl AddAssign for Counters {
+    fn add_assign(&mut self, other: Self) {
+        self.acked += other.acked;
+        self.dead_lettered += other.dead_lettered;
+        self.skipped += other.skipped;
+        self.expired += other.expired;
+        self.dropped += other.dropped;
+        self.replayed += other.replayed;
+        self.retried += other.retried;
+    }
+}
+
+/// The stats of a group. Counters belong to the group, so they outlast its members.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupStats {
+    /// The topic's name.
+    pub topic: String,
+    /// The group's name.
+    pub name: String,
+    /// The sum of the partitions' counters.
+    pub counters: Counters,
+    /// The sum of the partitions' lag.
+    pub lag: u64,
+    /// The sum of the partitions' unacknowledged records.
+    pub unacked: u64,
+    /// The number of dead letters in the group's queue.
+    pub dead_letters: u64,
+    /// The number of dead letters that a full queue has discarded.
+    pub dead_letters_evicted: u64,
+    /// Whether the group is paused.
+    pub paused: bool,
+    /// The members in the order they joined.
+    pub members: Vec<MemberStats>,
+    /// The partitions in index order.
+    pub partitions: Vec<GroupPartitionStats>,
+}
+
+impl GroupStats {
+    /// Returns `true` if every partition satisfies the equation given for [`Counters`]. Anything
+    /// else is a bug in this library.
+    pub fn is_consistent(&self) -> bool {
+        self.partitions.iter().all(|partition| {
+            let Counters { acked, dead_lettered, skipped, expired, dropped, replayed, .. } =
+                partition.counters;
+            let settled = acked + dead_lettered + skipped + expired + dropped;
+            partition.end + replayed == partition.start + settled + partition.unacked
+        })
+    }
+}
+
+/// A member of a group and its partitions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberStats {
+    /// The member's name.
+    pub name: String,
+    /// The partitions assigned to the member. An idle member has none.
+    pub partitions: Vec<u32>,
+    /// Whether a lease of the member has expired and it has not asked for records since.
+    pub stalled: bool,
+}
+
+/// A group's progress in one partition. `committed <= next <= end` always holds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupPartitionStats {
+    /// The offset at which the group was created.
+    pub start: u64,
+    /// The offset below which every record is settled.
+    pub committed: u64,
+    /// The lowest offset that is waiting for delivery or redelivery.
+    pub next: u64,
+    /// The end of the log, or where it was when the group was deleted.
+    pub end: u64,
+    /// `end - committed`.
+    ///
+    /// This is at most the capacity, with two exceptions. A record may stay in flight or wait for
+    /// its dead letter after the topic has dropped it. One publish call that races with a join or a
+    /// backward seek may still use the capacity that was free before.
+    pub lag: u64,
+    /// The records from `committed` to `end` that are not settled.
+    pub unacked: u64,
+    /// The records that members have received and not settled.
+    pub in_flight: u64,
+    /// In a group with a lease, the time since the oldest record in flight was delivered.
+    pub oldest_unacked_age: Option<Duration>,
+    /// The counters.
+    pub counters: Counters,
+}
+
+/// What a broker had and had not delivered when it closed.
+///
+/// It displays as one line for each group, followed by any problems.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct CloseReport {
+    /// The final stats of every group, ordered by topic and then by name.
+    pub groups: Vec<GroupStats>,
+    /// The push members, as `topic/group/member`, that had not finished when the timeout passed.
+    /// They stop when their current handler call returns.
+    pub running_members: Vec<String>,
+    /// The errors from saving offsets to offset stores.
+    pub store_errors: Vec<Error>,
+}
+
+impl CloseReport {
+    /// Returns the number of records that are not settled, summed over all groups.
+    pub fn unacked(&self) -> u64 {
+        self.groups.iter().map(|group| group.unacked).sum()
+    }
+
+    /// Returns `true` if every group, with or without members, has settled all of its records.
+    /// Dead-lettered records count as settled.
+    pub fn is_drained(&self) -> bool {
+        self.unacked() == 0
+    }
+}
+
+impl fmt::Display for CloseReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "closed with {} unacknowledged records", self.unacked())?;
+        for GroupStats { topic, name, counters, unacked, .. } in &self.groups {
+            let Counters { acked, dead_lettered, skipped, expired, dropped, .. } = counters;
+            write!(f, "\n{topic}/{name}: {acked} acked, {dead_lettered} dead-lettered, ")?;
+            write!(f, "{} not delivered, {unacked} unacked", skipped + expired + dropped)?;
+        }
+        for member in &self.running_members {
+            write!(f, "\n{member} is still running")?;
+        }
+        self.store_errors.iter().try_for_each(|error| write!(f, "\n{error}"))
+    }
+}
