@@ -1,0 +1,377 @@
+//! One partition's log: a ring with retention, backpressure and the lists of waiting threads.
+//!
+//! The log decides the claim limit from its policies and from the groups' gating sequences. Nothing
+//! here takes a lock.
+//!
+//! Publishers do not count the records that they overwrite. Instead, `counted_end` marks how far
+//! the start of the log has been accounted for, and a thread that is about to change the answer
+//! (by skipping a gap, joining, seeking or leaving) or to report it brings the count up to date.
+
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use crate::ring::{
+    Capacity, GatingSequence, Ring, RingConfig, SequenceList, SlotLayout, UNLIMITED,
+};
+use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
+use crate::sync::atomic::{AtomicU64, fence};
+use crate::sync::{AsymmetricBarrier, CachePadded};
+use crate::time::{Clock, Timestamp};
+use crate::types::LogStart;
+use crate::types::error::Error;
+use crate::types::policy::{RetentionPolicy, WhenFull};
+use crate::types::stats::PartitionStats;
+use crate::wait::{Interrupted, Parker, Registration, Sleep, Wait, WaitList};
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogConfig {
+    pub(crate) capacity: usize,
+    pub(crate) when_full: WhenFull,
+    pub(crate) retention: RetentionPolicy,
+    pub(crate) max_age: Option<Duration>,
+    /// Always set if there is a `max_age`.
+    pub(crate) timestamps: bool,
+}
+
+/// The reason why an append failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AppendError {
+    Full,
+    Sealed,
+    Cancelled,
+}
+
+pub(crate) struct Log {
+    ring: Arc<Ring>,
+    config: LogConfig,
+    /// Whether records can leave the log before a group has committed them.
+    lossy: bool,
+    clock: Arc<dyn Clock>,
+    gating: SequenceList<GatingSequence>,
+    /// Consumers that wait for a record.
+    record_waiters: Arc<WaitList>,
+    /// Publishers and drains that wait for a group to commit.
+    commit_waiters: Arc<WaitList>,
+    counters: CachePadded<LogCounters>,
+}
+
+#[derive(Default)]
+struct LogCounters {
+    /// Records below this offset have been considered for `dropped` and `expired`.
+    counted_end: AtomicU64,
+    /// The offset that all groups had committed when one of them was last removed.
+    consumed_end: AtomicU64,
+    dropped: AtomicU64,
+    expired: AtomicU64,
+    blocked: AtomicU64,
+    rejected: AtomicU64,
+    peak_backlog: AtomicU64,
+}
+
+impl Log {
+    pub(crate) fn new(
+        config: LogConfig,
+        layout: SlotLayout,
+        single_producer: Option<AsymmetricBarrier>,
+        clock: Arc<dyn Clock>,
+    ) -> Result<Self, Error> {
+        let LogConfig { capacity, timestamps, .. } = config;
+        let eager_drop = config.retention == RetentionPolicy::Unacked;
+        let ring = RingConfig { layout, capacity, timestamps, eager_drop, single_producer };
+        let ring =
+            Ring::new(ring).map_err(|error| Error::invalid("capacity", error.to_string()))?;
+        Ok(Self {
+            ring: Arc::new(ring),
+            config,
+            lossy: config.when_full == WhenFull::DropOldest || config.max_age.is_some(),
+            clock,
+            gating: SequenceList::default(),
+            record_waiters: Arc::default(),
+            commit_waiters: Arc::default(),
+            counters: CachePadded::default(),
+        })
+    }
+
+    #[inline(always)]
+    pub(crate) fn ring(&self) -> &Arc<Ring> {
+        &self.ring
+    }
+
+    pub(crate) fn config(&self) -> &LogConfig {
+        &self.config
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_lossy(&self) -> bool {
+        self.lossy
+    }
+
+    /// Returns the timestamp for a record that is about to be appended, and removes old records.
+    #[inline(always)]
+    pub(crate) fn before_append(&self) -> Timestamp {
+        if !self.config.timestamps {
+            return Timestamp::ZERO;
+        }
+        let now = self.clock.now();
+        self.expire(now);
+        now
+    }
+
+    /// Wakes sleeping consumers. The caller has just published.
+    #[inline(always)]
+    pub(crate) fn after_append(&self) {
+        self.record_waiters.wake();
+        self.reclaim();
+    }
+
+    /// Calls `push` until it succeeds, raising the claim limit as far as the gating sequences
+    /// allow. If that is not enough and `wait` returns settings, it waits for capacity.
+    #[cold]
+    pub(crate) fn append_slow<'a>(
+        &self,
+        push: &mut dyn FnMut() -> Option<u64>,
+        wait: impl FnOnce() -> Option<Wait<'a>>,
+    ) -> Result<u64, AppendError> {
+        let mut attempt = |synchronize| loop {
+            match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize)) {
+                Capacity::Available => {}
+                Capacity::Full => return Err(AppendError::Full),
+                Capacity::Sealed => return Err(AppendError::Sealed),
+            }
+            if let Some(offset) = push() {
+                return Ok(offset);
+            }
+        };
+        let mut result = attempt(false);
+        if let Some(wait) = (result == Err(AppendError::Full)).then(wait).flatten() {
+            self.counters.blocked.fetch_add(1, Relaxed);
+            let waited = self.wait_for_commit(&wait, |synchronize| match attempt(synchronize) {
+                Err(AppendError::Full) => None,
+                result => Some(result),
+            });
+            result = waited.unwrap_or_else(|interrupted| match interrupted {
+                Interrupted::TimedOut => Err(AppendError::Full),
+                Interrupted::Cancelled => Err(AppendError::Cancelled),
+            });
+        }
+        if result == Err(AppendError::Full) {
+            self.counters.rejected.fetch_add(1, Relaxed);
+        }
+        result
+    }
+
+    /// Returns the first offset that producers may not claim.
+    fn claim_limit(&self, end: u64, synchronize: bool) -> u64 {
+        if self.config.when_full == WhenFull::DropOldest {
+            return UNLIMITED;
+        }
+        let capacity = self.ring.capacity();
+        let slowest = self.gating.min(|sequence| match sequence.offset() {
+            offset if synchronize && offset + capacity <= end => Some(sequence.synchronize()),
+            offset => Some(offset),
+        });
+        let oldest = match slowest {
+            Some(offset) => offset,
+            None if self.config.retention != RetentionPolicy::Backlog => return UNLIMITED,
+            None => self.counters.consumed_end.load(Relaxed),
+        };
+        let oldest = oldest.max(self.ring.floor());
+        self.record_backlog(end.saturating_sub(oldest));
+        oldest + capacity
+    }
+
+    /// Blocks until `check` succeeds. It runs again when a group commits, joins or leaves, when a
+    /// record expires, and when the log is sealed.
+    ///
+    /// When `check` receives `true` the thread is about to sleep, so `check` must read the gating
+    /// sequence that it waits for with [`GatingSequence::synchronize`].
+    pub(crate) fn wait_for_commit<R>(
+        &self,
+        wait: &Wait<'_>,
+        mut check: impl FnMut(bool) -> Option<R>,
+    ) -> Result<R, Interrupted> {
+        let mut registration = None;
+        wait.block_on(&mut Parker::default(), |waker| {
+            if let Some(waker) = waker {
+                let register = || self.commit_waiters.register(waker.clone());
+                registration.get_or_insert_with(register).arm_and_fence();
+            }
+            let sleep = self.expire_now();
+            check(waker.is_some()).ok_or(sleep)
+        })
+    }
+
+    /// Wakes waiting publishers and drains. The caller has just advanced a gating sequence.
+    #[inline(always)]
+    pub(crate) fn after_commit(&self) {
+        self.reclaim();
+        self.commit_waiters.wake();
+    }
+
+    /// Makes the callers of [`wait_for_commit`](Self::wait_for_commit) check again.
+    pub(crate) fn wake_commit_waiters(&self) {
+        self.commit_waiters.fence_and_wake();
+    }
+
+    /// Adds a consumer that waits for records. Before it sleeps, the consumer arms the registration
+    /// and calls [`Ring::synchronize`].
+    pub(crate) fn register_consumer(&self, waker: Waker) -> Registration {
+        self.record_waiters.register(waker)
+    }
+
+    /// Under `Unacked` retention, removes the records that every group has committed.
+    #[inline(always)]
+    pub(crate) fn reclaim(&self) {
+        if self.config.retention == RetentionPolicy::Unacked {
+            self.reclaim_committed();
+        }
+    }
+
+    fn reclaim_committed(&self) {
+        // Of two threads that each publish, commit, remove a group or end a borrow and then call
+        // this method, at least one sees what the other has done.
+        fence(SeqCst);
+        // Read the end first. A group that the scan misses starts at or after this end.
+        let end = self.ring.end();
+        // On a single-producer ring, this pairs with the barrier in `Ring::invalidate_limit`.
+        fence(SeqCst);
+        let oldest = self.gating.min(|sequence| Some(sequence.offset())).unwrap_or(end);
+        self.record_backlog(end.saturating_sub(oldest));
+        self.ring.raise_floor(oldest.max(self.ring.start(end)));
+        self.ring.drop_below_floor();
+    }
+
+    fn record_backlog(&self, backlog: u64) {
+        let backlog = backlog.min(self.ring.capacity());
+        if backlog > self.counters.peak_backlog.load(Relaxed) {
+            self.counters.peak_backlog.fetch_max(backlog, Relaxed);
+        }
+    }
+
+    fn expire_now(&self) -> Sleep {
+        match self.config.max_age {
+            Some(_) => self.expire(self.clock.now()),
+            None => Sleep::UNTIL_WOKEN,
+        }
+    }
+
+    /// Removes the records that are older than `max_age`, and returns when the next one will be.
+    fn expire(&self, now: Timestamp) -> Sleep {
+        let Some(max_age) = self.config.max_age else { return Sleep::UNTIL_WOKEN };
+        let end = self.ring.end();
+        let start = self.ring.start(end);
+        let (oldest, timestamp) = self.ring.find_time(start, now.saturating_sub(max_age));
+        if oldest > start {
+            self.count_dropped(start);
+            let counted = self.counters.counted_end.fetch_max(oldest, Relaxed);
+            self.counters.expired.fetch_add(oldest.saturating_sub(counted), Relaxed);
+            self.ring.raise_floor(oldest);
+            self.ring.drop_below_floor();
+            self.wake_commit_waiters();
+        }
+        match timestamp {
+            // A record that is exactly `max_age` old is kept.
+            Some(time) => {
+                Sleep::until(time.saturating_add(max_age).saturating_add(Duration::from_nanos(1)))
+            }
+            None => Sleep { recheck: oldest < end, ..Sleep::UNTIL_WOKEN },
+        }
+    }
+
+    /// Returns the start and the end of the log, after removing records that are too old.
+    pub(crate) fn bounds(&self) -> (LogStart, u64) {
+        self.expire_now();
+        let end = self.ring.end();
+        let offset = self.ring.start(end);
+        let expired_end = self.config.max_age.map_or(0, |_| self.ring.floor().min(offset));
+        (LogStart { offset, expired_end }, end)
+    }
+
+    /// Counts the records below `start` that left the log before all groups had committed them. A
+    /// group must call this before it skips to `start`.
+    pub(crate) fn count_dropped(&self, start: u64) {
+        if start <= self.counters.counted_end.load(Relaxed) {
+            return;
+        }
+        let consumed = match self.min_committed() {
+            Some(committed) if self.lossy => committed,
+            Some(_) => start,
+            None => self.counters.consumed_end.load(Relaxed),
+        };
+        let counted = self.counters.counted_end.fetch_max(start, Relaxed);
+        self.counters.dropped.fetch_add(start.saturating_sub(counted.max(consumed)), Relaxed);
+    }
+
+    fn min_committed(&self) -> Option<u64> {
+        self.gating.min(|sequence| sequence.group.is_some().then(|| sequence.offset()))
+    }
+
+    /// Returns the name of the group with the lowest committed offset.
+    pub(crate) fn gating_group(&self) -> Option<Arc<str>> {
+        let slowest =
+            self.gating.min(|sequence| Some((sequence.offset(), sequence.group.clone()?)));
+        slowest.map(|(_, group)| group)
+    }
+
+    /// Keeps publishers from overwriting any retained record while `f` runs, so that `f` can add a
+    /// gating sequence or move one backwards. `f` receives the start and the end of the log.
+    pub(crate) fn with_retained<R>(&self, f: impl FnOnce(u64, u64) -> R) -> R {
+        let key = self.gating.insert(&GatingSequence::new(self.bounds().0.offset, None));
+        let end = self.ring.invalidate_limit();
+        let start = self.ring.start(end);
+        self.count_dropped(start);
+        let result = f(start, end);
+        self.gating.remove(key);
+        self.reclaim();
+        self.wake_commit_waiters();
+        result
+    }
+
+    /// Adds a group's gating sequence and returns its key. Call it inside
+    /// [`with_retained`](Self::with_retained).
+    pub(crate) fn add_group(&self, sequence: &Arc<GatingSequence>) -> usize {
+        self.gating.insert(sequence)
+    }
+
+    pub(crate) fn remove_group(&self, key: usize) {
+        self.count_dropped(self.bounds().0.offset);
+        let consumed = self.min_committed().unwrap_or(0);
+        self.counters.consumed_end.fetch_max(consumed, Relaxed);
+        self.gating.remove(key);
+        self.reclaim();
+        self.wake_commit_waiters();
+    }
+
+    /// Makes all later appends fail, and returns the final end of the log.
+    pub(crate) fn seal(&self) -> u64 {
+        let end = self.ring.seal();
+        self.wake_commit_waiters();
+        end
+    }
+
+    pub(crate) fn stats(&self) -> PartitionStats {
+        let (LogStart { offset: start, .. }, end) = self.bounds();
+        self.count_dropped(start);
+        let min_committed = self.min_committed().map(|committed| committed.min(end));
+        let oldest = match min_committed {
+            Some(committed) => committed,
+            None if self.config.retention != RetentionPolicy::Backlog => end,
+            None => self.counters.consumed_end.load(Relaxed),
+        };
+        let backlog = end.saturating_sub(oldest.max(start));
+        self.record_backlog(backlog);
+        PartitionStats {
+            start,
+            end,
+            capacity: self.ring.capacity(),
+            min_committed,
+            backlog,
+            peak_backlog: self.counters.peak_backlog.load(Relaxed),
+            dropped: self.counters.dropped.load(Relaxed),
+            expired: self.counters.expired.load(Relaxed),
+            blocked: self.counters.blocked.load(Relaxed),
+            rejected: self.counters.rejected.load(Relaxed),
+        }
+    }
+}

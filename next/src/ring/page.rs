@@ -1,0 +1,341 @@
+//! A page: a fixed number of slots in one allocation.
+//!
+//! A slot is a sequence word followed by a value. The sequence word says which offset was last
+//! published in the slot, and whether the slot still contains a value:
+//!
+//! ```text
+//! sequence = (offset + 1):63 | occupied:1          zero if the slot has never been written
+//! ```
+//!
+//! Offsets never repeat, so a page needs no clearing before it is reused. An old value stays in its
+//! slot until a producer overwrites it.
+//!
+//! Pages do not know the payload type. [`SlotLayout`] describes it, so only the functions that move
+//! or borrow a value are generic.
+
+use std::alloc::{self, Layout};
+use std::any::TypeId;
+use std::mem::{self, MaybeUninit};
+use std::ptr::NonNull;
+
+use crate::sync::RaceDetector;
+use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use crate::sync::atomic::{AtomicU64, AtomicUsize};
+use crate::sync::{CachePadded, unwind};
+use crate::time::Timestamp;
+
+const OCCUPIED: u64 = 1;
+
+/// The base of a page that has no claimed slots. It is higher than any offset.
+pub(super) const UNUSED: u64 = 1 << 63;
+
+/// Returns the sequence word of a slot that contains the record at `offset`.
+#[inline(always)]
+const fn sequence_of(offset: u64) -> u64 {
+    ((offset + 1) << 1) | OCCUPIED
+}
+
+#[derive(Default)]
+struct SlotHeader {
+    sequence: AtomicU64,
+    value_accesses: RaceDetector,
+}
+
+#[repr(C)]
+struct Slot<T> {
+    header: SlotHeader,
+    value: MaybeUninit<T>,
+}
+
+/// The size, alignment and destructor of the slots for one payload type.
+#[derive(Clone, Copy)]
+pub(crate) struct SlotLayout {
+    type_id: TypeId,
+    layout: Layout,
+    drop_value: Option<unsafe fn(NonNull<u8>)>,
+}
+
+impl SlotLayout {
+    pub(crate) fn of<T: Send + Sync + 'static>() -> Self {
+        /// # Safety
+        ///
+        /// `slot` must point to a `Slot<T>` whose value the caller owns.
+        unsafe fn drop_value<T>(slot: NonNull<u8>) {
+            // SAFETY: Guaranteed by the caller.
+            unsafe { (*slot.cast::<Slot<T>>().as_ptr()).value.assume_init_drop() }
+        }
+        Self {
+            type_id: TypeId::of::<T>(),
+            layout: Layout::new::<Slot<T>>(),
+            drop_value: mem::needs_drop::<T>().then_some(drop_value::<T>),
+        }
+    }
+
+    /// Returns the size of a slot in bytes.
+    pub(crate) fn size(&self) -> usize {
+        self.layout.size()
+    }
+
+    pub(super) fn needs_drop(&self) -> bool {
+        self.drop_value.is_some()
+    }
+
+    #[inline(always)]
+    pub(super) fn assert_type<T: 'static>(&self) {
+        assert!(self.type_id == TypeId::of::<T>(), "the ring stores a different payload type");
+    }
+
+    fn page_layout(&self, slots: usize) -> Layout {
+        // Cache-line alignment keeps small slots from straddling two lines.
+        Layout::from_size_align(self.size() * slots, self.layout.align().max(64))
+            .expect("a page is at most 64 KiB or one slot")
+    }
+}
+
+pub(super) struct Page {
+    /// The offset of the first slot, or [`UNUSED`].
+    pub(super) base: AtomicU64,
+    slots: NonNull<u8>,
+    len: usize,
+    layout: SlotLayout,
+    /// One entry per slot, or none if the topic has no timestamps.
+    timestamps: Box<[AtomicU64]>,
+    /// The number of threads that have pinned the page.
+    pub(super) pins: CachePadded<AtomicUsize>,
+}
+
+// SAFETY: A page owns values that are `Send + Sync` (see `SlotLayout::of`).
+unsafe impl Send for Page {}
+// SAFETY: As above. Every method that touches a value is unsafe and states the access it requires.
+unsafe impl Sync for Page {}
+
+impl Page {
+    pub(super) fn new(layout: SlotLayout, len: usize, timestamps: bool) -> Self {
+        let page_layout = layout.page_layout(len);
+        // SAFETY: The size is not zero, because every slot contains a sequence word.
+        let slots = NonNull::new(unsafe { alloc::alloc(page_layout) })
+            .unwrap_or_else(|| alloc::handle_alloc_error(page_layout));
+        for index in 0..len {
+            // SAFETY: The slot is inside the allocation, and `repr(C)` puts its header first.
+            unsafe { slots.add(index * layout.size()).cast().write(SlotHeader::default()) };
+        }
+        Self {
+            base: AtomicU64::new(UNUSED),
+            slots,
+            len,
+            layout,
+            timestamps: (0..if timestamps { len } else { 0 }).map(|_| AtomicU64::new(0)).collect(),
+            pins: CachePadded::default(),
+        }
+    }
+
+    /// The number of slots is a power of two.
+    #[inline(always)]
+    fn index(&self, offset: u64) -> usize {
+        offset as usize & (self.len - 1)
+    }
+
+    /// Returns the number of slots from that of `offset` to the end of the page.
+    #[inline(always)]
+    pub(super) fn remaining(&self, offset: u64) -> u64 {
+        (self.len - self.index(offset)) as u64
+    }
+
+    #[inline(always)]
+    fn slot(&self, offset: u64) -> NonNull<u8> {
+        // SAFETY: The index is less than the number of slots.
+        unsafe { self.slots.add(self.index(offset) * self.layout.size()) }
+    }
+
+    #[inline(always)]
+    fn header(&self, offset: u64) -> &SlotHeader {
+        // SAFETY: `new` initialized the header, and it is only ever borrowed immutably.
+        unsafe { self.slot(offset).cast().as_ref() }
+    }
+
+    /// Counts the consecutive slots from `offset` whose sequence word, with the bits of `ignore`
+    /// set, is that of a published record. It stops at `max` or at the end of the page.
+    #[inline(always)]
+    fn count(&self, offset: u64, max: u64, ignore: u64) -> u64 {
+        let max = max.min(self.remaining(offset));
+        let (mut slot, stride) = (self.slot(offset), self.layout.size());
+        let (mut expected, end) = (sequence_of(offset), sequence_of(offset + max));
+        while expected != end {
+            // SAFETY: At most `remaining` slots are visited, and their headers are initialized.
+            let header: &SlotHeader = unsafe { slot.cast().as_ref() };
+            // Acquire: the value is written before it is read or replaced. Pairs with `publish`.
+            if header.sequence.load(Acquire) | ignore != expected {
+                break;
+            }
+            // SAFETY: The result is at most one past the end of the allocation.
+            slot = unsafe { slot.add(stride) };
+            expected += 2;
+        }
+        (expected - sequence_of(offset)) / 2
+    }
+
+    /// Counts the consecutive records from `offset` that are published and not yet dropped.
+    #[inline(always)]
+    pub(super) fn count_readable(&self, offset: u64, max: u64) -> u64 {
+        self.count(offset, max, 0)
+    }
+
+    /// Counts the consecutive records from `offset` that are published, dropped or not.
+    pub(super) fn count_published(&self, offset: u64, max: u64) -> u64 {
+        self.count(offset, max, OCCUPIED)
+    }
+
+    /// Returns the timestamp of a published record, if the topic has timestamps.
+    #[inline(always)]
+    pub(super) fn timestamp(&self, offset: u64) -> Option<Timestamp> {
+        let nanos = self.timestamps.get(self.index(offset))?;
+        Some(Timestamp::from_nanos(nanos.load(Relaxed)))
+    }
+
+    /// Stores the timestamp of `count` claimed slots. Publishing a slot publishes its timestamp.
+    #[inline(always)]
+    pub(super) fn set_timestamps(&self, offset: u64, count: u64, timestamp: Timestamp) {
+        if !self.timestamps.is_empty() {
+            for nanos in &self.timestamps[self.index(offset)..][..count as usize] {
+                nanos.store(timestamp.as_nanos(), Relaxed);
+            }
+        }
+    }
+
+    /// Returns the slots from that of `offset` to the end of the page.
+    ///
+    /// # Safety
+    ///
+    /// `T` must be the page's payload type.
+    #[inline(always)]
+    pub(super) unsafe fn slots<T>(&self, offset: u64) -> SlotPtr<T> {
+        // SAFETY: The index is less than the number of slots, which are `Slot<T>`.
+        SlotPtr(unsafe { self.slots.cast::<Slot<T>>().add(self.index(offset)) })
+    }
+
+    /// Drops the value in the slot of `offset`, if there is one.
+    ///
+    /// # Safety
+    ///
+    /// The caller must have exclusive access to the slot's value.
+    pub(super) unsafe fn drop_value(&self, offset: u64) {
+        let header = self.header(offset);
+        let sequence = header.sequence.load(Relaxed);
+        if let Some(drop_value) = self.layout.drop_value.filter(|_| sequence & OCCUPIED != 0) {
+            header.sequence.store(sequence & !OCCUPIED, Relaxed);
+            header.value_accesses.write();
+            // SAFETY: The slot was occupied, and the caller has exclusive access to its value.
+            unwind::contain(|| unsafe { drop_value(self.slot(offset)) });
+        }
+    }
+
+    /// Drops every value on the page.
+    ///
+    /// # Safety
+    ///
+    /// The caller must have exclusive access to all values.
+    pub(super) unsafe fn drop_values(&self) {
+        if self.layout.needs_drop() {
+            // SAFETY: Guaranteed by the caller.
+            (0..self.len as u64).for_each(|index| unsafe { self.drop_value(index) });
+        }
+    }
+}
+
+impl Drop for Page {
+    fn drop(&mut self) {
+        // SAFETY: `&mut self` is exclusive access.
+        unsafe { self.drop_values() };
+        // SAFETY: `new` allocated the slots with this layout.
+        unsafe { alloc::dealloc(self.slots.as_ptr(), self.layout.page_layout(self.len)) };
+    }
+}
+
+/// A pointer to a slot of a live page.
+pub(super) struct SlotPtr<T>(NonNull<Slot<T>>);
+
+impl<T> SlotPtr<T> {
+    /// # Safety
+    ///
+    /// The slot `count` places further on must be on the same page.
+    #[inline(always)]
+    pub(super) unsafe fn add(&self, count: u64) -> Self {
+        // SAFETY: Guaranteed by the caller.
+        Self(unsafe { self.0.add(count as usize) })
+    }
+
+    #[inline(always)]
+    fn header(&self) -> &SlotHeader {
+        // SAFETY: The page is alive, and the header is only ever borrowed immutably.
+        unsafe { &(*self.0.as_ptr()).header }
+    }
+
+    #[inline(always)]
+    fn value(&self) -> *mut T {
+        // SAFETY: The page is alive. No reference to the value is created.
+        unsafe { (&raw mut (*self.0.as_ptr()).value).cast() }
+    }
+
+    #[inline(always)]
+    fn is_occupied(&self) -> bool {
+        self.header().sequence.load(Relaxed) & OCCUPIED != 0
+    }
+
+    /// Stores `value` without publishing it, and returns the old value if that needs dropping.
+    ///
+    /// # Safety
+    ///
+    /// The caller must own the slot, and must call `publish` next.
+    #[inline(always)]
+    pub(super) unsafe fn replace(&self, value: T) -> Option<T> {
+        self.header().value_accesses.write();
+        let has_old = mem::needs_drop::<T>() && self.is_occupied();
+        // SAFETY: The caller owns the slot, and an occupied slot contains a value.
+        let old = has_old.then(|| unsafe { self.value().read() });
+        // SAFETY: The caller owns the slot.
+        unsafe { self.value().write(value) };
+        old
+    }
+
+    /// Borrows the slot's old value, storing a default one first if the slot is empty.
+    ///
+    /// # Safety
+    ///
+    /// The caller must own the slot for `'a`.
+    #[inline(always)]
+    pub(super) unsafe fn get_or_default<'a>(&self) -> &'a mut T
+    where
+        T: Default,
+    {
+        self.header().value_accesses.write();
+        if !self.is_occupied() {
+            // SAFETY: The caller owns the slot.
+            unsafe { self.value().write(T::default()) };
+            // This word matches no offset, but makes the page drop the value.
+            self.header().sequence.store(OCCUPIED, Relaxed);
+        }
+        // SAFETY: The caller owns the slot, which is now occupied.
+        unsafe { &mut *self.value() }
+    }
+
+    /// Makes the slot's value visible to readers as the record at `offset`.
+    ///
+    /// # Safety
+    ///
+    /// The caller must have claimed `offset`, and this slot of it must contain a value.
+    #[inline(always)]
+    pub(super) unsafe fn publish(&self, offset: u64) {
+        // Release: the value is written before it is read. Pairs with `Page::count`.
+        self.header().sequence.store(sequence_of(offset), Release);
+    }
+
+    /// # Safety
+    ///
+    /// The record must be published, and must be neither dropped nor overwritten during `'a`.
+    #[inline(always)]
+    pub(super) unsafe fn get<'a>(&self) -> &'a T {
+        self.header().value_accesses.read();
+        // SAFETY: Guaranteed by the caller.
+        unsafe { &*self.value() }
+    }
+}

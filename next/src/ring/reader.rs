@@ -1,0 +1,157 @@
+//! Borrowing records from a ring.
+//!
+//! A reader pins one page at a time, and keeps the pin until it needs another page. A pin prevents
+//! overwriting. On an eager-drop ring the reader also announces the first offset that it borrows,
+//! in the manner of a hazard pointer, which prevents records from being dropped in place.
+
+use std::marker::PhantomData;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::Ring;
+use super::page::{Page, SlotPtr, UNUSED};
+use super::table::{Missing, PinnedPage};
+use crate::sync::atomic::Ordering::{Release, SeqCst};
+use crate::sync::atomic::{AtomicU64, fence};
+use crate::sync::preemption_point;
+use crate::time::Timestamp;
+
+/// The hazard offset of a reader that borrows nothing.
+const NO_HAZARD: u64 = u64::MAX;
+
+pub(crate) struct Reader {
+    /// Declared before `ring`, so that it is dropped first.
+    page: Option<PinnedPage<'static>>,
+    /// The first offset of `page`, or `UNUSED`.
+    base: u64,
+    /// The records of the last `fetch`, which are all on `page`.
+    borrowed: Range<u64>,
+    /// The reader's hazard offset and its key in the ring's list.
+    hazard: Option<(Arc<AtomicU64>, usize)>,
+    ring: Arc<Ring>,
+}
+
+impl Reader {
+    pub(crate) fn new(ring: Arc<Ring>) -> Self {
+        let hazard = ring.eager_drop.as_ref().map(|eager| {
+            let hazard = Arc::new(AtomicU64::new(NO_HAZARD));
+            let key = eager.hazards.insert(&hazard);
+            (hazard, key)
+        });
+        Self { page: None, base: UNUSED, borrowed: 0..0, hazard, ring }
+    }
+
+    /// Returns the offset after the last claimed record.
+    pub(crate) fn end(&self) -> u64 {
+        self.ring.end()
+    }
+
+    /// Borrows up to `max` consecutive published records from `offset` on, all on one page, and
+    /// returns their number. Returns `None` if the record at `offset` no longer exists.
+    #[inline(always)]
+    pub(crate) fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
+        self.borrowed = 0..0;
+        if self.ring.pages.base_of(offset) != self.base {
+            if let Err(missing) = self.pin(offset) {
+                return (missing == Missing::NotInstalled).then_some(0);
+            }
+        }
+        let count = self.page.as_ref()?.count_readable(offset, max);
+        if self.hazard.is_some() && !self.protect(offset, count) {
+            return None;
+        }
+        self.borrowed = offset..offset + count;
+        Some(count)
+    }
+
+    #[cold]
+    fn pin(&mut self, offset: u64) -> Result<(), Missing> {
+        (self.page, self.base) = (None, UNUSED);
+        if self.ring.pages.has_older_page(offset) {
+            return Err(Missing::NotInstalled);
+        }
+        let page = self.ring.pages.pin(offset)?;
+        // SAFETY: The reader drops the guard before its reference to the ring.
+        self.page = Some(unsafe { page.extend_lifetime() });
+        self.base = self.ring.pages.base_of(offset);
+        Ok(())
+    }
+
+    /// Keeps `count` records from being dropped in place. Returns `false` if it is too late.
+    fn protect(&self, offset: u64, count: u64) -> bool {
+        if let Some((hazard, _)) = self.hazard.as_ref().filter(|_| count > 0) {
+            preemption_point();
+            // Release: this reader has finished with the records that it borrowed before. Pairs
+            // with `Ring::drop_below_floor`.
+            hazard.store(offset, Release);
+            // Either a thread that drops records sees the hazard offset, or this thread sees its
+            // floor. Pairs with the fence in `Ring::drop_below_floor`.
+            fence(SeqCst);
+        }
+        offset >= self.ring.floor()
+    }
+
+    /// Ends the borrow on an eager-drop ring. Returns `true` if the caller should now drop the
+    /// records that the borrow may have kept alive.
+    #[inline(always)]
+    pub(crate) fn release(&mut self) -> bool {
+        let Some((hazard, _)) = &self.hazard else { return false };
+        // Unpin too, because the values of a replaced page are dropped only once it is unpinned.
+        (self.page, self.base, self.borrowed) = (None, UNUSED, 0..0);
+        // Release: this reader has finished with the records. Pairs with `Ring::drop_below_floor`.
+        hazard.store(NO_HAZARD, Release);
+        true
+    }
+
+    /// Returns the records of the last [`fetch`](Self::fetch).
+    #[inline(always)]
+    pub(crate) fn records<T: 'static>(&self) -> Option<Records<'_, T>> {
+        self.ring.pages.layout().assert_type::<T>();
+        let (page, Range { start, end }) = (self.page.as_deref()?, self.borrowed.clone());
+        // SAFETY: The type was checked above.
+        let slots = unsafe { page.slots(start) };
+        Some(Records { page, slots, start, len: end - start, values: PhantomData })
+    }
+
+    /// Returns the timestamp of a borrowed record, if the topic has timestamps.
+    pub(crate) fn timestamp(&self, offset: u64) -> Option<Timestamp> {
+        self.page.as_ref().filter(|_| self.borrowed.contains(&offset))?.timestamp(offset)
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        if let Some(((_, key), eager)) = self.hazard.as_ref().zip(self.ring.eager_drop.as_ref()) {
+            eager.hazards.remove(*key);
+        }
+    }
+}
+
+/// The records that a [`Reader`] has borrowed.
+pub(crate) struct Records<'a, T> {
+    page: &'a Page,
+    slots: SlotPtr<T>,
+    start: u64,
+    len: u64,
+    values: PhantomData<&'a [T]>,
+}
+
+// SAFETY: `Records` gives the same access as `&[T]`.
+unsafe impl<T: Sync> Send for Records<'_, T> {}
+// SAFETY: As above.
+unsafe impl<T: Sync> Sync for Records<'_, T> {}
+
+impl<'a, T> Records<'a, T> {
+    /// Returns the value and the timestamp of the record at `offset`, if it is borrowed.
+    #[inline(always)]
+    pub(crate) fn get(&self, offset: u64) -> Option<(&'a T, Option<Timestamp>)> {
+        let index = offset.wrapping_sub(self.start);
+        if index >= self.len {
+            return None;
+        }
+        // SAFETY: `fetch` saw this record published on this page. The reader's pin and hazard
+        // offset protect it (ring invariants 3 and 4), and changing either needs `&mut Reader`.
+        let value = unsafe { self.slots.add(index).get() };
+        Some((value, self.page.timestamp(offset)))
+    }
+}

@@ -1,0 +1,316 @@
+//! The page table, which maps offsets to pages, and the pins that keep a page from being reused.
+//!
+//! The table has one more entry than the capacity needs, and page number `p` goes in entry
+//! `p % entries`. Installing a page retires the one that it replaces. A retired page becomes a
+//! spare, and is installed again once it is unpinned and all of its slots are published. If no
+//! spare is reusable the producer allocates one, so a suspended thread costs one page of memory and
+//! stops no other thread. Pages are freed only with the table.
+//!
+//! # Pinning
+//!
+//! 1. A reader increments the page's pin count, then checks that the page is still in its entry.
+//! 2. A producer removes the page from its entry. Before reusing the page, a producer reads the pin
+//!    count with a read-modify-write.
+//!
+//! If the increment is first, the producer sees the pin. Otherwise the reader acquires the removal
+//! from the producer's read-modify-write, and its check fails.
+//!
+//! # Stale producers
+//!
+//! A producer can be suspended for any length of time while it installs a page. It pins the page
+//! that it intends to replace, so that page cannot be reused and return to the entry. This rules
+//! out ABA on the entry. It also means that the replaced page never gets its successor's base,
+//! which lets [`PageTable::find`] trust the base of a page without pinning it.
+
+use std::collections::TryReserveError;
+use std::ops::Deref;
+use std::ptr::{self, NonNull};
+
+use super::page::{Page, SlotLayout, UNUSED};
+use crate::sync::atomic::AtomicPtr;
+use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use crate::sync::preemption_point;
+
+const MAX_PAGE_SLOTS: usize = 256;
+const MAX_PAGE_BYTES: usize = 64 * 1024;
+
+pub(super) struct PageTable {
+    entries: Box<[AtomicPtr<Page>]>,
+    /// The base-2 logarithm of the number of slots on a page.
+    shift: u32,
+    layout: SlotLayout,
+    timestamps: bool,
+    spares: Spares,
+}
+
+/// The reason why a page could not be pinned.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Missing {
+    NotInstalled,
+    Replaced,
+}
+
+impl PageTable {
+    pub(super) fn new(
+        layout: SlotLayout,
+        capacity: usize,
+        timestamps: bool,
+    ) -> Result<Self, TryReserveError> {
+        let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, MAX_PAGE_SLOTS);
+        let shift = capacity.next_power_of_two().min(max_slots).ilog2();
+        let len = capacity.div_ceil(1 << shift) + 1;
+        let mut entries = Vec::new();
+        entries.try_reserve_exact(len)?;
+        entries.resize_with(len, || AtomicPtr::new(ptr::null_mut()));
+        Ok(Self { entries: entries.into(), shift, layout, timestamps, spares: Spares::new() })
+    }
+
+    /// Allocates the pages that an empty ring would otherwise allocate as it fills.
+    pub(super) fn preallocate(&mut self) {
+        (0..self.entries.len() as u64).for_each(|number| self.install(number << self.shift));
+        self.spares.put(self.allocate());
+    }
+
+    #[inline(always)]
+    pub(super) fn layout(&self) -> &SlotLayout {
+        &self.layout
+    }
+
+    #[inline(always)]
+    pub(super) fn page_len(&self) -> u64 {
+        1 << self.shift
+    }
+
+    #[inline(always)]
+    pub(super) fn base_of(&self, offset: u64) -> u64 {
+        offset >> self.shift << self.shift
+    }
+
+    #[inline(always)]
+    fn entry(&self, offset: u64) -> &AtomicPtr<Page> {
+        &self.entries[((offset >> self.shift) % self.entries.len() as u64) as usize]
+    }
+
+    #[inline(always)]
+    fn load(&self, entry: &AtomicPtr<Page>) -> Option<&Page> {
+        // Acquire: the page is initialized and its earlier users have finished. Pairs with
+        // `install`.
+        let page = entry.load(Acquire);
+        // SAFETY: Pages are freed only with the table.
+        unsafe { page.as_ref() }
+    }
+
+    /// Returns the page of `offset` without pinning it, if it is installed.
+    ///
+    /// The result is reliable only if the tail is still `offset` afterwards (ring invariant 2).
+    #[inline(always)]
+    pub(super) fn find(&self, offset: u64) -> Option<&Page> {
+        self.load(self.entry(offset)).filter(|page| page.base.load(Relaxed) == self.base_of(offset))
+    }
+
+    /// Pins the page that is in `entry`, if there is one.
+    fn pin_entry(&self, entry: &AtomicPtr<Page>) -> Option<PinnedPage<'_>> {
+        loop {
+            let page = self.load(entry)?;
+            preemption_point();
+            // Acquire: if a producer has already read the count, the check below sees that the
+            // page was removed. Pairs with `is_reusable`.
+            page.pins.fetch_add(1, Acquire);
+            let pinned = PinnedPage(page);
+            if self.load(entry).is_some_and(|current| ptr::eq(current, page)) {
+                return Some(pinned);
+            }
+        }
+    }
+
+    /// Pins the page of `offset`.
+    pub(super) fn pin(&self, offset: u64) -> Result<PinnedPage<'_>, Missing> {
+        let page = self.pin_entry(self.entry(offset)).ok_or(Missing::NotInstalled)?;
+        match page.base.load(Relaxed) {
+            base if base == self.base_of(offset) => Ok(page),
+            base if base < offset => Err(Missing::NotInstalled),
+            _ => Err(Missing::Replaced),
+        }
+    }
+
+    /// Returns `true` if the entry for `offset` still has an older page. A reader that spins on the
+    /// end of the log checks this first, so that it does not keep pinning that page.
+    pub(super) fn has_older_page(&self, offset: u64) -> bool {
+        let page = self.load(self.entry(offset));
+        page.is_some_and(|page| page.base.load(Relaxed) < self.base_of(offset))
+    }
+
+    /// Installs the page of `offset`, unless another producer has done so.
+    ///
+    /// The tail must have reached that page. This may allocate, and the allocator may publish, so
+    /// the caller must load the tail again afterwards.
+    #[cold]
+    pub(super) fn install(&self, offset: u64) {
+        let (entry, base) = (self.entry(offset), self.base_of(offset));
+        let old = self.pin_entry(entry);
+        if old.as_ref().is_some_and(|old| old.base.load(Relaxed) >= base) {
+            return;
+        }
+        preemption_point();
+        let new = self.spares.take_if(|page| self.is_reusable(page));
+        let new = new.unwrap_or_else(|| self.allocate());
+        new.get().base.store(base, Relaxed);
+        preemption_point();
+        let old = old.as_ref().map_or(ptr::null_mut(), |old| ptr::from_ref(old.0).cast_mut());
+        // Release: the new page is ready before another thread finds it. Pairs with `load`.
+        match entry.compare_exchange(old, new.0.as_ptr(), Release, Relaxed) {
+            Ok(old) => {
+                NonNull::new(old).into_iter().for_each(|old| self.spares.put(SparePage(old)))
+            }
+            Err(_) => {
+                new.get().base.store(UNUSED, Relaxed);
+                self.spares.put(new);
+            }
+        }
+    }
+
+    fn allocate(&self) -> SparePage {
+        let page = Page::new(self.layout, 1 << self.shift, self.timestamps);
+        SparePage(NonNull::from(Box::leak(Box::new(page))))
+    }
+
+    /// Returns `true` if no other thread can still access the values of a spare page.
+    fn is_reusable(&self, page: &Page) -> bool {
+        // Acquire: readers have finished with the values. Pairs with `PinnedPage::drop`.
+        // Release: a later pin sees that the page was removed. Pairs with `pin_entry`.
+        if page.pins.fetch_add(0, AcqRel) != 0 {
+            return false;
+        }
+        let base = page.base.load(Relaxed);
+        base == UNUSED || page.count_published(base, u64::MAX) == self.page_len()
+    }
+
+    /// Drops the values on every spare page that is reusable.
+    pub(super) fn drop_spare_values(&self) {
+        for cell in self.spares.cells() {
+            let Some(page) = cell.take() else { continue };
+            if self.is_reusable(page.get()) {
+                // SAFETY: This thread owns a reusable spare page (ring invariant 3).
+                unsafe { page.get().drop_values() };
+            }
+            self.spares.put(page);
+        }
+    }
+}
+
+impl Drop for PageTable {
+    fn drop(&mut self) {
+        let spares = self.spares.cells().map(|cell| &cell.page);
+        for page in self.entries.iter().chain(spares).map(|page| page.load(Relaxed)) {
+            if !page.is_null() {
+                // SAFETY: `allocate` boxed the page. No producer is running, so each page is in
+                // exactly one entry or one spare cell.
+                drop(unsafe { Box::from_raw(page) });
+            }
+        }
+        let mut next = self.spares.next.load(Relaxed);
+        while !next.is_null() {
+            // SAFETY: `Spares::put` boxed the cell and linked it once.
+            next = unsafe { Box::from_raw(next) }.next.load(Relaxed);
+        }
+    }
+}
+
+/// A page that is not reused until this guard is dropped.
+pub(super) struct PinnedPage<'a>(&'a Page);
+
+impl PinnedPage<'_> {
+    /// # Safety
+    ///
+    /// The guard must be dropped before the table.
+    pub(super) unsafe fn extend_lifetime(self) -> PinnedPage<'static> {
+        // SAFETY: Only the lifetime changes, and the caller keeps the page alive.
+        unsafe { std::mem::transmute(self) }
+    }
+}
+
+impl Deref for PinnedPage<'_> {
+    type Target = Page;
+
+    #[inline(always)]
+    fn deref(&self) -> &Page {
+        self.0
+    }
+}
+
+impl Drop for PinnedPage<'_> {
+    fn drop(&mut self) {
+        // Release: this thread has finished with the values. Pairs with `is_reusable`.
+        self.0.pins.fetch_sub(1, Release);
+    }
+}
+
+/// A page that is neither in the table nor in a spare cell. Its holder must put it in one of them.
+struct SparePage(NonNull<Page>);
+
+impl SparePage {
+    fn get(&self) -> &Page {
+        // SAFETY: Pages are freed only with the table.
+        unsafe { self.0.as_ref() }
+    }
+}
+
+/// A list of cells that each hold at most one spare page. The list only grows, and a thread takes a
+/// page by swapping it out of its cell, so there is no ABA problem.
+struct Spares {
+    page: AtomicPtr<Page>,
+    next: AtomicPtr<Spares>,
+}
+
+impl Spares {
+    fn new() -> Self {
+        Self { page: AtomicPtr::new(ptr::null_mut()), next: AtomicPtr::new(ptr::null_mut()) }
+    }
+
+    fn cells(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |cell| {
+            // Acquire: the cell is initialized. Pairs with `put`.
+            let next = cell.next.load(Acquire);
+            // SAFETY: Cells are freed only with the list.
+            unsafe { next.as_ref() }
+        })
+    }
+
+    fn take(&self) -> Option<SparePage> {
+        // Acquire: the page's previous holder has finished with it. Pairs with `try_put`.
+        NonNull::new(self.page.swap(ptr::null_mut(), Acquire)).map(SparePage)
+    }
+
+    fn try_put(&self, page: &SparePage) -> bool {
+        // Release: this thread has finished with the page. Pairs with `take`.
+        self.page.compare_exchange(ptr::null_mut(), page.0.as_ptr(), Release, Relaxed).is_ok()
+    }
+
+    fn take_if(&self, accept: impl Fn(&Page) -> bool) -> Option<SparePage> {
+        self.cells().find_map(|cell| {
+            let page = cell.take()?;
+            if accept(page.get()) {
+                return Some(page);
+            }
+            if !cell.try_put(&page) {
+                self.put(page);
+            }
+            None
+        })
+    }
+
+    fn put(&self, page: SparePage) {
+        if self.cells().any(|cell| cell.try_put(&page)) {
+            return;
+        }
+        let cell = Self { page: AtomicPtr::new(page.0.as_ptr()), ..Self::new() };
+        let cell = Box::into_raw(Box::new(cell));
+        loop {
+            let last = self.cells().last().unwrap_or(self);
+            // Release: the cell is initialized before it is linked. Pairs with `cells`.
+            if last.next.compare_exchange(ptr::null_mut(), cell, Release, Relaxed).is_ok() {
+                return;
+            }
+        }
+    }
+}

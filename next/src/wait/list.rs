@@ -1,0 +1,127 @@
+//! A lock-free list of waiters.
+//!
+//! A waiter registers once and arms its entry each time that it is about to sleep. Waking an empty
+//! or unarmed list costs one load.
+//!
+//! # Protocol
+//!
+//! 1. A waiter arms its entry, synchronizes with the threads that can change its condition, and
+//!    checks the condition.
+//! 2. Such a thread changes the condition and calls [`WaitList::wake`].
+//!
+//! The list relies on the synchronization in step 1: a
+//! read-modify-write on the word that the other thread modifies, or a `SeqCst` fence on both sides.
+//!
+//! An entry is disarmed after its waker has been woken, not before. If the waking thread is
+//! suspended halfway, the next one still finds the entry armed. Each arming has its own generation,
+//! so a late disarm cannot cancel a newer arming.
+
+use std::sync::Arc;
+use std::task::Waker;
+
+use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
+use crate::sync::atomic::{AtomicU64, AtomicUsize, fence};
+use crate::sync::{ArcCell, Slab, preemption_point, unwind};
+
+const DISARMED: u64 = 0;
+
+#[derive(Default)]
+pub(crate) struct WaitList {
+    /// At least the number of armed entries.
+    armed: AtomicUsize,
+    /// The entry to wake first. It rotates so that no waiter is always last.
+    first: AtomicUsize,
+    entries: ArcCell<Slab<Arc<Entry>>>,
+}
+
+struct Entry {
+    /// The generation of the current arming, or `DISARMED`.
+    generation: AtomicU64,
+    waker: Waker,
+}
+
+impl WaitList {
+    /// Adds a disarmed entry, which stays in the list until the registration is dropped.
+    pub(crate) fn register(self: &Arc<Self>, waker: Waker) -> Registration {
+        let entry = Arc::new(Entry { generation: AtomicU64::new(DISARMED), waker });
+        let key = self.entries.update(|entries| entries.insert(entry.clone()));
+        Registration { list: self.clone(), entry, key, generation: DISARMED }
+    }
+
+    /// Wakes all armed entries. The caller has changed the condition with a read-modify-write.
+    #[inline(always)]
+    pub(crate) fn wake(&self) {
+        if self.armed.load(Relaxed) != 0 {
+            self.wake_armed();
+        }
+    }
+
+    /// Wakes all armed entries after any kind of change.
+    pub(crate) fn fence_and_wake(&self) {
+        // Either this thread sees the entry armed, or the waiter sees the change. Pairs with the
+        // fence in `Registration::arm_and_fence`.
+        fence(SeqCst);
+        self.wake();
+    }
+
+    #[cold]
+    fn wake_armed(&self) {
+        let first = self.first.load(Relaxed);
+        self.first.store(first.wrapping_add(1), Relaxed);
+        self.entries.read(|entries| {
+            for entry in entries.iter_from(first) {
+                let generation = entry.generation.load(Relaxed);
+                if generation == DISARMED {
+                    continue;
+                }
+                unwind::contain(|| entry.waker.wake_by_ref());
+                preemption_point();
+                // Acquire: the decrement follows the waiter's increment. Pairs with
+                // `Registration::replace_generation`.
+                if entry.generation.compare_exchange(generation, DISARMED, Acquire, Relaxed).is_ok()
+                {
+                    self.armed.fetch_sub(1, Relaxed);
+                }
+            }
+        });
+    }
+}
+
+/// A waiter's entry in a [`WaitList`].
+pub(crate) struct Registration {
+    list: Arc<WaitList>,
+    entry: Arc<Entry>,
+    key: usize,
+    generation: u64,
+}
+
+impl Registration {
+    /// Asks for one wake-up. The caller must then synchronize and check its condition.
+    pub(crate) fn arm(&mut self) {
+        self.generation += 1;
+        // Count the entry first, so that the count never hides another armed entry.
+        self.list.armed.fetch_add(1, Relaxed);
+        self.replace_generation(self.generation);
+    }
+
+    /// Arms the entry for a condition whose changes are followed by `fence_and_wake`.
+    pub(crate) fn arm_and_fence(&mut self) {
+        self.arm();
+        // Pairs with the fence in `WaitList::fence_and_wake`.
+        fence(SeqCst);
+    }
+
+    fn replace_generation(&self, generation: u64) {
+        // Release: the increment in `arm` precedes its decrement. Pairs with `wake_armed`.
+        if self.entry.generation.swap(generation, Release) != DISARMED {
+            self.list.armed.fetch_sub(1, Relaxed);
+        }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.replace_generation(DISARMED);
+        self.list.entries.update(|entries| (entries.remove(self.key), ()));
+    }
+}
