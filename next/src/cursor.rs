@@ -1,0 +1,319 @@
+//! A group's position in one partition: the locked window and its lock-free fast path.
+//!
+//! A healthy window in partition order has one member and at most one batch in flight, on its first
+//! attempt. That state fits in the group's gating sequence, so the member can acquire and
+//! acknowledge with one compare-and-swap each.
+//!
+//! ```text
+//! word = committed:62 | busy:1 | fast:1
+//!
+//! fast set     The word is the state. Only the holder of the permit advances it.
+//! fast clear   The window is the state. The lock holder copies `committed` to the word.
+//! ```
+//!
+//! # Protocol
+//!
+//! - **Enter.** Under the lock, a member takes the cursor's only permit and sets `fast`.
+//! - **Acquire.** The holder stores `batch_end` and `batch_time`, then sets `busy`.
+//! - **Ack.** The holder advances `committed`, and clears `busy` when it reaches `batch_end`.
+//! - **Revoke.** Every other operation locks, clears both flags, and brings the window up to date.
+//!   A busy word becomes a span in flight. Revoking cancels nothing and waits for no thread.
+//! - If the holder's compare-and-swap fails, it repeats the operation under the lock.
+//!
+//! An ack and a revoke modify the same word, so one of them is first. If the ack is, the seek,
+//! rebalance or expiry sees the records committed. Otherwise the window decides whether the
+//! delivery id is still live.
+//!
+//! Only the holder returns the permit, in a call that takes its [`Holder`] by `&mut`. No other
+//! member can enter until then, so a revoked word cannot reappear under a pending compare-and-swap,
+//! even after a seek to the same offset.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::ring::{GatingSequence, Reader};
+use crate::sync::atomic::AtomicU64;
+use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use crate::sync::{Mutex, preemption_point};
+use crate::time::Timestamp;
+use crate::types::{LogStart, MemberId};
+use crate::window::{
+    Acquired, Available, DeliveryId, FailedAttempts, Moment, Window, WindowConfig,
+};
+
+const FAST: u64 = 1;
+const BUSY: u64 = 2;
+const SHIFT: u32 = GatingSequence::FLAG_BITS;
+
+pub(crate) struct Cursor {
+    sequence: Arc<GatingSequence>,
+    /// The end of the batch in flight on the fast path.
+    batch_end: AtomicU64,
+    /// When that batch was delivered, in nanoseconds. It is stored only if the group has a lease.
+    batch_time: AtomicU64,
+    state: Mutex<State>,
+}
+
+struct State {
+    window: Window,
+    /// The delivery id and the member of the fast path, while `fast` is set.
+    fast_path: Option<(DeliveryId, MemberId)>,
+    permit_taken: bool,
+    /// When the timer will next check the lease, or `Timestamp::MAX`.
+    timer: Timestamp,
+}
+
+/// One member's state for a cursor. The member must pass it to [`Cursor::leave`] in the end.
+pub(crate) struct Holder {
+    member: MemberId,
+    /// The delivery id for the fast path, if this member has the permit.
+    permit: Option<DeliveryId>,
+    /// Whether the member's last batch was detached. The next one probably will be too, and
+    /// entering the fast path for it would only add a revoke.
+    pub(crate) detached: bool,
+    /// The earlier attempts of the records in the member's current batch.
+    pub(crate) failed: FailedAttempts,
+}
+
+impl Holder {
+    pub(crate) fn new(member: MemberId) -> Self {
+        Self { member, permit: None, detached: false, failed: Vec::new() }
+    }
+
+    /// Returns the delivery id of batches on the fast path, if this member has the permit.
+    #[inline(always)]
+    pub(crate) fn permit(&self) -> Option<DeliveryId> {
+        self.permit
+    }
+}
+
+/// What the caller of a locked operation must do next.
+#[must_use]
+#[derive(Debug, Default)]
+pub(crate) struct Effects {
+    /// The committed offset has changed, so publishers and drains may be able to continue.
+    pub(crate) committed: bool,
+    /// A member that found nothing to acquire should try again.
+    pub(crate) wake: bool,
+    /// This member let a lease expire.
+    pub(crate) stalled: Option<MemberId>,
+    /// The timer must call [`Cursor::check_lease`] at this time.
+    pub(crate) timer: Option<Timestamp>,
+}
+
+impl Available for Reader {
+    fn end(&self) -> u64 {
+        self.end()
+    }
+
+    fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
+        self.fetch(offset, max)
+    }
+}
+
+impl Cursor {
+    pub(crate) fn new(group: Arc<str>, config: WindowConfig, start: u64) -> Self {
+        let window = Window::new(config, start);
+        let state = State { window, fast_path: None, permit_taken: false, timer: Timestamp::MAX };
+        Self {
+            sequence: GatingSequence::new(start, Some(group)),
+            batch_end: AtomicU64::new(0),
+            batch_time: AtomicU64::new(0),
+            state: Mutex::new(state),
+        }
+    }
+
+    /// Returns the gating sequence, whose offset is the committed offset.
+    pub(crate) fn sequence(&self) -> &Arc<GatingSequence> {
+        &self.sequence
+    }
+
+    /// Acquires up to `max` records on the fast path. The caller must have the permit.
+    ///
+    /// The result is an empty range at the next offset if nothing is published there, and `None` if
+    /// the caller must use [`acquire`](Self::acquire). `now` is called only if there are records.
+    #[inline(always)]
+    pub(crate) fn try_acquire(
+        &self,
+        reader: &mut Reader,
+        log_start: u64,
+        max: u64,
+        now: impl FnOnce() -> Option<Timestamp>,
+    ) -> Option<Range<u64>> {
+        let word = self.sequence.word.load(Relaxed);
+        let first = word >> SHIFT;
+        if word & (FAST | BUSY) != FAST || first < log_start {
+            return None;
+        }
+        let end = first + reader.fetch(first, max)?;
+        if end > first {
+            self.batch_end.store(end, Relaxed);
+            if let Some(now) = now() {
+                self.batch_time.store(now.as_nanos(), Relaxed);
+            }
+            preemption_point();
+            // Release: a revoke that sees `busy` also sees the stores above. Pairs with `revoke`
+            // and `fast_path_view`.
+            self.sequence.word.compare_exchange(word, word | BUSY, Release, Relaxed).ok()?;
+        }
+        Some(first..end)
+    }
+
+    /// Acknowledges `offsets` of a batch that was acquired on the fast path and ends at
+    /// `batch_end`. Returns `false` if the caller must settle under the lock instead.
+    #[inline(always)]
+    pub(crate) fn try_ack(&self, offsets: Range<u64>, batch_end: u64) -> bool {
+        let word = self.sequence.word.load(Relaxed);
+        if word & BUSY == 0 || !offsets.contains(&(word >> SHIFT)) {
+            return false;
+        }
+        let flags = if offsets.end == batch_end { FAST } else { FAST | BUSY };
+        preemption_point();
+        // Acquire: the caller sees a waiter that registered before it read the word.
+        // Release: a drain that sees the offset also sees what the handler did.
+        // Both pair with `GatingSequence::synchronize`.
+        let new = (offsets.end << SHIFT) | flags;
+        self.sequence.word.compare_exchange(word, new, AcqRel, Relaxed).is_ok()
+    }
+
+    /// Acquires under the lock, after skipping the records below `log_start`. Returns `None` if the
+    /// member has entered the fast path instead, and should call [`try_acquire`](Self::try_acquire).
+    pub(crate) fn acquire(
+        &self,
+        holder: &mut Holder,
+        reader: &mut Reader,
+        log_start: LogStart,
+        max: u64,
+        moment: Moment,
+    ) -> (Option<Acquired>, Effects) {
+        holder.failed.clear();
+        let mut state = self.state.lock();
+        let committed = self.revoke(&mut state);
+        // A member that has just been forced off the fast path acquires under the lock once. This
+        // guarantees progress when it is forced off every time.
+        let had_permit = holder.permit.take().is_some();
+        state.permit_taken &= !had_permit;
+        state.window.trim(log_start);
+        if !(had_permit || state.permit_taken || holder.detached || max == 0) {
+            holder.permit = state.window.reserve_fast_path(holder.member);
+        }
+        let Some(id) = holder.permit else {
+            let acquired =
+                state.window.acquire(holder.member, reader, max, moment, &mut holder.failed);
+            holder.detached &= !matches!(acquired, Acquired::Records { .. });
+            let mut effects = self.finish(&mut state, committed);
+            // A member that finds its own lease expired is evidently not stalled.
+            effects.stalled.take_if(|member| *member == holder.member);
+            return (Some(acquired), effects);
+        };
+        let mut effects = self.finish(&mut state, committed);
+        (state.fast_path, state.permit_taken) = (Some((id, holder.member)), true);
+        self.sequence.word.fetch_or(FAST, Relaxed);
+        // The fast path sets no timer, so one check is scheduled now for the first possible expiry.
+        let deadline = state.window.deadline(moment.now);
+        effects.timer = state.schedule(deadline);
+        (None, effects)
+    }
+
+    /// Returns the holder's permit.
+    pub(crate) fn leave(&self, holder: &mut Holder) -> Effects {
+        let mut state = self.state.lock();
+        let committed = self.revoke(&mut state);
+        state.permit_taken &= holder.permit.take().is_none();
+        self.finish(&mut state, committed)
+    }
+
+    /// Runs an operation on the up-to-date window.
+    pub(crate) fn update<R>(&self, operation: impl FnOnce(&mut Window) -> R) -> (R, Effects) {
+        let mut state = self.state.lock();
+        let committed = self.revoke(&mut state);
+        let result = operation(&mut state.window);
+        (result, self.finish(&mut state, committed))
+    }
+
+    /// Reads the up-to-date window without revoking the fast path.
+    pub(crate) fn inspect<R>(&self, read: impl FnOnce(&Window) -> R) -> R {
+        let state = self.state.lock();
+        read(self.fast_path_view(&state).as_ref().unwrap_or(&state.window))
+    }
+
+    /// While the fast path is in use, returns the window that a revoke would produce.
+    fn fast_path_view(&self, state: &State) -> Option<Window> {
+        let fast_path = state.fast_path?;
+        // Acquire: pairs with `try_acquire`.
+        let batch = self.batch(self.sequence.word.load(Acquire));
+        // The holder may have moved on, so that `batch` mixes two batches. Loading the word again
+        // drops the records that it has acknowledged since.
+        let committed = self.sequence.offset();
+        let mut window = state.window.clone();
+        self.resume(&mut window, fast_path, committed..batch.end.max(committed));
+        Some(window)
+    }
+
+    /// Expires overdue deliveries, or schedules the next check. Only the timer calls this.
+    ///
+    /// If the fast path is idle, this revokes it and schedules nothing, so that an idle group runs
+    /// no timer. The member's next acquire enters the fast path again.
+    pub(crate) fn check_lease(&self, moment: Moment) -> Effects {
+        let mut state = self.state.lock();
+        if moment.now < state.timer {
+            return Effects::default();
+        }
+        state.timer = Timestamp::MAX;
+        let deadline = self.fast_path_view(&state).map(|window| window.next_deadline());
+        if let Some(deadline) = deadline.filter(|&time| moment.now < time && time < Timestamp::MAX)
+        {
+            return Effects { timer: state.schedule(deadline), ..Effects::default() };
+        }
+        let committed = self.revoke(&mut state);
+        state.window.expire(moment);
+        self.finish(&mut state, committed)
+    }
+
+    /// Makes the window the state, and returns the committed offset.
+    fn revoke(&self, state: &mut State) -> u64 {
+        if let Some(fast_path) = state.fast_path.take() {
+            // Acquire: pairs with `try_acquire`.
+            let word = self.sequence.word.fetch_and(!(FAST | BUSY), Acquire);
+            self.resume(&mut state.window, fast_path, self.batch(word));
+        }
+        state.window.committed()
+    }
+
+    /// Returns the offsets in flight on the fast path, which start at the committed offset.
+    fn batch(&self, word: u64) -> Range<u64> {
+        let committed = word >> SHIFT;
+        committed..if word & BUSY == 0 { committed } else { self.batch_end.load(Relaxed) }
+    }
+
+    fn resume(&self, window: &mut Window, (id, member): (DeliveryId, MemberId), batch: Range<u64>) {
+        let since = Timestamp::from_nanos(self.batch_time.load(Relaxed));
+        window.resume_from_fast_path(id, member, batch, since);
+    }
+
+    /// Copies the window's committed offset to the word, and collects the effects.
+    fn finish(&self, state: &mut State, previous: u64) -> Effects {
+        let committed = state.window.committed();
+        if committed != previous {
+            // AcqRel: as in `try_ack`.
+            self.sequence.word.swap(committed << SHIFT, AcqRel);
+        }
+        let notifications = state.window.take_notifications();
+        Effects {
+            committed: committed != previous,
+            wake: notifications.wake,
+            stalled: notifications.stalled,
+            timer: state.schedule(state.window.next_deadline()),
+        }
+    }
+}
+
+impl State {
+    /// Returns `time` if the timer is not already set to fire by then.
+    fn schedule(&mut self, time: Timestamp) -> Option<Timestamp> {
+        (time < self.timer).then(|| {
+            self.timer = time;
+            time
+        })
+    }
+}

@@ -1,0 +1,185 @@
+//! The window's records, stored as runs of consecutive offsets that have the same state.
+
+use std::ops::Range;
+
+use super::DeliveryId;
+use crate::time::Timestamp;
+use crate::types::MemberId;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Pending,
+    InFlight(InFlight),
+    /// Failed, and due again at this time.
+    Retry(Timestamp),
+    /// Needs a dead letter. The id is that of the caller building it, if one has claimed it.
+    Exhausted(Option<DeliveryId>),
+    Done,
+}
+
+impl State {
+    /// Returns `true` if the record is waiting for a delivery.
+    pub(super) fn is_waiting(self) -> bool {
+        matches!(self, Self::Pending | Self::Retry(_))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct InFlight {
+    pub(super) id: DeliveryId,
+    pub(super) member: MemberId,
+    pub(super) since: Timestamp,
+    /// `Timestamp::MAX` if there is no lease.
+    pub(super) deadline: Timestamp,
+}
+
+impl InFlight {
+    pub(super) fn is_overdue(&self, now: Timestamp) -> bool {
+        self.deadline <= now && self.deadline != Timestamp::MAX
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Span {
+    pub(super) offsets: Range<u64>,
+    /// The number of attempts that have failed.
+    pub(super) attempts: u32,
+    /// The key hash in key order, where each unsettled record has its own span.
+    pub(super) key: Option<u64>,
+    pub(super) state: State,
+}
+
+impl Span {
+    pub(super) fn len(&self) -> u64 {
+        self.offsets.end - self.offsets.start
+    }
+
+    fn can_merge_with(&self, other: &Self) -> bool {
+        let same_details = self.attempts == other.attempts && self.key.or(other.key).is_none();
+        self.state == other.state && (self.state == State::Done || same_details)
+    }
+}
+
+/// Spans that cover `committed..next` in order, without holes.
+#[derive(Clone, Debug)]
+pub(super) struct Spans {
+    committed: u64,
+    spans: Vec<Span>,
+}
+
+impl Spans {
+    pub(super) fn new(committed: u64) -> Self {
+        Self { committed, spans: Vec::new() }
+    }
+
+    /// Removes all spans and sets both `committed` and `next` to `offset`.
+    pub(super) fn reset(&mut self, offset: u64) {
+        self.spans.clear();
+        self.committed = offset;
+    }
+
+    pub(super) fn committed(&self) -> u64 {
+        self.committed
+    }
+
+    /// Returns the first offset that is not in the window yet.
+    pub(super) fn next(&self) -> u64 {
+        self.spans.last().map_or(self.committed, |span| span.offsets.end)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Span> {
+        self.spans.iter()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Span> {
+        self.spans.iter_mut()
+    }
+
+    pub(super) fn in_flight(&self) -> impl Iterator<Item = (Range<u64>, InFlight)> {
+        self.iter().filter_map(|span| match span.state {
+            State::InFlight(delivery) => Some((span.offsets.clone(), delivery)),
+            _ => None,
+        })
+    }
+
+    /// Returns the number of records that are not Done.
+    pub(super) fn unsettled(&self) -> u64 {
+        self.iter().filter(|span| span.state != State::Done).map(Span::len).sum()
+    }
+
+    /// Returns the number of Done records among `offsets`.
+    pub(super) fn done_in(&self, offsets: Range<u64>) -> u64 {
+        let done = self.iter().filter(|span| span.state == State::Done).map(|span| &span.offsets);
+        done.map(|span| span.end.min(offsets.end).saturating_sub(span.start.max(offsets.start)))
+            .sum()
+    }
+
+    /// Returns the index of the first span that ends after `offset`.
+    fn index_of(&self, offset: u64) -> usize {
+        self.spans.partition_point(|span| span.offsets.end <= offset)
+    }
+
+    pub(super) fn state_of(&self, offset: u64) -> Option<State> {
+        let span = self.spans.get(self.index_of(offset))?;
+        span.offsets.contains(&offset).then_some(span.state)
+    }
+
+    /// Adds the offsets from `next` to `end`, if there are any, and returns their number.
+    pub(super) fn extend_to(&mut self, end: u64, state: State) -> u64 {
+        let next = self.next();
+        if end > next {
+            self.spans.push(Span { offsets: next..end, attempts: 0, key: None, state });
+        }
+        end.saturating_sub(next)
+    }
+
+    pub(super) fn push_keyed(&mut self, key: u64) {
+        let offsets = self.next()..self.next() + 1;
+        self.spans.push(Span { offsets, attempts: 0, key: Some(key), state: State::Pending });
+    }
+
+    /// Splits spans at both ends of `offsets`, and returns the spans between them.
+    pub(super) fn isolate(&mut self, offsets: Range<u64>) -> impl Iterator<Item = &mut Span> {
+        let (first, end) = (self.split_at(offsets.start), self.split_at(offsets.end));
+        self.spans[first..end].iter_mut()
+    }
+
+    /// Makes sure that no span straddles `offset`, and returns the number of spans below it.
+    fn split_at(&mut self, offset: u64) -> usize {
+        let index = self.index_of(offset);
+        let Some(span) = self.spans.get_mut(index).filter(|span| span.offsets.start < offset)
+        else {
+            return index;
+        };
+        let upper = Span { offsets: offset..span.offsets.end, ..span.clone() };
+        span.offsets.end = offset;
+        self.spans.insert(index + 1, upper);
+        index + 1
+    }
+
+    /// Marks the records below `end` that are waiting, or are not in the window yet, as Done.
+    /// Returns their number.
+    pub(super) fn discard_waiting(&mut self, end: u64) -> u64 {
+        let mut count = self.extend_to(end, State::Done);
+        for span in self.isolate(0..end).filter(|span| span.state.is_waiting()) {
+            count += span.len();
+            span.state = State::Done;
+        }
+        self.normalize();
+        count
+    }
+
+    /// Merges equal neighbors, and advances `committed` over a first span that is Done.
+    pub(super) fn normalize(&mut self) {
+        self.spans.dedup_by(|upper, lower| {
+            let merge = lower.can_merge_with(upper);
+            if merge {
+                lower.offsets.end = upper.offsets.end;
+            }
+            merge
+        });
+        if self.spans.first().is_some_and(|span| span.state == State::Done) {
+            self.committed = self.spans.remove(0).offsets.end;
+        }
+    }
+}
