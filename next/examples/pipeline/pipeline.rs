@@ -133,7 +133,7 @@ impl Subscriber {
 
     fn progress(&self) -> GroupProgress {
         let stats = self.group.stats();
-        let processed = stats.acked + stats.dead_lettered;
+        let processed = stats.counters.acked + stats.counters.dead_lettered;
         GroupProgress { name: self.name, processed, lag: stats.lag }
     }
 
@@ -145,10 +145,10 @@ impl Subscriber {
         let worker = lock(&self.worker);
         GroupSummary {
             name: self.name,
-            acked: stats.acked,
-            retried: stats.retried,
-            dead_lettered: stats.dead_lettered,
-            skipped: stats.skipped,
+            acked: stats.counters.acked,
+            retried: stats.counters.retried,
+            dead_lettered: stats.counters.dead_lettered,
+            skipped: stats.counters.skipped,
             lag: stats.lag,
             latest_dead_letter,
             succeeded: worker.succeeded,

@@ -1,0 +1,508 @@
+//! The settings of brokers, topics, groups and members.
+
+use std::any::Any;
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::executor::{Executor, Threads};
+use crate::group::{DeadLetterConfig, GroupSettings};
+use crate::log::LogConfig;
+use crate::ring::Reader;
+use crate::time::{Clock, SystemClock};
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
+use crate::types::error::Error;
+use crate::types::message::{IdGenerator, Message, SequentialIds};
+use crate::types::partitioner::{KeyHash, Partitioner, RecordKey};
+use crate::types::policy::{Assignor, RetentionPolicy, StartAt, WhenFull};
+use crate::types::retry::RetryPolicy;
+use crate::types::store::OffsetStore;
+use crate::wait::WaitStrategy;
+use crate::window::{Order, WindowConfig};
+
+/// Checks a topic, group or member name. Names become thread names and appear in messages.
+pub(super) fn validate_name(field: &'static str, name: &str) -> Result<(), Error> {
+    Error::require(!name.is_empty(), field, "must not be empty")?;
+    Error::require(!name.contains(char::is_control), field, "must not contain control characters")
+}
+
+/// The settings of a [`Broker`](crate::Broker).
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use ringlog::Broker;
+/// use ringlog::config::{BrokerConfig, WaitStrategy};
+///
+/// let config = BrokerConfig::new()
+///     .wait_strategy(WaitStrategy::Park)
+///     .close_timeout(Duration::from_secs(30));
+/// let broker = Broker::with_config(config);
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct BrokerConfig {
+    pub(crate) clock: Arc<dyn Clock>,
+    /// Runs the timer and the members that choose no executor. Only the simulator replaces it.
+    pub(crate) executor: Arc<dyn Executor>,
+    /// The seed for retry jitter and log ids, or `None` for a random one.
+    pub(crate) seed: Option<u64>,
+    pub(super) ids: Arc<dyn IdGenerator>,
+    pub(super) strategy: WaitStrategy,
+    pub(super) close_timeout: Duration,
+}
+
+impl BrokerConfig {
+    /// Returns the default settings.
+    pub fn new() -> Self {
+        Self {
+            clock: Arc::new(SystemClock::new()),
+            executor: Arc::new(Threads),
+            seed: None,
+            ids: Arc::new(SequentialIds::new()),
+            strategy: WaitStrategy::default(),
+            close_timeout: Duration::from_secs(2),
+        }
+    }
+
+    /// Sets the clock for timeouts, leases, backoff and timestamps. The default is [`SystemClock`].
+    pub fn clock(self, clock: impl Clock) -> Self {
+        Self { clock: Arc::new(clock), ..self }
+    }
+
+    /// Sets the source of message ids and subscription names. The default is [`SequentialIds`].
+    pub fn ids(self, ids: impl IdGenerator) -> Self {
+        Self { ids: Arc::new(ids), ..self }
+    }
+
+    /// Sets how publishers, drains and members wait. A member can choose its own strategy.
+    pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {
+        Self { strategy, ..self }
+    }
+
+    /// Sets how long [`close`](crate::Broker::close) and dropping the broker wait for delivery. The
+    /// default is 2 seconds, and [`Duration::MAX`] means no limit.
+    pub fn close_timeout(self, close_timeout: Duration) -> Self {
+        Self { close_timeout, ..self }
+    }
+}
+
+impl Default for BrokerConfig {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl fmt::Debug for BrokerConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BrokerConfig")
+            .field("wait_strategy", &self.strategy)
+            .field("close_timeout", &self.close_timeout)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Extracts a value's key and asks the partitioner for its partition.
+pub(super) type RouteByKey<T> = dyn Fn(&T, &dyn Partitioner, u32) -> Option<u32> + Send + Sync;
+
+/// The settings of a [`Topic`](crate::Topic) whose payload type is `T`.
+///
+/// The settings are checked when the topic is created.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, TopicConfig};
+///
+/// struct Order {
+///     customer: String,
+/// }
+///
+/// let config = TopicConfig::<Order>::new().partitions(4).capacity(1024).key(|order| &order.customer);
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", config)?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[must_use]
+pub struct TopicConfig<T> {
+    pub(super) partitions: u32,
+    pub(super) log: LogConfig,
+    pub(super) key: Option<Arc<RouteByKey<T>>>,
+    /// `None` for the default, which each topic creates for itself.
+    pub(super) partitioner: Option<Arc<dyn Partitioner>>,
+    pub(super) membarrier: bool,
+}
+
+impl<T> TopicConfig<T> {
+    /// Returns the default settings: one partition of 8,192 records, where a publish waits for up
+    /// to one second when it is full.
+    pub fn new() -> Self {
+        let log = LogConfig {
+            capacity: 8192,
+            when_full: WhenFull::Block(Duration::from_secs(1)),
+            retention: RetentionPolicy::default(),
+            max_age: None,
+            timestamps: false,
+        };
+        Self { partitions: 1, log, key: None, partitioner: None, membarrier: true }
+    }
+
+    /// Sets the number of partitions, from 1 to 65,536. Order is kept within a partition, and not
+    /// across partitions.
+    pub fn partitions(self, partitions: u32) -> Self {
+        Self { partitions, ..self }
+    }
+
+    /// Sets the exact number of records that each partition holds, from 1 to 2<sup>30</sup>.
+    ///
+    /// Memory is allocated as a partition first fills, or at once for a single-producer topic.
+    pub fn capacity(mut self, capacity: usize) -> Self {
+        self.log.capacity = capacity;
+        self
+    }
+
+    /// Routes each record by a key that it contains. Equal keys go to the same partition.
+    ///
+    /// Records of a topic without a key function, and those whose key is `None`, take the
+    /// partitions in turn. The function is not called if the topic has one partition.
+    pub fn key<K: RecordKey + ?Sized>(
+        self,
+        key: impl Fn(&T) -> &K + Send + Sync + 'static,
+    ) -> Self {
+        let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
+            key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
+        };
+        Self { key: Some(Arc::new(route)), ..self }
+    }
+
+    /// Routes each record by a key that is computed from it; see [`key`](Self::key).
+    pub fn key_with<K: RecordKey>(self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
+        let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
+            key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
+        };
+        Self { key: Some(Arc::new(route)), ..self }
+    }
+
+    /// Sets how keys are mapped to partitions. The default is [`KeyHash`].
+    pub fn partitioner(self, partitioner: impl Partitioner) -> Self {
+        Self { partitioner: Some(Arc::new(partitioner)), ..self }
+    }
+
+    /// Makes a publish to a full partition wait for the slowest group, for at most `max_wait`.
+    /// [`Duration::MAX`] means no limit. This replaces [`drop_oldest`](Self::drop_oldest).
+    pub fn block(mut self, max_wait: Duration) -> Self {
+        self.log.when_full = WhenFull::Block(max_wait);
+        self
+    }
+
+    /// Makes a publish to a full partition overwrite the oldest record, so that publishers never
+    /// wait. A group that had not received that record counts it as skipped.
+    pub fn drop_oldest(mut self) -> Self {
+        self.log.when_full = WhenFull::DropOldest;
+        self
+    }
+
+    /// Sets which acknowledged records are kept.
+    pub fn retention(mut self, retention: RetentionPolicy) -> Self {
+        self.log.retention = retention;
+        self
+    }
+
+    /// Removes records that are older than `max_age`, even if a group has not received them. The
+    /// group counts them as expired. This turns [`timestamps`](Self::timestamps) on.
+    pub fn max_age(mut self, max_age: Duration) -> Self {
+        self.log.max_age = Some(max_age);
+        self.timestamps()
+    }
+
+    /// Stores the time of each publish, which costs one clock read per call.
+    pub fn timestamps(mut self) -> Self {
+        self.log.timestamps = true;
+        self
+    }
+
+    /// Makes a single-producer topic execute a fence on each publish, instead of using Linux's
+    /// `membarrier` system call each time that a consumer goes to sleep.
+    ///
+    /// Choose this if a sandbox forbids the call, if isolated cores must not be interrupted, or if
+    /// consumers sleep often. Other topics never use `membarrier`.
+    pub fn without_membarrier(self) -> Self {
+        Self { membarrier: false, ..self }
+    }
+
+    pub(super) fn validate(&self) -> Result<(), Error> {
+        let partitions = (1..=1 << 16).contains(&self.partitions);
+        Error::require(partitions, "partitions", "must be from 1 to 65,536")?;
+        let capacity = (1..=1 << 30).contains(&self.log.capacity);
+        Error::require(capacity, "capacity", "must be from 1 to 1,073,741,824")?;
+        Error::require(self.log.max_age != Some(Duration::ZERO), "max_age", "must not be zero")
+    }
+
+    pub(super) fn partitioner_or_default(&self) -> Arc<dyn Partitioner> {
+        self.partitioner.clone().unwrap_or_else(|| Arc::new(KeyHash::new()))
+    }
+}
+
+impl<P: 'static> TopicConfig<Message<P>> {
+    /// Routes each [`Message`] by its own key.
+    pub fn message_key(self) -> Self {
+        self.key(Message::key_field)
+    }
+}
+
+impl<T> Default for TopicConfig<T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<T> Clone for TopicConfig<T> {
+    fn clone(&self) -> Self {
+        Self { key: self.key.clone(), partitioner: self.partitioner.clone(), ..*self }
+    }
+}
+
+impl<T> fmt::Debug for TopicConfig<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TopicConfig")
+            .field("partitions", &self.partitions)
+            .field("log", &self.log)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The settings of a [`Group`](crate::Group) on a topic whose payload type is `T`.
+///
+/// The settings are checked when the group is created.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use ringlog::{Broker, GroupConfig, RetryPolicy, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", TopicConfig::<String>::new())?;
+/// let config = GroupConfig::earliest()
+///     .retry(RetryPolicy::exponential(3, Duration::from_millis(10)))
+///     .lease(Duration::from_secs(30));
+/// let billing = orders.group("billing", config)?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[must_use]
+pub struct GroupConfig<T> {
+    pub(super) settings: GroupSettings,
+    payload: PhantomData<fn(&T)>,
+}
+
+impl<T: Clone + Send + Sync + 'static> GroupConfig<T> {
+    /// Returns the default settings for a group that starts at `start`.
+    pub fn new(start: StartAt) -> Self {
+        Self::with_payload_copy(start, |value| Some(value.clone()))
+    }
+
+    /// Returns the default settings for a group that starts at the oldest retained record.
+    pub fn earliest() -> Self {
+        Self::new(StartAt::Earliest)
+    }
+
+    /// Returns the default settings for a group that receives only records published later.
+    pub fn latest() -> Self {
+        Self::new(StartAt::Latest)
+    }
+}
+
+impl<T: Send + Sync + 'static> GroupConfig<T> {
+    /// Returns the default settings for a payload type that need not be `Clone`.
+    ///
+    /// `copy` makes the payload of a dead letter, and returns `None` to omit it.
+    pub fn with_payload_copy(
+        start: StartAt,
+        copy: impl Fn(&T) -> Option<T> + Send + Sync + 'static,
+    ) -> Self {
+        let copy_payload = Arc::new(move |reader: &Reader, offset| {
+            let (value, _) = reader.records::<T>()?.get(offset)?;
+            Some(Arc::new(copy(value)?) as Arc<dyn Any + Send + Sync>)
+        });
+        let window = WindowConfig {
+            order: Order::Partition,
+            max_backlog: None,
+            lease: None,
+            retry: RetryPolicy::default(),
+            max_in_flight: 1024,
+        };
+        let dead_letters = DeadLetterConfig { capacity: 1024, copy_payload, hook: None };
+        let assignor = Assignor::default();
+        let settings =
+            GroupSettings { start, window, assignor, dead_letters, store: None, prefetch: None };
+        Self { settings, payload: PhantomData }
+    }
+
+    /// Sets where the group starts.
+    pub fn start(mut self, start: StartAt) -> Self {
+        self.settings.start = start;
+        self
+    }
+
+    /// Sets how failed records are retried. The default is 5 attempts with an exponential backoff
+    /// from 100 ms. Later records of the partition wait for a retry.
+    pub fn retry(mut self, retry: RetryPolicy) -> Self {
+        self.settings.window.retry = retry;
+        self
+    }
+
+    /// Gives each delivery a time limit. By default there is none.
+    ///
+    /// When a lease expires, the records use an attempt and are redelivered, and the member's
+    /// partitions go to other members until it asks for records again. Its late ack fails with
+    /// [`SettleError::Fenced`](crate::SettleError::Fenced). A partition has one deadline, which
+    /// each receive from that partition renews.
+    #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
+    pub fn lease(mut self, lease: Duration) -> Self {
+        self.settings.window.lease = Some(lease);
+        self
+    }
+
+    /// Sets how many records of a partition may be delivered and not yet settled. The default is
+    /// 1,024, and the minimum is 1.
+    pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
+        self.settings.window.max_in_flight = max_in_flight as u64;
+        self
+    }
+
+    /// Sets how partitions are divided among the members.
+    pub fn assignor(mut self, assignor: Assignor) -> Self {
+        self.settings.assignor = assignor;
+        self
+    }
+
+    /// Sets how many dead letters the group keeps. The default is 1,024. A full queue evicts its
+    /// oldest dead letter and counts the eviction.
+    pub fn dead_letter_capacity(mut self, capacity: usize) -> Self {
+        self.settings.dead_letters.capacity = capacity;
+        self
+    }
+
+    /// Calls `hook` with each dead letter, for example to log it or to publish it to another topic.
+    ///
+    /// The hook runs on a member's thread before the record is committed, so a drain waits for it.
+    /// The dead letter is queued afterwards, even if the hook panics.
+    pub fn on_dead_letter(mut self, hook: impl Fn(DeadLetter<T>) + Send + Sync + 'static) -> Self {
+        let hook = move |dead_letter: AnyDeadLetter| hook(dead_letter.downcast());
+        self.settings.dead_letters.hook = Some(Arc::new(hook));
+        self
+    }
+
+    /// Sets the store that [`StartAt::Committed`] reads, and that
+    /// [`Group::save_offsets`](crate::Group::save_offsets) and closing the broker write.
+    pub fn offset_store(mut self, store: impl OffsetStore) -> Self {
+        self.settings.store = Some(Arc::new(store));
+        self
+    }
+
+    pub(super) fn validate(&self) -> Result<(), Error> {
+        let window = &self.settings.window;
+        window.retry.validate().map_err(|(field, reason)| Error::invalid(field, reason))?;
+        Error::require(window.lease != Some(Duration::ZERO), "lease", "must not be zero")?;
+        Error::require(window.max_in_flight > 0, "max_in_flight", "must be at least 1")
+    }
+}
+
+impl<T> Clone for GroupConfig<T> {
+    fn clone(&self) -> Self {
+        Self { settings: self.settings.clone(), payload: PhantomData }
+    }
+}
+
+impl<T> fmt::Debug for GroupConfig<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupConfig")
+            .field("start", &self.settings.start)
+            .field("retry", &self.settings.window.retry)
+            .field("lease", &self.settings.window.lease)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The settings of one member of a group. A name converts into the default settings.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::config::{MemberConfig, WaitStrategy};
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let ticks = broker.create_topic("ticks", TopicConfig::<u64>::new().partitions(2))?;
+/// let risk = ticks.group("risk", GroupConfig::latest())?;
+/// let first = risk.consumer("first")?;
+/// let second = risk.consumer(MemberConfig::new("second").partitions([0]).wait_strategy(WaitStrategy::Yield))?;
+/// assert_eq!(risk.stats().members[0].partitions, [1]);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct MemberConfig {
+    pub(super) name: String,
+    pub(super) partitions: Option<Vec<u32>>,
+    pub(super) executor: Option<Arc<dyn Executor>>,
+    pub(super) strategy: Option<WaitStrategy>,
+    pub(super) prefetch: Option<usize>,
+}
+
+impl MemberConfig {
+    /// Returns the default settings. The name must be unique in the group.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), partitions: None, executor: None, strategy: None, prefetch: None }
+    }
+
+    /// Gives the member exactly these partitions. The group's assignor divides the others among the
+    /// members without fixed partitions.
+    pub fn partitions(self, partitions: impl IntoIterator<Item = u32>) -> Self {
+        let partitions: std::collections::BTreeSet<_> = partitions.into_iter().collect();
+        Self { partitions: Some(partitions.into_iter().collect()), ..self }
+    }
+
+    /// Sets where a push member runs. The default is [`Threads`]. Consumers ignore this.
+    pub fn executor(self, executor: impl Executor) -> Self {
+        Self { executor: Some(Arc::new(executor)), ..self }
+    }
+
+    /// Sets how the member waits for records. The default is the broker's strategy.
+    pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {
+        Self { strategy: Some(strategy), ..self }
+    }
+
+    /// Sets how many records a push member acquires at once, at least 1. Consumers ignore this.
+    ///
+    /// For a per-record handler the default is 1 in a group with a lease, 8 while the member has
+    /// several partitions, and otherwise a page of up to 256 records. For a batch handler it is a
+    /// page.
+    pub fn prefetch(self, prefetch: usize) -> Self {
+        Self { prefetch: Some(prefetch), ..self }
+    }
+
+    pub(super) fn validate(&self) -> Result<(), Error> {
+        validate_name("member name", &self.name)?;
+        let has_partitions = self.partitions.as_ref().is_none_or(|fixed| !fixed.is_empty());
+        Error::require(has_partitions, "partitions", "must not be empty")?;
+        Error::require(self.prefetch != Some(0), "prefetch", "must be at least 1")
+    }
+}
+
+impl<S: Into<String>> From<S> for MemberConfig {
+    fn from(name: S) -> Self {
+        Self::new(name)
+    }
+}
+
+impl fmt::Debug for MemberConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemberConfig")
+            .field("name", &self.name)
+            .field("partitions", &self.partitions)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,70 @@
+//! The state that a broker shares with its topics.
+
+use std::collections::HashSet;
+use std::sync::{Arc, Weak};
+
+use crate::executor::Runtime;
+use crate::sync::Mutex;
+use crate::types::error::Error;
+use crate::types::message::IdGenerator;
+use crate::wait::CancellationToken;
+
+pub(super) struct Context {
+    pub(super) runtime: Arc<Runtime>,
+    pub(super) ids: Arc<dyn IdGenerator>,
+    /// Cancelled when the broker begins to close.
+    pub(super) closing: CancellationToken,
+    pub(super) stages: StageGraph,
+}
+
+impl Context {
+    pub(super) fn check_running(&self) -> Result<(), Error> {
+        if self.closing.is_cancelled() { Err(Error::Closed) } else { Ok(()) }
+    }
+}
+
+/// A group that reads one topic and publishes to another. Topics are identified by their log ids.
+pub(super) struct Stage {
+    pub(super) from: u64,
+    pub(super) to: u64,
+    /// Whether the second topic makes publishers wait when it is full.
+    pub(super) blocks: bool,
+    pub(super) group_deleted: CancellationToken,
+}
+
+/// The stages that have a live [`Output`](crate::Output), as edges between topics.
+#[derive(Default)]
+pub(super) struct StageGraph(Mutex<Vec<Weak<Stage>>>);
+
+impl StageGraph {
+    /// Adds a stage, unless it would complete a cycle of blocking stages.
+    pub(super) fn add(&self, stage: Stage) -> Option<Arc<Stage>> {
+        let mut edges = self.0.lock();
+        edges.retain(|edge| edge.strong_count() > 0);
+        let blocking: Vec<_> = live(&edges).filter(|edge| edge.blocks).collect();
+        let mut reached = HashSet::new();
+        let mut frontier = if stage.blocks { vec![stage.to] } else { Vec::new() };
+        while let Some(topic) = frontier.pop() {
+            if topic == stage.from {
+                return None;
+            }
+            if reached.insert(topic) {
+                frontier.extend(blocking.iter().filter(|e| e.from == topic).map(|edge| edge.to));
+            }
+        }
+        let stage = Arc::new(stage);
+        edges.push(Arc::downgrade(&stage));
+        Some(stage)
+    }
+
+    /// Returns the topics that a stage feeds from one of the other `topics`.
+    pub(super) fn fed_by(&self, topics: &HashSet<u64>) -> HashSet<u64> {
+        let edges = self.0.lock();
+        let inner = live(&edges).filter(|edge| edge.from != edge.to && topics.contains(&edge.from));
+        inner.map(|edge| edge.to).collect()
+    }
+}
+
+fn live(edges: &[Weak<Stage>]) -> impl Iterator<Item = Arc<Stage>> {
+    edges.iter().filter_map(Weak::upgrade).filter(|edge| !edge.group_deleted.is_cancelled())
+}

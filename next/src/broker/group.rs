@@ -1,0 +1,520 @@
+//! The handles of groups and push members, and the methods of `Topic` that create them.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::config::{GroupConfig, MemberConfig, validate_name};
+use super::context::Stage;
+use super::topic::{Output, Topic};
+use super::topic_state::TopicState;
+use crate::driver::Fetcher;
+use crate::driver::batch::Batch;
+use crate::driver::consumer::Consumer;
+use crate::driver::push::{self, Handler, PerBatch, PerRecord, PushJob, current_member};
+use crate::driver::record::Record;
+use crate::executor::Task;
+use crate::group::{self, Member, MemberKind};
+use crate::sync::unwind;
+use crate::types::Position;
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
+use crate::types::error::Error;
+use crate::types::failure::Failure;
+use crate::types::policy::{StartAt, WhenFull};
+use crate::types::stats::{DeliveryState, GroupStats};
+use crate::wait::Wait;
+
+impl<T: Send + Sync + 'static> Topic<T> {
+    /// Returns the group with this name, creating it if there is none. An existing group keeps its
+    /// offsets and its settings, and `config` is only validated.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] for an empty name or a bad setting, [`Error::Closed`] if
+    /// the broker is closing or the topic is deleted, [`Error::Store`] if the offset store fails,
+    /// and [`Error::Spawn`] if the timer for a lease cannot start.
+    pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
+        validate_name("group name", name)?;
+        config.validate()?;
+        let (inner, _) = self.state().find_or_create_group(name, config.settings)?;
+        Ok(self.handle(inner))
+    }
+
+    /// Returns an existing group.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::GroupNotFound`] if there is none with this name.
+    pub fn find_group(&self, name: &str) -> Result<Group<T>, Error> {
+        let inner =
+            self.state().find_group(name).ok_or_else(|| Error::GroupNotFound(name.into()))?;
+        Ok(self.handle(inner))
+    }
+
+    /// Returns the names of the groups in order.
+    pub fn group_names(&self) -> Vec<String> {
+        self.state().groups().iter().map(|group| group.name.to_string()).collect()
+    }
+
+    /// Calls `handler` on a new thread for each record that is published from now on.
+    ///
+    /// The subscription gets a group of its own, with the default settings and a generated name
+    /// such as `s1`. That group is deleted when the subscription ends. See [`Group::subscribe`] for
+    /// the handler's contract and the errors.
+    pub fn subscribe(
+        &self,
+        mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
+    ) -> Result<Subscription, Error>
+    where
+        T: Clone,
+    {
+        let state = self.state();
+        let name = state.context.ids.next_id("s");
+        validate_name("subscription name", &name)?;
+        let mut unique_name = name.clone();
+        let group = loop {
+            match state.find_or_create_group(&unique_name, GroupConfig::<T>::latest().settings)? {
+                (inner, true) => break self.handle(inner),
+                // The user has given this name to another group.
+                (_, false) => unique_name.push('\''),
+            }
+        };
+        let guard = DeleteOnDrop(group.clone());
+        group.subscribe(name, move |record| {
+            let _owned_by_handler = &guard;
+            handler(record)
+        })
+    }
+
+    fn handle(&self, inner: Arc<group::Group>) -> Group<T> {
+        Group { topic: self.state().clone(), inner, payload: PhantomData }
+    }
+}
+
+struct DeleteOnDrop<T>(Group<T>);
+
+impl<T> Drop for DeleteOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.topic.delete_group(&self.0.inner);
+    }
+}
+
+/// A consumer group: a set of members that share one offset in each partition of a topic.
+///
+/// Every group receives every record. Within a group each partition is assigned to one member,
+/// which receives its records in order and at least once. Members can join and leave at any time.
+///
+/// A group lives until it is [deleted](Self::delete), even if it has no members and all handles
+/// are dropped. Until then it holds publishers back when it is a full partition behind.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", TopicConfig::<u32>::new().partitions(4))?;
+/// let billing = orders.group("billing", GroupConfig::earliest())?;
+/// for name in ["first", "second"] {
+///     billing.subscribe(name, move |order| Ok(println!("{name} bills {order}")))?;
+/// }
+/// orders.publish_batch(&mut (0..100).collect())?;
+/// broker.close();
+/// assert_eq!(billing.stats().counters.acked, 100);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Group<T> {
+    topic: Arc<TopicState>,
+    inner: Arc<group::Group>,
+    payload: PhantomData<fn() -> T>,
+}
+
+impl<T: Send + Sync + 'static> Group<T> {
+    /// Returns the group's name.
+    pub fn name(&self) -> &str {
+        &self.inner.name
+    }
+
+    /// Adds a push member that calls `handler` for each record of its partitions, on one thread.
+    ///
+    /// Returning `Ok` acknowledges the record. An error or a panic nacks it: it is retried as the
+    /// group's [`RetryPolicy`](crate::RetryPolicy) says, and then becomes a [`DeadLetter`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MemberExists`] if the name is taken, [`Error::InvalidConfig`] or
+    /// [`Error::PartitionNotFound`] for a bad setting, [`Error::Closed`] if the broker is closing
+    /// or the group is deleted, and [`Error::Spawn`] if the thread cannot start.
+    pub fn subscribe(
+        &self,
+        member: impl Into<MemberConfig>,
+        handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
+    ) -> Result<Subscription, Error> {
+        self.spawn_one(member.into(), PerRecord(handler))
+    }
+
+    /// Adds a push member that calls `handler` with whole batches; see [`subscribe`](Self::subscribe).
+    ///
+    /// The handler can settle single records with [`Batch::settle`]. Its result then
+    /// [acknowledges](Batch::ack) or [nacks](Batch::nack) the others.
+    pub fn subscribe_batch(
+        &self,
+        member: impl Into<MemberConfig>,
+        handler: impl FnMut(&Batch<'_, T>) -> Result<(), Failure> + Send + 'static,
+    ) -> Result<Subscription, Error> {
+        self.spawn_one(member.into(), PerBatch(handler))
+    }
+
+    /// Adds a push member with a handler and a thread for each partition; see
+    /// [`subscribe`](Self::subscribe).
+    ///
+    /// `factory` is called now for every partition that the member could be assigned. The threads
+    /// of partitions that are assigned to other members sleep.
+    pub fn subscribe_with<H>(
+        &self,
+        member: impl Into<MemberConfig>,
+        mut factory: impl FnMut(u32) -> H,
+    ) -> Result<Subscription, Error>
+    where
+        H: FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
+    {
+        self.spawn(member.into(), MemberKind::PushPerPartition, |partition| {
+            PerRecord(factory(partition.expect("each worker has a partition")))
+        })
+    }
+
+    /// Adds a pull member.
+    ///
+    /// # Errors
+    ///
+    /// See [`subscribe`](Self::subscribe).
+    pub fn consumer(&self, member: impl Into<MemberConfig>) -> Result<Consumer<T>, Error> {
+        let config = member.into();
+        let fetcher = self.join(&config, MemberKind::Pull)?.remove(0);
+        Ok(Consumer::new(fetcher, config.strategy.unwrap_or(self.inner.runtime().strategy)))
+    }
+
+    fn join(&self, config: &MemberConfig, kind: MemberKind) -> Result<Vec<Fetcher>, Error> {
+        config.validate()?;
+        self.topic.context.check_running()?;
+        let workers =
+            self.inner.membership.join(config.name.clone(), kind, config.partitions.clone())?;
+        Ok(workers.into_iter().map(|worker| Fetcher::new(self.inner.clone(), worker)).collect())
+    }
+
+    fn spawn_one(
+        &self,
+        config: MemberConfig,
+        handler: impl Handler<T>,
+    ) -> Result<Subscription, Error> {
+        let mut handler = Some(handler);
+        self.spawn(config, MemberKind::Push, |_| handler.take().expect("there is one worker"))
+    }
+
+    /// Joins and starts a task for each worker. If that fails or panics halfway, dropping the other
+    /// fetchers stops the member.
+    fn spawn<H: Handler<T>>(
+        &self,
+        config: MemberConfig,
+        kind: MemberKind,
+        mut new_handler: impl FnMut(Option<u32>) -> H,
+    ) -> Result<Subscription, Error> {
+        let (group, runtime) = (&self.inner, self.inner.runtime());
+        let fetchers = self.join(&config, kind)?;
+        let member = fetchers[0].member().clone();
+        for fetcher in fetchers {
+            let partition = fetcher.partition();
+            let suffix = partition.map_or_else(|| config.name.clone(), |p| p.to_string());
+            let task = Task {
+                name: format!("{}-{}-{suffix}", group.name, group.topic.name),
+                payload_size: size_of::<T>(),
+                clock: runtime.clock.clone(),
+                strategy: config.strategy.unwrap_or(runtime.strategy),
+                job: Box::new(PushJob::new(fetcher, new_handler(partition), config.prefetch)),
+            };
+            let executor = config.executor.as_ref().unwrap_or(&runtime.executor);
+            executor.spawn(task).map_err(|error| Error::Spawn(error.into()))?;
+        }
+        Ok(Subscription { group: group.clone(), member })
+    }
+
+    /// Declares that this group publishes to `topic`, and returns the handle to do so with.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OutputCycle`] if stages could then wait for each other forever,
+    /// [`Error::InvalidConfig`] if `topic` has a single producer or belongs to another broker, and
+    /// [`Error::Closed`] if this group is deleted.
+    pub fn output<U: Send + Sync + 'static>(&self, topic: &Topic<U>) -> Result<Output<U>, Error> {
+        let (from, to) = (&self.topic, topic.state());
+        Error::require(
+            Arc::ptr_eq(&from.context, &to.context),
+            "output",
+            "belongs to another broker",
+        )?;
+        Error::require(!to.single_producer, "output", "has a single producer")?;
+        if self.inner.deleted.is_cancelled() {
+            return Err(Error::Closed);
+        }
+        let stage = from.context.stages.add(Stage {
+            from: from.topic.log_id,
+            to: to.topic.log_id,
+            blocks: to.topic.logs[0].config().when_full != WhenFull::DropOldest,
+            group_deleted: self.inner.deleted.clone(),
+        });
+        let cycle =
+            || Error::OutputCycle { from: from.topic.name.to_string(), to: topic.name().into() };
+        Ok(Output::new(topic.clone(), stage.ok_or_else(cycle)?))
+    }
+
+    /// Moves the group in one partition, and returns the offset at which it continues.
+    ///
+    /// Deliveries in flight are fenced, though a running handler is not interrupted. Publishers
+    /// cannot overwrite the records that are being replayed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the topic or the group
+    /// lacks what `to` needs, [`Error::Store`], or [`Error::Closed`] if the group is deleted.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, StartAt, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let events = broker.create_topic("events", TopicConfig::<char>::new())?;
+    /// events.publish_batch(&mut vec!['a', 'b', 'c'])?;
+    /// let audit = events.group("audit", GroupConfig::latest())?;
+    /// assert_eq!(audit.seek(0, StartAt::LastN(2))?, 1);
+    /// assert_eq!(audit.lag(), 2);
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn seek(&self, partition: u32, to: StartAt) -> Result<u64, Error> {
+        self.inner.seek(partition, to)
+    }
+
+    /// [Seeks](Self::seek) in every partition, one after another.
+    pub fn replay(&self, from: StartAt) -> Result<(), Error> {
+        self.inner.partitions().try_for_each(|partition| self.seek(partition, from).map(drop))
+    }
+
+    /// Sets a partition's committed offset to `new` if it is `expected`, and returns whether it was.
+    ///
+    /// This is a conditional [`seek`](Self::seek), except that the records that it passes count as
+    /// acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OffsetOutOfRange`] if `new` is not in the log,
+    /// [`Error::PartitionNotFound`], or [`Error::Closed`] if the group is deleted.
+    pub fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
+        self.inner.commit(partition, expected, new)
+    }
+
+    /// Stops delivering records. Members can still settle what they have, and a push handler
+    /// finishes its current call.
+    pub fn pause(&self) {
+        self.inner.set_paused(true);
+    }
+
+    /// Resumes delivery after [`pause`](Self::pause).
+    pub fn resume(&self) {
+        self.inner.set_paused(false);
+    }
+
+    /// Returns a copy of the dead-letter queue, oldest first.
+    pub fn dead_letters(&self) -> Vec<DeadLetter<T>> {
+        self.inner.dead_letters.snapshot().into_iter().map(AnyDeadLetter::downcast).collect()
+    }
+
+    /// Empties the dead-letter queue and returns its contents, oldest first.
+    pub fn take_dead_letters(&self) -> Vec<DeadLetter<T>> {
+        self.inner.dead_letters.take_all().into_iter().map(AnyDeadLetter::downcast).collect()
+    }
+
+    /// Calls `handler` once for each queued dead letter, on the calling thread, and returns the
+    /// number of calls that succeeded. Other groups see nothing.
+    ///
+    /// A dead letter is removed if the call succeeds. It is queued again, with the new error, if
+    /// the call fails or panics. Dead letters without a payload stay in the queue.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, Failure, GroupConfig, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let orders = broker.create_topic("orders", TopicConfig::<u32>::new())?;
+    /// let billing = orders.group("billing", GroupConfig::earliest())?;
+    /// orders.publish(7)?;
+    /// billing.consumer("worker")?.recv(1)?.nack(Failure::reject("unknown customer"))?;
+    ///
+    /// assert_eq!(billing.redrive(|order| Ok(println!("billing {order}"))), 1);
+    /// assert!(billing.dead_letters().is_empty());
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn redrive(&self, mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>) -> usize {
+        let queue = &self.inner.dead_letters;
+        let mut succeeded = 0;
+        for mut dead_letter in (0..queue.counts().0).map_while(|_| queue.pop()) {
+            let AnyDeadLetter { payload, details } = &mut dead_letter;
+            if let Some(value) = payload.as_deref().and_then(|payload| payload.downcast_ref()) {
+                let attempt = details.attempts.saturating_add(1);
+                let (position, timestamp) = (details.position, details.timestamp);
+                let record = Record { value, topic: &details.topic, position, attempt, timestamp };
+                let Err(failure) = push::call(|| handler(record)) else {
+                    succeeded += 1;
+                    unwind::drop_contained(dead_letter);
+                    continue;
+                };
+                let (kind, error) = failure.into_parts();
+                unwind::drop_contained(std::mem::replace(&mut details.error, error));
+                (details.kind, details.attempts) = (kind, attempt);
+                details.failed_at = self.inner.runtime().clock.now();
+            }
+            unwind::drop_contained(queue.push(dead_letter));
+        }
+        succeeded
+    }
+
+    /// Writes the committed offsets to the group's
+    /// [offset store](crate::GroupConfig::offset_store). It does nothing if there is none.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] at the first write that fails.
+    pub fn save_offsets(&self) -> Result<(), Error> {
+        self.inner.save_offsets()
+    }
+
+    /// Returns the state of one record in this group.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PartitionNotFound`], or [`Error::OffsetOutOfRange`] if nothing has been
+    /// published at `position`.
+    pub fn delivery_state(&self, position: Position) -> Result<DeliveryState, Error> {
+        self.inner.delivery_state(position)
+    }
+
+    /// Returns the number of records after the committed offsets, summed over all partitions.
+    pub fn lag(&self) -> u64 {
+        self.inner.partitions().map(|partition| self.inner.partition_stats(partition).lag).sum()
+    }
+
+    /// Returns the group's counters, members and progress in each partition.
+    pub fn stats(&self) -> GroupStats {
+        self.inner.stats()
+    }
+
+    /// Deletes the group, so that it no longer holds publishers back, and returns its final stats.
+    ///
+    /// Deliveries in flight are fenced, consumers get [`RecvError::Closed`](crate::RecvError), and
+    /// push members stop after their current call. This does not wait for them. The stats and the
+    /// dead letters stay readable through existing handles.
+    pub fn delete(&self) -> GroupStats {
+        self.topic.delete_group(&self.inner);
+        self.stats()
+    }
+}
+
+impl<T> Clone for Group<T> {
+    fn clone(&self) -> Self {
+        Self { topic: self.topic.clone(), inner: self.inner.clone(), payload: PhantomData }
+    }
+}
+
+impl<T> fmt::Debug for Group<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Group")
+            .field("topic", &self.inner.topic.name)
+            .field("name", &self.inner.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A handle to a push member.
+///
+/// Dropping the handle detaches it, as with a thread's `JoinHandle`: the member runs until its
+/// group is deleted or the broker closes.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let events = broker.create_topic("events", TopicConfig::<u32>::new())?;
+/// let subscription = events.subscribe(|event| Ok(println!("{event}")))?;
+/// events.publish(1)?;
+///
+/// subscription.unsubscribe(Duration::from_secs(60))?;
+/// assert_eq!(subscription.stats().counters.acked, 1);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct Subscription {
+    group: Arc<group::Group>,
+    member: Arc<Member>,
+}
+
+impl Subscription {
+    /// Returns the member's name.
+    pub fn name(&self) -> &str {
+        &self.member.name
+    }
+
+    /// Returns the stats of the member's group.
+    pub fn stats(&self) -> GroupStats {
+        self.group.stats()
+    }
+
+    /// Waits until the member has settled the records published to its partitions so far, and then
+    /// [stops](Self::stop) it. Called from the member's own handler, it only stops it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if that takes longer than `timeout`. The member stops anyway,
+    /// after its current call.
+    pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
+        let (group, wait) = (&self.group, self.group.runtime().wait(timeout));
+        let ends: Vec<_> = group.topic.logs.iter().map(|log| log.ring().end()).collect();
+        let drained = self.is_current()
+            || (0..).zip(ends).all(|(partition, end)| {
+                let owner = || group.membership.owner(partition);
+                let moved = || owner().is_none_or(|owner| owner.id != self.member.id);
+                group.wait_committed(partition, end, &wait, moved).is_ok()
+            });
+        if self.stop_and_wait(wait) && drained { Ok(()) } else { Err(Error::TimedOut) }
+    }
+
+    /// Stops the member, and blocks until its current handler call has returned and the handler is
+    /// dropped. Called from the member's own handler, it does not block.
+    ///
+    /// Records that the member has not settled stay in the group for other members.
+    pub fn stop(&self) {
+        self.stop_and_wait(self.group.runtime().wait(Duration::MAX));
+    }
+
+    fn is_current(&self) -> bool {
+        current_member(self.group.runtime())
+            .is_some_and(|current| Arc::ptr_eq(&current, &self.member))
+    }
+
+    fn stop_and_wait(&self, wait: Wait<'_>) -> bool {
+        self.group.stop_member(&self.member);
+        self.is_current() || wait.until_cancelled(&self.member.finished)
+    }
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription")
+            .field("group", &self.group.name)
+            .field("name", &self.member.name)
+            .finish_non_exhaustive()
+    }
+}

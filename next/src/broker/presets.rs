@@ -1,0 +1,90 @@
+//! Settings that reproduce well-known broker designs.
+
+/// A log that keeps its backlog, with quick retries and dead letters.
+///
+/// Use it with [`Group::subscribe_with`](crate::Group::subscribe_with) for a thread per partition.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::Broker;
+/// use ringlog::config::handbook;
+///
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", handbook::topic().partitions(2).message_key())?;
+/// let position = orders.publish(orders.message("created").with_key("alice"))?;
+/// assert_eq!(position.partition, 1);
+///
+/// let billing = orders.group("billing", handbook::group())?;
+/// assert_eq!(billing.lag(), 1);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub mod handbook {
+    use std::time::Duration;
+
+    use crate::broker::config::{GroupConfig, TopicConfig};
+    use crate::types::partitioner::Crc32;
+    use crate::types::policy::RetentionPolicy;
+    use crate::types::retry::RetryPolicy;
+
+    /// Returns a topic with a capacity of 1,024, timestamps, [`Crc32`] routing and
+    /// [`RetentionPolicy::Backlog`]. A publish waits for up to one second.
+    pub fn topic<T>() -> TopicConfig<T> {
+        let config = TopicConfig::new().capacity(1024).timestamps();
+        config.partitioner(Crc32::new()).retention(RetentionPolicy::Backlog)
+    }
+
+    /// Returns a group that starts at the earliest record and makes 3 attempts, with a backoff
+    /// that doubles from 1 ms up to 50 ms.
+    pub fn group<T: Clone + Send + Sync + 'static>() -> GroupConfig<T> {
+        let retry = RetryPolicy::exponential(3, Duration::from_millis(1));
+        GroupConfig::earliest().retry(retry.max_delay(Duration::from_millis(50)))
+    }
+}
+
+/// A queue that keeps only unacknowledged records, and redelivers them until they are acknowledged.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::Broker;
+/// use ringlog::config::lease;
+///
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", lease::topic(1, 10))?;
+/// let mut billing = orders.group("billing", lease::group())?.consumer("worker")?;
+/// orders.publish("o-1")?;
+///
+/// billing.recv(10)?.nack("the database is down")?;
+/// billing.recv(10)?.ack()?;
+/// assert_eq!(orders.stats().partitions[0].backlog, 0);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub mod lease {
+    use std::time::Duration;
+
+    use crate::broker::config::{GroupConfig, TopicConfig};
+    use crate::types::partitioner::JavaString;
+    use crate::types::policy::{RetentionPolicy, StartAt};
+    use crate::types::retry::RetryPolicy;
+
+    /// Returns a topic with [`JavaString`] routing and [`RetentionPolicy::Unacked`]. Only the
+    /// caller's timeout limits how long a publish waits.
+    pub fn topic<T>(partitions: u32, capacity: usize) -> TopicConfig<T> {
+        let config =
+            TopicConfig::new().partitions(partitions).capacity(capacity).block(Duration::MAX);
+        config.partitioner(JavaString::new()).retention(RetentionPolicy::Unacked)
+    }
+
+    /// Returns a group that starts at the end, has a lease of 30 seconds, and retries at once and
+    /// without limit. Push members prefetch 10 records. A rejected record is counted, and its dead
+    /// letter is not kept.
+    pub fn group<T: Send + Sync + 'static>() -> GroupConfig<T> {
+        let mut config = GroupConfig::with_payload_copy(StartAt::Latest, |_| None);
+        config.settings.prefetch = Some(10);
+        config
+            .lease(Duration::from_secs(30))
+            .retry(RetryPolicy::unlimited())
+            .dead_letter_capacity(0)
+    }
+}

@@ -1,0 +1,250 @@
+//! The publish path that topics, outputs and producers share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::config::RouteByKey;
+use super::context::Stage;
+use super::topic_state::TopicState;
+use crate::driver::push::current_member;
+use crate::log::{AppendError, Log};
+use crate::ring::{ValueBatch, Values};
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::error::PublishError;
+use crate::types::partitioner::Partitioner;
+use crate::types::policy::WhenFull;
+use crate::wait::{CancellationToken, Wait};
+
+/// Chooses the partition of a value.
+pub(super) struct Router<T> {
+    pub(super) partitions: u32,
+    pub(super) key: Option<Arc<RouteByKey<T>>>,
+    pub(super) partitioner: Arc<dyn Partitioner>,
+}
+
+impl<T> Router<T> {
+    /// Returns the value's partition, if that depends only on the value.
+    #[inline(always)]
+    pub(super) fn by_key(&self, value: &T) -> Option<u32> {
+        if self.partitions == 1 {
+            return Some(0);
+        }
+        self.key.as_ref()?(value, &*self.partitioner, self.partitions)
+    }
+
+    #[inline(always)]
+    pub(super) fn route(&self, value: &T) -> u32 {
+        self.by_key(value).unwrap_or_else(|| self.partitioner.without_key(self.partitions))
+    }
+}
+
+impl<T> Clone for Router<T> {
+    fn clone(&self) -> Self {
+        Self { key: self.key.clone(), partitioner: self.partitioner.clone(), ..*self }
+    }
+}
+
+/// Claims slots in a partition and writes values to them.
+pub(super) trait Writer<T> {
+    /// Whether this is the writer of a single-producer topic.
+    const SINGLE: bool;
+
+    /// Does what [`Ring::push`](crate::ring::Ring::push) does. `log` is the partition's log.
+    fn push(
+        &mut self,
+        position: (u32, &Log),
+        values: &mut impl Values<T>,
+        max: u64,
+        timestamp: Timestamp,
+    ) -> Option<u64>;
+}
+
+pub(super) struct MultiWriter;
+
+impl<T: 'static> Writer<T> for MultiWriter {
+    const SINGLE: bool = false;
+
+    #[inline(always)]
+    fn push(
+        &mut self,
+        (_, log): (u32, &Log),
+        values: &mut impl Values<T>,
+        max: u64,
+        timestamp: Timestamp,
+    ) -> Option<u64> {
+        log.ring().push(values, max, timestamp)
+    }
+}
+
+/// The reason why a publish failed. It is small, so that returning it costs a success nothing.
+#[derive(Clone, Copy)]
+pub(super) enum Refusal {
+    Full,
+    Closed,
+    Cancelled,
+    PartitionNotFound,
+    SingleProducer,
+}
+
+/// A topic, and the rules under which one handle waits for it.
+#[derive(Clone)]
+pub(super) struct Publisher {
+    pub(super) state: Arc<TopicState>,
+    /// The broker's token, copied here to shorten the path to it.
+    closing: CancellationToken,
+    pub(super) token: Option<CancellationToken>,
+    /// Set if the handle is an [`Output`](crate::Output).
+    pub(super) stage: Option<Arc<Stage>>,
+}
+
+impl Publisher {
+    pub(super) fn new(state: Arc<TopicState>) -> Self {
+        Self { closing: state.context.closing.clone(), state, token: None, stage: None }
+    }
+
+    #[inline(always)]
+    pub(super) fn publish<T, W: Writer<T>>(
+        &self,
+        writer: &mut W,
+        partition: u32,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        let mut value = Some(value);
+        let push = |log: &Log, time| writer.push((partition, log), &mut value, 1, time);
+        match self.append(W::SINGLE, partition, timeout, push) {
+            Ok(offset) => {
+                // The option now holds the value that the new one has displaced, if any.
+                unwind::drop_contained(value);
+                Ok(Position { partition, offset })
+            }
+            Err(refusal) => {
+                let value = value.expect("a failed publish does not take the value");
+                Err(self.error(refusal, partition, timeout).replace_value(value).0)
+            }
+        }
+    }
+
+    #[inline(always)]
+    pub(super) fn publish_batch<T, W: Writer<T>>(
+        &self,
+        writer: &mut W,
+        router: &Router<T>,
+        values: &mut Vec<T>,
+    ) -> Result<(), PublishError<()>> {
+        let mut values = ValueBatch::new(values);
+        while let Some((first, len)) = values.peek() {
+            let (partition, max) =
+                (router.route(first), if router.partitions == 1 { len } else { 1 });
+            let push = |log: &Log, time| writer.push((partition, log), &mut values, max, time);
+            self.append(W::SINGLE, partition, Duration::MAX, push)
+                .map_err(|refusal| self.error(refusal, partition, Duration::MAX))?;
+        }
+        Ok(())
+    }
+
+    /// Calls `push` until it succeeds, waiting for capacity for at most `timeout`.
+    #[inline(always)]
+    pub(super) fn append(
+        &self,
+        is_single_writer: bool,
+        partition: u32,
+        timeout: Duration,
+        mut push: impl FnMut(&Log, Timestamp) -> Option<u64>,
+    ) -> Result<u64, Refusal> {
+        let log =
+            self.state.topic.logs.get(partition as usize).ok_or(Refusal::PartitionNotFound)?;
+        if !is_single_writer && self.state.single_producer {
+            return Err(Refusal::SingleProducer);
+        }
+        if self.closing.is_cancelled() && !self.is_stage() {
+            return Err(Refusal::Closed);
+        }
+        let timestamp = log.before_append();
+        let offset = match push(log, timestamp) {
+            Some(offset) => offset,
+            None => self.append_slow(log, timeout, &mut || push(log, timestamp))?,
+        };
+        log.after_append();
+        Ok(offset)
+    }
+
+    /// Returns `true` if the caller may publish while the broker drains.
+    #[cold]
+    fn is_stage(&self) -> bool {
+        self.stage.is_some() || current_member(&self.state.context.runtime).is_some()
+    }
+
+    /// Returns how long a call with this timeout may wait for capacity.
+    fn max_wait(&self, log: &Log, timeout: Duration) -> Duration {
+        match log.config().when_full {
+            WhenFull::Block(limit) if self.stage.is_none() => timeout.min(limit),
+            _ => timeout,
+        }
+    }
+
+    #[cold]
+    fn append_slow(
+        &self,
+        log: &Log,
+        timeout: Duration,
+        push: &mut dyn FnMut() -> Option<u64>,
+    ) -> Result<u64, Refusal> {
+        let runtime = &self.state.context.runtime;
+        let member = current_member(runtime);
+        let stop = match &self.stage {
+            Some(stage) => Some(&stage.group_deleted),
+            None => member.is_none().then_some(&self.closing),
+        };
+        let tokens = [self.token.as_ref(), stop, member.as_ref().map(|member| &member.stopping)];
+        let wait = || {
+            let max_wait = Some(self.max_wait(log, timeout)).filter(|wait| !wait.is_zero())?;
+            Some(Wait { tokens, ..runtime.wait(max_wait) })
+        };
+        let refusal = match log.append_slow(push, wait) {
+            Ok(offset) => return Ok(offset),
+            Err(AppendError::Full) => return Err(Refusal::Full),
+            Err(AppendError::Cancelled)
+                if tokens[0].is_some_and(CancellationToken::is_cancelled) =>
+            {
+                Refusal::Cancelled
+            }
+            Err(AppendError::Cancelled | AppendError::Sealed) => Refusal::Closed,
+        };
+        if let Some(member) =
+            member.filter(|m| m.stopping.is_cancelled() || self.closing.is_cancelled())
+        {
+            member.interrupted.store(true, Relaxed);
+        }
+        Err(refusal)
+    }
+
+    #[cold]
+    pub(super) fn error(
+        &self,
+        refusal: Refusal,
+        partition: u32,
+        timeout: Duration,
+    ) -> PublishError<()> {
+        match refusal {
+            Refusal::Full => {
+                let log = &self.state.topic.logs[partition as usize];
+                PublishError::Full {
+                    value: (),
+                    topic: self.state.topic.name.clone(),
+                    partition,
+                    capacity: log.ring().capacity(),
+                    timeout: self.max_wait(log, timeout),
+                    gating_group: log.gating_group(),
+                }
+            }
+            Refusal::Closed => PublishError::Closed { value: () },
+            Refusal::Cancelled => PublishError::Cancelled { value: () },
+            Refusal::PartitionNotFound => PublishError::PartitionNotFound { value: (), partition },
+            Refusal::SingleProducer => PublishError::SingleProducer { value: () },
+        }
+    }
+}

@@ -1,0 +1,446 @@
+//! The handles that publish to a topic.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::context::Stage;
+use super::publish::{MultiWriter, Publisher, Router, Writer};
+use super::topic_state::TopicState;
+use crate::log::Log;
+use crate::ring::{SingleWriter, Values};
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::dead_letter::DeadLetter;
+use crate::types::error::{Error, PublishError};
+use crate::types::message::Message;
+use crate::types::stats::TopicStats;
+use crate::wait::CancellationToken;
+
+/// A named log of records of type `T`, divided into partitions.
+///
+/// Any number of threads can publish through clones of a topic or through a shared reference. While
+/// a partition has capacity, a publish takes no lock and waits for no other thread.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let events = broker.create_topic("events", TopicConfig::<u32>::new())?;
+/// let audit = events.group("audit", GroupConfig::earliest())?;
+///
+/// std::thread::scope(|scope| {
+///     for id in 0..4 {
+///         let events = &events;
+///         scope.spawn(move || events.publish(id).unwrap());
+///     }
+/// });
+/// assert_eq!(audit.lag(), 4);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Topic<T> {
+    publisher: Publisher,
+    router: Router<T>,
+}
+
+impl<T: Send + Sync + 'static> Topic<T> {
+    pub(super) fn new(state: Arc<TopicState>, router: Router<T>) -> Self {
+        Self { publisher: Publisher::new(state), router }
+    }
+
+    pub(super) fn state(&self) -> &Arc<TopicState> {
+        &self.publisher.state
+    }
+
+    /// Returns the topic's name.
+    pub fn name(&self) -> &str {
+        &self.state().topic.name
+    }
+
+    /// Returns the number of partitions.
+    pub fn partitions(&self) -> u32 {
+        self.router.partitions
+    }
+
+    /// Returns a random number that distinguishes this topic from earlier ones of the same name,
+    /// whose offsets refer to other records.
+    pub fn log_id(&self) -> u64 {
+        self.state().topic.log_id
+    }
+
+    /// Returns a handle whose publishes fail with [`PublishError::Cancelled`] instead of waiting,
+    /// once `token` is cancelled.
+    #[must_use]
+    pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
+        self.publisher.token = Some(token);
+        self
+    }
+
+    /// Publishes a record and returns its position.
+    ///
+    /// If the partition is full, this waits for as long as [`TopicConfig::block`] allows. A publish
+    /// may drop the value of the old record whose slot it reuses.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PublishError::Full`] if the partition stays full, and [`PublishError::Closed`] if
+    /// the broker is closing. Every [`PublishError`] contains the value.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    ///
+    /// [`TopicConfig::block`]: crate::TopicConfig::block
+    #[inline]
+    pub fn publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::MAX)
+    }
+
+    /// Publishes a record without waiting; see [`publish`](Self::publish).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, PublishError, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new().capacity(1))?;
+    /// jobs.group("idle", GroupConfig::earliest())?;
+    /// jobs.try_publish(1)?;
+    /// assert!(matches!(jobs.try_publish(2), Err(PublishError::Full { value: 2, .. })));
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[inline]
+    pub fn try_publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::ZERO)
+    }
+
+    /// Publishes a record, waiting for at most `timeout` on the broker's clock and no longer than
+    /// the topic allows; see [`publish`](Self::publish).
+    #[inline(always)]
+    pub fn publish_timeout(
+        &self,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        self.publisher.publish(&mut MultiWriter, self.router.route(&value), value, timeout)
+    }
+
+    /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).
+    #[inline]
+    pub fn publish_to(&self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
+        self.publisher.publish(&mut MultiWriter, partition, value, Duration::MAX)
+    }
+
+    /// Publishes the values in order, and removes them from the vector.
+    ///
+    /// The batch is not atomic: records of other publishers can come between its records, and it
+    /// can be larger than the capacity. Each time that a partition is full, this waits as
+    /// [`publish`](Self::publish) does. On a topic with one partition it is several times as fast
+    /// as publishing one by one.
+    ///
+    /// # Errors
+    ///
+    /// After an error or a panic, the values that were not published are still in the vector.
+    #[inline]
+    pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        self.publisher.publish_batch(&mut MultiWriter, &self.router, values)
+    }
+
+    /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic
+    /// has several and the value is not routed by a key.
+    pub fn partition_for(&self, value: &T) -> Option<u32> {
+        self.router.by_key(value)
+    }
+
+    /// Publishes the payloads of dead letters as new records, and removes those dead letters from
+    /// the vector. Dead letters without a payload stay in it.
+    ///
+    /// **All** groups receive the new records. To retry them in one group only, use
+    /// [`Group::redrive`](crate::Group::redrive).
+    ///
+    /// # Errors
+    ///
+    /// Stops at the first error of [`publish`](Self::publish), and leaves the rest in the vector.
+    pub fn redrive(&self, dead_letters: &mut Vec<DeadLetter<T>>) -> Result<(), PublishError<()>>
+    where
+        T: Clone,
+    {
+        let mut result = Ok(());
+        dead_letters.retain(|dead_letter| match dead_letter.payload() {
+            Some(value) if result.is_ok() => {
+                result = self.publish(value.clone()).map(drop).map_err(|e| e.replace_value(()).0);
+                result.is_err()
+            }
+            _ => true,
+        });
+        result
+    }
+
+    /// Returns the stats of the topic's partitions and groups.
+    pub fn stats(&self) -> TopicStats {
+        self.state().stats()
+    }
+
+    /// Describes a partition in one line: the first and last retained offsets, the backlog, and
+    /// each group's progress.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PartitionNotFound`] if there is no such partition.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new().capacity(10))?;
+    /// jobs.group("workers", GroupConfig::earliest())?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// assert_eq!(jobs.describe(0)?, "p0: log 0..2, backlog 3/10, workers committed 0 next 0");
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn describe(&self, partition: u32) -> Result<String, Error> {
+        self.state().describe(partition)
+    }
+}
+
+impl<P: Send + Sync + 'static> Topic<Message<P>> {
+    /// Creates a message for this topic, with the broker's next id and the current time.
+    pub fn message(&self, payload: P) -> Message<P> {
+        let TopicState { context, topic, .. } = &**self.state();
+        let (id, now) = (context.ids.next_id("m"), context.runtime.clock.now());
+        Message::new(id, topic.name.clone(), payload, now)
+    }
+}
+
+impl<T> Clone for Topic<T> {
+    fn clone(&self) -> Self {
+        Self { publisher: self.publisher.clone(), router: self.router.clone() }
+    }
+}
+
+impl<T> fmt::Debug for Topic<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.publisher.state.topic.name;
+        f.debug_struct("Topic").field("name", name).finish_non_exhaustive()
+    }
+}
+
+/// The handle through which a stage of a pipeline publishes to the next topic.
+///
+/// Create one with [`Group::output`](crate::Group::output). It differs from a [`Topic`] in two ways:
+///
+/// - It waits for capacity without the topic's time limit, so backpressure does not use up a
+///   record's attempts. A lease keeps running, though. The wait ends with
+///   [`PublishError::Closed`] if the group is deleted, the calling push member is stopped, or the
+///   broker finishes closing.
+/// - It keeps working while the broker drains, so a graceful close delivers every record to the end
+///   of the pipeline.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let lines = broker.create_topic("lines", TopicConfig::<String>::new())?;
+/// let lengths = broker.create_topic("lengths", TopicConfig::<usize>::new())?;
+/// lengths.subscribe(|length| Ok(println!("{}", length.value())))?;
+///
+/// let measure = lines.group("measure", GroupConfig::earliest())?;
+/// let output = measure.output(&lengths)?;
+/// measure.subscribe("worker", move |line| {
+///     output.publish(line.len())?;
+///     Ok(())
+/// })?;
+/// lines.publish("hello".into())?;
+/// assert!(broker.close().is_drained());
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Output<T>(Topic<T>);
+
+impl<T: Send + Sync + 'static> Output<T> {
+    pub(super) fn new(mut topic: Topic<T>, stage: Arc<Stage>) -> Self {
+        topic.publisher.stage = Some(stage);
+        Self(topic)
+    }
+
+    /// Publishes a record, waiting for capacity without a time limit; see [`Topic::publish`].
+    pub fn publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.0.publish(value)
+    }
+
+    /// Publishes a record without waiting; see [`Topic::try_publish`].
+    pub fn try_publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.0.try_publish(value)
+    }
+
+    /// Publishes a record, waiting for at most `timeout`; see [`Topic::publish_timeout`].
+    pub fn publish_timeout(
+        &self,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        self.0.publish_timeout(value, timeout)
+    }
+
+    /// Publishes a record to the given partition; see [`Topic::publish_to`].
+    pub fn publish_to(&self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
+        self.0.publish_to(partition, value)
+    }
+
+    /// Publishes the values in order; see [`Topic::publish_batch`].
+    pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        self.0.publish_batch(values)
+    }
+}
+
+impl<T> Clone for Output<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<T> fmt::Debug for Output<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Output").field(&self.0).finish()
+    }
+}
+
+/// The only publisher of a single-producer topic. It claims offsets without a compare-and-swap.
+///
+/// Create one with [`Broker::create_single_producer`](crate::Broker::create_single_producer).
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let (ticks, mut producer) = broker.create_single_producer("ticks", TopicConfig::<u64>::new())?;
+/// ticks.subscribe(|tick| Ok(println!("{}", tick.value())))?;
+/// producer.publish(42)?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Producer<T> {
+    topic: Topic<T>,
+    /// One writer for each partition.
+    writers: Box<[SingleWriter<T>]>,
+}
+
+impl<T: 'static> Writer<T> for Box<[SingleWriter<T>]> {
+    const SINGLE: bool = true;
+
+    #[inline(always)]
+    fn push(
+        &mut self,
+        (partition, _): (u32, &Log),
+        values: &mut impl Values<T>,
+        max: u64,
+        timestamp: Timestamp,
+    ) -> Option<u64> {
+        self[partition as usize].push(values, max, timestamp)
+    }
+}
+
+impl<T: Send + Sync + 'static> Producer<T> {
+    pub(super) fn new(topic: Topic<T>) -> Self {
+        let logs = topic.state().topic.logs.iter();
+        Self { writers: logs.map(|log| SingleWriter::new(log.ring().clone())).collect(), topic }
+    }
+
+    /// Attaches a cancellation token; see [`Topic::with_cancellation`].
+    #[must_use]
+    pub fn with_cancellation(self, token: CancellationToken) -> Self {
+        Self { topic: self.topic.with_cancellation(token), ..self }
+    }
+
+    /// Publishes a record; see [`Topic::publish`].
+    #[inline]
+    pub fn publish(&mut self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::MAX)
+    }
+
+    /// Publishes a record without waiting; see [`Topic::try_publish`].
+    #[inline]
+    pub fn try_publish(&mut self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::ZERO)
+    }
+
+    /// Publishes a record, waiting for at most `timeout`; see [`Topic::publish_timeout`].
+    #[inline(always)]
+    pub fn publish_timeout(
+        &mut self,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        let partition = self.topic.router.route(&value);
+        self.topic.publisher.publish(&mut self.writers, partition, value, timeout)
+    }
+
+    /// Publishes a record to the given partition; see [`Topic::publish_to`].
+    #[inline]
+    pub fn publish_to(&mut self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
+        self.topic.publisher.publish(&mut self.writers, partition, value, Duration::MAX)
+    }
+
+    /// Publishes the values in order; see [`Topic::publish_batch`].
+    #[inline]
+    pub fn publish_batch(&mut self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        self.topic.publisher.publish_batch(&mut self.writers, &self.topic.router, values)
+    }
+
+    /// Publishes a record by overwriting an old value in its slot, so that the record can reuse the
+    /// old value's allocations.
+    ///
+    /// This waits for capacity as [`Topic::publish`] does. `fill` then receives an earlier record's
+    /// value, or a default value, and must overwrite all of it.
+    ///
+    /// # Errors
+    ///
+    /// See [`Topic::publish`]. If the broker closes during the call, `fill` may already have run.
+    ///
+    /// # Panics
+    ///
+    /// If `fill` panics, nothing is published and the panic continues.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let (_, mut producer) = broker.create_single_producer("lines", TopicConfig::<String>::new())?;
+    /// producer.publish_in_place(0, |line| {
+    ///     line.clear();
+    ///     line.push_str("no allocation once the ring is warm");
+    /// })?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[inline]
+    pub fn publish_in_place(
+        &mut self,
+        partition: u32,
+        fill: impl FnOnce(&mut T),
+    ) -> Result<Position, PublishError<()>>
+    where
+        T: Default,
+    {
+        let (publisher, mut fill) = (&self.topic.publisher, Some(fill));
+        let push = |_: &Log, time| self.writers[partition as usize].push_in_place(&mut fill, time);
+        match publisher.append(true, partition, Duration::MAX, push) {
+            Ok(offset) => Ok(Position { partition, offset }),
+            Err(refusal) => Err(publisher.error(refusal, partition, Duration::MAX)),
+        }
+    }
+}
+
+impl<T> fmt::Debug for Producer<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Producer").field("topic", &self.topic).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,110 @@
+//! A topic's logs and groups, without its payload type.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::sync::Arc;
+
+use super::context::Context;
+use crate::group::{Group, GroupSettings, TopicLogs};
+use crate::sync::Mutex;
+use crate::types::error::Error;
+use crate::types::stats::{PartitionStats, TopicStats};
+
+pub(super) struct TopicState {
+    pub(super) context: Arc<Context>,
+    pub(super) topic: TopicLogs,
+    pub(super) single_producer: bool,
+    groups: Mutex<Groups>,
+}
+
+#[derive(Default)]
+struct Groups {
+    by_name: BTreeMap<Arc<str>, Arc<Group>>,
+    sealed: bool,
+}
+
+impl TopicState {
+    pub(super) fn new(context: Arc<Context>, topic: TopicLogs, single_producer: bool) -> Self {
+        Self { context, topic, single_producer, groups: Mutex::default() }
+    }
+
+    pub(super) fn find_group(&self, name: &str) -> Option<Arc<Group>> {
+        self.groups.lock().by_name.get(name).cloned()
+    }
+
+    /// Returns the groups in name order.
+    pub(super) fn groups(&self) -> Vec<Arc<Group>> {
+        self.groups.lock().by_name.values().cloned().collect()
+    }
+
+    /// Returns the group with this name, and `true` if this call created it.
+    pub(super) fn find_or_create_group(
+        &self,
+        name: &str,
+        settings: GroupSettings,
+    ) -> Result<(Arc<Group>, bool), Error> {
+        self.context.check_running()?;
+        if let Some(existing) = self.find_group(name) {
+            return Ok((existing, false));
+        }
+        // Creating a group calls the offset store and may drop payloads, so it holds no lock.
+        let runtime = self.context.runtime.clone();
+        let new = Arc::new(Group::new(name.into(), self.topic.clone(), settings, runtime)?);
+        let mut groups = self.groups.lock();
+        let winner = (!groups.sealed)
+            .then(|| groups.by_name.entry(new.name.clone()).or_insert_with(|| new.clone()).clone());
+        drop(groups);
+        let created = winner.as_ref().is_some_and(|winner| Arc::ptr_eq(winner, &new));
+        if !created {
+            new.delete();
+        }
+        Ok((winner.ok_or(Error::Closed)?, created))
+    }
+
+    /// Deletes a group, unless it is already deleted.
+    pub(super) fn delete_group(&self, group: &Arc<Group>) {
+        let mut groups = self.groups.lock();
+        if groups.by_name.get(&group.name).is_some_and(|found| Arc::ptr_eq(found, group)) {
+            groups.by_name.remove(&group.name);
+            drop(groups);
+            group.delete();
+        }
+    }
+
+    /// Makes all later publishes fail, and refuses new groups and members.
+    pub(super) fn seal(&self) {
+        self.groups.lock().sealed = true;
+        let ends: Vec<_> = self.topic.logs.iter().map(|log| log.seal()).collect();
+        self.groups().iter().for_each(|group| group.seal(&ends));
+    }
+
+    /// Returns the number of records that have been published.
+    pub(super) fn published(&self) -> u64 {
+        self.topic.logs.iter().map(|log| log.ring().end()).sum()
+    }
+
+    pub(super) fn stats(&self) -> TopicStats {
+        TopicStats {
+            name: self.topic.name.to_string(),
+            partitions: self.topic.logs.iter().map(|log| log.stats()).collect(),
+            groups: self.groups().iter().map(|group| group.stats()).collect(),
+        }
+    }
+
+    pub(super) fn describe(&self, partition: u32) -> Result<String, Error> {
+        let log =
+            self.topic.logs.get(partition as usize).ok_or(Error::PartitionNotFound(partition))?;
+        let PartitionStats { start, end, backlog, capacity, .. } = log.stats();
+        let mut line = match start == end {
+            true => format!("p{partition}: log empty, next offset {end}"),
+            false => format!("p{partition}: log {start}..{}", end - 1),
+        };
+        let _ = write!(line, ", backlog {backlog}/{capacity}");
+        for group in self.groups() {
+            let stats = group.partition_stats(partition);
+            let _ =
+                write!(line, ", {} committed {} next {}", group.name, stats.committed, stats.next);
+        }
+        Ok(line)
+    }
+}

@@ -1,0 +1,199 @@
+//! The pull driver.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use super::batch::Batch;
+use super::fetch::{Fetched, Fetcher, NoRecords};
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::error::{RecvError, SettleError};
+use crate::wait::{CancellationToken, Interrupted, Parker, Wait, WaitStrategy};
+
+/// A member of a group that asks for records and settles them itself.
+///
+/// Create one with [`Group::consumer`](crate::Group::consumer). Dropping it leaves the group and
+/// releases the records that it has not settled. The group keeps its offsets.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let numbers = broker.create_topic("numbers", TopicConfig::<u64>::new())?;
+/// let mut consumer = numbers.group("sum", GroupConfig::earliest())?.consumer("adder")?;
+///
+/// let adder = std::thread::spawn(move || {
+///     let mut sum = 0;
+///     // The loop ends when the broker is closed and all records are settled.
+///     while let Ok(batch) = consumer.recv(64) {
+///         sum += batch.iter().map(|record| *record).sum::<u64>();
+///         batch.ack().unwrap();
+///     }
+///     sum
+/// });
+/// numbers.publish_batch(&mut (1..=100).collect())?;
+/// broker.close();
+/// assert_eq!(adder.join().unwrap(), 5050);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Consumer<T> {
+    fetcher: Fetcher,
+    strategy: WaitStrategy,
+    parker: Parker,
+    token: Option<CancellationToken>,
+    /// The time of the last wake-up that `poll_ready` scheduled with the timer.
+    alarm: Timestamp,
+    payload: PhantomData<fn() -> T>,
+}
+
+impl<T: Send + Sync + 'static> Consumer<T> {
+    pub(crate) fn new(fetcher: Fetcher, strategy: WaitStrategy) -> Self {
+        let (parker, alarm) = (Parker::default(), Timestamp::MAX);
+        Self { fetcher, strategy, parker, token: None, alarm, payload: PhantomData }
+    }
+
+    /// Makes blocking receives fail with [`RecvError::Cancelled`] once `token` is cancelled.
+    #[must_use]
+    pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
+        self.token = Some(token);
+        self
+    }
+
+    /// Returns the member's name.
+    pub fn name(&self) -> &str {
+        &self.fetcher.member().name
+    }
+
+    /// Blocks until records are available, and returns from 1 to `max` of them.
+    ///
+    /// A `max` of 0 is treated as 1. A batch comes from one partition, and successive calls take
+    /// the consumer's partitions in turn. A batch can be shorter than what is available, because it
+    /// ends at a page boundary; a page has at most 256 records.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RecvError::Closed`] or [`RecvError::Cancelled`].
+    #[doc(alias = "poll")]
+    #[inline]
+    pub fn recv(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
+        self.recv_timeout(max, Duration::MAX)
+    }
+
+    /// Returns from 1 to `max` records without blocking; see [`recv`](Self::recv).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RecvError::Empty`] or [`RecvError::Closed`].
+    #[inline(always)]
+    pub fn try_recv(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
+        match self.fetcher.fetch(max.max(1) as u64, None) {
+            Ok(fetched) => Ok(Batch::new(&mut self.fetcher, fetched)),
+            Err(NoRecords::Closed) => Err(RecvError::Closed),
+            Err(_) => Err(RecvError::Empty),
+        }
+    }
+
+    /// Blocks for at most `timeout` on the broker's clock; see [`recv`](Self::recv).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RecvError::TimedOut`], [`RecvError::Closed`] or [`RecvError::Cancelled`].
+    #[inline]
+    pub fn recv_timeout(
+        &mut self,
+        max: usize,
+        timeout: Duration,
+    ) -> Result<Batch<'_, T>, RecvError> {
+        let max = max.max(1) as u64;
+        let fetched = match self.fetcher.fetch(max, None) {
+            Ok(fetched) => fetched,
+            Err(_) => self.wait_for_records(max, timeout)?,
+        };
+        Ok(Batch::new(&mut self.fetcher, fetched))
+    }
+
+    fn wait_for_records(&mut self, max: u64, timeout: Duration) -> Result<Fetched, RecvError> {
+        let group = self.fetcher.group.clone();
+        let wait = Wait::new(&*group.runtime().clock, self.strategy, timeout);
+        let wait = Wait { tokens: [self.token.as_ref(), None, None], ..wait };
+        let result =
+            wait.block_on(&mut self.parker, |waker| match self.fetcher.fetch(max, waker) {
+                Err(NoRecords::Empty(sleep)) => Err(sleep),
+                result => Ok(result.map_err(|_| RecvError::Closed)),
+            });
+        result.unwrap_or_else(|interrupted| match interrupted {
+            Interrupted::TimedOut => Err(RecvError::TimedOut),
+            Interrupted::Cancelled => Err(RecvError::Cancelled),
+        })
+    }
+
+    /// Returns `Ready` if [`try_recv`](Self::try_recv) would now return records or `Closed`, and
+    /// otherwise arranges for the context's waker to be woken when it might.
+    ///
+    /// This acquires no records, so it is safe to cancel. Another thread can invalidate the result,
+    /// for example by a seek; poll again if `try_recv` returns `Empty`. The waker may be called on
+    /// a publisher's thread or on the broker's timer thread, so it should return quickly.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Consumer, Error, RecvError};
+    ///
+    /// async fn print_all(mut consumer: Consumer<String>) -> Result<(), Error> {
+    ///     loop {
+    ///         std::future::poll_fn(|cx| consumer.poll_ready(cx)).await;
+    ///         match consumer.try_recv(64) {
+    ///             Ok(batch) => {
+    ///                 batch.iter().for_each(|record| println!("{record}"));
+    ///                 batch.ack()?;
+    ///             }
+    ///             Err(RecvError::Empty) => {}
+    ///             Err(_) => return Ok(()),
+    ///         }
+    ///     }
+    /// }
+    /// ```
+    pub fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Err(NoRecords::Empty(sleep)) = self.fetcher.fetch(0, Some(cx.waker())) else {
+            return Poll::Ready(());
+        };
+        let runtime = self.fetcher.group.runtime();
+        let needs_alarm = sleep.until != Timestamp::MAX && sleep.until != self.alarm;
+        if (needs_alarm || sleep.recheck) && runtime.start_timer().is_err() {
+            // Without a timer, polling repeatedly is the only way not to miss the time.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        if needs_alarm {
+            self.alarm = sleep.until;
+            runtime.timer.wake_at(sleep.until, self.fetcher.forwarding_waker());
+        }
+        if sleep.recheck {
+            runtime.timer.wake_for_recheck(self.fetcher.forwarding_waker());
+        }
+        Poll::Pending
+    }
+
+    /// Acknowledges the record at `position` and all earlier records of its partition that this
+    /// consumer has in flight, across all of its [detached](Batch::detach) batches.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SettleError::NotInFlight`] unless this consumer has `position` in flight.
+    pub fn ack_through(&self, position: Position) -> Result<(), SettleError> {
+        self.fetcher.group.ack_through(self.fetcher.member().id, position)
+    }
+}
+
+impl<T> fmt::Debug for Consumer<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Consumer")
+            .field("group", &self.fetcher.group.name)
+            .field("name", &self.fetcher.member().name)
+            .finish_non_exhaustive()
+    }
+}

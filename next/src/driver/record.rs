@@ -1,0 +1,106 @@
+//! A borrowed record.
+
+use std::fmt;
+use std::ops::Deref;
+
+use crate::time::Timestamp;
+use crate::types::Position;
+
+/// A published value, borrowed from its topic, with its position.
+///
+/// Each value is stored once and shared by all groups; clone it to keep it. A record dereferences
+/// to its value, and displays as `topic/partition@offset value`.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let names = broker.create_topic("names", TopicConfig::<String>::new())?;
+/// names.subscribe(|record| {
+///     println!("{} has {} bytes", record.position(), record.len());
+///     Ok(())
+/// })?;
+/// names.publish("Ada".into())?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Record<'a, T> {
+    pub(crate) value: &'a T,
+    pub(crate) topic: &'a str,
+    pub(crate) position: Position,
+    pub(crate) attempt: u32,
+    pub(crate) timestamp: Option<Timestamp>,
+}
+
+impl<'a, T> Record<'a, T> {
+    /// Returns the published value.
+    pub fn value(&self) -> &'a T {
+        self.value
+    }
+
+    /// Returns the topic's name.
+    pub fn topic(&self) -> &'a str {
+        self.topic
+    }
+
+    /// Returns the partition and the offset. Together they identify the record in its topic, so
+    /// they can serve as an idempotency key.
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Returns the partition.
+    pub fn partition(&self) -> u32 {
+        self.position.partition
+    }
+
+    /// Returns the offset in the partition.
+    pub fn offset(&self) -> u64 {
+        self.position.offset
+    }
+
+    /// Returns the number of this attempt, starting at 1. A seek starts the count again.
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Returns the time at which the publish began, if the topic has
+    /// [timestamps](crate::TopicConfig::timestamps).
+    pub fn timestamp(&self) -> Option<Timestamp> {
+        self.timestamp
+    }
+}
+
+impl<T> Deref for Record<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.value
+    }
+}
+
+impl<T> Clone for Record<'_, T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T> Copy for Record<'_, T> {}
+
+impl<T: fmt::Debug> fmt::Debug for Record<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Record")
+            .field("topic", &self.topic)
+            .field("position", &self.position)
+            .field("attempt", &self.attempt)
+            .field("value", self.value)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<T: fmt::Display> fmt::Display for Record<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{} {}", self.topic, self.position, self.value)
+    }
+}

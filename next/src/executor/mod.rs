@@ -1,0 +1,188 @@
+//! Where push handlers run.
+//!
+//! The broker turns each push member into a [`Task`] and gives it to an [`Executor`]. The default
+//! executor, [`Threads`], starts one thread for each task.
+//!
+//! # Examples
+//!
+//! An executor that prepares each thread, for example to pin it to a core:
+//!
+//! ```
+//! use ringlog::config::MemberConfig;
+//! use ringlog::executor::{Executor, Task};
+//! use ringlog::{Broker, GroupConfig, TopicConfig};
+//!
+//! struct Pinned;
+//!
+//! impl Executor for Pinned {
+//!     fn spawn(&self, task: Task) -> std::io::Result<()> {
+//!         task.thread_builder().spawn(|| {
+//!             // Set the thread's affinity or priority here.
+//!             task.run();
+//!         })?;
+//!         Ok(())
+//!     }
+//! }
+//!
+//! let broker = Broker::new();
+//! let ticks = broker.create_topic("ticks", TopicConfig::<u64>::new())?;
+//! let risk = ticks.group("risk", GroupConfig::latest())?;
+//! risk.subscribe(MemberConfig::new("worker").executor(Pinned), |_| Ok(()))?;
+//! # Ok::<(), ringlog::Error>(())
+//! ```
+
+mod timer;
+
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+use std::{fmt, io, thread};
+
+pub use crate::wait::Sleep;
+
+use crate::time::Clock;
+use crate::types::error::Error;
+use crate::wait::{Parker, Wait, WaitStrategy};
+use timer::Timer;
+
+/// Runs tasks.
+pub trait Executor: Send + Sync + 'static {
+    /// Starts running `task` and returns without waiting for it.
+    ///
+    /// The executor either calls [`Task::run`] on a thread of its own, or calls [`Task::poll`]
+    /// until that returns [`Step::Done`] and then drops the task. Dropping a task earlier removes
+    /// its member from the group.
+    ///
+    /// # Errors
+    ///
+    /// The caller that subscribed receives an error as [`Error::Spawn`].
+    fn spawn(&self, task: Task) -> io::Result<()>;
+}
+
+impl<E: Executor + ?Sized> Executor for Arc<E> {
+    fn spawn(&self, task: Task) -> io::Result<()> {
+        (**self).spawn(task)
+    }
+}
+
+/// The default executor, which starts a named thread for each task.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Threads;
+
+impl Executor for Threads {
+    fn spawn(&self, task: Task) -> io::Result<()> {
+        task.thread_builder().spawn(|| task.run()).map(drop)
+    }
+}
+
+/// The result of [`Task::poll`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The task did some work and may have more.
+    Progress,
+    /// The task has nothing to do.
+    Idle(Sleep),
+    /// The task has finished.
+    Done,
+}
+
+/// The work of a task.
+pub(crate) trait Job: Send {
+    fn poll(&mut self, waker: Option<&Waker>) -> Step;
+}
+
+/// A push member, or one partition of it, that an [`Executor`] must run.
+pub struct Task {
+    pub(crate) name: String,
+    /// The size of the payload type, which handlers and `Clone` may put on the stack.
+    pub(crate) payload_size: usize,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) strategy: WaitStrategy,
+    pub(crate) job: Box<dyn Job>,
+}
+
+impl Task {
+    /// Returns `group-topic-member`, or `group-topic-partition` for the task of one partition.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns a thread builder with the task's name and enough stack for its payload type.
+    pub fn thread_builder(&self) -> thread::Builder {
+        let builder = thread::Builder::new().name(self.name.clone());
+        match self.payload_size {
+            // An unoptimized build makes several copies of a value that it moves.
+            size if size > 16 * 1024 => builder.stack_size(2 * 1024 * 1024 + 16 * size),
+            _ => builder,
+        }
+    }
+
+    /// Runs the task on the calling thread until it finishes, waiting as its
+    /// [`WaitStrategy`] says.
+    pub fn run(mut self) {
+        let wait = Wait::new(&*self.clock, self.strategy, Duration::MAX);
+        let mut parker = Parker::default();
+        let mut poll = |waker: Option<&Waker>| match self.job.poll(waker) {
+            Step::Idle(sleep) => Err(sleep),
+            step => Ok(step),
+        };
+        while wait.block_on(&mut parker, &mut poll) == Ok(Step::Progress) {}
+    }
+
+    /// Delivers at most one batch. This blocks only for as long as the handler does.
+    ///
+    /// If a `waker` is given and the result is [`Step::Idle`], the waker is woken when the task may
+    /// have work. Polling without a waker is cheaper and suits executors that spin.
+    pub fn poll(&mut self, waker: Option<&Waker>) -> Step {
+        self.job.poll(waker)
+    }
+}
+
+impl fmt::Debug for Task {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// The clock, the default executor and the timer of one broker.
+pub(crate) struct Runtime {
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) executor: Arc<dyn Executor>,
+    pub(crate) strategy: WaitStrategy,
+    /// The seed for retry jitter.
+    pub(crate) seed: u64,
+    pub(crate) timer: Timer,
+}
+
+impl Runtime {
+    pub(crate) fn new(
+        clock: Arc<dyn Clock>,
+        executor: Arc<dyn Executor>,
+        strategy: WaitStrategy,
+        seed: u64,
+    ) -> Self {
+        Self { timer: Timer::new(clock.clone()), clock, executor, strategy, seed }
+    }
+
+    /// Returns the settings for a wait with the broker's clock and strategy.
+    pub(crate) fn wait(&self, timeout: Duration) -> Wait<'_> {
+        Wait::new(&*self.clock, self.strategy, timeout)
+    }
+
+    /// Starts one of the broker's own jobs.
+    pub(crate) fn spawn(&self, name: &str, job: impl Job + 'static) -> Result<(), Error> {
+        let task = Task {
+            name: name.to_owned(),
+            payload_size: 0,
+            clock: self.clock.clone(),
+            strategy: WaitStrategy::Park,
+            job: Box::new(job),
+        };
+        self.executor.spawn(task).map_err(|error| Error::Spawn(error.into()))
+    }
+
+    /// Starts the timer unless it is running.
+    pub(crate) fn start_timer(&self) -> Result<(), Error> {
+        self.timer.start(|job| self.spawn("ringlog-timer", job))
+    }
+}

@@ -1,0 +1,77 @@
+//! A group's bounded queue of dead letters.
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::ring::Reader;
+use crate::sync::{Mutex, unwind};
+use crate::types::dead_letter::{AnyDeadLetter, Details};
+
+/// Copies the payload of the record that a reader has borrowed at an offset.
+pub(crate) type CopyPayload =
+    dyn Fn(&Reader, u64) -> Option<Arc<dyn Any + Send + Sync>> + Send + Sync;
+pub(crate) type Hook = dyn Fn(AnyDeadLetter) + Send + Sync;
+
+#[derive(Clone)]
+pub(crate) struct DeadLetterConfig {
+    pub(crate) capacity: usize,
+    pub(crate) copy_payload: Arc<CopyPayload>,
+    pub(crate) hook: Option<Arc<Hook>>,
+}
+
+pub(crate) struct DeadLetterQueue {
+    config: DeadLetterConfig,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    queue: VecDeque<AnyDeadLetter>,
+    evicted: u64,
+}
+
+impl DeadLetterQueue {
+    pub(super) fn new(config: DeadLetterConfig) -> Self {
+        Self { config, state: Mutex::default() }
+    }
+
+    /// Builds a dead letter and passes it to the hook. Both run user code, so hold no lock.
+    pub(super) fn build(&self, reader: &Reader, details: Details) -> AnyDeadLetter {
+        let copy = || (self.config.copy_payload)(reader, details.position.offset);
+        let dead_letter = AnyDeadLetter { payload: unwind::contain(copy).flatten(), details };
+        if let Some(hook) = &self.config.hook {
+            unwind::contain(|| hook(dead_letter.clone()));
+        }
+        dead_letter
+    }
+
+    /// Appends a dead letter, and returns the oldest one if the queue was full. The caller must drop
+    /// that without holding a lock.
+    #[must_use]
+    pub(crate) fn push(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
+        let mut state = self.state.lock();
+        state.queue.push_back(dead_letter);
+        let is_over = state.queue.len() > self.config.capacity;
+        state.evicted += u64::from(is_over);
+        is_over.then(|| state.queue.pop_front()).flatten()
+    }
+
+    pub(crate) fn pop(&self) -> Option<AnyDeadLetter> {
+        self.state.lock().queue.pop_front()
+    }
+
+    pub(crate) fn snapshot(&self) -> VecDeque<AnyDeadLetter> {
+        self.state.lock().queue.clone()
+    }
+
+    pub(crate) fn take_all(&self) -> VecDeque<AnyDeadLetter> {
+        std::mem::take(&mut self.state.lock().queue)
+    }
+
+    /// Returns the number of dead letters in the queue, and the number evicted so far.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        let state = self.state.lock();
+        (state.queue.len() as u64, state.evicted)
+    }
+}

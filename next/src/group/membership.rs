@@ -1,0 +1,368 @@
+//! The members of a group, and the assignment of partitions to them.
+//!
+//! A rebalance is cooperative. It only changes which member may acquire from a partition; the
+//! window then holds the new member back until the old one has settled what it has. Partitions that
+//! do not move are not interrupted.
+//!
+//! The lock order is membership, then window. Workers are woken after both are unlocked. Nothing
+//! here refers to a log, so the timer can use this type without ever dropping a payload.
+
+use std::mem;
+use std::sync::{Arc, Weak};
+use std::task::{Wake, Waker};
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::cursor::{Cursor, Effects};
+use crate::executor::Runtime;
+use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
+use crate::sync::atomic::{AtomicBool, fence};
+use crate::sync::{ArcCell, Mutex, unwind};
+use crate::types::MemberId;
+use crate::types::error::Error;
+use crate::types::policy::Assignor;
+use crate::types::stats::MemberStats;
+use crate::wait::CancellationToken;
+use crate::window::Moment;
+
+/// How a member receives records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MemberKind {
+    Pull,
+    /// One task for all of the member's partitions.
+    Push,
+    /// One task for each partition.
+    PushPerPartition,
+}
+
+pub(crate) struct Member {
+    pub(crate) id: MemberId,
+    pub(crate) name: String,
+    pub(crate) kind: MemberKind,
+    /// The partitions that the member has asked for, if it does not leave that to the assignor.
+    fixed: Option<Vec<u32>>,
+    pub(crate) runtime: Arc<Runtime>,
+    /// Cancelled when the member must acquire no more records.
+    pub(crate) stopping: CancellationToken,
+    /// Cancelled when the member's last worker has left.
+    pub(crate) finished: CancellationToken,
+    /// Set when a handler's publish has failed because the member or the broker is stopping. The
+    /// record is not to blame for the failure that follows, so it is released.
+    pub(crate) interrupted: AtomicBool,
+}
+
+/// A consumer or a task that acquires records for a member.
+pub(crate) struct Worker {
+    pub(crate) member: Arc<Member>,
+    /// The worker's only partition, if the member has a worker for each.
+    pub(crate) partition: Option<u32>,
+    /// Set when the worker must call [`Membership::assignment`]. Written under the lock.
+    changed: AtomicBool,
+    /// Set from a lease expiry until the worker next asks for records. Used under the lock.
+    stalled: AtomicBool,
+    waker: ArcCell<Option<Waker>>,
+}
+
+impl Worker {
+    #[inline(always)]
+    pub(crate) fn has_changed(&self) -> bool {
+        self.changed.load(Relaxed)
+    }
+
+    pub(crate) fn covers(&self, partition: u32) -> bool {
+        self.partition.is_none_or(|own| own == partition)
+    }
+
+    /// Sets the waker to which wake-ups are forwarded. The caller must then check for work.
+    pub(crate) fn set_waker(&self, waker: Option<&Waker>) {
+        self.waker.update(|_| (waker.cloned(), ()));
+        // Either `notify` sees the waker, or the caller sees the change that it reports.
+        fence(SeqCst);
+    }
+
+    fn notify(self: &Arc<Self>) {
+        // Pairs with the fence in `set_waker`.
+        fence(SeqCst);
+        unwind::contain(|| self.wake_by_ref());
+    }
+}
+
+impl Wake for Worker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.waker.read(|waker| waker.iter().for_each(Waker::wake_by_ref));
+    }
+}
+
+/// What a worker must do.
+pub(crate) struct Assignment {
+    pub(crate) partitions: Vec<u32>,
+    /// Whether the worker is finished once these partitions are.
+    pub(crate) is_final: bool,
+}
+
+pub(crate) struct Membership {
+    group: Arc<str>,
+    cursors: Box<[Arc<Cursor>]>,
+    assignor: Assignor,
+    pub(crate) runtime: Arc<Runtime>,
+    jitter_seed: u64,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The members in the order they joined. Each has at least one worker.
+    members: Vec<(Arc<Member>, Vec<Arc<Worker>>)>,
+    /// The worker that each partition is assigned to.
+    owners: Box<[Option<Arc<Worker>>]>,
+    next_id: u64,
+    /// Set when the topic is sealed or the group is deleted.
+    closed: bool,
+}
+
+impl State {
+    fn workers(&self) -> impl Iterator<Item = &Arc<Worker>> {
+        self.members.iter().flat_map(|(_, workers)| workers)
+    }
+
+    fn partitions_of(&self, owns: impl Fn(&Arc<Worker>) -> bool) -> Vec<u32> {
+        let owners = (0..).zip(&self.owners);
+        owners.filter(|(_, owner)| owner.as_ref().is_some_and(&owns)).map(|(p, _)| p).collect()
+    }
+
+    /// Returns the worker that each partition should be assigned to.
+    fn plan(&self, assignor: Assignor) -> Vec<Option<Arc<Worker>>> {
+        let worker_for = |workers: &[Arc<Worker>], partition| {
+            workers.iter().find(|worker| worker.covers(partition)).cloned()
+        };
+        let mut plan = vec![None; self.owners.len()];
+        let mut dynamic = Vec::new();
+        for (member, workers) in self.members.iter().filter(|(m, _)| !m.stopping.is_cancelled()) {
+            match &member.fixed {
+                Some(fixed) => {
+                    fixed.iter().for_each(|&p| plan[p as usize] = worker_for(workers, p))
+                }
+                None => dynamic.push(workers),
+            }
+        }
+        let unassigned = plan.iter().filter(|owner| owner.is_none()).count();
+        let mut index = 0;
+        for (partition, owner) in (0..).zip(&mut plan) {
+            let mut preferred = 0;
+            if owner.is_none() && !dynamic.is_empty() {
+                preferred = assignor.member_for(index, unassigned, dynamic.len());
+                *owner = worker_for(dynamic[preferred], partition);
+                index += 1;
+            }
+            // The partition of a stalled worker goes to the next member that can take it, if any.
+            if owner.as_ref().is_some_and(|owner| owner.stalled.load(Relaxed)) {
+                let (before, after) = dynamic.split_at(preferred);
+                let others = after.iter().chain(before).filter_map(|w| worker_for(w, partition));
+                let mut healthy = others.filter(|worker| !worker.stalled.load(Relaxed));
+                *owner = healthy.next().or(owner.take());
+            }
+        }
+        plan
+    }
+}
+
+impl Membership {
+    pub(super) fn new(
+        group: Arc<str>,
+        cursors: Box<[Arc<Cursor>]>,
+        assignor: Assignor,
+        runtime: Arc<Runtime>,
+    ) -> Arc<Self> {
+        let owners = vec![None; cursors.len()].into();
+        let state = Mutex::new(State { members: Vec::new(), owners, next_id: 0, closed: false });
+        let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
+        Arc::new(Self { group, cursors, assignor, runtime, jitter_seed, state })
+    }
+
+    /// Reads the clock for a window operation, and derives the jitter from the time.
+    pub(crate) fn moment(&self, partition: u32) -> Moment {
+        let now = self.runtime.clock.now();
+        let seed = self.jitter_seed.wrapping_add(partition.into());
+        Moment { now, jitter: xxh3_64_with_seed(&now.as_nanos().to_le_bytes(), seed) }
+    }
+
+    /// Changes the members, rebalances, and wakes the affected workers. `change` adds any other
+    /// workers that must ask for their assignment to its second argument.
+    fn rebalance<R>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut State, &mut Vec<Arc<Worker>>) -> R,
+    ) -> R {
+        let (mut changed, mut effects) = (Vec::new(), Vec::new());
+        let mut state = self.state.lock();
+        let result = change(&mut state, &mut changed);
+        for (partition, new) in state.plan(self.assignor).into_iter().enumerate() {
+            let old = &mut state.owners[partition];
+            if old.as_ref().map(Arc::as_ptr) != new.as_ref().map(Arc::as_ptr) {
+                let member = new.as_ref().map(|worker| worker.member.id);
+                let ((), effect) = self.cursors[partition].update(|window| window.assign(member));
+                effects.push((partition as u32, effect));
+                changed.extend(mem::replace(old, new.clone()).into_iter().chain(new));
+            }
+        }
+        changed.iter().for_each(|worker| worker.changed.store(true, Relaxed));
+        drop(state);
+        changed.iter().for_each(Worker::notify);
+        effects.into_iter().for_each(|(partition, effects)| self.apply(partition, effects));
+        result
+    }
+
+    /// Carries out the effects of a window operation, other than those on the log.
+    pub(super) fn apply(self: &Arc<Self>, partition: u32, effects: Effects) {
+        if let Some(time) = effects.timer {
+            let check = LeaseCheck { membership: Arc::downgrade(self), partition };
+            self.runtime.timer.wake_at(time, Arc::new(check).into());
+        }
+        if let Some(member) = effects.stalled {
+            self.rebalance(|state, changed| {
+                let stalled =
+                    state.workers().filter(|w| w.member.id == member && w.covers(partition));
+                changed
+                    .extend(stalled.inspect(|worker| worker.stalled.store(true, Relaxed)).cloned());
+            });
+        }
+        if effects.wake {
+            let owner = self.state.lock().owners[partition as usize].clone();
+            owner.iter().for_each(Worker::notify);
+        }
+    }
+
+    /// Adds a member and returns its workers. Each of them must eventually leave.
+    pub(crate) fn join(
+        self: &Arc<Self>,
+        name: String,
+        kind: MemberKind,
+        fixed: Option<Vec<u32>>,
+    ) -> Result<Vec<Arc<Worker>>, Error> {
+        let all = 0..self.cursors.len() as u32;
+        if let Some(&partition) = fixed.iter().flatten().find(|p| !all.contains(p)) {
+            return Err(Error::PartitionNotFound(partition));
+        }
+        let partitions: Vec<_> = match (kind, &fixed) {
+            (MemberKind::PushPerPartition, None) => all.map(Some).collect(),
+            (MemberKind::PushPerPartition, Some(fixed)) => {
+                fixed.iter().copied().map(Some).collect()
+            }
+            _ => vec![None],
+        };
+        self.rebalance(|state, _| {
+            if state.closed {
+                return Err(Error::Closed);
+            }
+            for (other, _) in &state.members {
+                if other.name == name {
+                    return Err(Error::MemberExists {
+                        group: self.group.to_string(),
+                        member: name,
+                    });
+                }
+                let is_taken = |p: &&u32| other.fixed.as_ref().is_some_and(|f| f.contains(p));
+                if let Some(partition) = fixed.iter().flatten().find(is_taken) {
+                    let reason = format!("member `{}` has partition {partition}", other.name);
+                    return Err(Error::invalid("partitions", reason));
+                }
+            }
+            state.next_id += 1;
+            let member = Arc::new(Member {
+                id: MemberId(state.next_id),
+                name,
+                kind,
+                fixed,
+                runtime: self.runtime.clone(),
+                stopping: CancellationToken::new(),
+                finished: CancellationToken::new(),
+                interrupted: AtomicBool::new(false),
+            });
+            let new_worker = |partition| {
+                let (changed, stalled) = (AtomicBool::new(true), AtomicBool::new(false));
+                let waker = ArcCell::default();
+                Arc::new(Worker { member: member.clone(), partition, changed, stalled, waker })
+            };
+            let workers: Vec<_> = partitions.into_iter().map(new_worker).collect();
+            state.members.push((member, workers.clone()));
+            Ok(workers)
+        })
+    }
+
+    /// Takes a member's partitions away and tells its workers to finish.
+    pub(super) fn stop(self: &Arc<Self>, member: &Member) {
+        member.stopping.cancel();
+        self.rebalance(|state, changed| {
+            changed.extend(state.workers().filter(|w| w.member.id == member.id).cloned());
+        });
+    }
+
+    /// Removes a worker of a stopped member. Returns `true` if it was the member's last.
+    pub(super) fn remove(&self, worker: &Arc<Worker>) -> bool {
+        let mut state = self.state.lock();
+        state.members.retain_mut(|(_, workers)| {
+            workers.retain(|other| !Arc::ptr_eq(other, worker));
+            !workers.is_empty()
+        });
+        state.members.iter().all(|(member, _)| member.id != worker.member.id)
+    }
+
+    /// Refuses new members, and tells the workers that their assignment is final.
+    pub(super) fn close(self: &Arc<Self>) {
+        self.rebalance(|state, changed| {
+            state.closed = true;
+            changed.extend(state.workers().cloned());
+        });
+    }
+
+    /// Returns a worker's assignment. A stalled worker gets its partitions back by calling this.
+    pub(crate) fn assignment(self: &Arc<Self>, worker: &Arc<Worker>) -> Assignment {
+        let mut state = self.state.lock();
+        while worker.stalled.load(Relaxed) {
+            drop(state);
+            self.rebalance(|_, _| worker.stalled.store(false, Relaxed));
+            state = self.state.lock();
+        }
+        worker.changed.store(false, Relaxed);
+        Assignment {
+            partitions: state.partitions_of(|owner| Arc::ptr_eq(owner, worker)),
+            is_final: state.closed || worker.member.stopping.is_cancelled(),
+        }
+    }
+
+    /// Returns the member that a partition is assigned to.
+    pub(crate) fn owner(&self, partition: u32) -> Option<Arc<Member>> {
+        self.state.lock().owners[partition as usize].as_ref().map(|worker| worker.member.clone())
+    }
+
+    pub(crate) fn members(&self) -> Vec<Arc<Member>> {
+        self.state.lock().members.iter().map(|(member, _)| member.clone()).collect()
+    }
+
+    pub(super) fn stats(&self) -> Vec<MemberStats> {
+        let state = self.state.lock();
+        let stats = state.members.iter().map(|(member, workers)| MemberStats {
+            name: member.name.clone(),
+            partitions: state.partitions_of(|owner| owner.member.id == member.id),
+            stalled: workers.iter().any(|worker| worker.stalled.load(Relaxed)),
+        });
+        stats.collect()
+    }
+}
+
+/// The timer's entry for the lease of one partition.
+struct LeaseCheck {
+    membership: Weak<Membership>,
+    partition: u32,
+}
+
+impl Wake for LeaseCheck {
+    fn wake(self: Arc<Self>) {
+        if let Some(membership) = self.membership.upgrade() {
+            let cursor = &membership.cursors[self.partition as usize];
+            membership.apply(self.partition, cursor.check_lease(membership.moment(self.partition)));
+        }
+    }
+}

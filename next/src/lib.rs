@@ -1,0 +1,89 @@
+//! Publish/subscribe inside one process, with the semantics of a message broker and the cost of a
+//! ring buffer.
+//!
+//! ```
+//! use ringlog::{Broker, TopicConfig};
+//!
+//! fn main() -> Result<(), ringlog::Error> {
+//!     let broker = Broker::new();
+//!     let names = broker.create_topic("names", TopicConfig::<String>::new())?;
+//!     names.subscribe(|name| {
+//!         println!("hello, {}", name.value());
+//!         Ok(())
+//!     })?;
+//!     names.publish("world".into())?;
+//!     broker.close(); // delivers what was accepted
+//!     Ok(())
+//! }
+//! ```
+//!
+//! # Concepts
+//!
+//! - A [`Broker`] holds named topics and closes them together.
+//! - A [`Topic`] is divided into partitions. Each partition is a bounded log in which every record
+//!   has an offset. Records with the same key go to the same partition.
+//! - A [`Group`] has an offset in each partition. Every group receives every record, and the
+//!   group's members share the partitions.
+//! - A member is either a handler that the broker calls ([`Group::subscribe`]) or a [`Consumer`]
+//!   that asks for a [`Batch`].
+//! - A member settles each record. An ack finishes it. A nack retries it as the [`RetryPolicy`]
+//!   says, until it becomes a [`DeadLetter`].
+//!
+//! # Guarantees
+//!
+//! - **At least once.** A record can be delivered again after a failure, an expired lease or a
+//!   seek, so handlers should be idempotent. Everything is in memory, so a crash loses all records.
+//! - **Order within a partition**, and therefore for each key. There is none across partitions.
+//! - **No silent loss.** Each group acknowledges a record, dead-letters it, or counts it as lost to
+//!   a rule that you chose, such as [`TopicConfig::drop_oldest`]. See [`stats::Counters`].
+//! - **Bounded memory.** When the slowest group is a full partition behind, publishers wait, and
+//!   then get their value back in a [`PublishError`].
+//! - **Panics are contained.** A handler's panic is a nack. Panics in hooks, wakers and the
+//!   destructors of stored payloads are caught. This needs `panic = "unwind"`.
+//!
+//! # Features
+//!
+//! - `testing`: the `testing` module, with a deterministic simulator and ready-made handlers.
+#![deny(unsafe_code)]
+
+mod broker;
+mod cursor;
+mod driver;
+pub mod executor;
+mod group;
+mod log;
+mod ring;
+mod sync;
+#[cfg(feature = "testing")]
+pub mod testing;
+pub mod time;
+mod types;
+mod wait;
+mod window;
+
+pub use broker::Broker;
+pub use broker::config::{GroupConfig, TopicConfig};
+pub use broker::group::{Group, Subscription};
+pub use broker::topic::{Output, Producer, Topic};
+pub use driver::batch::{Batch, BatchIter, Receipt};
+pub use driver::consumer::Consumer;
+pub use driver::record::Record;
+pub use types::dead_letter::DeadLetter;
+pub use types::error::{Error, PublishError, RecvError, SettleError};
+pub use types::failure::Failure;
+pub use types::policy::StartAt;
+pub use types::retry::RetryPolicy;
+pub use types::stats::CloseReport;
+pub use types::{Position, message, stats, store};
+pub use wait::CancellationToken;
+
+/// Less common settings: brokers, members, partitioners, wait strategies and presets.
+pub mod config {
+    pub use crate::broker::config::{BrokerConfig, MemberConfig};
+    pub use crate::broker::presets::{handbook, lease};
+    pub use crate::types::partitioner::{
+        Crc32, JavaString, KeyHash, Partitioner, RecordKey, RoundRobin, Sticky,
+    };
+    pub use crate::types::policy::{Assignor, RetentionPolicy};
+    pub use crate::wait::WaitStrategy;
+}

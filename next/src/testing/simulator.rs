@@ -1,0 +1,202 @@
+//! A deterministic executor and clock.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::task::{Wake, Waker};
+use std::time::Duration;
+use std::{fmt, io, mem};
+
+use crate::broker::Broker;
+use crate::broker::config::BrokerConfig;
+use crate::executor::{Executor, Step, Task};
+use crate::sync::Mutex;
+use crate::time::{Clock, ManualClock, Timestamp};
+
+/// Runs a broker's handlers and its timer on the calling thread, in an order that depends only on
+/// a seed.
+///
+/// Nothing runs and no time passes until the test calls [`step`](Self::step),
+/// [`run_until_idle`](Self::run_until_idle) or [`advance`](Self::advance), or makes a blocking call
+/// such as `recv`, `publish`, `drain` or `close`. A blocking call runs tasks until it can return,
+/// and moves the clock forward whenever all of them are idle.
+///
+/// Use a simulator from one thread. Dropping it stops its members without delivering more records.
+///
+/// # Panics
+///
+/// A blocking call panics if it has no timeout and nothing could ever end it.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use ringlog::testing::Simulator;
+/// use ringlog::{GroupConfig, RetryPolicy, TopicConfig};
+///
+/// let simulator = Simulator::new(42);
+/// let jobs = simulator.broker().create_topic("jobs", TopicConfig::<u32>::new())?;
+/// let retry = RetryPolicy::fixed(2, Duration::from_secs(3600));
+/// let workers = jobs.group("workers", GroupConfig::earliest().retry(retry))?;
+/// workers.subscribe("worker", |_| Err("the database is down".into()))?;
+/// jobs.publish(1)?;
+///
+/// simulator.advance(Duration::from_secs(3599));
+/// assert!(workers.dead_letters().is_empty());
+/// simulator.advance(Duration::from_secs(1));
+/// assert_eq!(workers.dead_letters().len(), 1);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Simulator {
+    broker: Broker,
+    scheduler: Scheduler,
+}
+
+impl Simulator {
+    /// Creates a simulator whose clock starts at [`Timestamp::ZERO`]. The seed decides the order of
+    /// tasks and the retry jitter.
+    pub fn new(seed: u64) -> Self {
+        Self::with_config(seed, BrokerConfig::new())
+    }
+
+    /// Creates a simulator whose broker has these settings, apart from the clock.
+    pub fn with_config(seed: u64, mut config: BrokerConfig) -> Self {
+        let state =
+            State { tasks: Vec::new(), rng: fastrand::Rng::with_seed(seed), stopped: false };
+        let scheduler = Scheduler { clock: ManualClock::new(), state: Arc::new(Mutex::new(state)) };
+        config.clock = Arc::new(scheduler.clone());
+        config.executor = Arc::new(scheduler.clone());
+        config.seed = Some(seed);
+        Self { broker: Broker::with_config(config), scheduler }
+    }
+
+    /// Returns the simulated broker.
+    pub fn broker(&self) -> &Broker {
+        &self.broker
+    }
+
+    /// Returns the simulated time.
+    pub fn now(&self) -> Timestamp {
+        self.scheduler.now()
+    }
+
+    /// Polls one task that has been woken, which delivers at most one batch. Returns `false` if all
+    /// tasks are idle.
+    pub fn step(&self) -> bool {
+        self.scheduler.step()
+    }
+
+    /// Calls [`step`](Self::step) until all tasks are idle, without moving the clock.
+    pub fn run_until_idle(&self) {
+        while self.step() {}
+    }
+
+    /// Moves the clock forward by `duration`, stopping at each backoff and lease on the way to run
+    /// the tasks until they are idle.
+    pub fn advance(&self, duration: Duration) {
+        let target = self.now().saturating_add(duration);
+        self.run_until_idle();
+        while self.now() < target {
+            self.scheduler.clock.advance_to(self.scheduler.next_deadline().min(target));
+            self.run_until_idle();
+        }
+    }
+}
+
+impl Drop for Simulator {
+    fn drop(&mut self) {
+        let mut state = self.scheduler.state.lock();
+        state.stopped = true;
+        let tasks = mem::take(&mut state.tasks);
+        drop(state);
+        drop(tasks);
+    }
+}
+
+impl fmt::Debug for Simulator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Simulator").field("now", &self.now()).finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone)]
+struct Scheduler {
+    clock: ManualClock,
+    state: Arc<Mutex<State>>,
+}
+
+struct State {
+    /// The tasks that are not running. A handler that blocks runs other tasks inside its call.
+    tasks: Vec<Scheduled>,
+    rng: fastrand::Rng,
+    stopped: bool,
+}
+
+struct Scheduled {
+    task: Task,
+    woken: Arc<Woken>,
+    /// The time at which the task must be polled even if it has not been woken.
+    due: Timestamp,
+}
+
+#[derive(Default)]
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, SeqCst);
+    }
+}
+
+impl Scheduler {
+    fn step(&self) -> bool {
+        let now = self.now();
+        let mut state = self.state.lock();
+        let is_ready =
+            |s: &Scheduled| s.woken.0.load(SeqCst) || (s.due <= now && s.due < Timestamp::MAX);
+        let ready: Vec<_> = (0..state.tasks.len()).filter(|&i| is_ready(&state.tasks[i])).collect();
+        let Some(index) = state.rng.choice(ready) else { return false };
+        let mut scheduled = state.tasks.remove(index);
+        drop(state);
+
+        scheduled.woken.0.store(false, SeqCst);
+        scheduled.due = match scheduled.task.poll(Some(&Waker::from(scheduled.woken.clone()))) {
+            Step::Done => return true,
+            Step::Idle(sleep) if !sleep.recheck => sleep.until,
+            Step::Idle(_) | Step::Progress => Timestamp::ZERO,
+        };
+        self.state.lock().tasks.push(scheduled);
+        true
+    }
+
+    fn next_deadline(&self) -> Timestamp {
+        self.state.lock().tasks.iter().map(|task| task.due).min().unwrap_or(Timestamp::MAX)
+    }
+}
+
+impl Executor for Scheduler {
+    fn spawn(&self, task: Task) -> io::Result<()> {
+        let mut state = self.state.lock();
+        if state.stopped {
+            drop(state);
+            return Err(io::Error::other("the simulator has been dropped"));
+        }
+        state.tasks.push(Scheduled { task, woken: Arc::default(), due: Timestamp::ZERO });
+        Ok(())
+    }
+}
+
+impl Clock for Scheduler {
+    fn now(&self) -> Timestamp {
+        self.clock.now()
+    }
+
+    fn simulate_wait(&self, deadline: Timestamp) -> bool {
+        if !self.step() {
+            let next = self.next_deadline().min(deadline);
+            assert!(next < Timestamp::MAX, "the simulation is deadlocked: all tasks are idle");
+            self.clock.advance_to(next);
+        }
+        true
+    }
+}
