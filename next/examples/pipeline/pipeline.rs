@@ -87,11 +87,10 @@ fn publish(
 ) -> Result<(), ringlog::Error> {
     match topic.try_publish(departure) {
         Ok(_) => {}
-        Err(PublishError::Full { value, full, .. }) => {
+        Err(PublishError::Full { value, gating_group, .. }) => {
             let start = Instant::now();
             topic.publish(value)?;
-            let gating_group = full.gating_group.as_ref().map(|gating| &*gating.group);
-            backpressure.record(start.elapsed(), gating_group);
+            backpressure.record(start.elapsed(), gating_group.as_deref());
         }
         Err(error) => return Err(error.into()),
     }
