@@ -1,0 +1,95 @@
+//! Draining and closing a broker.
+
+use std::time::Duration;
+
+use ringlog::config::handbook;
+use ringlog::stats::BrokerState;
+use ringlog::testing::{FlakyHandler, RecordingHandler, Simulator};
+use ringlog::{Error, GroupConfig, PublishError, RecvError, RetryPolicy, TopicConfig};
+
+use crate::support::*;
+
+//
+#[test]
+fn drain_returns_at_the_last_commit_or_at_its_timeout() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let retry = RetryPolicy::fixed(2, Duration::from_nanos(1_500_000_001));
+    let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
+    group.subscribe("m", FlakyHandler::new(1).handler())?;
+    topic.subscribe(|_| Ok(()))?;
+    topic.publish(0)?;
+
+    assert!(!simulator.broker().drain(secs(1)));
+    assert_eq!((simulator.now().as_nanos(), group.lag()), (1_000_000_000, 1));
+    assert!(simulator.broker().drain(secs(1)));
+    assert_eq!((simulator.now().as_nanos(), group.lag()), (1_500_000_001, 0));
+    Ok(())
+}
+
+// A-T17, X17
+#[test]
+fn close_delivers_accepted_records_and_refuses_new_work() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", handbook::topic().partitions(2))?;
+    let (group, recorder) = (topic.group("g", handbook::group())?, RecordingHandler::new());
+    group.subscribe_with("m", |_| recorder.handler())?;
+    topic.publish_batch(&mut (0..100).collect())?;
+    assert_eq!(broker.state(), BrokerState::Running);
+
+    assert!(broker.close().is_drained());
+    assert_eq!((recorder.len(), broker.state()), (100, BrokerState::Stopped));
+    assert!(group.stats().members.is_empty());
+    assert_eq!(topic.publish(7), Err(PublishError::Closed { value: 7 }));
+    assert!(matches!(broker.create_topic("u", TopicConfig::<u8>::new()), Err(Error::Closed)));
+    assert!(matches!(topic.group("h", handbook::group()), Err(Error::Closed)));
+    assert!(matches!(group.subscribe("n", |_| Ok(())), Err(Error::Closed)));
+    assert!(matches!(broker.topic::<i32>("unknown"), Err(Error::TopicNotFound(_))));
+    Ok(())
+}
+
+// X28
+#[test]
+fn close_stops_after_two_seconds_and_reports_each_group() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(60)));
+    topic.group("failing", config.clone())?.subscribe("m", FlakyHandler::new(1).handler())?;
+    topic.group("healthy", config)?.subscribe("m", |_| Ok(()))?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+
+    // The second call returns the same report without waiting again.
+    for _ in 0..2 {
+        let report = simulator.broker().close();
+        let rows = report.groups.iter().map(|g| (&*g.name, g.counters.acked, g.unacked));
+        assert_eq!(Vec::from_iter(rows), [("failing", 0, 3), ("healthy", 3, 0)]);
+        assert_eq!((report.is_drained(), simulator.now().as_nanos()), (false, 2_000_000_000));
+    }
+    Ok(())
+}
+
+// X28
+#[test]
+fn close_without_a_limit_waits_for_a_long_backoff() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(3600)));
+    topic.group("g", config)?.subscribe("m", FlakyHandler::new(1).handler())?;
+    topic.publish(0)?;
+    assert!(simulator.broker().close_timeout(Duration::MAX).is_drained());
+    Ok(())
+}
+
+//
+#[test]
+fn consumer_reads_its_backlog_after_close() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+    topic.publish_batch(&mut vec![0, 1])?;
+    assert_eq!(simulator.broker().close().unacked(), 2);
+    assert_eq!(consume(&mut consumer), [0, 1]);
+    assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+    Ok(())
+}

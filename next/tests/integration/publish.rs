@@ -1,0 +1,137 @@
+//! Publishing: backpressure, batches and the single producer.
+
+use std::time::Duration;
+
+use ringlog::config::{handbook, lease};
+use ringlog::testing::{RecordingHandler, Simulator};
+use ringlog::{CancellationToken, GroupConfig, PublishError, TopicConfig};
+
+use crate::support::*;
+
+// B-9, B-28, B-37, X5, X6, X18
+#[test]
+fn full_partition_waits_for_the_shorter_of_both_timeouts() -> TestResult {
+    for (config, timeout, expected) in [
+        (handbook::topic(), Duration::MAX, secs(1)),
+        (handbook::topic(), secs(5), secs(1)),
+        (handbook::topic(), millis(20), millis(20)),
+        (handbook::topic().block(Duration::ZERO), secs(5), Duration::ZERO),
+        (lease::topic(1, 2), secs(3600), secs(3600)),
+        (lease::topic(1, 2), Duration::ZERO, Duration::ZERO),
+    ] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("orders", config.capacity(2))?;
+        topic.group("slow", GroupConfig::earliest())?;
+        topic.subscribe(|_| Ok(()))?;
+        topic.publish_batch(&mut vec![0, 1])?;
+        simulator.run_until_idle();
+
+        let error = topic.publish_timeout(2, timeout).unwrap_err();
+        assert_eq!(Duration::from_nanos(simulator.now().as_nanos()), expected);
+        let after = if expected.is_zero() { String::new() } else { format!(" after {expected:?}") };
+        let reason = "group `slow` has not acknowledged the oldest record";
+        assert_eq!(error.to_string(), format!("orders/0 is full (capacity 2){after}: {reason}"));
+        assert!(matches!(error, PublishError::Full { value: 2, .. }));
+        let log = &topic.stats().partitions[0];
+        assert_eq!((log.end, log.rejected, log.dropped, log.peak_backlog), (2, 1, 0, 2));
+        assert_eq!(log.blocked, u64::from(!expected.is_zero()));
+    }
+    Ok(())
+}
+
+// B-28, B-37
+#[test]
+fn peak_backlog_is_measured_after_each_publish() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", lease::topic(1, 10))?;
+    let mut consumer = topic.group("g", lease::group())?.consumer("m")?;
+    for count in [2, 4, 1] {
+        (0..count).try_for_each(|value| topic.publish(value).map(drop))?;
+        consume(&mut consumer);
+    }
+    let log = &topic.stats().partitions[0];
+    assert_eq!((log.backlog, log.peak_backlog, log.blocked), (0, 4, 0));
+    Ok(())
+}
+
+#[test]
+fn failed_batch_keeps_the_values_that_were_not_published() {
+    each_driver_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let member = {
+            let group = topic.group("g", GroupConfig::earliest())?;
+            group.pause();
+            f.join(&group, "m")
+        };
+        let mut values = Vec::from_iter(0..=f.capacity);
+        assert!(matches!(topic.publish_batch(&mut values), Err(PublishError::Full { .. })));
+        assert_eq!(values, [f.capacity]);
+        topic.find_group("g")?.resume();
+        f.run();
+        topic.publish_batch(&mut values)?;
+        f.run();
+        assert_eq!((values, member.values()), (vec![], Vec::from_iter(0..=f.capacity)));
+        Ok(())
+    });
+}
+
+#[test]
+fn every_producer_method_publishes_in_order() -> TestResult {
+    for capacity in [1, 2, 3, 1000] {
+        for config in [TopicConfig::new(), TopicConfig::new().without_membarrier()] {
+            let simulator = Simulator::new(0);
+            let (topic, mut producer) =
+                simulator.broker().create_single_producer("t", config.capacity(capacity))?;
+            let recorder = RecordingHandler::new();
+            topic.subscribe(recorder.handler())?;
+
+            assert_eq!(producer.try_publish(0)?, at(0, 0));
+            assert_eq!(producer.publish(1)?, at(0, 1));
+            assert_eq!(producer.publish_timeout(2, secs(1))?, at(0, 2));
+            assert_eq!(producer.publish_to(0, 3)?, at(0, 3));
+            assert_eq!(producer.publish_in_place(0, |slot| *slot = 4)?, at(0, 4));
+            producer.publish_batch(&mut (5..2000).collect())?;
+            assert_eq!(topic.publish(9), Err(PublishError::SingleProducer { value: 9 }));
+            assert!(simulator.broker().close().is_drained());
+            assert_eq!(producer.publish(9), Err(PublishError::Closed { value: 9 }));
+            assert_eq!(recorder.payloads(), Vec::from_iter(0..2000));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn in_place_publishing_reuses_old_values() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<String>::new().capacity(2);
+    let (topic, mut producer) = simulator.broker().create_single_producer("t", config)?;
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+    let mut reused = 0;
+    for number in 0..2000 {
+        producer.publish_in_place(0, |text| {
+            reused += u32::from(text.capacity() > 0);
+            text.replace_range(.., &number.to_string());
+        })?;
+        assert_eq!(consume(&mut consumer), [number.to_string()]);
+    }
+    assert!(reused > 1000, "only {reused} values were reused");
+    Ok(())
+}
+
+#[test]
+fn cancelled_token_fails_only_a_publish_that_would_wait() -> TestResult {
+    let (simulator, token) = (Simulator::new(0), CancellationToken::new());
+    let config = handbook::topic().capacity(1);
+    let topic = simulator.broker().create_topic("shared", config.clone())?;
+    let (_, producer) = simulator.broker().create_single_producer("single", config)?;
+    let cancellable = topic.clone().with_cancellation(token.clone());
+    let mut producer = producer.with_cancellation(token.clone());
+    token.cancel();
+
+    cancellable.publish(0)?;
+    producer.publish(0)?;
+    assert_eq!(cancellable.publish(1), Err(PublishError::Cancelled { value: 1 }));
+    assert_eq!(producer.publish(1), Err(PublishError::Cancelled { value: 1 }));
+    assert!(matches!(topic.publish(1), Err(PublishError::Full { .. })));
+    Ok(())
+}

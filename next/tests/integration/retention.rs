@@ -1,0 +1,176 @@
+//! Which records a partition keeps, by size, by age and by retention policy.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use ringlog::config::{RetentionPolicy, handbook, lease};
+use ringlog::testing::Simulator;
+use ringlog::time::Timestamp;
+use ringlog::{GroupConfig, PublishError, RetryPolicy, Topic, TopicConfig};
+
+use crate::support::*;
+
+fn bounds<T: Send + Sync + 'static>(topic: &Topic<T>) -> (u64, u64) {
+    let log = &topic.stats().partitions[0];
+    (log.start, log.end)
+}
+
+// A-T13, X1, X2
+#[test]
+fn backlog_retention_keeps_everything_for_a_late_group() {
+    each_driver_and_capacity(|f| {
+        let topic = f.topic(handbook::topic());
+        f.publish(&topic, 0..f.capacity);
+        assert!(matches!(topic.try_publish(0), Err(PublishError::Full { gating_group: None, .. })));
+        let member = f.join(&topic.group("late", handbook::group())?, "m");
+        f.publish(&topic, [f.capacity]);
+        f.run();
+        assert_eq!(member.values(), Vec::from_iter(0..=f.capacity));
+        Ok(())
+    });
+}
+
+// B-14, B-15, X1, X2
+#[test]
+fn topic_without_groups_does_not_block_unless_it_keeps_its_backlog() {
+    for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
+        each_driver_and_capacity(|f| {
+            let topic = f.topic(TopicConfig::new().retention(retention));
+            let end = f.capacity + 5;
+            (0..end).try_for_each(|value| topic.try_publish(value).map(drop))?;
+            let start = if retention == RetentionPolicy::Recent { 5 } else { end };
+            let log = &topic.stats().partitions[0];
+            assert_eq!((log.start, log.backlog, log.dropped), (start, 0, start));
+
+            let earliest = f.join(&topic.group("earliest", GroupConfig::earliest())?, "m");
+            let latest = f.join(&topic.group("latest", lease::group())?, "m");
+            f.publish(&topic, [end]);
+            f.run();
+            assert_eq!(earliest.values(), Vec::from_iter(start..=end));
+            assert_eq!(latest.values(), [end]);
+            Ok(())
+        });
+    }
+}
+
+// B-9, X3, X4
+#[test]
+fn record_is_overwritten_only_when_needed_and_committed_by_all_groups() {
+    each_driver_and_capacity(|f| {
+        let (topic, capacity) = (f.topic(handbook::topic()), f.capacity);
+        f.join(&topic.group("fast", handbook::group())?, "m");
+        let mut slow = topic.group("slow", handbook::group())?.consumer("m")?;
+        let min_committed = || topic.stats().partitions[0].min_committed;
+        f.publish(&topic, 0..capacity);
+        f.run();
+
+        let in_flight = slow.try_recv(1)?;
+        assert_eq!(min_committed(), Some(0));
+        assert!(topic.try_publish(0).is_err(), "a record in flight uses capacity");
+        in_flight.ack()?;
+        assert_eq!((min_committed(), bounds(&topic)), (Some(1), (0, capacity)));
+        assert_eq!(topic.try_publish(0)?, at(0, capacity));
+        assert_eq!(bounds(&topic), (1, capacity + 1));
+        assert!(topic.try_publish(0).is_err());
+        assert_eq!(topic.stats().partitions[0].dropped, 0);
+        Ok(())
+    });
+}
+
+// B-4, B-10, B-15, B-17, X4
+#[test]
+fn unacked_retention_drops_a_payload_at_the_last_ack() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", lease::topic(1, 3))?;
+    let payload = Arc::new(());
+    let stored = || (Arc::strong_count(&payload) - 1, bounds(&topic));
+    topic.publish(payload.clone())?;
+    assert_eq!(stored(), (0, (1, 1)));
+
+    let mut first = topic.group("first", lease::group())?.consumer("m")?;
+    let mut second = topic.group("second", lease::group())?.consumer("m")?;
+    topic.publish_batch(&mut vec![payload.clone(); 2])?;
+    first.try_recv(2)?.ack()?;
+    assert_eq!(stored(), (2, (1, 3)));
+    second.try_recv(1)?.ack()?;
+    assert_eq!(stored(), (1, (2, 3)));
+    topic.find_group("second")?.delete();
+    assert_eq!(stored(), (0, (3, 3)));
+    Ok(())
+}
+
+// A-T14, X18, X27
+#[test]
+fn drop_oldest_sheds_one_record_per_publish_and_the_slow_group_skips() {
+    each_driver_and_capacity(|f| {
+        let topic = f.topic(handbook::topic().drop_oldest());
+        let group = topic.group("slow", handbook::group())?;
+        f.publish(&topic, 0..f.capacity);
+        for shed in 1..=3 {
+            topic.try_publish(f.capacity + shed - 1)?;
+            let log = &topic.stats().partitions[0];
+            assert_eq!((log.start, log.dropped, log.expired, log.blocked), (shed, shed, 0, 0));
+        }
+        let member = f.join(&group, "m");
+        f.run();
+        assert_eq!(member.values(), Vec::from_iter(3..f.capacity + 3));
+        assert_eq!((group.stats().counters.skipped, group.lag()), (3, 0));
+        Ok(())
+    });
+}
+
+// A-T15, X18, X21
+#[test]
+fn records_expire_once_they_are_older_than_the_maximum_age() {
+    each_driver(|f| {
+        let topic = f.topic(handbook::topic().max_age(secs(10)));
+        let group = topic.group("slow", handbook::group())?;
+        f.publish(&topic, [0, 1]);
+        f.simulator.advance(secs(10));
+        f.publish(&topic, [2]);
+        assert_eq!(bounds(&topic), (0, 3));
+
+        // No publish and no call to `stats` comes between the expiry and the delivery.
+        f.simulator.advance(Duration::from_nanos(1));
+        let member = f.join(&group, "m");
+        f.run();
+        assert_eq!((member.values(), group.stats().counters.expired), (vec![2], 2));
+        f.simulator.advance(secs(10));
+        let log = &topic.stats().partitions[0];
+        assert_eq!((log.start, log.expired, log.dropped), (3, 3, 0));
+        Ok(())
+    });
+}
+
+//
+#[test]
+fn publish_trims_expired_records_before_it_checks_for_capacity() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = handbook::topic().capacity(1).max_age(secs(10));
+    let topic = simulator.broker().create_topic("t", config)?;
+    topic.group("idle", handbook::group())?;
+    topic.publish(0)?;
+    simulator.advance(secs(11));
+    assert_eq!(topic.try_publish(1)?, at(0, 1));
+    simulator.broker().close();
+    assert_eq!(topic.try_publish(2), Err(PublishError::Closed { value: 2 }));
+    Ok(())
+}
+
+//
+#[test]
+fn age_includes_the_time_that_the_publish_was_blocked() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().capacity(1).max_age(secs(10)).block(secs(5));
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(4))))?;
+    group
+        .subscribe("m", |record| if record.attempt() == 1 { Err("busy".into()) } else { Ok(()) })?;
+    topic.publish_batch(&mut vec![0, 1])?;
+    assert_eq!(simulator.now(), Timestamp::ZERO.saturating_add(secs(4)));
+    simulator.advance(secs(6));
+    assert_eq!(bounds(&topic), (1, 2));
+    simulator.advance(millis(1));
+    assert_eq!(bounds(&topic), (2, 2));
+    Ok(())
+}

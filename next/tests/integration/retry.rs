@@ -1,0 +1,206 @@
+//! Retries, backoff, dead letters and redrives.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use ringlog::config::handbook;
+use ringlog::testing::Simulator;
+use ringlog::{
+    Error, Failure, Group, GroupConfig, PublishError, RetryPolicy, StartAt, Subscription, Topic,
+    TopicConfig,
+};
+
+use crate::support::*;
+
+// A-T19, B-11, X7
+#[test]
+fn failures_are_retried_in_place_and_then_dead_lettered() {
+    each_driver_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let group = topic.group("g", handbook::group())?;
+        let healthy = topic.group("healthy", handbook::group())?;
+        f.join(&healthy, "m");
+        let member = f.join_with(&group, "m", |record| match (*record, record.attempt()) {
+            (1, 1) | (2, _) => Err("unavailable".into()),
+            _ => Ok(()),
+        });
+        f.publish(&topic, 0..4);
+        f.advance(10);
+
+        assert_eq!(member.calls(), [(0, 1), (1, 1), (1, 2), (2, 1), (2, 2), (2, 3), (3, 1)]);
+        let counters = group.stats().counters;
+        assert_eq!((counters.acked, counters.retried, counters.dead_lettered), (3, 3, 1));
+        let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
+        assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&2), 3));
+        assert_eq!((group.lag(), healthy.dead_letters().len()), (0, 0));
+        Ok(())
+    });
+}
+
+// X7, X30
+#[test]
+fn attempts_follow_the_backoff_schedule() {
+    let with = |retry| GroupConfig::earliest().retry(retry);
+    let capped = RetryPolicy::exponential(5, millis(2)).max_delay(millis(5));
+    let cases: [(_, &[u64]); 4] = [
+        (handbook::group(), &[0, 1, 3]),
+        (with(capped), &[0, 2, 6, 11, 16]),
+        (with(RetryPolicy::linear(4, millis(2))), &[0, 2, 6, 12]),
+        (GroupConfig::earliest(), &[0, 100, 300, 700, 1500]),
+    ];
+    for (config, times) in cases {
+        each_driver(|f| {
+            let topic = f.topic(TopicConfig::new());
+            let group = topic.group("g", config.clone())?;
+            let member = f.join_with(&group, "m", |_| Err("unavailable".into()));
+            topic.publish(0)?;
+            f.run();
+            for (attempts, pair) in (1..).zip(times.windows(2)) {
+                f.simulator.advance(millis(pair[1] - pair[0] - 1));
+                f.run();
+                assert_eq!(member.calls().len(), attempts);
+                f.advance(1);
+                assert_eq!(member.calls().len(), attempts + 1);
+            }
+            assert_eq!(group.dead_letters()[0].failed_at(), f.simulator.now());
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn failure_can_reject_or_choose_its_delay() {
+    each_driver(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let member = f.join_with(&group, "m", |record| match (*record, record.attempt()) {
+            (0, _) => Err(Failure::reject("malformed")),
+            (1, 1) => Err(Failure::retry_after(millis(3), "throttled")),
+            _ => Ok(()),
+        });
+        f.publish(&topic, 0..3);
+        f.advance(2);
+        assert_eq!((member.values(), group.dead_letters().len()), (vec![0, 1], 1));
+        f.advance(1);
+        assert_eq!(member.values(), [0, 1, 1, 2]);
+        Ok(())
+    });
+}
+
+// A-27, X16
+#[test]
+fn dead_letter_keeps_the_record_and_the_error() {
+    each_driver(|f| {
+        let topic = f.topic(TopicConfig::new().partitions(2));
+        let group = topic.group("billing", handbook::group())?;
+        f.join_with(&group, "m", |record| Ok(u8::try_from(*record).map(drop)?));
+        topic.publish_to(1, 256)?;
+        f.advance(3);
+
+        let dead_letter = &group.dead_letters()[0];
+        assert_eq!((dead_letter.topic(), dead_letter.group()), ("events", "billing"));
+        assert_eq!((dead_letter.position(), dead_letter.payload()), (at(1, 0), Some(&256)));
+        let error = u8::try_from(256).unwrap_err();
+        assert_eq!(dead_letter.error().downcast_ref(), Some(&error));
+        let expected = "events/1@0 failed in billing after 3 attempts: TryFromIntError";
+        assert_eq!(dead_letter.to_string(), format!("{expected}: {error}"));
+        Ok(())
+    });
+}
+
+#[test]
+fn failing_batch_dead_letters_only_the_record_that_causes_it() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
+    let group = topic.group("g", handbook::group())?;
+    group.subscribe_batch("m", |batch| match batch.iter().any(|record| *record == 2) {
+        true => Err(fmt::Error.into()),
+        false => Ok(()),
+    })?;
+    topic.publish_batch(&mut vec![0, 1, 2, 3])?;
+    assert!(simulator.broker().drain(secs(1)));
+    assert_eq!((dead_payloads(&group), group.stats().counters.acked), (vec![2], 3));
+    Ok(())
+}
+
+// X20
+#[test]
+fn dead_lettering_commits_while_the_member_stops() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::immediate(1)))?;
+    let subscription = Arc::new(OnceLock::<Subscription>::new());
+    let own = subscription.clone();
+    let handle = group.subscribe("m", move |_| {
+        own.get().unwrap().stop();
+        Err("poison".into())
+    })?;
+    subscription.set(handle).unwrap();
+    topic.publish_batch(&mut vec![0, 1])?;
+    simulator.run_until_idle();
+    assert_eq!(consume(&mut group.consumer("next")?), [1]);
+    assert_eq!(dead_payloads(&group), [0]);
+    Ok(())
+}
+
+#[test]
+fn hook_sees_dead_letters_that_a_full_queue_evicts() {
+    each_driver_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let failed = f.simulator.broker().create_topic("failed", TopicConfig::new())?;
+        let mut operator = failed.group("operator", GroupConfig::earliest())?.consumer("m")?;
+        let config = GroupConfig::<u64>::earliest().dead_letter_capacity(2);
+        let config = config.on_dead_letter(move |dead_letter| {
+            failed.publish(*dead_letter.payload().unwrap()).unwrap();
+        });
+        let group = topic.group("g", config)?;
+        f.join_with(&group, "m", |_| Err(Failure::reject("malformed")));
+        f.publish(&topic, 0..5);
+        f.run();
+        assert_eq!(consume(&mut operator), [0, 1, 2, 3, 4]);
+        assert_eq!((dead_payloads(&group), group.stats().dead_letters_evicted), (vec![3, 4], 3));
+        Ok(())
+    });
+}
+
+fn dead_payloads(group: &Group<u64>) -> Vec<u64> {
+    group.dead_letters().iter().filter_map(|dead_letter| dead_letter.payload().copied()).collect()
+}
+
+/// Returns a group that has rejected the values 0 to 3. The dead letter of 0 has no payload.
+fn rejecting_group(topic: &Topic<u64>) -> Result<Group<u64>, Error> {
+    let config = GroupConfig::with_payload_copy(StartAt::Earliest, |&v| (v > 0).then_some(v));
+    let group = topic.group("g", config)?;
+    for value in 0..4 {
+        topic.publish(value)?;
+        group.consumer("m")?.try_recv(1)?.nack(Failure::reject("malformed"))?;
+    }
+    Ok(group)
+}
+
+#[test]
+fn group_redrive_keeps_the_dead_letters_that_fail_again() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let group = rejecting_group(&topic)?;
+    assert_eq!(group.redrive(|record| if *record == 2 { Err("again".into()) } else { Ok(()) }), 2);
+    let [without_payload, failed] = &group.dead_letters()[..] else { panic!("expected two") };
+    assert_eq!((without_payload.payload(), failed.payload()), (None, Some(&2)));
+    assert_eq!((failed.attempts(), failed.error().to_string()), (2, "again".into()));
+    assert_eq!(topic.stats().partitions[0].end, 4);
+    Ok(())
+}
+
+#[test]
+fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(2))?;
+    let group = rejecting_group(&topic)?;
+    let mut other = topic.group("other", GroupConfig::latest())?.consumer("m")?;
+    let mut dead_letters = group.take_dead_letters();
+    assert!(matches!(topic.redrive(&mut dead_letters), Err(PublishError::Full { .. })));
+    assert!(dead_letters.iter().map(|d| d.payload()).eq([None, Some(&3)]));
+    assert_eq!((consume(&mut other), group.lag()), (vec![1, 2], 2));
+    assert!(group.dead_letters().is_empty());
+    Ok(())
+}

@@ -1,0 +1,154 @@
+//! Start positions, seeks, conditional commits and offset stores.
+
+use ringlog::store::{MemoryOffsetStore, OffsetKey};
+use ringlog::testing::Simulator;
+use ringlog::time::Timestamp;
+use ringlog::{Error, GroupConfig, SettleError, StartAt, TopicConfig};
+
+use crate::support::*;
+
+// X1, X33
+#[test]
+fn start_and_seek_targets_are_clamped_to_the_log() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic =
+        simulator.broker().create_topic("t", TopicConfig::new().capacity(4).timestamps())?;
+    for value in 0..6 {
+        topic.publish(value)?;
+        simulator.advance(secs(1));
+    }
+    let seeking = topic.group("seeking", GroupConfig::latest())?;
+    let mut consumer = seeking.consumer("m")?;
+    let time = |time| StartAt::Time(Timestamp::ZERO.saturating_add(time));
+    for (target, offset) in [
+        (StartAt::Earliest, 2),
+        (StartAt::Latest, 6),
+        (StartAt::Offset(0), 2),
+        (StartAt::Offset(3), 3),
+        (StartAt::Offset(u64::MAX), 6),
+        (StartAt::LastN(1), 5),
+        (StartAt::LastN(u64::MAX), 2),
+        (time(secs(0)), 2),
+        (time(secs(4)), 4),
+        (time(millis(4001)), 5),
+        (time(secs(9)), 6),
+    ] {
+        let new = topic.group(&format!("{target:?}"), GroupConfig::new(target))?;
+        assert_eq!(consume(&mut new.consumer("m")?), Vec::from_iter(offset..6), "{target:?}");
+        assert_eq!(seeking.seek(0, target)?, offset, "{target:?}");
+        assert_eq!(consume(&mut consumer), Vec::from_iter(offset..6), "{target:?}");
+    }
+    assert!(matches!(seeking.seek(1, StartAt::Earliest), Err(Error::PartitionNotFound(1))));
+    Ok(())
+}
+
+// A-T12
+#[test]
+fn replay_redelivers_every_partition_to_a_running_member() {
+    each_driver_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new().partitions(2).key_with(|value| *value));
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let member = f.join(&group, "m");
+        f.publish(&topic, 0..20);
+        f.run();
+        group.replay(StartAt::Offset(0))?;
+        f.run();
+
+        let replayed = member.values().split_off(20);
+        for partition in 0..2 {
+            let is_here = |value: &u64| topic.partition_for(value) == Some(partition);
+            let published: Vec<_> = (0..20).filter(is_here).collect();
+            let retained = &published[published.len().saturating_sub(f.capacity as usize)..];
+            assert_eq!(Vec::from_iter(replayed.iter().copied().filter(is_here)), retained);
+        }
+        assert_eq!(group.stats().counters.replayed, replayed.len() as u64);
+        Ok(())
+    });
+}
+
+// A-50, X19
+#[test]
+fn publishers_cannot_overwrite_records_that_are_being_replayed() {
+    each_driver_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let member = f.join(&group, "m");
+        f.publish(&topic, 0..f.capacity);
+        f.run();
+        // This publish raises the limit that publishers have cached.
+        f.publish(&topic, [f.capacity]);
+        f.run();
+        assert_eq!(group.seek(0, StartAt::Earliest)?, 1);
+        assert!(topic.try_publish(0).is_err());
+        f.run();
+        assert_eq!(member.values(), Vec::from_iter((0..=f.capacity).chain(1..=f.capacity)));
+        Ok(())
+    });
+}
+
+// X36
+#[test]
+fn late_ack_does_not_undo_a_seek() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut consumer = group.consumer("m")?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+
+    let batch = consumer.try_recv(2)?;
+    group.seek(0, StartAt::Offset(0))?;
+    assert_eq!(batch.ack(), Err(SettleError::Fenced));
+    let receipt = consumer.try_recv(3)?.detach();
+    group.seek(0, StartAt::Offset(1))?;
+    assert_eq!(receipt.ack(), Err(SettleError::Fenced));
+    assert_eq!((consume(&mut consumer), group.stats().counters.skipped), (vec![1, 2], 1));
+    Ok(())
+}
+
+// A-T18
+#[test]
+fn commit_is_a_compare_and_set_within_the_log() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(3))?;
+    topic.publish_batch(&mut vec![0, 1, 2, 3, 4])?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+
+    assert!(!group.commit(0, 3, 4)?);
+    for outside in [1, 6] {
+        let error = group.commit(0, 2, outside).unwrap_err();
+        assert!(matches!(error, Error::OffsetOutOfRange { .. }));
+        assert_eq!(error.to_string(), format!("offset {outside} is outside the log (2..=5)"));
+    }
+    assert_eq!(group.lag(), 3);
+    assert!(group.commit(0, 2, 4)?);
+    assert_eq!(group.stats().counters.acked, 2);
+    assert_eq!(consume(&mut group.consumer("m")?), [4]);
+    Ok(())
+}
+
+// X1
+#[test]
+fn group_resumes_from_its_stored_offset() -> TestResult {
+    let (simulator, store) = (Simulator::new(0), MemoryOffsetStore::new());
+    let (broker, key) = (simulator.broker(), OffsetKey::new("g", "t", 0));
+    let config = GroupConfig::new(StartAt::Committed).offset_store(store.clone());
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+
+    let group = topic.group("g", config.clone())?;
+    group.consumer("m")?.try_recv(2)?.ack()?;
+    assert!(store.snapshot().is_empty());
+    group.save_offsets()?;
+    assert_eq!(store.offset(&key), 2);
+    group.delete();
+    assert_eq!(consume(&mut topic.group("g", config.clone())?.consumer("m")?), [2]);
+
+    // The stored offset refers to the deleted topic's records, so a new topic ignores it.
+    broker.delete_topic("t")?;
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    topic.publish_batch(&mut vec![5, 6, 7, 8])?;
+    assert_eq!(consume(&mut topic.group("g", config)?.consumer("m")?), [5, 6, 7, 8]);
+    assert!(broker.close().store_errors.is_empty());
+    assert_eq!(store.offset(&key), 4);
+    Ok(())
+}
