@@ -1,0 +1,187 @@
+//! Counts the instructions per record of the hot paths, and fails if one exceeds its limit.
+//!
+//! Run it with `cargo bench --bench instructions [FILTER]`; it needs Valgrind. The program runs
+//! itself under callgrind once for each scenario, and counts only what happens inside [`measured`].
+//! Everything runs on one thread with a 32-byte payload, so the counts are repeatable. They include
+//! the loop that builds and reads the payloads.
+
+use std::hint::black_box;
+use std::path::Path;
+use std::process::Command;
+use std::sync::mpsc;
+use std::time::Duration;
+use std::{env, fs, io};
+
+use anyhow::{Context, Result, ensure};
+use ringlog::config::MemberConfig;
+use ringlog::executor::{Executor, Step, Task};
+use ringlog::{Broker, Consumer, GroupConfig, Topic, TopicConfig};
+
+type Payload = [u64; 4];
+
+/// The number of records that each scenario measures: four times the default capacity.
+const RECORDS: u64 = 32_768;
+
+struct Scenario {
+    name: &'static str,
+    limit: f64,
+    run: fn(&Broker) -> Result<()>,
+}
+
+const SCENARIOS: &[Scenario] = &[
+    Scenario { name: "Producer::publish", limit: 60.0, run: single_producer },
+    Scenario { name: "Topic::publish", limit: 100.0, run: |b| publish(b, TopicConfig::new()) },
+    Scenario { name: "Topic::publish, u64 key", limit: 150.0, run: |b| publish(b, keyed()) },
+    Scenario { name: "publish_batch of 64", limit: 30.0, run: publish_batch },
+    Scenario { name: "try_recv + ack, 1 available", limit: 300.0, run: |b| pull(b, 1) },
+    Scenario { name: "try_recv + ack, 64 available", limit: 30.0, run: |b| pull(b, 64) },
+    Scenario { name: "handler, 1 available", limit: 250.0, run: |b| push(b, 1, None) },
+    Scenario { name: "handler, 64 available", limit: 40.0, run: |b| push(b, 64, None) },
+    Scenario { name: "handler with a lease", limit: 300.0, run: |b| push(b, 1, Some(LEASE)) },
+];
+
+const LEASE: Duration = Duration::from_secs(3600);
+
+fn main() -> Result<()> {
+    let args: Vec<_> = env::args().skip(1).filter(|arg| arg != "--bench").collect();
+    if let [flag, index] = &args[..] {
+        ensure!(flag == "--scenario", "usage: instructions [FILTER]");
+        return (SCENARIOS[index.parse::<usize>()?].run)(&Broker::new());
+    }
+    println!("{:<30} {:>12} {:>6}", "scenario", "instructions", "limit");
+    let mut exceeded: Vec<&str> = Vec::new();
+    for (index, Scenario { name, limit, .. }) in SCENARIOS.iter().enumerate() {
+        if args.iter().all(|filter| name.contains(filter)) {
+            let per_record = count_instructions(index)? as f64 / RECORDS as f64;
+            println!("{name:<30} {per_record:>12.1} {limit:>6}");
+            exceeded.extend((per_record > *limit).then_some(*name));
+        }
+    }
+    ensure!(exceeded.is_empty(), "over the limit: {exceeded:?}");
+    Ok(())
+}
+
+/// Runs a scenario under callgrind. The profile stays in `target/tmp` for `callgrind_annotate`.
+fn count_instructions(index: usize) -> Result<u64> {
+    let profile = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("callgrind.{index}"));
+    let status = Command::new("valgrind")
+        .args(["--quiet", "--tool=callgrind", "--toggle-collect=instructions::measured"])
+        .arg(format!("--callgrind-out-file={}", profile.display()))
+        .arg(env::current_exe()?)
+        .args(["--scenario", &index.to_string()])
+        .status()
+        .context("failed to run valgrind")?;
+    ensure!(status.success(), "the scenario failed: {status}");
+    let profile = fs::read_to_string(profile)?;
+    let total = profile.lines().find_map(|line| line.strip_prefix("totals: "));
+    let total = total.context("the profile has no total")?.parse()?;
+    ensure!(total >= RECORDS, "callgrind did not see the measured function");
+    Ok(total)
+}
+
+#[inline(never)]
+fn measured(work: &mut dyn FnMut()) {
+    work();
+    // Prevents a tail call, which would end callgrind's collection early.
+    black_box(());
+}
+
+/// Runs rounds of `size` records: first enough to allocate all pages, then the measured ones.
+/// `round` must pass the work that counts to the function that it receives.
+fn rounds(size: u64, mut round: impl FnMut(fn(&mut dyn FnMut())) -> Result<()>) -> Result<()> {
+    (0..2 * RECORDS / size).try_for_each(|_| round(|work| work()))?;
+    (0..RECORDS / size).try_for_each(|_| round(measured))
+}
+
+fn keyed() -> TopicConfig<Payload> {
+    TopicConfig::new().partitions(4).key(|payload: &Payload| &payload[0])
+}
+
+fn consumer(topic: &Topic<Payload>) -> Result<Consumer<Payload>> {
+    Ok(topic.group("group", GroupConfig::earliest())?.consumer("member")?)
+}
+
+fn expect_records(consumer: &mut Consumer<Payload>, expected: usize) -> Result<()> {
+    let mut received = 0;
+    while let Ok(batch) = consumer.try_recv(usize::MAX) {
+        received += batch.len();
+        batch.ack()?;
+    }
+    ensure!(received == expected, "received {received} records instead of {expected}");
+    Ok(())
+}
+
+fn single_producer(broker: &Broker) -> Result<()> {
+    let (topic, mut producer) = broker.create_single_producer("topic", TopicConfig::new())?;
+    let mut consumer = consumer(&topic)?;
+    rounds(1024, |measure| {
+        measure(&mut || (0..1024).for_each(|n| assert!(producer.publish([n; 4]).is_ok())));
+        expect_records(&mut consumer, 1024)
+    })
+}
+
+fn publish(broker: &Broker, config: TopicConfig<Payload>) -> Result<()> {
+    let topic = broker.create_topic("topic", config)?;
+    let mut consumer = consumer(&topic)?;
+    rounds(1024, |measure| {
+        measure(&mut || (0..1024).for_each(|n| assert!(topic.publish([n; 4]).is_ok())));
+        expect_records(&mut consumer, 1024)
+    })
+}
+
+fn publish_batch(broker: &Broker) -> Result<()> {
+    let topic = broker.create_topic("topic", TopicConfig::new())?;
+    let mut consumer = consumer(&topic)?;
+    let mut values = Vec::new();
+    rounds(64, |measure| {
+        measure(&mut || {
+            values.extend((0..64).map(|n| [n; 4]));
+            topic.publish_batch(&mut values).unwrap();
+        });
+        expect_records(&mut consumer, 64)
+    })
+}
+
+fn pull(broker: &Broker, available: u64) -> Result<()> {
+    let topic = broker.create_topic("topic", TopicConfig::new())?;
+    let mut consumer = consumer(&topic)?;
+    rounds(available, |measure| {
+        topic.publish_batch(&mut vec![[1; 4]; available as usize])?;
+        let mut sum = 0;
+        measure(&mut || {
+            let batch = consumer.try_recv(64).unwrap();
+            sum = batch.iter().map(|record| record[0]).sum();
+            batch.ack().unwrap();
+        });
+        ensure!(sum == available, "received {sum} records instead of {available}");
+        Ok(())
+    })
+}
+
+/// An executor that passes its task to the benchmark.
+struct Capture(mpsc::Sender<Task>);
+
+impl Executor for Capture {
+    fn spawn(&self, task: Task) -> io::Result<()> {
+        self.0.send(task).map_err(|_| io::Error::other("the benchmark has ended"))
+    }
+}
+
+fn push(broker: &Broker, available: u64, lease: Option<Duration>) -> Result<()> {
+    let topic = broker.create_topic("topic", TopicConfig::<Payload>::new())?;
+    let config = lease.into_iter().fold(GroupConfig::earliest(), GroupConfig::lease);
+    let group = topic.group("group", config)?;
+    let (sender, tasks) = mpsc::channel();
+    group.subscribe(MemberConfig::new("member").executor(Capture(sender)), |record| {
+        black_box(record[0]);
+        Ok(())
+    })?;
+    let mut task = tasks.recv()?;
+    task.poll(None);
+    rounds(available, |measure| {
+        topic.publish_batch(&mut vec![[1; 4]; available as usize])?;
+        measure(&mut || assert!(matches!(task.poll(None), Step::Progress)));
+        ensure!(group.lag() == 0, "the handler did not get all records");
+        Ok(())
+    })
+}
