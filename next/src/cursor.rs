@@ -87,6 +87,28 @@ impl Holder {
     }
 }
 
+/// A batch that was acquired on the fast path.
+#[derive(Clone, Copy)]
+pub(crate) struct FastBatch<'a> {
+    sequence: &'a GatingSequence,
+    end: u64,
+}
+
+impl FastBatch<'_> {
+    /// Acknowledges `offsets`, which must start at the committed offset and lie within the batch.
+    /// Returns `false` if the caller must settle under the lock instead.
+    #[inline(always)]
+    pub(crate) fn try_ack(self, offsets: Range<u64>) -> bool {
+        let old = (offsets.start << SHIFT) | FAST | BUSY;
+        let new = (offsets.end << SHIFT) | if offsets.end == self.end { FAST } else { FAST | BUSY };
+        preemption_point();
+        // Acquire: the caller sees a waiter that registered before it read the word.
+        // Release: a drain that sees the offset also sees what the handler did.
+        // Both pair with `GatingSequence::synchronize`.
+        self.sequence.word.compare_exchange(old, new, AcqRel, Relaxed).is_ok()
+    }
+}
+
 /// What the caller of a locked operation must do next.
 #[must_use]
 #[derive(Debug, Default)]
@@ -159,21 +181,10 @@ impl Cursor {
         Some(first..end)
     }
 
-    /// Acknowledges `offsets` of a batch that was acquired on the fast path and ends at
-    /// `batch_end`. Returns `false` if the caller must settle under the lock instead.
+    /// Returns the means to acknowledge a batch that was acquired on the fast path.
     #[inline(always)]
-    pub(crate) fn try_ack(&self, offsets: Range<u64>, batch_end: u64) -> bool {
-        let word = self.sequence.word.load(Relaxed);
-        if word & BUSY == 0 || !offsets.contains(&(word >> SHIFT)) {
-            return false;
-        }
-        let flags = if offsets.end == batch_end { FAST } else { FAST | BUSY };
-        preemption_point();
-        // Acquire: the caller sees a waiter that registered before it read the word.
-        // Release: a drain that sees the offset also sees what the handler did.
-        // Both pair with `GatingSequence::synchronize`.
-        let new = (offsets.end << SHIFT) | flags;
-        self.sequence.word.compare_exchange(word, new, AcqRel, Relaxed).is_ok()
+    pub(crate) fn fast_batch(&self, batch_end: u64) -> FastBatch<'_> {
+        FastBatch { sequence: &self.sequence, end: batch_end }
     }
 
     /// Acquires under the lock, after skipping the records below `log_start`. Returns `None` if the
@@ -295,7 +306,7 @@ impl Cursor {
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
         let committed = state.window.committed();
         if committed != previous {
-            // AcqRel: as in `try_ack`.
+            // AcqRel: as in `FastBatch::try_ack`.
             self.sequence.word.swap(committed << SHIFT, AcqRel);
         }
         let notifications = state.window.take_notifications();

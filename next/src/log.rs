@@ -47,6 +47,7 @@ pub(crate) struct Log {
     config: LogConfig,
     /// Whether records can leave the log before a group has committed them.
     lossy: bool,
+    plain: bool,
     clock: Arc<dyn Clock>,
     gating: SequenceList<GatingSequence>,
     /// Consumers that wait for a record.
@@ -85,6 +86,7 @@ impl Log {
             ring: Arc::new(ring),
             config,
             lossy: config.when_full == WhenFull::DropOldest || config.max_age.is_some(),
+            plain: !timestamps && !eager_drop,
             clock,
             gating: SequenceList::default(),
             record_waiters: Arc::default(),
@@ -109,20 +111,21 @@ impl Log {
 
     /// Returns the timestamp for a record that is about to be appended, and removes old records.
     #[inline(always)]
-    pub(crate) fn before_append(&self) -> Timestamp {
-        if !self.config.timestamps {
-            return Timestamp::ZERO;
-        }
-        let now = self.clock.now();
-        self.expire(now);
-        now
+    pub(crate) fn before_append(&self) -> Option<Timestamp> {
+        self.config.timestamps.then(|| self.clock.now()).inspect(|&now| _ = self.expire(now))
+    }
+
+    /// Returns `true` if appending needs neither [`before_append`](Self::before_append) nor
+    /// [`reclaim`](Self::reclaim).
+    #[inline(always)]
+    pub(crate) fn is_plain(&self) -> bool {
+        self.plain
     }
 
     /// Wakes sleeping consumers. The caller has just published.
     #[inline(always)]
-    pub(crate) fn after_append(&self) {
+    pub(crate) fn wake_consumers(&self) {
         self.record_waiters.wake();
-        self.reclaim();
     }
 
     /// Calls `push` until it succeeds, raising the claim limit as far as the gating sequences

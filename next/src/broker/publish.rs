@@ -35,6 +35,17 @@ impl<T> Router<T> {
         self.key.as_ref()?(value, &*self.partitioner, self.partitions)
     }
 
+    /// Returns the value with its partition. Taking it by value lets it stay in registers when there
+    /// is one partition, because only the other branch needs its address.
+    #[inline(always)]
+    pub(super) fn route_owned(&self, value: T) -> (u32, T) {
+        if self.partitions == 1 {
+            return (0, value);
+        }
+        let value = std::convert::identity(value);
+        (self.route(&value), value)
+    }
+
     #[inline(always)]
     pub(super) fn route(&self, value: &T) -> u32 {
         self.by_key(value).unwrap_or_else(|| self.partitioner.without_key(self.partitions))
@@ -58,7 +69,7 @@ pub(super) trait Writer<T> {
         position: (u32, &Log),
         values: &mut impl Values<T>,
         max: u64,
-        timestamp: Timestamp,
+        timestamp: Option<Timestamp>,
     ) -> Option<u64>;
 }
 
@@ -73,7 +84,7 @@ impl<T: 'static> Writer<T> for MultiWriter {
         (_, log): (u32, &Log),
         values: &mut impl Values<T>,
         max: u64,
-        timestamp: Timestamp,
+        timestamp: Option<Timestamp>,
     ) -> Option<u64> {
         log.ring().push(values, max, timestamp)
     }
@@ -93,7 +104,9 @@ pub(super) enum Refusal {
 #[derive(Clone)]
 pub(super) struct Publisher {
     pub(super) state: Arc<TopicState>,
-    /// The broker's token, copied here to shorten the path to it.
+    // These three are copied from `state` to save loads on each publish.
+    logs: Arc<[Arc<Log>]>,
+    single_producer: bool,
     closing: CancellationToken,
     pub(super) token: Option<CancellationToken>,
     /// Set if the handle is an [`Output`](crate::Output).
@@ -102,11 +115,43 @@ pub(super) struct Publisher {
 
 impl Publisher {
     pub(super) fn new(state: Arc<TopicState>) -> Self {
-        Self { closing: state.context.closing.clone(), state, token: None, stage: None }
+        let (logs, closing) = (state.topic.logs.clone(), state.context.closing.clone());
+        Self {
+            logs,
+            single_producer: state.single_producer,
+            closing,
+            state,
+            token: None,
+            stage: None,
+        }
     }
 
+    /// Publishes one value. The common case is tried inline, where the value can stay in registers,
+    /// which saves more than a third of the instructions.
     #[inline(always)]
     pub(super) fn publish<T, W: Writer<T>>(
+        &self,
+        writer: &mut W,
+        partition: u32,
+        mut value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        let is_open = (W::SINGLE || !self.single_producer) && !self.closing.is_cancelled();
+        if let Some(log) = self.logs.get(partition as usize).filter(|log| is_open && log.is_plain())
+        {
+            let mut pending = Some(value);
+            if let Some(offset) = writer.push((partition, log), &mut pending, 1, None) {
+                log.wake_consumers();
+                unwind::drop_contained(pending);
+                return Ok(Position { partition, offset });
+            }
+            value = pending.expect("a failed push does not take the value");
+        }
+        self.publish_general(writer, partition, value, timeout)
+    }
+
+    #[inline(never)]
+    fn publish_general<T, W: Writer<T>>(
         &self,
         writer: &mut W,
         partition: u32,
@@ -153,11 +198,10 @@ impl Publisher {
         is_single_writer: bool,
         partition: u32,
         timeout: Duration,
-        mut push: impl FnMut(&Log, Timestamp) -> Option<u64>,
+        mut push: impl FnMut(&Log, Option<Timestamp>) -> Option<u64>,
     ) -> Result<u64, Refusal> {
-        let log =
-            self.state.topic.logs.get(partition as usize).ok_or(Refusal::PartitionNotFound)?;
-        if !is_single_writer && self.state.single_producer {
+        let log = self.logs.get(partition as usize).ok_or(Refusal::PartitionNotFound)?;
+        if !is_single_writer && self.single_producer {
             return Err(Refusal::SingleProducer);
         }
         if self.closing.is_cancelled() && !self.is_stage() {
@@ -168,7 +212,8 @@ impl Publisher {
             Some(offset) => offset,
             None => self.append_slow(log, timeout, &mut || push(log, timestamp))?,
         };
-        log.after_append();
+        log.wake_consumers();
+        log.reclaim();
         Ok(offset)
     }
 
@@ -231,7 +276,7 @@ impl Publisher {
     ) -> PublishError<()> {
         match refusal {
             Refusal::Full => {
-                let log = &self.state.topic.logs[partition as usize];
+                let log = &self.logs[partition as usize];
                 PublishError::Full {
                     value: (),
                     topic: self.state.topic.name.clone(),

@@ -125,7 +125,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
         value: T,
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
-        self.publisher.publish(&mut MultiWriter, self.router.route(&value), value, timeout)
+        let (partition, value) = self.router.route_owned(value);
+        self.publisher.publish(&mut MultiWriter, partition, value, timeout)
     }
 
     /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).
@@ -341,7 +342,7 @@ impl<T: 'static> Writer<T> for Box<[SingleWriter<T>]> {
         (partition, _): (u32, &Log),
         values: &mut impl Values<T>,
         max: u64,
-        timestamp: Timestamp,
+        timestamp: Option<Timestamp>,
     ) -> Option<u64> {
         self[partition as usize].push(values, max, timestamp)
     }
@@ -378,7 +379,7 @@ impl<T: Send + Sync + 'static> Producer<T> {
         value: T,
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
-        let partition = self.topic.router.route(&value);
+        let (partition, value) = self.topic.router.route_owned(value);
         self.topic.publisher.publish(&mut self.writers, partition, value, timeout)
     }
 

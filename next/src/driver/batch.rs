@@ -1,98 +1,21 @@
 //! Received records, and the calls that settle them.
 
-use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+use std::{fmt, mem};
 
-// These atomics only let `settle` take `&self`. They synchronize nothing, so loom need not see them.
-use portable_atomic::{AtomicBool, AtomicU64};
-
-use super::fetch::{Fetched, Fetcher, PartitionReader};
+use super::delivery::Delivery;
+use super::fetch::PartitionReader;
 use super::record::Record;
+use crate::cursor::FastBatch;
 use crate::group::{Action, Group};
-use crate::ring::{Reader, Records};
+use crate::log::Log;
+use crate::ring::Records;
 use crate::types::Position;
 use crate::types::error::SettleError;
-use crate::types::failure::{Disposition, Failure};
-use crate::window::{DeliveryId, Refused};
-
-/// The state that a batch and a receipt have in common.
-struct Delivery {
-    partition: u32,
-    id: DeliveryId,
-    offsets: Range<u64>,
-    /// Whether some records may still need settling.
-    is_open: AtomicBool,
-    /// The end of the records that no nack has given back.
-    kept_end: AtomicU64,
-}
-
-impl Delivery {
-    /// Settles records under the lock. Returns `false` if the member should give the rest back.
-    #[inline(never)]
-    fn settle(
-        &self,
-        group: &Group,
-        reader: Option<&Reader>,
-        offsets: Range<u64>,
-        action: Action,
-    ) -> Result<bool, SettleError> {
-        let last = Position { partition: self.partition, offset: offsets.end - 1 };
-        let is_nack = matches!(&action, Action::Fail(f) if f.disposition() != Disposition::Reject);
-        match group.settle(self.partition, self.id, offsets, action, reader) {
-            Ok(settled) => {
-                self.is_open.fetch_and(settled.has_remaining, Relaxed);
-                if is_nack {
-                    self.kept_end.fetch_min(last.offset + 1, Relaxed);
-                }
-                Ok(settled.has_remaining && !settled.interrupted)
-            }
-            Err(Refused::Fenced) if self.is_open.load(Relaxed) => Err(SettleError::Fenced),
-            Err(Refused::Fenced) if last.offset >= self.kept_end.load(Relaxed) => {
-                Err(SettleError::Fenced)
-            }
-            Err(_) => Err(group.not_in_flight(last)),
-        }
-    }
-
-    /// Applies `action` to all records that are not settled yet.
-    #[inline(always)]
-    fn settle_rest(
-        &self,
-        group: &Group,
-        reader: Option<&Reader>,
-        action: Action,
-    ) -> Result<(), SettleError> {
-        if !self.is_open.load(Relaxed) {
-            return Ok(());
-        }
-        let is_final = !matches!(action, Action::Extend(_));
-        let result = self.settle(group, reader, self.offsets.clone(), action);
-        if is_final {
-            self.is_open.store(false, Relaxed);
-        }
-        result.map(drop)
-    }
-
-    /// Returns `offset + 1` if `offset` is part of the delivery.
-    #[inline(always)]
-    fn end_after(&self, group: &Group, offset: u64) -> Result<u64, SettleError> {
-        match self.offsets.contains(&offset) {
-            true => Ok(offset + 1),
-            false => Err(group.not_in_flight(Position { partition: self.partition, offset })),
-        }
-    }
-
-    #[cold]
-    fn nack_unsettled(&self, group: &Group, reader: Option<&Reader>) {
-        let failure =
-            Failure::internal("Unsettled", "the record was dropped without being settled");
-        let _ = self.settle_rest(group, reader, Action::Fail(failure));
-    }
-}
+use crate::types::failure::Failure;
 
 impl From<Result<(), Failure>> for Action {
     fn from(result: Result<(), Failure>) -> Self {
@@ -132,19 +55,13 @@ impl From<Result<(), Failure>> for Action {
 #[must_use = "dropping a batch nacks its records"]
 pub struct Batch<'a, T> {
     source: &'a mut PartitionReader,
-    delivery: Delivery,
-    on_fast_path: bool,
     payload: PhantomData<&'a T>,
 }
 
 impl<'a, T: 'static> Batch<'a, T> {
     #[inline(always)]
-    pub(super) fn new(fetcher: &'a mut Fetcher, fetched: Fetched) -> Self {
-        let Fetched { index, id, offsets, on_fast_path } = fetched;
-        let source = &mut fetcher.partitions[index];
-        let (is_open, kept_end) = (AtomicBool::new(true), AtomicU64::new(offsets.end));
-        let delivery = Delivery { partition: source.partition, id, offsets, is_open, kept_end };
-        Self { source, delivery, on_fast_path, payload: PhantomData }
+    pub(super) fn new(source: &'a mut PartitionReader) -> Self {
+        Self { source, payload: PhantomData }
     }
 
     /// Returns the records in offset order.
@@ -153,61 +70,98 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// [`settle`](Self::settle) has nacked.
     #[inline(always)]
     pub fn iter(&self) -> BatchIter<'_, T> {
-        let records = self.source.reader.records().expect("a batch has borrowed records");
-        BatchIter { records, batch: self, next: self.delivery.offsets.start }
+        BatchIter { records: self.records(), source: self.source, next: self.offsets().start }
     }
 
     /// Returns the partition of the records.
     pub fn partition(&self) -> u32 {
-        self.delivery.partition
+        self.source.delivery.partition
     }
 
     /// Returns the offsets of the records.
     pub fn offsets(&self) -> Range<u64> {
-        self.delivery.offsets.clone()
+        self.source.delivery.offsets.clone()
     }
 
     /// Returns the number of records, which is at least 1.
     #[expect(clippy::len_without_is_empty, reason = "a batch is never empty")]
     pub fn len(&self) -> usize {
-        (self.delivery.offsets.end - self.delivery.offsets.start) as usize
+        (self.source.delivery.offsets.end - self.source.delivery.offsets.start) as usize
     }
 
     #[inline(always)]
-    fn try_ack_fast(&self, offsets: Range<u64>) -> bool {
-        let (end, batch_end) = (offsets.end, self.delivery.offsets.end);
-        let acked = self.on_fast_path && self.source.cursor.try_ack(offsets, batch_end);
+    fn records(&self) -> Records<'_, T> {
+        self.source.reader.records().expect("a batch has borrowed records")
+    }
+
+    #[inline(always)]
+    fn fast_path(&self) -> Option<FastBatch<'_>> {
+        let PartitionReader { cursor, delivery, on_fast_path, .. } = &*self.source;
+        on_fast_path.then(|| cursor.fast_batch(delivery.offsets.end))
+    }
+
+    /// Acknowledges `offsets` on the fast path, if they are the oldest unsettled records.
+    #[inline(always)]
+    fn try_ack(&self, offsets: Range<u64>) -> bool {
+        let is_last = offsets.end == self.offsets().end;
+        let acked = self.fast_path().is_some_and(|batch| batch.try_ack(offsets));
         if acked {
-            if end == batch_end {
-                self.delivery.is_open.store(false, Relaxed);
+            if is_last {
+                self.source.delivery.close();
             }
             self.source.log.after_commit();
         }
         acked
     }
 
-    /// Settles some records. Returns `false` if the member should give the rest back.
+    /// Acknowledges the unsettled records below `end` on the fast path, if that is possible.
     #[inline(always)]
-    pub(super) fn settle_range(
-        &self,
-        offsets: Range<u64>,
-        result: Result<(), Failure>,
-    ) -> Result<bool, SettleError> {
-        if result.is_ok() && self.try_ack_fast(offsets.clone()) {
-            return Ok(true);
+    fn try_ack_below(&self, end: u64) -> bool {
+        let committed = self.source.cursor.sequence().offset();
+        committed < end && self.try_ack(committed..end)
+    }
+
+    /// Settles some records under the lock. Returns `false` if the rest should be given back.
+    #[inline(always)]
+    fn settle_locked(&self, offsets: Range<u64>, action: Action) -> Result<bool, SettleError> {
+        self.source.delivery.settle(&self.source.group, Some(&self.source.reader), offsets, action)
+    }
+
+    /// Settles each record with the action that `handler` returns for it. After a nack, or when the
+    /// group wants the records back, this releases the rest.
+    #[inline(always)]
+    pub(super) fn settle_each(self, mut handler: impl FnMut(Record<'_, T>) -> Action) {
+        let source = &*self.source;
+        let (fast_path, log): (_, &Log) = (self.fast_path(), &source.log);
+        let records = self.records();
+        for offset in records.offsets() {
+            let Some(record) = record_at(source, &records, offset) else { break };
+            let action = handler(record);
+            // A seek, pause, rebalance or stop revokes the fast path, so this ack also notices those.
+            let try_ack = |batch: FastBatch<'_>| batch.try_ack(offset..offset + 1);
+            if matches!(action, Action::Ack) && fast_path.is_some_and(try_ack) {
+                log.after_commit();
+            } else if !self.settle_locked(offset..offset + 1, action).unwrap_or(false) {
+                let _ = self.settle_rest(Action::Release);
+                break;
+            }
         }
-        self.delivery.settle(&self.source.group, Some(&self.source.reader), offsets, result.into())
+        source.delivery.close();
     }
 
     #[inline(always)]
-    fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
-        self.delivery.settle_rest(&self.source.group, Some(&self.source.reader), action)
+    pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
+        self.source.delivery.settle_rest(&self.source.group, Some(&self.source.reader), action)
     }
 
     /// Acknowledges all records that are not settled yet.
     #[inline(always)]
     pub fn ack(self) -> Result<(), SettleError> {
-        if self.try_ack_fast(self.offsets()) { Ok(()) } else { self.settle_rest(Action::Ack) }
+        if self.try_ack_below(self.source.delivery.offsets.end) {
+            Ok(())
+        } else {
+            self.settle_rest(Action::Ack)
+        }
     }
 
     /// Acknowledges the unsettled records of this batch up to and including `offset`.
@@ -217,8 +171,11 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Returns [`SettleError::NotInFlight`] if `offset` is not in the batch, or if all records up
     /// to it are settled.
     pub fn ack_through(&self, offset: u64) -> Result<(), SettleError> {
-        let end = self.delivery.end_after(&self.source.group, offset)?;
-        self.settle_range(self.delivery.offsets.start..end, Ok(())).map(drop)
+        let end = self.source.delivery.end_after(&self.source.group, offset)?;
+        if self.try_ack_below(end) {
+            return Ok(());
+        }
+        self.settle_locked(self.source.delivery.offsets.start..end, Action::Ack).map(drop)
     }
 
     /// Acknowledges one record if `result` is `Ok`, and otherwise nacks or rejects it.
@@ -231,8 +188,11 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Returns [`SettleError::NotInFlight`] if `offset` is not in the batch or is already settled.
     #[inline]
     pub fn settle(&self, offset: u64, result: Result<(), Failure>) -> Result<(), SettleError> {
-        let end = self.delivery.end_after(&self.source.group, offset)?;
-        self.settle_range(offset..end, result).map(drop)
+        let end = self.source.delivery.end_after(&self.source.group, offset)?;
+        if result.is_ok() && self.try_ack(offset..end) {
+            return Ok(());
+        }
+        self.settle_locked(offset..end, result.into()).map(drop)
     }
 
     /// Fails all records that are not settled yet. Each uses an attempt and is retried as the
@@ -261,18 +221,12 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// The consumer can receive more batches in the meantime, up to the group's
     /// [`max_in_flight`](crate::GroupConfig::max_in_flight).
     pub fn detach(self) -> Receipt {
-        let Delivery { partition, id, offsets, is_open, kept_end } = &self.delivery;
-        let delivery = Delivery {
-            partition: *partition,
-            id: *id,
-            offsets: offsets.clone(),
-            is_open: AtomicBool::new(is_open.swap(false, Relaxed)),
-            kept_end: AtomicU64::new(kept_end.load(Relaxed)),
-        };
+        let partition = self.source.partition;
+        let delivery = mem::replace(&mut self.source.delivery, Delivery::new(partition));
         self.source.holder.detached = true;
-        if self.on_fast_path {
+        if self.source.on_fast_path {
             // Revoke the fast path, which reuses this delivery id for its next batch.
-            self.source.group.update(*partition, |_| ());
+            self.source.group.update(partition, |_| ());
         }
         Receipt { group: self.source.group.clone(), delivery }
     }
@@ -281,16 +235,14 @@ impl<'a, T: 'static> Batch<'a, T> {
 impl<T> Drop for Batch<'_, T> {
     #[inline(always)]
     fn drop(&mut self) {
-        if *self.delivery.is_open.get_mut() {
-            self.delivery.nack_unsettled(&self.source.group, Some(&self.source.reader));
-        }
+        self.source.delivery.abandon(&self.source.group, Some(&self.source.reader));
         self.source.release();
     }
 }
 
 impl<T> fmt::Debug for Batch<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Delivery { partition, offsets, .. } = &self.delivery;
+        let Delivery { partition, offsets, .. } = &self.source.delivery;
         f.debug_struct("Batch").field("partition", partition).field("offsets", offsets).finish()
     }
 }
@@ -308,7 +260,7 @@ impl<'a, T: 'static> IntoIterator for &'a Batch<'_, T> {
 /// An iterator over the records of a [`Batch`].
 pub struct BatchIter<'a, T> {
     records: Records<'a, T>,
-    batch: &'a Batch<'a, T>,
+    source: &'a PartitionReader,
     next: u64,
 }
 
@@ -317,21 +269,29 @@ impl<'a, T> Iterator for BatchIter<'a, T> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<Record<'a, T>> {
-        let (Batch { source, delivery, .. }, offset) = (self.batch, self.next);
-        if offset >= delivery.kept_end.load(Relaxed) {
+        if self.next >= self.source.delivery.kept_end() {
             return None;
         }
-        let (value, timestamp) = self.records.get(offset)?;
         self.next += 1;
-        let failed = source.holder.failed.iter().find(|(offsets, _)| offsets.contains(&offset));
-        Some(Record {
-            value,
-            topic: &source.group.topic.name,
-            position: Position { partition: delivery.partition, offset },
-            attempt: failed.map_or(1, |(_, attempts)| attempts.saturating_add(1)),
-            timestamp,
-        })
+        record_at(self.source, &self.records, self.next - 1)
     }
+}
+
+#[inline(always)]
+fn record_at<'a, T>(
+    source: &'a PartitionReader,
+    records: &Records<'a, T>,
+    offset: u64,
+) -> Option<Record<'a, T>> {
+    let (value, timestamp) = records.get(offset)?;
+    let failed = source.holder.failed.iter().find(|(offsets, _)| offsets.contains(&offset));
+    Some(Record {
+        value,
+        topic: &source.group.topic.name,
+        position: Position { partition: source.partition, offset },
+        attempt: failed.map_or(1, |(_, attempts)| attempts.saturating_add(1)),
+        timestamp,
+    })
 }
 
 impl<T> fmt::Debug for BatchIter<'_, T> {
@@ -421,9 +381,7 @@ impl Receipt {
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        if *self.delivery.is_open.get_mut() {
-            self.delivery.nack_unsettled(&self.group, None);
-        }
+        self.delivery.abandon(&self.group, None);
     }
 }
 

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::batch::Batch;
-use super::fetch::{Fetched, Fetcher, NoRecords};
+use super::fetch::{Fetcher, NoRecords};
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::error::{RecvError, SettleError};
@@ -91,7 +91,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     #[inline(always)]
     pub fn try_recv(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
         match self.fetcher.fetch(max.max(1) as u64, None) {
-            Ok(fetched) => Ok(Batch::new(&mut self.fetcher, fetched)),
+            Ok(index) => Ok(Batch::new(&mut self.fetcher.partitions[index])),
             Err(NoRecords::Closed) => Err(RecvError::Closed),
             Err(_) => Err(RecvError::Empty),
         }
@@ -109,14 +109,14 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         timeout: Duration,
     ) -> Result<Batch<'_, T>, RecvError> {
         let max = max.max(1) as u64;
-        let fetched = match self.fetcher.fetch(max, None) {
-            Ok(fetched) => fetched,
+        let index = match self.fetcher.fetch(max, None) {
+            Ok(index) => index,
             Err(_) => self.wait_for_records(max, timeout)?,
         };
-        Ok(Batch::new(&mut self.fetcher, fetched))
+        Ok(Batch::new(&mut self.fetcher.partitions[index]))
     }
 
-    fn wait_for_records(&mut self, max: u64, timeout: Duration) -> Result<Fetched, RecvError> {
+    fn wait_for_records(&mut self, max: u64, timeout: Duration) -> Result<usize, RecvError> {
         let group = self.fetcher.group.clone();
         let wait = Wait::new(&*group.runtime().clock, self.strategy, timeout);
         let wait = Wait { tokens: [self.token.as_ref(), None, None], ..wait };

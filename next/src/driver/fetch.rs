@@ -1,9 +1,9 @@
 //! Acquiring batches from a worker's partitions, and arranging to be woken when there are none.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::task::Waker;
 
+use super::delivery::Delivery;
 use crate::cursor::{Cursor, Holder};
 use crate::group::{Group, Member, Worker};
 use crate::log::Log;
@@ -12,16 +12,11 @@ use crate::time::{Clock, Timestamp};
 use crate::types::LogStart;
 use crate::types::failure::Failure;
 use crate::wait::{Registration, Sleep};
-use crate::window::{Acquired, DeliveryId};
+use crate::window::Acquired;
 
-/// Records that a worker has acquired.
-pub(super) struct Fetched {
-    /// The index of their partition in [`Fetcher::partitions`].
-    pub(super) index: usize,
-    pub(super) id: DeliveryId,
-    pub(super) offsets: Range<u64>,
-    pub(super) on_fast_path: bool,
-}
+/// The default prefetch of a per-record handler that has several partitions. It bounds the number
+/// of calls for which one partition waits behind another.
+const FAIR_PREFETCH: u64 = 8;
 
 /// The reason why a fetch returned no records.
 #[derive(Clone, Copy, PartialEq)]
@@ -39,6 +34,8 @@ pub(crate) struct Fetcher {
     next: usize,
     /// Whether the worker is finished once its partitions are.
     is_final: bool,
+    /// The most records to acquire at once, or `None` to choose by the number of partitions.
+    pub(super) prefetch: Option<u64>,
     /// The waker that the worker forwards to.
     waker: Option<Waker>,
     worker: Arc<Worker>,
@@ -47,7 +44,8 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     pub(crate) fn new(group: Arc<Group>, worker: Arc<Worker>) -> Self {
-        Self { partitions: Vec::new(), next: 0, is_final: false, waker: None, worker, group }
+        let (partitions, prefetch) = (Vec::new(), Some(u64::MAX));
+        Self { partitions, next: 0, is_final: false, prefetch, waker: None, worker, group }
     }
 
     pub(crate) fn member(&self) -> &Arc<Member> {
@@ -59,21 +57,15 @@ impl Fetcher {
         self.worker.partition
     }
 
-    /// Returns `true` if the worker has one partition, and no change of assignment is pending.
-    #[inline(always)]
-    pub(super) fn has_one_partition(&self) -> bool {
-        self.partitions.len() == 1 && !self.worker.has_changed()
-    }
-
     /// Returns a waker that forwards to the one last given to [`fetch`](Self::fetch).
     pub(super) fn forwarding_waker(&self) -> Waker {
         self.worker.clone().into()
     }
 
-    /// Acquires up to `max` records from one partition. If there are none, `waker` will be woken
-    /// when there may be.
+    /// Acquires up to `max` records from one partition, and returns its index in `partitions`. If
+    /// there are none, `waker` will be woken when there may be.
     #[inline(always)]
-    pub(super) fn fetch(&mut self, max: u64, waker: Option<&Waker>) -> Result<Fetched, NoRecords> {
+    pub(super) fn fetch(&mut self, max: u64, waker: Option<&Waker>) -> Result<usize, NoRecords> {
         match waker {
             None => self.try_fetch(max),
             Some(waker) => self.fetch_or_register(max, waker),
@@ -81,7 +73,20 @@ impl Fetcher {
     }
 
     #[inline(always)]
-    fn try_fetch(&mut self, max: u64) -> Result<Fetched, NoRecords> {
+    fn try_fetch(&mut self, max: u64) -> Result<usize, NoRecords> {
+        // Skipping the loop for one healthy partition saves a fifth of the instructions.
+        if let [only] = &mut self.partitions[..] {
+            if !self.worker.has_changed() && !only.log.is_lossy() {
+                if let Some(result) = only.acquire_fast(max, 0) {
+                    return result.map(|()| 0);
+                }
+            }
+        }
+        self.fetch_in_turn(max)
+    }
+
+    #[inline(never)]
+    fn fetch_in_turn(&mut self, max: u64) -> Result<usize, NoRecords> {
         if self.worker.has_changed() {
             self.update_assignment();
         }
@@ -90,7 +95,7 @@ impl Fetcher {
         for _ in 0..len {
             let index = if self.next < len { self.next } else { 0 };
             self.next = index + 1;
-            match self.partitions[index].acquire(index, max) {
+            match self.partitions[index].acquire(max) {
                 Err(NoRecords::Empty(sleep)) => {
                     (until, is_closed) = (until.min(sleep.until), false)
                 }
@@ -99,14 +104,14 @@ impl Fetcher {
                     self.next = index;
                     return Err(NoRecords::Ready);
                 }
-                fetched => return fetched,
+                Ok(()) => return Ok(index),
             }
         }
         Err(if is_closed { NoRecords::Closed } else { NoRecords::Empty(Sleep::until(until)) })
     }
 
     #[inline(never)]
-    fn fetch_or_register(&mut self, max: u64, waker: &Waker) -> Result<Fetched, NoRecords> {
+    fn fetch_or_register(&mut self, max: u64, waker: &Waker) -> Result<usize, NoRecords> {
         if !self.waker.as_ref().is_some_and(|current| current.will_wake(waker)) {
             self.worker.set_waker(Some(waker));
             self.waker = Some(waker.clone());
@@ -144,6 +149,9 @@ impl Fetcher {
                 self.partitions.insert(index, reader);
             }
         }
+        let default = if self.partitions.len() == 1 { u64::MAX } else { FAIR_PREFETCH };
+        let max = self.prefetch.unwrap_or(default).min(self.group.settings.window.max_in_flight);
+        self.partitions.iter_mut().for_each(|partition| partition.max_batch = max);
     }
 }
 
@@ -162,7 +170,10 @@ pub(super) struct PartitionReader {
     pub(super) log: Arc<Log>,
     pub(super) group: Arc<Group>,
     pub(super) partition: u32,
-    max_in_flight: u64,
+    /// The last batch that was acquired.
+    pub(super) delivery: Delivery,
+    pub(super) on_fast_path: bool,
+    max_batch: u64,
     /// The broker's clock, if the group has a lease.
     lease_clock: Option<Arc<dyn Clock>>,
     registration: Registration,
@@ -177,7 +188,9 @@ impl PartitionReader {
             reader: Reader::new(log.ring().clone()),
             holder: Holder::new(worker.member.id),
             cursor: group.cursor(partition).clone(),
-            max_in_flight: window.max_in_flight,
+            delivery: Delivery::new(partition),
+            on_fast_path: false,
+            max_batch: 1,
             lease_clock: window.lease.map(|_| group.runtime().clock.clone()),
             registration: log.register_consumer(worker.clone().into()),
             awaiting: None,
@@ -188,42 +201,33 @@ impl PartitionReader {
     }
 
     #[inline(always)]
-    fn acquire(&mut self, index: usize, max: u64) -> Result<Fetched, NoRecords> {
+    fn acquire(&mut self, max: u64) -> Result<(), NoRecords> {
         let start = match self.log.is_lossy() {
             true => self.group.log_bounds(self.partition).0,
             false => LogStart::default(),
         };
-        match self.acquire_fast(index, max, start) {
-            Some(result) => result,
-            None => self.acquire_locked(index, max, start),
-        }
+        self.acquire_fast(max, start.offset).unwrap_or_else(|| self.acquire_locked(max, start))
     }
 
+    /// Returns `None` if the caller must acquire under the lock.
     #[inline(always)]
-    fn acquire_fast(
-        &mut self,
-        index: usize,
-        max: u64,
-        start: LogStart,
-    ) -> Option<Result<Fetched, NoRecords>> {
+    fn acquire_fast(&mut self, max: u64, log_start: u64) -> Option<Result<(), NoRecords>> {
         let id = self.holder.permit().filter(|_| max > 0)?;
         let now = || self.lease_clock.as_ref().map(|clock| clock.now());
-        let max = max.min(self.max_in_flight);
-        let offsets = self.cursor.try_acquire(&mut self.reader, start.offset, max, now)?;
+        let max = max.min(self.max_batch);
+        let offsets = self.cursor.try_acquire(&mut self.reader, log_start, max, now)?;
         if offsets.is_empty() {
             self.awaiting = Some(offsets.start);
             return Some(Err(NoRecords::Empty(Sleep::UNTIL_WOKEN)));
         }
-        Some(Ok(Fetched { index, id, offsets, on_fast_path: true }))
+        self.delivery.open(id, offsets);
+        self.on_fast_path = true;
+        Some(Ok(()))
     }
 
     #[inline(never)]
-    fn acquire_locked(
-        &mut self,
-        index: usize,
-        max: u64,
-        mut start: LogStart,
-    ) -> Result<Fetched, NoRecords> {
+    fn acquire_locked(&mut self, max: u64, mut start: LogStart) -> Result<(), NoRecords> {
+        let max = max.min(self.max_batch);
         self.awaiting = None;
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);
@@ -231,13 +235,15 @@ impl PartitionReader {
                 self.cursor.acquire(&mut self.holder, &mut self.reader, start, max, moment);
             self.group.apply(self.partition, effects);
             match acquired {
-                None => match self.acquire_fast(index, max, start) {
-                    Some(Ok(fetched)) => return Ok(fetched),
+                None => match self.acquire_fast(max, start.offset) {
+                    Some(Ok(())) => return Ok(()),
                     Some(Err(reason)) => break reason,
                     None => {}
                 },
                 Some(Acquired::Records { id, offsets }) => {
-                    return Ok(Fetched { index, id, offsets, on_fast_path: false });
+                    self.delivery.open(id, offsets);
+                    self.on_fast_path = false;
+                    return Ok(());
                 }
                 Some(Acquired::Exhausted(record)) => {
                     let failure = Failure::internal("LeaseExpired", "the lease expired");

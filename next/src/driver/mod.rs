@@ -5,6 +5,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod consumer;
+mod delivery;
 mod fetch;
 pub(crate) mod push;
 pub(crate) mod record;

@@ -1,8 +1,8 @@
 //! The push driver: a task that fetches batches and calls a handler.
 
-use std::cell::RefCell;
+use std::cell::Cell;
 use std::marker::PhantomData;
-use std::mem;
+use std::mem::ManuallyDrop;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Waker;
@@ -11,28 +11,33 @@ use super::batch::Batch;
 use super::fetch::{Fetcher, NoRecords};
 use super::record::Record;
 use crate::executor::{Job, Runtime, Step};
-use crate::group::Member;
+use crate::group::{Action, Group, Member};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::types::failure::Failure;
 
-/// The default prefetch of a per-record handler that has several partitions. It bounds the number
-/// of calls for which one partition waits behind another.
-const FAIR_PREFETCH: u64 = 8;
+/// A member, or none. It has no destructor, so using it in a thread-local variable needs no checks.
+type Slot = Cell<ManuallyDrop<Option<Arc<Member>>>>;
 
 #[cfg(not(ringlog_loom))]
 thread_local! {
     /// The member whose handler is running on this thread.
-    static CURRENT: RefCell<Option<Arc<Member>>> = const { RefCell::new(None) };
+    static CURRENT: Slot = const { Cell::new(ManuallyDrop::new(None)) };
 }
 #[cfg(ringlog_loom)]
 loom::thread_local! {
-    static CURRENT: RefCell<Option<Arc<Member>>> = RefCell::new(None);
+    static CURRENT: Slot = Cell::default();
+}
+
+#[inline(always)]
+fn replace_current(member: Option<Arc<Member>>) -> Option<Arc<Member>> {
+    ManuallyDrop::into_inner(CURRENT.with(|current| current.replace(ManuallyDrop::new(member))))
 }
 
 /// Returns the member of this broker whose handler is running on the calling thread, if any.
 pub(crate) fn current_member(runtime: &Arc<Runtime>) -> Option<Arc<Member>> {
-    let member = CURRENT.try_with(|current| current.borrow().clone()).ok().flatten();
+    let member = replace_current(None);
+    replace_current(member.clone());
     member.filter(|member| Arc::ptr_eq(&member.runtime, runtime))
 }
 
@@ -42,21 +47,15 @@ struct Scope<'a>(&'a mut Option<Arc<Member>>);
 impl<'a> Scope<'a> {
     #[inline(always)]
     fn enter(member: &'a mut Option<Arc<Member>>) -> Self {
-        let mut scope = Self(member);
-        scope.swap();
-        scope
-    }
-
-    #[inline(always)]
-    fn swap(&mut self) {
-        let _ = CURRENT.try_with(|current| mem::swap(&mut *current.borrow_mut(), self.0));
+        *member = replace_current(member.take());
+        Self(member)
     }
 }
 
 impl Drop for Scope<'_> {
     #[inline(always)]
     fn drop(&mut self) {
-        self.swap();
+        *self.0 = replace_current(self.0.take());
     }
 }
 
@@ -75,10 +74,8 @@ pub(crate) trait Handler<T>: Send + 'static {
     /// Whether the handler is called once for each record.
     const PER_RECORD: bool;
 
-    /// If the handler fails and `is_interrupted` is true, this releases the records instead of
-    /// nacking them, and returns the failure.
-    fn handle(&mut self, batch: Batch<'_, T>, is_interrupted: impl Fn() -> bool)
-    -> Option<Failure>;
+    /// `on_failure` decides what happens to records for which the handler fails.
+    fn handle(&mut self, batch: Batch<'_, T>, on_failure: impl Fn(Failure) -> Action);
 }
 
 pub(crate) struct PerRecord<F>(pub(crate) F);
@@ -90,26 +87,10 @@ where
     const PER_RECORD: bool = true;
 
     #[inline(always)]
-    fn handle(
-        &mut self,
-        batch: Batch<'_, T>,
-        is_interrupted: impl Fn() -> bool,
-    ) -> Option<Failure> {
-        let mut unsettled = None;
-        for record in &batch {
-            let offset = record.offset();
-            let result = call(|| (self.0)(record));
-            if result.is_err() && is_interrupted() {
-                unsettled = result.err();
-                break;
-            }
-            // A seek, pause, rebalance or stop revokes the fast path, so the ack also notices those.
-            if !matches!(batch.settle_range(offset..offset + 1, result), Ok(true)) {
-                break;
-            }
-        }
-        let _ = batch.release();
-        unsettled
+    fn handle(&mut self, batch: Batch<'_, T>, on_failure: impl Fn(Failure) -> Action) {
+        batch.settle_each(|record| {
+            call(|| (self.0)(record)).map_or_else(&on_failure, |()| Action::Ack)
+        });
     }
 }
 
@@ -122,29 +103,32 @@ where
     const PER_RECORD: bool = false;
 
     #[inline(always)]
-    fn handle(
-        &mut self,
-        batch: Batch<'_, T>,
-        is_interrupted: impl Fn() -> bool,
-    ) -> Option<Failure> {
+    fn handle(&mut self, batch: Batch<'_, T>, on_failure: impl Fn(Failure) -> Action) {
         // If the batch is fenced, the group has already decided what happens to its records.
         let _ = match call(|| (self.0)(&batch)) {
             Ok(()) => batch.ack(),
-            Err(failure) if is_interrupted() => {
-                let _ = batch.release();
-                return Some(failure);
-            }
-            Err(failure) => batch.nack(failure),
+            Err(failure) => batch.settle_rest(on_failure(failure)),
         };
-        None
     }
+}
+
+/// Nacks a failure, unless the handler failed because its member or the broker is stopping. Then
+/// the record is not to blame, so it is released and the member stops.
+#[cold]
+fn action_for(failure: Failure, group: &Group, member: &Member) -> Action {
+    if !member.interrupted.load(Relaxed) {
+        return Action::Fail(failure);
+    }
+    unwind::drop_contained(failure);
+    group.stop_member(member);
+    Action::Release
 }
 
 pub(crate) struct PushJob<T, H> {
     /// `None` only while the job is being dropped.
     handler: Option<H>,
     fetcher: Fetcher,
-    prefetch: Option<u64>,
+    group: Arc<Group>,
     member: Arc<Member>,
     /// The member again, to be swapped with the current one without changing a reference count.
     scope: Option<Arc<Member>>,
@@ -152,17 +136,17 @@ pub(crate) struct PushJob<T, H> {
 }
 
 impl<T: 'static, H: Handler<T>> PushJob<T, H> {
-    pub(crate) fn new(fetcher: Fetcher, handler: H, prefetch: Option<usize>) -> Self {
+    pub(crate) fn new(mut fetcher: Fetcher, handler: H, prefetch: Option<usize>) -> Self {
         let settings = &fetcher.group.settings;
-        let prefetch = match prefetch.or(settings.prefetch) {
+        fetcher.prefetch = match prefetch.or(settings.prefetch) {
             Some(prefetch) => Some(prefetch as u64),
             None if !H::PER_RECORD => Some(u64::MAX),
             // The lease of a prefetched record would run while it waits for its turn.
             None => settings.window.lease.map(|_| 1),
         };
-        let member = fetcher.member().clone();
+        let (group, member) = (fetcher.group.clone(), fetcher.member().clone());
         let scope = Some(member.clone());
-        Self { handler: Some(handler), fetcher, prefetch, member, scope, payload: PhantomData }
+        Self { handler: Some(handler), fetcher, group, member, scope, payload: PhantomData }
     }
 }
 
@@ -171,17 +155,13 @@ impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
         let Some(handler) = &mut self.handler else { return Step::Done };
         // Fetching can run the dead-letter hook, which may publish during close as a handler may.
         let _scope = Scope::enter(&mut self.scope);
-        let default = if self.fetcher.has_one_partition() { u64::MAX } else { FAIR_PREFETCH };
-        let fetched = match self.fetcher.fetch(self.prefetch.unwrap_or(default), waker) {
-            Ok(fetched) => fetched,
+        let index = match self.fetcher.fetch(u64::MAX, waker) {
+            Ok(index) => index,
             Err(NoRecords::Empty(sleep)) => return Step::Idle(sleep),
             Err(_) => return Step::Done,
         };
-        let batch = Batch::new(&mut self.fetcher, fetched);
-        if let Some(failure) = handler.handle(batch, || self.member.interrupted.load(Relaxed)) {
-            unwind::drop_contained(failure);
-            self.fetcher.group.stop_member(&self.member);
-        }
+        let batch = Batch::new(&mut self.fetcher.partitions[index]);
+        handler.handle(batch, |failure| action_for(failure, &self.group, &self.member));
         Step::Progress
     }
 }

@@ -109,10 +109,7 @@ struct EagerDrop {
 
 impl Ring {
     pub(crate) fn new(config: RingConfig) -> Result<Self, TryReserveError> {
-        let mut pages = PageTable::new(config.layout, config.capacity, config.timestamps)?;
-        if config.single_producer.is_some() {
-            pages.preallocate();
-        }
+        let pages = PageTable::new(&config)?;
         Ok(Self {
             tail: CachePadded::default(),
             limit: CachePadded::new(ClaimLimit::new()),
@@ -163,7 +160,7 @@ impl Ring {
         &self,
         values: &mut impl Values<T>,
         max: u64,
-        timestamp: Timestamp,
+        timestamp: Option<Timestamp>,
     ) -> Option<u64> {
         self.pages.layout().assert_type::<T>();
         assert!(self.single_producer.is_none(), "the ring has a single producer");
@@ -266,7 +263,7 @@ impl Ring {
                 if page.count_published(offset, 1) == 0 {
                     return (offset, None);
                 }
-                match page.timestamp(offset) {
+                match page.timestamps(offset).get(0) {
                     Some(timestamp) if timestamp < time => offset += 1,
                     timestamp => return (offset, timestamp),
                 }
@@ -325,19 +322,18 @@ unsafe fn write<T>(
     first: u64,
     count: u64,
     values: &mut impl Values<T>,
-    timestamp: Timestamp,
+    timestamp: Option<Timestamp>,
 ) {
     page.set_timestamps(first, count, timestamp);
     // SAFETY: Guaranteed by the caller.
     unsafe {
         let slots = page.slots::<T>(first);
-        for index in 0..count {
+        values.store(count, |index, value| {
             let slot = slots.add(index);
-            if let Some(old) = slot.replace(values.take()) {
-                values.keep_displaced(old);
-            }
+            let old = slot.replace(value);
             slot.publish(first + index);
-        }
+            old
+        });
     }
 }
 
@@ -412,7 +408,7 @@ impl<T: 'static> SingleWriter<T> {
         &mut self,
         values: &mut impl Values<T>,
         max: u64,
-        timestamp: Timestamp,
+        timestamp: Option<Timestamp>,
     ) -> Option<u64> {
         // SAFETY: `new` checked the type, and `claim` passes claimed offsets with their page.
         self.claim(max, |page, first, count| unsafe {
@@ -426,7 +422,7 @@ impl<T: 'static> SingleWriter<T> {
     pub(crate) fn push_in_place(
         &mut self,
         fill: &mut Option<impl FnOnce(&mut T)>,
-        timestamp: Timestamp,
+        timestamp: Option<Timestamp>,
     ) -> Option<u64>
     where
         T: Default,

@@ -163,7 +163,7 @@ impl Page {
         while expected != end {
             // SAFETY: At most `remaining` slots are visited, and their headers are initialized.
             let header: &SlotHeader = unsafe { slot.cast().as_ref() };
-            // Acquire: the value is written before it is read or replaced. Pairs with `publish`.
+            // Acquire: the value is written before it is read or dropped. Pairs with `publish`.
             if header.sequence.load(Acquire) | ignore != expected {
                 break;
             }
@@ -185,17 +185,33 @@ impl Page {
         self.count(offset, max, OCCUPIED)
     }
 
-    /// Returns the timestamp of a published record, if the topic has timestamps.
+    /// Returns `true` if every slot has been published since the page was installed at `base`.
+    pub(super) fn is_complete(&self, base: u64) -> bool {
+        // An unpublished slot has a lower sequence word than a published one would, so comparing
+        // sums is enough. A loop without an exit takes half as many instructions as `count`.
+        let (len, stride, mut slot) = (self.len as u64, self.layout.size(), self.slots);
+        let mut sum = 0_u64;
+        for _ in 0..len {
+            // SAFETY: Each slot is visited once, and its header is initialized.
+            let header: &SlotHeader = unsafe { slot.cast().as_ref() };
+            // Acquire: the value is written before it is replaced. Pairs with `publish`.
+            sum = sum.wrapping_add(header.sequence.load(Acquire) | OCCUPIED);
+            // SAFETY: The result is at most one past the end of the allocation.
+            slot = unsafe { slot.add(stride) };
+        }
+        sum == sequence_of(base).wrapping_mul(len).wrapping_add(len * (len - 1))
+    }
+
+    /// Returns the timestamps from that of `offset` to the end of the page.
     #[inline(always)]
-    pub(super) fn timestamp(&self, offset: u64) -> Option<Timestamp> {
-        let nanos = self.timestamps.get(self.index(offset))?;
-        Some(Timestamp::from_nanos(nanos.load(Relaxed)))
+    pub(super) fn timestamps(&self, offset: u64) -> Timestamps<'_> {
+        Timestamps(self.timestamps.get(self.index(offset)..).unwrap_or_default())
     }
 
     /// Stores the timestamp of `count` claimed slots. Publishing a slot publishes its timestamp.
     #[inline(always)]
-    pub(super) fn set_timestamps(&self, offset: u64, count: u64, timestamp: Timestamp) {
-        if !self.timestamps.is_empty() {
+    pub(super) fn set_timestamps(&self, offset: u64, count: u64, timestamp: Option<Timestamp>) {
+        if let Some(timestamp) = timestamp {
             for nanos in &self.timestamps[self.index(offset)..][..count as usize] {
                 nanos.store(timestamp.as_nanos(), Relaxed);
             }
@@ -248,6 +264,17 @@ impl Drop for Page {
         unsafe { self.drop_values() };
         // SAFETY: `new` allocated the slots with this layout.
         unsafe { alloc::dealloc(self.slots.as_ptr(), self.layout.page_layout(self.len)) };
+    }
+}
+
+/// The timestamps of consecutive slots.
+pub(super) struct Timestamps<'a>(&'a [AtomicU64]);
+
+impl Timestamps<'_> {
+    /// Returns the timestamp of a published record, if the topic has timestamps.
+    #[inline(always)]
+    pub(super) fn get(&self, index: u64) -> Option<Timestamp> {
+        self.0.get(index as usize).map(|nanos| Timestamp::from_nanos(nanos.load(Relaxed)))
     }
 }
 
@@ -325,7 +352,7 @@ impl<T> SlotPtr<T> {
     /// The caller must have claimed `offset`, and this slot of it must contain a value.
     #[inline(always)]
     pub(super) unsafe fn publish(&self, offset: u64) {
-        // Release: the value is written before it is read. Pairs with `Page::count`.
+        // Release: the value is written before it is read. Pairs with `Page::count` and `Page::is_complete`.
         self.header().sequence.store(sequence_of(offset), Release);
     }
 

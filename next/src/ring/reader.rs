@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::Ring;
-use super::page::{Page, SlotPtr, UNUSED};
+use super::page::{SlotPtr, Timestamps, UNUSED};
 use super::table::{Missing, PinnedPage};
 use crate::sync::atomic::Ordering::{Release, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
@@ -110,12 +110,18 @@ impl Reader {
         let (page, Range { start, end }) = (self.page.as_deref()?, self.borrowed.clone());
         // SAFETY: The type was checked above.
         let slots = unsafe { page.slots(start) };
-        Some(Records { page, slots, start, len: end - start, values: PhantomData })
+        Some(Records {
+            timestamps: page.timestamps(start),
+            slots,
+            start,
+            len: end - start,
+            values: PhantomData,
+        })
     }
 
     /// Returns the timestamp of a borrowed record, if the topic has timestamps.
     pub(crate) fn timestamp(&self, offset: u64) -> Option<Timestamp> {
-        self.page.as_ref().filter(|_| self.borrowed.contains(&offset))?.timestamp(offset)
+        self.page.as_ref().filter(|_| self.borrowed.contains(&offset))?.timestamps(offset).get(0)
     }
 }
 
@@ -129,7 +135,7 @@ impl Drop for Reader {
 
 /// The records that a [`Reader`] has borrowed.
 pub(crate) struct Records<'a, T> {
-    page: &'a Page,
+    timestamps: Timestamps<'a>,
     slots: SlotPtr<T>,
     start: u64,
     len: u64,
@@ -142,6 +148,11 @@ unsafe impl<T: Sync> Send for Records<'_, T> {}
 unsafe impl<T: Sync> Sync for Records<'_, T> {}
 
 impl<'a, T> Records<'a, T> {
+    #[inline(always)]
+    pub(crate) fn offsets(&self) -> Range<u64> {
+        self.start..self.start + self.len
+    }
+
     /// Returns the value and the timestamp of the record at `offset`, if it is borrowed.
     #[inline(always)]
     pub(crate) fn get(&self, offset: u64) -> Option<(&'a T, Option<Timestamp>)> {
@@ -152,6 +163,6 @@ impl<'a, T> Records<'a, T> {
         // SAFETY: `fetch` saw this record published on this page. The reader's pin and hazard
         // offset protect it (ring invariants 3 and 4), and changing either needs `&mut Reader`.
         let value = unsafe { self.slots.add(index).get() };
-        Some((value, self.page.timestamp(offset)))
+        Some((value, self.timestamps.get(index)))
     }
 }

@@ -26,6 +26,7 @@ use std::collections::TryReserveError;
 use std::ops::Deref;
 use std::ptr::{self, NonNull};
 
+use super::RingConfig;
 use super::page::{Page, SlotLayout, UNUSED};
 use crate::sync::atomic::AtomicPtr;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
@@ -40,6 +41,8 @@ pub(super) struct PageTable {
     shift: u32,
     layout: SlotLayout,
     timestamps: bool,
+    /// A single producer publishes every slot of a page before it replaces that page.
+    single_producer: bool,
     spares: Spares,
 }
 
@@ -51,24 +54,23 @@ pub(super) enum Missing {
 }
 
 impl PageTable {
-    pub(super) fn new(
-        layout: SlotLayout,
-        capacity: usize,
-        timestamps: bool,
-    ) -> Result<Self, TryReserveError> {
+    pub(super) fn new(config: &RingConfig) -> Result<Self, TryReserveError> {
+        let RingConfig { layout, capacity, timestamps, .. } = *config;
         let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, MAX_PAGE_SLOTS);
         let shift = capacity.next_power_of_two().min(max_slots).ilog2();
         let len = capacity.div_ceil(1 << shift) + 1;
         let mut entries = Vec::new();
         entries.try_reserve_exact(len)?;
         entries.resize_with(len, || AtomicPtr::new(ptr::null_mut()));
-        Ok(Self { entries: entries.into(), shift, layout, timestamps, spares: Spares::new() })
-    }
-
-    /// Allocates the pages that an empty ring would otherwise allocate as it fills.
-    pub(super) fn preallocate(&mut self) {
-        (0..self.entries.len() as u64).for_each(|number| self.install(number << self.shift));
-        self.spares.put(self.allocate());
+        let (entries, single_producer) = (entries.into(), config.single_producer.is_some());
+        let table =
+            Self { entries, shift, layout, timestamps, single_producer, spares: Spares::new() };
+        if single_producer {
+            // Such a producer often has real-time needs, so its first lap must not allocate.
+            (0..len as u64).for_each(|number| table.install(number << shift));
+            table.spares.put(table.allocate());
+        }
+        Ok(table)
     }
 
     #[inline(always)]
@@ -182,7 +184,7 @@ impl PageTable {
             return false;
         }
         let base = page.base.load(Relaxed);
-        base == UNUSED || page.count_published(base, u64::MAX) == self.page_len()
+        self.single_producer || base == UNUSED || page.is_complete(base)
     }
 
     /// Drops the values on every spare page that is reusable.

@@ -3,80 +3,94 @@
 //! Publishing a value may displace an old one from its slot. The old value is kept here until the
 //! publish is complete, because its destructor is user code (ring invariant 1).
 
-use std::collections::VecDeque;
-use std::mem;
+use std::ptr;
 
 use crate::sync::unwind::drop_contained;
 
-/// A queue of values to publish. The methods run between a claim and its publication, so they must
-/// not allocate, panic or run user code.
+/// A queue of values to publish.
 pub(crate) trait Values<T> {
-    /// Removes the next value. There must be one.
-    fn take(&mut self) -> T;
-
-    /// Keeps the value that the last one taken has displaced.
-    fn keep_displaced(&mut self, old: T);
+    /// Passes the next `count` values to `store` with their indices, and keeps the displaced values
+    /// that it returns. There must be at least `count` values.
+    ///
+    /// This runs between a claim and its publication, so it must not allocate or run user code.
+    fn store(&mut self, count: u64, store: impl FnMut(u64, T) -> Option<T>);
 }
 
 /// One value. After a successful publish the option holds the displaced value, if any.
 impl<T> Values<T> for Option<T> {
     #[inline(always)]
-    fn take(&mut self) -> T {
-        Option::take(self).expect("a value is published once")
-    }
-
-    #[inline(always)]
-    fn keep_displaced(&mut self, old: T) {
-        *self = Some(old);
+    fn store(&mut self, _: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
+        *self = store(0, self.take().expect("a value is published once"));
     }
 }
 
 /// The contents of a caller's vector. Dropping this puts the unpublished values back.
+///
+/// ```text
+/// [ displaced values | moved out | unpublished values ]
+/// 0          displaced        next                  len
+/// ```
 pub(crate) struct ValueBatch<'a, T> {
-    source: &'a mut Vec<T>,
-    /// The unpublished values, followed by the displaced ones. It uses the vector's allocation.
-    queue: VecDeque<T>,
+    /// Its length is zero for as long as this type owns the elements.
+    buffer: &'a mut Vec<T>,
     displaced: usize,
+    next: usize,
+    len: usize,
 }
 
 impl<'a, T> ValueBatch<'a, T> {
     #[inline]
-    pub(crate) fn new(source: &'a mut Vec<T>) -> Self {
-        Self { queue: mem::take(source).into(), source, displaced: 0 }
+    pub(crate) fn new(buffer: &'a mut Vec<T>) -> Self {
+        let len = buffer.len();
+        // SAFETY: Shortening a vector is always valid. This type now owns the elements.
+        unsafe { buffer.set_len(0) };
+        Self { buffer, displaced: 0, next: 0, len }
     }
 
     /// Drops the displaced values, and returns the next value with the number of values left.
     #[inline]
     pub(crate) fn peek(&mut self) -> Option<(&T, u64)> {
         self.drop_displaced();
-        Some((self.queue.front()?, self.queue.len() as u64))
+        // SAFETY: The elements from `next` to `len` are initialized.
+        let next = (self.next < self.len).then(|| unsafe { &*self.buffer.as_ptr().add(self.next) });
+        Some((next?, (self.len - self.next) as u64))
     }
 
     #[inline]
     fn drop_displaced(&mut self) {
-        for _ in 0..mem::take(&mut self.displaced) {
-            drop_contained(self.queue.pop_back());
+        for index in 0..std::mem::take(&mut self.displaced) {
+            // SAFETY: The element is a displaced value, which this type no longer counts.
+            drop_contained(unsafe { self.buffer.as_ptr().add(index).read() });
         }
     }
 }
 
 impl<T> Values<T> for ValueBatch<'_, T> {
     #[inline(always)]
-    fn take(&mut self) -> T {
-        self.queue.pop_front().expect("no more slots are claimed than there are values")
-    }
-
-    #[inline(always)]
-    fn keep_displaced(&mut self, old: T) {
-        // This does not allocate, because `take` has just freed a place.
-        self.queue.push_back(old);
-        self.displaced += 1;
+    fn store(&mut self, count: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
+        let (elements, first, count) = (self.buffer.as_mut_ptr(), self.next, count as usize);
+        assert!(count <= self.len - first, "more slots were claimed than there are values");
+        self.next += count;
+        for index in 0..count {
+            // SAFETY: The element is initialized, and is now below `next`, so it is read once.
+            if let Some(old) = store(index as u64, unsafe { elements.add(first + index).read() }) {
+                // SAFETY: No more values are displaced than moved out, so this place is vacant.
+                unsafe { elements.add(self.displaced).write(old) };
+                self.displaced += 1;
+            }
+        }
     }
 }
 
 impl<T> Drop for ValueBatch<'_, T> {
+    #[inline]
     fn drop(&mut self) {
         self.drop_displaced();
-        *self.source = mem::take(&mut self.queue).into();
+        let (elements, unpublished) = (self.buffer.as_mut_ptr(), self.len - self.next);
+        // SAFETY: This moves the initialized elements to the front, and returns them to the vector.
+        unsafe {
+            ptr::copy(elements.add(self.next), elements, unpublished);
+            self.buffer.set_len(unpublished);
+        }
     }
 }

@@ -44,7 +44,7 @@ use crate::types::{LogStart, MemberId};
 use spans::{InFlight, Spans, State};
 
 /// The fencing token of one delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DeliveryId(u64);
 
 /// Which records are eligible for delivery.

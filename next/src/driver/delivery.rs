@@ -1,0 +1,121 @@
+//! The state and the locked operations that a batch and a receipt have in common.
+
+use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
+
+// These atomics only let `settle` take `&self`. They synchronize nothing, so loom need not see them.
+use portable_atomic::{AtomicBool, AtomicU64};
+
+use crate::group::{Action, Group};
+use crate::ring::Reader;
+use crate::types::Position;
+use crate::types::error::SettleError;
+use crate::types::failure::{Disposition, Failure};
+use crate::window::{DeliveryId, Refused};
+
+/// Consecutive records that a member has acquired.
+pub(super) struct Delivery {
+    pub(super) partition: u32,
+    id: DeliveryId,
+    pub(super) offsets: Range<u64>,
+    /// Whether some records may still need settling.
+    is_open: AtomicBool,
+    /// The end of the records that no nack has given back.
+    kept_end: AtomicU64,
+}
+
+impl Delivery {
+    /// Returns a delivery without records.
+    pub(super) fn new(partition: u32) -> Self {
+        let (is_open, kept_end) = (AtomicBool::new(false), AtomicU64::new(0));
+        Self { partition, id: DeliveryId::default(), offsets: 0..0, is_open, kept_end }
+    }
+
+    /// Starts over with newly acquired records.
+    #[inline(always)]
+    pub(super) fn open(&mut self, id: DeliveryId, offsets: Range<u64>) {
+        (*self.is_open.get_mut(), *self.kept_end.get_mut()) = (true, offsets.end);
+        (self.id, self.offsets) = (id, offsets);
+    }
+
+    /// Records that nothing is left to settle.
+    #[inline(always)]
+    pub(super) fn close(&self) {
+        self.is_open.store(false, Relaxed);
+    }
+
+    #[inline(always)]
+    pub(super) fn kept_end(&self) -> u64 {
+        self.kept_end.load(Relaxed)
+    }
+
+    /// Settles records under the lock. Returns `false` if the member should give the rest back.
+    #[inline(never)]
+    pub(super) fn settle(
+        &self,
+        group: &Group,
+        reader: Option<&Reader>,
+        offsets: Range<u64>,
+        action: Action,
+    ) -> Result<bool, SettleError> {
+        let last = Position { partition: self.partition, offset: offsets.end - 1 };
+        let is_nack = matches!(&action, Action::Fail(f) if f.disposition() != Disposition::Reject);
+        match group.settle(self.partition, self.id, offsets, action, reader) {
+            Ok(settled) => {
+                self.is_open.fetch_and(settled.has_remaining, Relaxed);
+                if is_nack {
+                    self.kept_end.fetch_min(last.offset + 1, Relaxed);
+                }
+                Ok(settled.has_remaining && !settled.interrupted)
+            }
+            Err(Refused::Fenced) if self.is_open.load(Relaxed) => Err(SettleError::Fenced),
+            Err(Refused::Fenced) if last.offset >= self.kept_end.load(Relaxed) => {
+                Err(SettleError::Fenced)
+            }
+            Err(_) => Err(group.not_in_flight(last)),
+        }
+    }
+
+    /// Applies `action` to all records that are not settled yet.
+    #[inline(always)]
+    pub(super) fn settle_rest(
+        &self,
+        group: &Group,
+        reader: Option<&Reader>,
+        action: Action,
+    ) -> Result<(), SettleError> {
+        if !self.is_open.load(Relaxed) {
+            return Ok(());
+        }
+        let is_final = !matches!(action, Action::Extend(_));
+        let result = self.settle(group, reader, self.offsets.clone(), action);
+        if is_final {
+            self.close();
+        }
+        result.map(drop)
+    }
+
+    /// Returns `offset + 1` if `offset` is part of the delivery.
+    #[inline(always)]
+    pub(super) fn end_after(&self, group: &Group, offset: u64) -> Result<u64, SettleError> {
+        match self.offsets.contains(&offset) {
+            true => Ok(offset + 1),
+            false => Err(group.not_in_flight(Position { partition: self.partition, offset })),
+        }
+    }
+
+    /// Nacks the records that are not settled, because their batch or receipt is being dropped.
+    #[inline(always)]
+    pub(super) fn abandon(&self, group: &Group, reader: Option<&Reader>) {
+        if self.is_open.load(Relaxed) {
+            self.nack_unsettled(group, reader);
+        }
+    }
+
+    #[cold]
+    fn nack_unsettled(&self, group: &Group, reader: Option<&Reader>) {
+        let failure =
+            Failure::internal("Unsettled", "the record was dropped without being settled");
+        let _ = self.settle_rest(group, reader, Action::Fail(failure));
+    }
+}
