@@ -70,15 +70,16 @@ impl WaitList {
         self.first.store(first.wrapping_add(1), Relaxed);
         self.entries.read(|entries| {
             for entry in entries.iter_from(first) {
-                let generation = entry.generation.load(Relaxed);
+                // Acquire: the waker sees what the waiter did before this arming, even if the
+                // caller has not synchronized with it, and the decrement below follows the waiter's
+                // increment. Pairs with `Registration::replace_generation`.
+                let generation = entry.generation.load(Acquire);
                 if generation == DISARMED {
                     continue;
                 }
                 unwind::contain(|| entry.waker.wake_by_ref());
                 preemption_point();
-                // Acquire: the decrement follows the waiter's increment. Pairs with
-                // `Registration::replace_generation`.
-                if entry.generation.compare_exchange(generation, DISARMED, Acquire, Relaxed).is_ok()
+                if entry.generation.compare_exchange(generation, DISARMED, Relaxed, Relaxed).is_ok()
                 {
                     self.armed.fetch_sub(1, Relaxed);
                 }
@@ -112,7 +113,8 @@ impl Registration {
     }
 
     fn replace_generation(&self, generation: u64) {
-        // Release: the increment in `arm` precedes its decrement. Pairs with `wake_armed`.
+        // Release: a thread that sees this arming also sees the increment in `arm`, and the waker
+        // that the entry forwards to. Pairs with `wake_armed`.
         if self.entry.generation.swap(generation, Release) != DISARMED {
             self.list.armed.fetch_sub(1, Relaxed);
         }
