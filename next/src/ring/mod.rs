@@ -374,6 +374,9 @@ impl<T: 'static> SingleWriter<T> {
     #[cold]
     fn turn_page(&mut self) -> Option<()> {
         let pages = &self.ring.pages;
+        // Installing a page removes records. Either a join or a seek sees the tail that allows
+        // this, or this thread sees that the limit is invalid. Pairs with `invalidate_limit`.
+        self.barrier.light();
         self.ring.limit.available(self.tail)?;
         pages.install(self.tail);
         self.page = pages.find(self.tail).expect("only this writer replaces pages").into();
