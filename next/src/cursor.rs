@@ -169,7 +169,8 @@ impl Cursor {
         }
         let end = first + reader.fetch(first, max)?;
         if end > first {
-            self.batch_end.store(end, Relaxed);
+            // Release: a thread that sees this end also sees the earlier acks. Pairs with `batch`.
+            self.batch_end.store(end, Release);
             if let Some(now) = now() {
                 self.batch_time.store(now.as_nanos(), Relaxed);
             }
@@ -294,7 +295,9 @@ impl Cursor {
     /// Returns the offsets in flight on the fast path, which start at the committed offset.
     fn batch(&self, word: u64) -> Range<u64> {
         let committed = word >> SHIFT;
-        committed..if word & BUSY == 0 { committed } else { self.batch_end.load(Relaxed) }
+        // Acquire: if this is the end of a later batch, `fast_path_view` then sees the acks that
+        // preceded it. Pairs with `try_acquire`.
+        committed..if word & BUSY == 0 { committed } else { self.batch_end.load(Acquire) }
     }
 
     fn resume(&self, window: &mut Window, (id, member): (DeliveryId, MemberId), batch: Range<u64>) {
