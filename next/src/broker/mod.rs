@@ -6,6 +6,8 @@ mod context;
 pub(crate) mod group;
 pub(crate) mod presets;
 mod publish;
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests;
 pub(crate) mod topic;
 mod topic_state;
 
@@ -125,6 +127,22 @@ impl Broker {
     ///
     /// Returns [`Error::TopicExists`] if the name is taken, [`Error::InvalidConfig`] for an empty
     /// name or a bad setting, and [`Error::Closed`] if the broker is closing.
+    ///
+    /// # Payload types
+    ///
+    /// Any thread may drop a payload, so its type must be `Send`:
+    ///
+    /// ```compile_fail,E0277
+    /// # use ringlog::{Broker, TopicConfig};
+    /// Broker::new().create_topic("guards", TopicConfig::<std::sync::MutexGuard<u8>>::new());
+    /// ```
+    ///
+    /// Several groups may borrow a payload at once, so its type must be `Sync`:
+    ///
+    /// ```compile_fail,E0277
+    /// # use ringlog::{Broker, TopicConfig};
+    /// Broker::new().create_topic("cells", TopicConfig::<std::cell::Cell<u8>>::new());
+    /// ```
     pub fn create_topic<T: Send + Sync + 'static>(
         &self,
         name: &str,

@@ -1,0 +1,71 @@
+//! Tests that need the crate's count of the locks that a thread has taken.
+
+use std::io;
+use std::sync::mpsc;
+use std::task::Waker;
+
+use super::Broker;
+use super::config::{GroupConfig, MemberConfig, TopicConfig};
+use super::topic::Topic;
+use crate::executor::{Executor, Step, Task};
+use crate::sync::LOCKS_TAKEN;
+
+const CAPACITY: usize = 300;
+
+struct SendTask(mpsc::Sender<Task>);
+
+impl Executor for SendTask {
+    fn spawn(&self, task: Task) -> io::Result<()> {
+        self.0.send(task).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+/// Delivers what `publish` produces to a consumer and to both kinds of handler, for many laps.
+#[track_caller]
+fn assert_takes_no_lock(topic: &Topic<u64>, mut publish: impl FnMut(u64)) {
+    let groups =
+        ["pull", "record", "batch"].map(|n| topic.group(n, GroupConfig::latest()).unwrap());
+    let (sender, tasks) = mpsc::channel();
+    let member = MemberConfig::new("m").executor(SendTask(sender));
+    let mut consumer = groups[0].consumer("m").unwrap();
+    groups[1].subscribe(member.clone(), |_| Ok(())).unwrap();
+    groups[2].subscribe_batch(member, |_| Ok(())).unwrap();
+    let mut tasks: Vec<_> = tasks.try_iter().collect();
+    let waker = Waker::noop().clone();
+    let mut locks_in = |rounds| {
+        let before = LOCKS_TAKEN.get();
+        for value in 0..rounds {
+            publish(value);
+            while let Ok(batch) = consumer.try_recv(2) {
+                batch.ack().unwrap();
+            }
+            for task in &mut tasks {
+                while task.poll(Some(&waker)) == Step::Progress {}
+            }
+        }
+        LOCKS_TAKEN.get() - before
+    };
+    assert!(locks_in(1) > 0, "the first receive enters the fast path under the lock");
+    assert_eq!(locks_in(10 * CAPACITY as u64), 0);
+    for stats in groups.map(|group| group.stats()) {
+        assert!(stats.lag == 0 && stats.counters.acked > 10 * CAPACITY as u64);
+    }
+}
+
+#[test]
+#[cfg_attr(miri, ignore = "too slow")]
+fn healthy_publish_and_delivery_take_no_lock() {
+    let (broker, config) = (Broker::new(), TopicConfig::<u64>::new().capacity(CAPACITY));
+
+    let topic = broker.create_topic("single", config.clone()).unwrap();
+    assert_takes_no_lock(&topic, |value| assert!(topic.publish(value).is_ok()));
+
+    let topic = broker.create_topic("batch", config.clone()).unwrap();
+    assert_takes_no_lock(&topic, |value| topic.publish_batch(&mut vec![value; 3]).unwrap());
+
+    let topic = broker.create_topic("keyed", config.clone().partitions(2).key(|v| v)).unwrap();
+    assert_takes_no_lock(&topic, |value| assert!(topic.publish(value).is_ok()));
+
+    let (topic, mut producer) = broker.create_single_producer("producer", config).unwrap();
+    assert_takes_no_lock(&topic, |value| assert!(producer.publish(value).is_ok()));
+}

@@ -1,0 +1,487 @@
+//! Tests that need a global allocator, signals, a seccomp filter or a process without other threads.
+#![cfg(all(target_os = "linux", not(miri), not(ringlog_loom)))]
+
+use std::alloc::{GlobalAlloc, Layout, System};
+use std::cell::Cell;
+use std::os::unix::process::ExitStatusExt;
+use std::os::unix::thread::JoinHandleExt;
+use std::process::{Command, Output};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize};
+use std::sync::{Arc, OnceLock, mpsc};
+use std::task::Waker;
+use std::time::Duration;
+use std::{env, fs, io, thread};
+
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
+use ringlog::executor::{Executor, Step, Task};
+use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
+use ringlog::time::{Clock, ManualClock, Timestamp};
+use ringlog::{Broker, GroupConfig, PublishError, StartAt, Topic, TopicConfig};
+
+/// Runs the calling test again in a child process, which calls `body` and has 60 seconds to do so.
+fn run_in_child(body: impl FnOnce()) -> Output {
+    const IS_CHILD: &str = "RINGLOG_TEST_CHILD";
+    if env::var_os(IS_CHILD).is_some() {
+        // SAFETY: `alarm` has no preconditions.
+        unsafe { libc::alarm(60) };
+        body();
+        println!("the child has finished");
+        std::process::exit(0);
+    }
+    let test = thread::current().name().expect("a test thread has the test's name").to_owned();
+    let mut child = Command::new(env::current_exe().unwrap());
+    child.args([&test, "--exact", "--nocapture"]).env(IS_CHILD, "1").output().unwrap()
+}
+
+fn isolated(body: impl FnOnce()) {
+    let Output { status, stdout, stderr } = run_in_child(body);
+    let finished = String::from_utf8_lossy(&stdout).contains("the child has finished");
+    assert!(status.success() && finished, "{status}\n{}", String::from_utf8_lossy(&stderr));
+}
+
+/// Counts the allocations of each thread, and can call a hook before each of them.
+struct Allocator;
+
+#[global_allocator]
+static ALLOCATOR: Allocator = Allocator;
+
+thread_local! {
+    static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
+    static HOOK: Cell<Option<fn(Layout)>> = const { Cell::new(None) };
+    static IN_SYSTEM_ALLOCATOR: AtomicBool = const { AtomicBool::new(false) };
+}
+
+fn in_system_allocator<R>(call: impl FnOnce() -> R) -> R {
+    IN_SYSTEM_ALLOCATOR.with(|flag| flag.store(true, SeqCst));
+    let result = call();
+    IN_SYSTEM_ALLOCATOR.with(|flag| flag.store(false, SeqCst));
+    result
+}
+
+// SAFETY: Both methods forward to the system allocator.
+unsafe impl GlobalAlloc for Allocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        if let Some(hook) = HOOK.take() {
+            hook(layout);
+            HOOK.set(Some(hook));
+        }
+        // SAFETY: The caller upholds the same contract.
+        in_system_allocator(|| unsafe { System.alloc(layout) })
+    }
+
+    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        // SAFETY: The caller upholds the same contract.
+        in_system_allocator(|| unsafe { System.dealloc(pointer, layout) });
+    }
+}
+
+mod allocation {
+    use super::*;
+
+    const CAPACITY: u64 = 600;
+
+    fn config() -> TopicConfig<u64> {
+        TopicConfig::new().capacity(CAPACITY as usize)
+    }
+
+    struct SendTask(mpsc::Sender<Task>);
+
+    impl Executor for SendTask {
+        fn spawn(&self, task: Task) -> io::Result<()> {
+            self.0.send(task).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        }
+    }
+
+    /// Delivers what `publish` produces to a consumer and to both kinds of handler, for many laps.
+    #[track_caller]
+    fn assert_allocates_nothing(topic: &Topic<u64>, mut publish: impl FnMut(u64)) {
+        let groups =
+            ["pull", "record", "batch"].map(|n| topic.group(n, GroupConfig::latest()).unwrap());
+        let (sender, tasks) = mpsc::channel();
+        let member = MemberConfig::new("m").executor(SendTask(sender));
+        let mut consumer = groups[0].consumer("m").unwrap();
+        groups[1].subscribe(member.clone(), |_| Ok(())).unwrap();
+        groups[2].subscribe_batch(member, |_| Ok(())).unwrap();
+        let mut tasks: Vec<_> = tasks.try_iter().collect();
+        let waker = Waker::noop().clone();
+        let mut allocations_in = |rounds| {
+            let before = ALLOCATIONS.get();
+            for value in 0..rounds {
+                publish(value);
+                consumer.recv(1).unwrap().ack().unwrap();
+                while let Ok(batch) = consumer.try_recv(64) {
+                    batch.iter().for_each(|record| batch.settle(record.offset(), Ok(())).unwrap());
+                }
+                for task in &mut tasks {
+                    while task.poll(Some(&waker)) == Step::Progress {}
+                }
+            }
+            ALLOCATIONS.get() - before
+        };
+        assert!(allocations_in(6 * CAPACITY) > 0, "the warm-up allocates");
+        assert_eq!(allocations_in(20 * CAPACITY), 0);
+        for stats in groups.map(|group| group.stats()) {
+            assert!(stats.lag == 0 && stats.counters.acked >= 26 * CAPACITY);
+        }
+    }
+
+    #[test]
+    fn healthy_publish_and_delivery_allocate_nothing() {
+        isolated(|| {
+            let broker = Broker::new();
+            let topic = broker.create_topic("single", config()).unwrap();
+            assert_allocates_nothing(&topic, |value| assert!(topic.publish(value).is_ok()));
+
+            let (topic, mut values) = (broker.create_topic("batch", config()).unwrap(), Vec::new());
+            assert_allocates_nothing(&topic, |value| {
+                values.extend([value; 3]);
+                topic.publish_batch(&mut values).unwrap();
+            });
+
+            let topic = broker.create_topic("keyed", config().partitions(2).key(|v| v)).unwrap();
+            assert_allocates_nothing(&topic, |value| assert!(topic.publish(value).is_ok()));
+
+            let (topic, mut producer) = broker.create_single_producer("one", config()).unwrap();
+            assert_allocates_nothing(&topic, |value| assert!(producer.publish(value).is_ok()));
+        });
+    }
+
+    #[test]
+    fn single_producer_allocates_nothing_from_its_first_publish() {
+        isolated(|| {
+            let broker = Broker::new();
+            let (topic, mut producer) = broker.create_single_producer("t", config()).unwrap();
+            topic.group("g", GroupConfig::earliest()).unwrap();
+            let before = ALLOCATIONS.get();
+            (0..CAPACITY).for_each(|value| assert!(producer.publish(value).is_ok()));
+            assert_eq!(ALLOCATIONS.get(), before);
+        });
+    }
+
+    #[test]
+    fn allocator_that_publishes_during_page_allocation_gets_its_own_offsets() {
+        static TOPIC: OnceLock<Topic<u64>> = OnceLock::new();
+        static NEXT: AtomicUsize = AtomicUsize::new(0);
+        static NESTED: AtomicUsize = AtomicUsize::new(0);
+
+        fn publish() -> (u64, u64) {
+            let value = NEXT.fetch_add(1, SeqCst) as u64;
+            (TOPIC.get().unwrap().try_publish(value).unwrap().offset, value)
+        }
+
+        let broker = Broker::new();
+        let topic = TOPIC.get_or_init(|| broker.create_topic("t", TopicConfig::new()).unwrap());
+        let mut consumer = topic.group("g", GroupConfig::latest()).unwrap().consumer("m").unwrap();
+        let mut published = Vec::with_capacity(1_000);
+        HOOK.set(Some(|layout| {
+            // Only the slots of a page are this large. Every other call fills more than that page.
+            if layout.size() >= 4096 {
+                for _ in 0..[1, 300][NESTED.fetch_add(1, SeqCst) % 2] {
+                    publish();
+                }
+            }
+        }));
+        published.extend((0..1_000).map(|_| publish()));
+        HOOK.set(None);
+
+        let mut values = Vec::new();
+        while let Ok(batch) = consumer.try_recv(usize::MAX) {
+            values.extend(batch.iter().map(|record| *record));
+            batch.ack().unwrap();
+        }
+        assert!(NESTED.load(SeqCst) >= 2);
+        assert!(published.iter().all(|&(offset, value)| values[offset as usize] == value));
+        values.sort_unstable();
+        assert_eq!(values, Vec::from_iter(0..NEXT.load(SeqCst) as u64));
+    }
+}
+
+mod suspension {
+    use super::*;
+
+    const RUNNING: u8 = 0;
+    const SUSPENDED: u8 = 1;
+    const DECLINED: u8 = 2;
+    const RESUMING: u8 = 3;
+    static STATE: AtomicU8 = AtomicU8::new(RUNNING);
+
+    fn wait_until(condition: impl Fn(u8) -> bool) {
+        while !condition(STATE.load(SeqCst)) {
+            // A sleep gives the core up for a shorter time than a yield does on a busy machine.
+            thread::sleep(Duration::from_micros(1));
+        }
+    }
+
+    extern "C" fn suspend(_: libc::c_int) {
+        // SAFETY: The pointer refers to this thread's `errno`.
+        let errno = unsafe { *libc::__errno_location() };
+        // The system allocator has locks of its own, which are not under test.
+        let declines = IN_SYSTEM_ALLOCATOR.with(|flag| flag.load(SeqCst));
+        STATE.store(if declines { DECLINED } else { SUSPENDED }, SeqCst);
+        wait_until(|state| state == RESUMING);
+        STATE.store(RUNNING, SeqCst);
+        // SAFETY: As above.
+        unsafe { *libc::__errno_location() = errno };
+    }
+
+    /// Repeats `work` on a thread, suspends that thread at arbitrary instructions, and calls `probe`
+    /// each time. If `probe` blocks, the process's alarm fails the test.
+    fn while_suspended(mut work: impl FnMut() + Send + 'static, mut probe: impl FnMut()) {
+        // SAFETY: The handler only uses atomics and sleeps, which is safe in a signal handler.
+        unsafe { libc::signal(libc::SIGUSR1, suspend as extern "C" fn(_) as libc::sighandler_t) };
+        let (done, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let worker = thread::spawn({
+            let (done, calls) = (done.clone(), calls.clone());
+            move || {
+                while !done.load(SeqCst) {
+                    work();
+                    calls.fetch_add(1, SeqCst);
+                }
+            }
+        });
+        let mut probes = 0;
+        while probes < 150 {
+            // Let the thread move on, so that it is not suspended at the same instruction again.
+            let before = calls.load(SeqCst);
+            wait_until(|_| calls.load(SeqCst) > before);
+            // SAFETY: The thread has not been joined.
+            assert_eq!(unsafe { libc::pthread_kill(worker.as_pthread_t() as _, libc::SIGUSR1) }, 0);
+            wait_until(|state| state != RUNNING);
+            if STATE.load(SeqCst) == SUSPENDED {
+                probe();
+                probes += 1;
+            }
+            STATE.store(RESUMING, SeqCst);
+            wait_until(|state| state == RUNNING);
+        }
+        done.store(true, SeqCst);
+        worker.join().unwrap();
+    }
+
+    #[test]
+    fn try_publish_succeeds_while_another_publisher_is_suspended() {
+        isolated(|| {
+            for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
+                let broker = Broker::new();
+                let config = TopicConfig::new().capacity(4).retention(retention);
+                let topic = broker.create_topic("t", config).unwrap();
+                let publish = move || assert!(topic.try_publish(Box::new(0)).is_ok());
+                // The probe laps the ring, and so passes any slot that the other thread has claimed.
+                while_suspended(publish.clone(), || (0..20).for_each(|_| publish()));
+            }
+        });
+    }
+
+    #[test]
+    fn try_publish_returns_while_a_waiting_publisher_is_suspended() {
+        isolated(|| {
+            let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
+            let topic = broker.create_topic("t", TopicConfig::new().capacity(1)).unwrap();
+            topic.group("idle", GroupConfig::earliest()).unwrap();
+            topic.publish(0).unwrap();
+            let other = topic.clone();
+            while_suspended(
+                move || assert!(other.publish_timeout(1, Duration::from_nanos(1)).is_err()),
+                || assert!(matches!(topic.try_publish(2), Err(PublishError::Full { .. }))),
+            );
+        });
+    }
+
+    #[test]
+    fn try_publish_succeeds_while_a_consumer_is_suspended_on_its_way_to_sleep() {
+        fn sleeper(topic: &Topic<u64>) -> impl FnMut() + Send + use<> {
+            let group = topic.group("g", GroupConfig::earliest()).unwrap();
+            // A new consumer registers its waker, arms it and deregisters it.
+            move || {
+                let member = MemberConfig::new("m").wait_strategy(WaitStrategy::Park);
+                let mut consumer = group.consumer(member).unwrap();
+                for _ in 0..4 {
+                    if let Ok(batch) = consumer.recv_timeout(64, Duration::ZERO) {
+                        batch.ack().unwrap();
+                    }
+                }
+            }
+        }
+        isolated(|| {
+            let (broker, config) = (Broker::new(), TopicConfig::new().capacity(16));
+            let topic = broker.create_topic("multi", config.clone()).unwrap();
+            while_suspended(sleeper(&topic), || assert!(topic.try_publish(1).is_ok()));
+            let (topic, mut producer) = broker.create_single_producer("single", config).unwrap();
+            while_suspended(sleeper(&topic), || assert!(producer.try_publish(1).is_ok()));
+        });
+    }
+}
+
+mod seccomp {
+    use super::*;
+
+    /// Makes the kernel kill the process if this thread, or one that it starts, calls `membarrier`.
+    fn forbid_membarrier() {
+        use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W, c_ulong};
+
+        let step = |code: u32, k, jf| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+        let mut filter = [
+            step(BPF_LD | BPF_W | BPF_ABS, 0, 0),
+            step(BPF_JMP | BPF_JEQ, libc::SYS_membarrier as u32, 1),
+            step(BPF_RET, libc::SECCOMP_RET_KILL_PROCESS, 0),
+            step(BPF_RET, libc::SECCOMP_RET_ALLOW, 0),
+        ];
+        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+        let (off, on, mode): (c_ulong, c_ulong, c_ulong) = (0, 1, libc::SECCOMP_MODE_FILTER.into());
+        // SAFETY: The arguments are those that `setrlimit` and `prctl` document.
+        unsafe {
+            libc::setrlimit(libc::RLIMIT_CORE, &libc::rlimit { rlim_cur: 0, rlim_max: 0 });
+            assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, off, off, off), 0);
+            assert_eq!(libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program), 0);
+        }
+    }
+
+    #[test]
+    fn default_topics_and_those_without_membarrier_never_call_it() {
+        isolated(|| {
+            forbid_membarrier();
+            let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
+            let config = TopicConfig::new().capacity(4).block(Duration::MAX);
+            let multi = broker.create_topic("multi", config.clone()).unwrap();
+            let (single, mut producer) =
+                broker.create_single_producer("single", config.without_membarrier()).unwrap();
+            for topic in [&multi, &single] {
+                let group = topic.group("g", GroupConfig::earliest()).unwrap();
+                assert!(group.consumer("pull").unwrap().recv_timeout(1, Duration::ZERO).is_err());
+                group.subscribe("push", |_| Ok(())).unwrap();
+                group.replay(StartAt::Earliest).unwrap();
+            }
+            for value in 0..100 {
+                multi.publish(value).unwrap();
+                producer.publish(value).unwrap();
+            }
+            assert!(broker.close_timeout(Duration::MAX).is_drained());
+        });
+    }
+
+    // This also shows that the filter works.
+    #[test]
+    fn single_producer_topic_registers_membarrier_when_it_is_created() {
+        let output = run_in_child(|| {
+            forbid_membarrier();
+            let broker = Broker::new();
+            let created = broker.create_single_producer("t", TopicConfig::<u8>::new());
+            std::mem::forget((broker, created));
+        });
+        assert_eq!(output.status.signal(), Some(libc::SIGSYS), "{output:?}");
+    }
+
+    #[test]
+    fn single_producer_never_calls_membarrier_to_publish() {
+        isolated(|| {
+            let broker = Broker::new();
+            let config = TopicConfig::new().capacity(4).block(Duration::MAX);
+            let (topic, mut producer) = broker.create_single_producer("t", config).unwrap();
+            topic.subscribe(|_| Ok(())).unwrap();
+            let publisher = thread::spawn(move || {
+                forbid_membarrier();
+                (0..100).for_each(|value| assert!(producer.publish(value).is_ok()));
+            });
+            publisher.join().unwrap();
+        });
+    }
+}
+
+mod idle {
+    use super::*;
+
+    /// A clock and an offset store that count the calls that they receive.
+    #[derive(Clone, Default)]
+    struct Counting {
+        clock: ManualClock,
+        calls: Arc<AtomicUsize>,
+    }
+
+    impl Counting {
+        fn count<R>(&self, result: R) -> R {
+            self.calls.fetch_add(1, SeqCst);
+            result
+        }
+    }
+
+    impl Clock for Counting {
+        fn now(&self) -> Timestamp {
+            self.count(self.clock.now())
+        }
+
+        fn wake_at(&self, deadline: Timestamp, waker: &Waker) -> Option<Duration> {
+            self.count(self.clock.wake_at(deadline, waker))
+        }
+
+        // Every thread calls this before it sleeps, so this counts wake-ups.
+        fn simulate_wait(&self, _: Timestamp) -> bool {
+            self.count(false)
+        }
+    }
+
+    impl OffsetStore for Counting {
+        fn load(&self, _: &OffsetKey) -> Result<Option<StoredOffset>, StoreError> {
+            self.count(Ok(None))
+        }
+
+        fn save(&self, _: &OffsetKey, _: StoredOffset) -> Result<(), StoreError> {
+            self.count(Ok(()))
+        }
+    }
+
+    /// Waits until all other threads are asleep, and returns the number of calls.
+    fn calls_when_asleep(counting: &Counting) -> usize {
+        let awake_threads = || {
+            let tasks = fs::read_dir("/proc/self/task").unwrap();
+            let stats = tasks.map(|task| fs::read_to_string(task.unwrap().path().join("stat")));
+            stats.filter(|stat| !stat.as_ref().unwrap().contains(") S ")).count()
+        };
+        loop {
+            // One scan can miss a thread that another one wakes, but the latter then counts a call.
+            let calls = counting.calls.load(SeqCst);
+            if awake_threads() == 1 && awake_threads() == 1 && counting.calls.load(SeqCst) == calls
+            {
+                return calls;
+            }
+            thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn idle_groups_with_leases_and_a_store_read_no_clock_and_wake_no_thread() {
+        isolated(|| {
+            let (counting, lease) = (Counting::default(), Duration::from_secs(1));
+            let config = BrokerConfig::new().clock(counting.clone());
+            let broker = Broker::with_config(config.wait_strategy(WaitStrategy::Park));
+            let topic = broker.create_topic("t", TopicConfig::new()).unwrap();
+            topic.publish(1).unwrap();
+            let config =
+                GroupConfig::new(StartAt::Committed).lease(lease).offset_store(counting.clone());
+            let mut consumers = Vec::new();
+            for index in 0..1_000 {
+                let group = topic.group(&index.to_string(), config.clone()).unwrap();
+                if index < 16 {
+                    group.subscribe("m", |_| Ok(())).unwrap();
+                } else {
+                    let mut consumer = group.consumer("m").unwrap();
+                    consumer.recv(1).unwrap().ack().unwrap();
+                    consumers.push(consumer);
+                }
+            }
+            assert!(broker.drain(Duration::MAX));
+
+            // The timer checks the lease of each group's last delivery once.
+            let busy = calls_when_asleep(&counting);
+            counting.clock.advance(lease);
+            let idle = calls_when_asleep(&counting);
+            assert!(idle > busy);
+
+            for _ in 0..100 {
+                counting.clock.advance(100 * lease);
+                assert_eq!(calls_when_asleep(&counting), idle);
+            }
+        });
+    }
+}
