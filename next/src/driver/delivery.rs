@@ -8,6 +8,7 @@ use portable_atomic::{AtomicBool, AtomicU64};
 
 use crate::group::{Action, Group};
 use crate::ring::Reader;
+use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::error::SettleError;
 use crate::types::failure::{Disposition, Failure};
@@ -85,6 +86,7 @@ impl Delivery {
         action: Action,
     ) -> Result<(), SettleError> {
         if !self.is_open.load(Relaxed) {
+            unwind::drop_contained(action);
             return Ok(());
         }
         let is_final = !matches!(action, Action::Extend(_));

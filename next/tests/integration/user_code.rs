@@ -127,6 +127,24 @@ fn handler_survives_panics_whose_payloads_panic_on_drop() -> TestResult {
 }
 
 #[test]
+fn batch_handler_survives_an_unused_error_that_panics_on_drop() -> TestResult {
+    let (simulator, counts) = (Simulator::new(0), LiveCounts::new(2));
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let (group, errors) = (topic.group("g", GroupConfig::earliest())?, counts.clone());
+    group.subscribe_batch("m", move |batch| {
+        batch.ack_through(batch.offsets().end - 1)?;
+        Err(PanicOnDrop(errors.track(0)).into())
+    })?;
+    for value in 0..2 {
+        topic.publish(value)?;
+        simulator.run_until_idle();
+    }
+    assert_eq!(group.stats().counters.acked, 2);
+    counts.assert_all_dropped_once();
+    Ok(())
+}
+
+#[test]
 fn payloads_that_panic_on_drop_are_dropped_once() -> TestResult {
     for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
         let (simulator, counts) = (Simulator::new(0), LiveCounts::new(60));
