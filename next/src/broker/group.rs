@@ -16,7 +16,6 @@ use crate::driver::push::{self, Handler, PerBatch, PerRecord, PushJob, current_m
 use crate::driver::record::Record;
 use crate::executor::Task;
 use crate::group::{self, Member, MemberKind};
-use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
@@ -366,15 +365,13 @@ impl<T: Send + Sync + 'static> Group<T> {
                 let record = Record { value, topic: &details.topic, position, attempt, timestamp };
                 let Err(failure) = push::call(|| handler(record)) else {
                     succeeded += 1;
-                    unwind::drop_contained(dead_letter);
                     continue;
                 };
                 let (kind, error) = failure.into_parts();
-                unwind::drop_contained(std::mem::replace(&mut details.error, error));
-                (details.kind, details.attempts) = (kind, attempt);
+                (details.kind, details.error, details.attempts) = (kind, error.into(), attempt);
                 details.failed_at = self.inner.runtime().clock.now();
             }
-            unwind::drop_contained(queue.push(dead_letter));
+            drop(queue.push(dead_letter));
         }
         succeeded
     }

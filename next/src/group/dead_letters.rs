@@ -39,7 +39,8 @@ impl DeadLetterQueue {
     /// Builds a dead letter and passes it to the hook. Both run user code, so hold no lock.
     pub(super) fn build(&self, reader: &Reader, details: Details) -> AnyDeadLetter {
         let copy = || (self.config.copy_payload)(reader, details.position.offset);
-        let dead_letter = AnyDeadLetter { payload: unwind::contain(copy).flatten(), details };
+        let payload = unwind::contain(copy).flatten().map(Into::into);
+        let dead_letter = AnyDeadLetter { payload, details };
         if let Some(hook) = &self.config.hook {
             unwind::contain(|| hook(dead_letter.clone()));
         }

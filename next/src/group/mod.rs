@@ -223,7 +223,7 @@ impl Group {
                 timestamp: reader.timestamp(record.offset),
                 attempts: record.attempts,
                 kind,
-                error: error.clone(),
+                error: error.clone().into(),
                 failed_at: self.runtime().clock.now(),
             };
             let dead_letter = self.dead_letters.build(reader, details);
@@ -233,7 +233,7 @@ impl Group {
                 true => self.dead_letters.push(dead_letter),
                 false => Some(dead_letter),
             });
-            unwind::drop_contained(discarded);
+            drop(discarded);
         }
         if own_reader.is_some_and(|mut reader| reader.release()) {
             log.reclaim();

@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use super::Position;
+use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
 
 /// A record that was rejected or that used all of its attempts, with the last error.
@@ -31,14 +32,14 @@ use crate::time::Timestamp;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct DeadLetter<T: ?Sized> {
-    pub(crate) payload: Option<Arc<T>>,
+    pub(crate) payload: Option<ContainedArc<T>>,
     pub(crate) details: Details,
 }
 
 /// A dead letter whose payload type is known only at run time.
 pub(crate) type AnyDeadLetter = DeadLetter<dyn Any + Send + Sync>;
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Details {
     pub(crate) topic: Arc<str>,
     pub(crate) group: Arc<str>,
@@ -46,7 +47,7 @@ pub(crate) struct Details {
     pub(crate) timestamp: Option<Timestamp>,
     pub(crate) attempts: u32,
     pub(crate) kind: &'static str,
-    pub(crate) error: Arc<dyn Error + Send + Sync>,
+    pub(crate) error: ContainedArc<dyn Error + Send + Sync>,
     pub(crate) failed_at: Timestamp,
 }
 
@@ -98,7 +99,9 @@ impl<T: ?Sized> DeadLetter<T> {
 
 impl AnyDeadLetter {
     pub(crate) fn downcast<T: Send + Sync + 'static>(self) -> DeadLetter<T> {
-        let downcast = |payload| Arc::downcast(payload).expect("the group has this payload type");
+        let downcast = |payload: ContainedArc<dyn Any + Send + Sync>| {
+            payload.into_arc().downcast::<T>().expect("the group has this payload type").into()
+        };
         DeadLetter { payload: self.payload.map(downcast), details: self.details }
     }
 }
@@ -127,6 +130,6 @@ impl<T: ?Sized> fmt::Display for DeadLetter<T> {
         let Details { topic, group, position, attempts, kind, error, .. } = &self.details;
         let plural = if *attempts == 1 { "" } else { "s" };
         write!(f, "{topic}/{position} failed in {group} after {attempts} attempt{plural}: ")?;
-        write!(f, "{kind}: {error}")
+        write!(f, "{kind}: {}", &**error)
     }
 }

@@ -167,6 +167,23 @@ fn payloads_that_panic_on_drop_are_dropped_once() -> TestResult {
 }
 
 #[test]
+fn dead_letters_whose_payload_and_error_panic_on_drop_are_dropped_once() -> TestResult {
+    let (simulator, counts) = (Simulator::new(0), LiveCounts::new(6));
+    let topic = simulator.broker().create_topic("t", TopicConfig::<PanicOnDrop>::new())?;
+    let group = topic.group("g", GroupConfig::earliest().dead_letter_capacity(3))?;
+    group.subscribe("m", |record| Err(Failure::reject(record.value().clone())))?;
+    topic.publish_batch(&mut (0..6).map(|id| PanicOnDrop(counts.track(id))).collect())?;
+    simulator.run_until_idle();
+    assert_eq!(group.stats().dead_letters_evicted, 3);
+
+    let redriven = group.redrive(|record| if record.0.id() == 3 { Ok(()) } else { panic!() });
+    assert_eq!((redriven, group.stats().dead_letters), (1, 2));
+    drop((simulator, topic, group));
+    counts.assert_all_dropped_once();
+    Ok(())
+}
+
+#[test]
 fn panicking_clone_and_hook_still_produce_a_dead_letter() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
