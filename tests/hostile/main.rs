@@ -219,7 +219,9 @@ fn deleting_with_everything_in_flight_wakes_everybody_and_gives_every_value_back
             let topic = broker.create_topic("t", TopicConfig::new().capacity(1).block(None)).unwrap();
             let group = topic.group("g", GroupConfig::earliest()).unwrap();
             let deleter = (broker.clone(), topic.clone(), group.clone());
+            let (handler_alive, handler_dropped) = std::sync::mpsc::channel::<()>();
             let handler = move |record: &Record<'_, u64>| {
+                let _owned_by_handler = &handler_alive;
                 if record.offset() == 20 {
                     let (broker, topic, group) = &deleter;
                     match round % 4 {
@@ -241,6 +243,8 @@ fn deleting_with_everything_in_flight_wakes_everybody_and_gives_every_value_back
             let stored: u64 = publishers.into_iter().map(|publisher| publisher.join().unwrap()).sum();
             assert_eq!(topic.end(0), Some(stored));
             broker.close(Some(LONG));
+            // Close does not wait for the member of a deleted group, whose last ack may still be refused.
+            handler_dropped.recv().unwrap_err();
             balanced(&group.stats());
         });
     }
