@@ -87,3 +87,7 @@ pub mod config {
     pub use crate::types::policy::{Assignor, RetentionPolicy};
     pub use crate::wait::WaitStrategy;
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
