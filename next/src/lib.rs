@@ -77,6 +77,12 @@ pub use types::stats::CloseReport;
 pub use types::{Position, message, stats, store};
 pub use wait::CancellationToken;
 
+/// Marks a point at which loom must try switching threads. Only the loom models can call this.
+#[cfg(ringlog_loom)]
+pub fn preemption_point() {
+    sync::preemption_point();
+}
+
 /// Less common settings: brokers, members, partitioners, wait strategies and presets.
 pub mod config {
     pub use crate::broker::config::{BrokerConfig, MemberConfig};

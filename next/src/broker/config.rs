@@ -87,6 +87,12 @@ impl BrokerConfig {
     pub fn close_timeout(self, close_timeout: Duration) -> Self {
         Self { close_timeout, ..self }
     }
+
+    /// Replaces the executor of the timer and of push members, so that a loom model can run them.
+    #[cfg(ringlog_loom)]
+    pub fn executor(self, executor: impl Executor) -> Self {
+        Self { executor: Arc::new(executor), ..self }
+    }
 }
 
 impl Default for BrokerConfig {

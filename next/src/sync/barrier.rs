@@ -133,30 +133,3 @@ mod tests {
         barrier.heavy();
     }
 }
-
-#[cfg(all(test, ringlog_loom))]
-mod loom_tests {
-    use std::sync::Arc;
-
-    use loom::sync::atomic::{AtomicBool, Ordering};
-
-    use super::AsymmetricBarrier;
-
-    #[test]
-    fn one_side_sees_the_other_store() {
-        loom::model(|| {
-            let barrier = AsymmetricBarrier::new(true);
-            let flags = Arc::new([AtomicBool::new(false), AtomicBool::new(false)]);
-            let clone = Arc::clone(&flags);
-            let producer = loom::thread::spawn(move || {
-                clone[0].store(true, Ordering::Relaxed);
-                barrier.light();
-                clone[1].load(Ordering::Relaxed)
-            });
-            flags[1].store(true, Ordering::Relaxed);
-            barrier.heavy();
-            let saw_published = flags[0].load(Ordering::Relaxed);
-            assert!(producer.join().unwrap() || saw_published);
-        });
-    }
-}

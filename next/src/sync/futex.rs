@@ -172,30 +172,3 @@ mod tests {
     futex_tests!(linux, super::super::Futex);
     futex_tests!(portable, super::super::portable::Futex);
 }
-
-#[cfg(all(test, ringlog_loom))]
-mod loom_tests {
-    use std::sync::Arc;
-    use std::sync::atomic::Ordering;
-    use std::time::Duration;
-
-    use super::Futex;
-
-    #[test]
-    fn wait_loses_no_wakeup() {
-        for timeout in [None, Some(Duration::MAX)] {
-            loom::model(move || {
-                let futex = Arc::new(Futex::new(0));
-                let clone = Arc::clone(&futex);
-                let waker = loom::thread::spawn(move || {
-                    clone.store(1, Ordering::Relaxed);
-                    clone.wake_one();
-                });
-                while futex.load(Ordering::Relaxed) == 0 {
-                    futex.wait(0, timeout);
-                }
-                waker.join().unwrap();
-            });
-        }
-    }
-}

@@ -1,0 +1,74 @@
+//! Joins and backward seeks against the claim limit that publishers have cached. No record from the
+//! returned offset on may be lost.
+
+use ringlog::StartAt;
+
+use crate::fixture::{Fixture, Producers, capacity, consume_all};
+use crate::harness::{check, race};
+
+/// Publishes records whose ids are their offsets until the topic is full or the log ends at `end`.
+/// Returns the end of the log.
+fn fill(fixture: &Fixture, from: u64, end: u64) -> u64 {
+    (from..end).find(|&id| fixture.try_publish(id).is_none()).unwrap_or(end)
+}
+
+/// Without groups, publishers cache a limit that they never reach. If `published` is 0, they have
+/// yet to compute it.
+fn join_against_publish(producers: Producers, published: u64) {
+    check(2, 0..=2, move || {
+        let fixture = Fixture::with_producers(producers, capacity(1));
+        fill(&fixture, 0, published);
+        let (end, group) = race(|| fill(&fixture, published, 3), || fixture.group("group"));
+        let start = group.stats().partitions[0].start;
+        assert_eq!(consume_all(&mut group.consumer("first").unwrap()), Vec::from_iter(start..end));
+        start
+    });
+}
+
+#[test]
+fn join_against_multi_producer_scan() {
+    join_against_publish(Producers::Multi, 0);
+}
+
+#[test]
+fn join_against_multi_producer_cached_limit() {
+    join_against_publish(Producers::Multi, 1);
+}
+
+#[test]
+fn join_against_single_producer_scan() {
+    join_against_publish(Producers::Single, 0);
+}
+
+#[test]
+fn join_against_single_producer_cached_limit() {
+    join_against_publish(Producers::Single, 1);
+}
+
+/// The group has committed a full page, so the publisher may replace it unless the seek is first.
+fn seek_against_publish(producers: Producers) {
+    check(2, 1..=3, move || {
+        let fixture = Fixture::with_producers(producers, capacity(2));
+        let (group, mut consumer) = fixture.consumer("group");
+        for id in 0..3 {
+            fixture.publish(id);
+            consume_all(&mut consumer);
+        }
+        let (end, start) = race(|| fill(&fixture, 3, 5), || group.seek(0, StartAt::Earliest));
+        let start = start.unwrap();
+        // A new consumer has no pinned page that could hide an overwrite.
+        drop(consumer);
+        assert_eq!(consume_all(&mut group.consumer("second").unwrap()), Vec::from_iter(start..end));
+        start
+    });
+}
+
+#[test]
+fn backward_seek_against_multi_producer() {
+    seek_against_publish(Producers::Multi);
+}
+
+#[test]
+fn backward_seek_against_single_producer() {
+    seek_against_publish(Producers::Single);
+}

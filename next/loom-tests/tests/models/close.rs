@@ -1,0 +1,81 @@
+//! Closing against publishers and consumers. A record that was accepted is delivered.
+
+use std::time::Duration;
+
+use ringlog::RecvError;
+
+use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
+use crate::harness::{check, race};
+
+fn publish_against_close(producers: Producers) {
+    check(2, [(false, 0, vec![]), (true, 1, vec![1])], move || {
+        let fixture = Fixture::with_producers(producers, capacity(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        // After this publish, the claim limit is cached and allows one more.
+        fixture.publish(0);
+        consume_all(&mut consumer);
+        let (offset, report) = race(|| fixture.try_publish(1), || fixture.broker.close());
+        let ids = consume_all(&mut consumer);
+        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+        (offset.is_some(), report.unacked(), ids)
+    });
+}
+
+#[test]
+fn multi_producer_against_close() {
+    publish_against_close(Producers::Multi);
+}
+
+#[test]
+fn single_producer_against_close() {
+    publish_against_close(Producers::Single);
+}
+
+/// Deleting a topic seals it without the earlier step in which the broker refuses publishes.
+fn publish_against_topic_deletion(producers: Producers) {
+    check(2, [(0, 0), (1, 1), (2, 2)], move || {
+        let fixture = Fixture::with_producers(producers, capacity(2));
+        let group = fixture.group("group");
+        let (accepted, ()) = race(
+            || (0..2).filter_map(|id| fixture.try_publish(id)).count(),
+            || fixture.broker.delete_topic("topic").unwrap(),
+        );
+        (accepted, group.stats().unacked)
+    });
+}
+
+#[test]
+fn multi_producer_against_topic_deletion() {
+    publish_against_topic_deletion(Producers::Multi);
+}
+
+#[test]
+fn single_producer_against_topic_deletion() {
+    publish_against_topic_deletion(Producers::Single);
+}
+
+#[test]
+fn close_waits_for_a_consumer_and_then_wakes_it() {
+    check(2, [(RecvError::Closed.to_string(), true)], || {
+        let fixture = Fixture::new(capacity(1));
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        let receive = || {
+            assert_eq!(consume(consumer.recv(1).unwrap()), [0]);
+            consumer.recv(1).unwrap_err().to_string()
+        };
+        race(receive, || fixture.broker.close_timeout(Duration::MAX).is_drained())
+    });
+}
+
+#[test]
+fn close_waits_for_a_push_member() {
+    check(1, [(1, 0)], || {
+        let fixture = Fixture::new(capacity(1));
+        let _subscription = fixture.group("group").subscribe("first", |_| Ok(())).unwrap();
+        fixture.publish(0);
+        let task = fixture.take_task();
+        let ((), report) = race(|| task.run(), || fixture.broker.close_timeout(Duration::MAX));
+        (report.groups[0].counters.acked, report.running_members.len())
+    });
+}

@@ -1,0 +1,227 @@
+//! A broker with one topic, whose payloads check that they are dropped exactly once.
+//!
+//! The bookkeeping here uses the standard library's types. Loom does not see them, so they add no
+//! synchronization to a model.
+
+use std::sync::{Arc, Mutex, mpsc};
+use std::task::Waker;
+use std::time::Duration;
+use std::{io, iter};
+
+use ringlog::config::{BrokerConfig, WaitStrategy};
+use ringlog::executor::{Executor, Step, Task};
+use ringlog::time::{Clock, Timestamp};
+use ringlog::{
+    Batch, Broker, Consumer, Group, GroupConfig, Producer, PublishError, RetryPolicy, StartAt,
+    Topic, TopicConfig, preemption_point,
+};
+
+use crate::harness::Memory;
+
+pub(crate) const LEASE: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct Payload {
+    id: u64,
+    memory: Memory,
+    live: Arc<Mutex<Vec<u64>>>,
+}
+
+impl Payload {
+    pub(crate) fn id(&self) -> u64 {
+        self.memory.read();
+        assert!(self.live.lock().unwrap().contains(&self.id), "read a dropped payload");
+        self.id
+    }
+}
+
+impl Drop for Payload {
+    fn drop(&mut self) {
+        self.memory.write();
+        let mut live = self.live.lock().unwrap();
+        let index = live.iter().position(|&id| id == self.id).expect("dropped a payload twice");
+        live.remove(index);
+    }
+}
+
+/// The ids of the payloads that have not been dropped.
+#[derive(Default)]
+struct LivePayloads(Arc<Mutex<Vec<u64>>>);
+
+impl Drop for LivePayloads {
+    fn drop(&mut self) {
+        assert_eq!(*self.0.lock().unwrap(), [], "leaked payloads");
+    }
+}
+
+#[derive(Clone, Default)]
+struct ModelClock(Arc<Mutex<Timestamp>>);
+
+impl Clock for ModelClock {
+    fn now(&self) -> Timestamp {
+        *self.0.lock().unwrap()
+    }
+
+    fn wake_at(&self, _: Timestamp, _: &Waker) -> Option<Duration> {
+        panic!("a model must not wait with a timeout, which would hide a lost wake-up");
+    }
+}
+
+/// Passes tasks to the model, which runs them on its own actors.
+struct ModelExecutor(mpsc::Sender<Task>);
+
+impl Executor for ModelExecutor {
+    fn spawn(&self, task: Task) -> io::Result<()> {
+        self.0.send(task).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Producers {
+    Multi,
+    Single,
+}
+
+/// Returns the settings of a topic whose publishers wait without a timeout.
+pub(crate) fn capacity(capacity: usize) -> TopicConfig<Payload> {
+    TopicConfig::new().capacity(capacity).block(Duration::MAX)
+}
+
+/// Returns the settings of a group that retries at once, and reads the payload of a dead letter.
+pub(crate) fn start_at(start: StartAt) -> GroupConfig<Payload> {
+    let read = |payload: &Payload| {
+        preemption_point();
+        payload.id();
+        None
+    };
+    GroupConfig::with_payload_copy(start, read).retry(RetryPolicy::immediate(5))
+}
+
+pub(crate) struct Fixture {
+    pub(crate) topic: Topic<Payload>,
+    producer: Option<Mutex<Producer<Payload>>>,
+    tasks: Mutex<mpsc::Receiver<Task>>,
+    pub(crate) broker: Broker,
+    clock: ModelClock,
+    /// Declared last, so that it is dropped after the topic.
+    live: LivePayloads,
+}
+
+impl Fixture {
+    pub(crate) fn new(config: TopicConfig<Payload>) -> Self {
+        Self::with_producers(Producers::Multi, config)
+    }
+
+    pub(crate) fn with_producers(producers: Producers, config: TopicConfig<Payload>) -> Self {
+        let (clock, (sender, tasks)) = (ModelClock::default(), mpsc::channel());
+        let broker = Broker::with_config(
+            BrokerConfig::new()
+                .clock(clock.clone())
+                .executor(ModelExecutor(sender))
+                .wait_strategy(WaitStrategy::Park)
+                .close_timeout(Duration::ZERO),
+        );
+        let (topic, producer) = match producers {
+            Producers::Multi => (broker.create_topic("topic", config).unwrap(), None),
+            Producers::Single => {
+                let (topic, producer) = broker.create_single_producer("topic", config).unwrap();
+                (topic, Some(Mutex::new(producer)))
+            }
+        };
+        Self { topic, producer, tasks: Mutex::new(tasks), broker, clock, live: Default::default() }
+    }
+
+    pub(crate) fn payload(&self, id: u64) -> Payload {
+        self.live.0.lock().unwrap().push(id);
+        Payload { id, memory: Memory::default(), live: self.live.0.clone() }
+    }
+
+    /// Returns the ids of the payloads that have not been dropped.
+    pub(crate) fn live(&self) -> Vec<u64> {
+        self.live.0.lock().unwrap().clone()
+    }
+
+    pub(crate) fn publish_timeout(
+        &self,
+        id: u64,
+        timeout: Duration,
+    ) -> Result<u64, PublishError<Payload>> {
+        let result = match &self.producer {
+            None => self.topic.publish_timeout(self.payload(id), timeout),
+            Some(producer) => producer.lock().unwrap().publish_timeout(self.payload(id), timeout),
+        };
+        result.map(|position| position.offset)
+    }
+
+    /// Publishes a record, waiting for capacity, and returns its offset.
+    pub(crate) fn publish(&self, id: u64) -> u64 {
+        self.publish_timeout(id, Duration::MAX).unwrap()
+    }
+
+    /// Publishes a record unless the topic is full or closed, and returns its offset.
+    pub(crate) fn try_publish(&self, id: u64) -> Option<u64> {
+        self.publish_timeout(id, Duration::ZERO).ok()
+    }
+
+    pub(crate) fn publish_batch(&self, ids: impl IntoIterator<Item = u64>) {
+        let mut values = ids.into_iter().map(|id| self.payload(id)).collect();
+        match &self.producer {
+            None => self.topic.publish_batch(&mut values).unwrap(),
+            Some(producer) => producer.lock().unwrap().publish_batch(&mut values).unwrap(),
+        }
+    }
+
+    pub(crate) fn group(&self, name: &str) -> Group<Payload> {
+        self.topic.group(name, start_at(StartAt::Earliest)).unwrap()
+    }
+
+    /// Creates a group with one consumer, which has entered the fast path.
+    pub(crate) fn consumer(&self, name: &str) -> (Group<Payload>, Consumer<Payload>) {
+        self.consumer_with(name, start_at(StartAt::Earliest))
+    }
+
+    pub(crate) fn consumer_with(
+        &self,
+        name: &str,
+        config: GroupConfig<Payload>,
+    ) -> (Group<Payload>, Consumer<Payload>) {
+        let group = self.topic.group(name, config).unwrap();
+        let mut consumer = group.consumer("first").unwrap();
+        assert!(consumer.try_recv(1).is_err(), "create the consumer before publishing");
+        (group, consumer)
+    }
+
+    /// Returns the oldest task that the broker has spawned and the model has not taken yet.
+    pub(crate) fn take_task(&self) -> Task {
+        self.tasks.lock().unwrap().try_recv().unwrap()
+    }
+
+    pub(crate) fn advance_clock(&self, by: Duration) {
+        let mut now = self.clock.0.lock().unwrap();
+        *now = now.saturating_add(by);
+    }
+}
+
+/// Polls a task until it has nothing to do.
+pub(crate) fn run_until_idle(task: &mut Task) {
+    while task.poll(None) == Step::Progress {}
+}
+
+/// Returns the ids in a batch. Other threads can run while the records are borrowed.
+pub(crate) fn ids(batch: &Batch<'_, Payload>) -> Vec<u64> {
+    let records: Vec<_> = batch.iter().collect();
+    preemption_point();
+    records.iter().map(|record| record.value().id()).collect()
+}
+
+/// Reads and acknowledges a batch, and returns its ids.
+pub(crate) fn consume(batch: Batch<'_, Payload>) -> Vec<u64> {
+    let ids = ids(&batch);
+    batch.ack().unwrap();
+    ids
+}
+
+/// Consumes batches until none is available, and returns their ids.
+pub(crate) fn consume_all(consumer: &mut Consumer<Payload>) -> Vec<u64> {
+    iter::from_fn(|| consumer.try_recv(usize::MAX).ok().map(consume)).flatten().collect()
+}

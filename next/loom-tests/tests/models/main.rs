@@ -1,0 +1,22 @@
+//! Loom models of ringlog. They run the real code through its public API.
+//!
+//! Run them with `scripts/loom`. `scripts/mutate-orderings` checks that they fail when a memory
+//! ordering is weakened.
+//!
+//! A capacity of 1 gives a ring pages of one slot and a table of two entries, so the third publish
+//! retires a page and the fourth reuses it. A capacity of 2 gives pages of two slots.
+
+#[cfg(not(ringlog_loom))]
+compile_error!("the loom models need `--cfg ringlog_loom`; run them with `scripts/loom`");
+
+mod backpressure;
+mod claim_limit;
+mod close;
+mod fixture;
+mod harness;
+mod page_reuse;
+mod publish;
+mod reclaim;
+mod settle;
+mod sleep;
+mod stats;

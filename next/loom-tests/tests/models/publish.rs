@@ -1,0 +1,95 @@
+//! Publishing against receiving, and against other publishers.
+
+use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
+use crate::harness::{check, race, race3};
+
+fn publish_against_receive(producers: Producers) {
+    check(3, [0, 1, 2], move || {
+        let fixture = Fixture::with_producers(producers, capacity(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        let (offsets, early) =
+            race(|| [fixture.publish(0), fixture.publish(1)], || consume_all(&mut consumer));
+        assert_eq!(offsets, [0, 1]);
+        assert_eq!([early.clone(), consume_all(&mut consumer)].concat(), [0, 1]);
+        early.len()
+    });
+}
+
+#[test]
+fn multi_producer_against_receive() {
+    publish_against_receive(Producers::Multi);
+}
+
+#[test]
+fn single_producer_against_receive() {
+    publish_against_receive(Producers::Single);
+}
+
+/// The batch starts in the middle of one page and ends on the next.
+fn batch_against_receive(producers: Producers) {
+    check(2, [0, 1, 2], move || {
+        let fixture = Fixture::with_producers(producers, capacity(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        consume_all(&mut consumer);
+        let ((), early) = race(|| fixture.publish_batch([1, 2]), || consume_all(&mut consumer));
+        assert_eq!([early.clone(), consume_all(&mut consumer)].concat(), [1, 2]);
+        early.len()
+    });
+}
+
+#[test]
+fn multi_producer_batch_against_receive() {
+    batch_against_receive(Producers::Multi);
+}
+
+#[test]
+fn single_producer_batch_against_receive() {
+    batch_against_receive(Producers::Single);
+}
+
+#[test]
+fn two_publishers_against_receive() {
+    let outcomes = [0, 1, 2].into_iter().flat_map(|early| [(early, [0, 1]), (early, [1, 0])]);
+    check(1, outcomes.map(|(early, ids)| (early, ids.to_vec())), || {
+        let fixture = Fixture::new(capacity(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        let (first, second, mut ids) = race3(
+            || fixture.publish(0),
+            || fixture.publish(1),
+            || consumer.try_recv(2).map_or(Vec::new(), consume),
+        );
+        let early = ids.len();
+        ids.extend(consume_all(&mut consumer));
+        assert_eq!([ids[first as usize], ids[second as usize]], [0, 1]);
+        (early, ids)
+    });
+}
+
+#[test]
+fn batch_against_publish_keeps_its_order() {
+    check(2, [vec![0, 1, 9], vec![9, 0, 1]], || {
+        let fixture = Fixture::new(capacity(4));
+        let (_group, mut consumer) = fixture.consumer("group");
+        race(|| fixture.publish_batch([0, 1]), || fixture.publish(9));
+        consume_all(&mut consumer)
+    });
+}
+
+#[test]
+fn two_publishers_compete_for_the_last_slot() {
+    check(3, [(Some(0), None), (None, Some(0))], || {
+        let fixture = Fixture::new(capacity(1));
+        let _group = fixture.group("group");
+        race(|| fixture.try_publish(0), || fixture.try_publish(1))
+    });
+}
+
+#[test]
+fn single_producer_end_implies_a_readable_record() {
+    check(2, [(0, false), (0, true), (1, true)], || {
+        let fixture = Fixture::with_producers(Producers::Single, capacity(1));
+        let (group, mut consumer) = fixture.consumer("group");
+        race(|| fixture.publish(0), || (group.lag(), consumer.try_recv(1).map(consume).is_ok())).1
+    });
+}

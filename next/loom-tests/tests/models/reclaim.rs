@@ -1,0 +1,182 @@
+//! Eager reclamation: under `Unacked` retention, a payload is dropped as soon as every group has
+//! committed it and no reader borrows it.
+
+use ringlog::config::RetentionPolicy;
+use ringlog::{RetryPolicy, StartAt, TopicConfig};
+
+use crate::fixture::{
+    Fixture, LEASE, Payload, Producers, capacity, consume, consume_all, ids, run_until_idle,
+    start_at,
+};
+use crate::harness::{check, race, race3, uninterrupted};
+
+fn eager(slots: usize) -> TopicConfig<Payload> {
+    capacity(slots).retention(RetentionPolicy::Unacked)
+}
+
+#[test]
+fn ack_against_publish() {
+    check(2, [vec![1], vec![]], || {
+        let fixture = Fixture::new(eager(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        race(|| fixture.publish(1), || consumer.try_recv(2).map(consume).unwrap());
+        fixture.live()
+    });
+}
+
+#[test]
+fn two_groups_ack() {
+    check(2, [vec![]], || {
+        let fixture = Fixture::new(eager(1));
+        let (_first, mut first) = fixture.consumer("first");
+        let (_second, mut second) = fixture.consumer("second");
+        fixture.publish(0);
+        let (first, second) = (first.try_recv(1).unwrap(), second.try_recv(1).unwrap());
+        race(|| consume(first), || consume(second));
+        fixture.live()
+    });
+}
+
+#[test]
+fn two_receipts_ack() {
+    check(2, [vec![]], || {
+        let fixture = Fixture::new(eager(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish_batch([0, 1]);
+        let [first, second] = [(); 2].map(|()| consumer.try_recv(1).unwrap().detach());
+        race(|| first.ack().unwrap(), || second.ack().unwrap());
+        fixture.live()
+    });
+}
+
+#[test]
+fn two_publishers_without_groups() {
+    check(2, [(0, 1), (1, 0)], || {
+        let fixture = Fixture::new(eager(2));
+        let offsets = race(|| fixture.publish(0), || fixture.publish(1));
+        assert_eq!(fixture.live(), []);
+        offsets
+    });
+}
+
+#[test]
+fn seek_against_a_borrowing_reader() {
+    check(2, [vec![]], || {
+        let fixture = Fixture::new(eager(1));
+        let (group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        let batch = consumer.try_recv(1).unwrap();
+        race(move || assert_eq!(ids(&batch), [0]), || group.seek(0, StartAt::Latest).unwrap());
+        fixture.live()
+    });
+}
+
+#[test]
+fn seek_against_a_reader_that_begins_to_borrow() {
+    check(2, [None, Some(false), Some(true)], || {
+        let fixture = Fixture::new(eager(1));
+        let (group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        let read = || {
+            let batch = consumer.try_recv(1).ok()?;
+            assert_eq!(ids(&batch), [0]);
+            Some(batch.ack().is_ok())
+        };
+        let (acked, _) = race(read, || group.seek(0, StartAt::Latest).unwrap());
+        assert_eq!(fixture.live(), []);
+        acked
+    });
+}
+
+/// Expiry raises the floor without changing the cursor, so only the hazard offset protects the
+/// reader.
+#[test]
+fn age_expiry_against_a_reader_that_begins_to_borrow() {
+    check(2, [vec![], vec![0]], || {
+        let fixture = Fixture::new(eager(1).max_age(LEASE));
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        let expire = || {
+            fixture.advance_clock(2 * LEASE);
+            fixture.topic.stats();
+        };
+        let (ids, ()) = race(|| consumer.try_recv(1).map_or(Vec::new(), consume), expire);
+        assert_eq!(fixture.live(), []);
+        ids
+    });
+}
+
+/// The reader borrows a record for its dead letter, and then the next one without a release.
+#[test]
+fn seek_against_a_reader_that_moves_its_hazard_offset() {
+    check(2, [0, 1], || {
+        let fixture = Fixture::new(eager(2));
+        let config = start_at(StartAt::Earliest).lease(LEASE).retry(RetryPolicy::immediate(1));
+        let (group, mut consumer) = fixture.consumer_with("group", config);
+        fixture.publish_batch([0, 1]);
+        let receipt = consumer.try_recv(1).unwrap().detach();
+        fixture.advance_clock(2 * LEASE);
+        run_until_idle(&mut fixture.take_task());
+        drop(receipt);
+        let (batch, _) =
+            race(|| consumer.try_recv(1).unwrap(), || group.seek(0, StartAt::Offset(1)).unwrap());
+        assert_eq!(ids(&batch), [1]);
+        // The seek may have fenced the batch.
+        let _ = batch.release();
+        assert_eq!(fixture.live(), [1]);
+        group.stats().counters.dead_lettered
+    });
+}
+
+#[test]
+fn deleting_the_last_group_against_publish() {
+    check(2, [vec![]], || {
+        let fixture = Fixture::new(eager(1));
+        let group = fixture.group("group");
+        race(|| fixture.publish(0), || group.delete());
+        fixture.live()
+    });
+}
+
+/// A group that starts at offset 0 must receive the record, although the publisher found no groups.
+fn join_against_publish(producers: Producers) {
+    check(2, [(0, vec![0]), (1, vec![])], move || {
+        let fixture = Fixture::with_producers(producers, eager(1));
+        let (_, group) = race(
+            || fixture.publish(0),
+            || fixture.topic.group("group", start_at(StartAt::Latest)).unwrap(),
+        );
+        let start = group.stats().partitions[0].start;
+        (start, consume_all(&mut group.consumer("first").unwrap()))
+    });
+}
+
+#[test]
+fn join_against_multi_producer() {
+    join_against_publish(Producers::Multi);
+}
+
+#[test]
+fn join_against_single_producer() {
+    join_against_publish(Producers::Single);
+}
+
+/// The thread that reclaims is neither the one that publishes nor the one that joins.
+#[test]
+fn join_against_single_producer_and_another_reclaimer() {
+    check(2, [(0, vec![0]), (1, vec![])], || {
+        let fixture = Fixture::with_producers(Producers::Single, eager(1));
+        let (old, mut consumer) = fixture.consumer("old");
+        fixture.publish(9);
+        let fenced = consumer.try_recv(1).unwrap();
+        old.delete();
+        let (_, group, ()) = race3(
+            || fixture.publish(0),
+            || uninterrupted(|| fixture.topic.group("group", start_at(StartAt::Latest)).unwrap()),
+            || drop(fenced),
+        );
+        let start = group.stats().partitions[0].start - 1;
+        (start, consume_all(&mut group.consumer("first").unwrap()))
+    });
+}
