@@ -63,6 +63,8 @@ struct LogCounters {
     counted_end: AtomicU64,
     /// The offset that all groups had committed when one of them was last removed.
     consumed_end: AtomicU64,
+    /// The end of the last record that was removed by age.
+    expired_end: AtomicU64,
     dropped: AtomicU64,
     expired: AtomicU64,
     blocked: AtomicU64,
@@ -269,6 +271,7 @@ impl Log {
             self.count_dropped(start);
             let counted = self.counters.counted_end.fetch_max(oldest, Relaxed);
             self.counters.expired.fetch_add(oldest.saturating_sub(counted), Relaxed);
+            self.counters.expired_end.fetch_max(oldest, Relaxed);
             self.ring.raise_floor(oldest);
             self.ring.drop_below_floor();
             self.wake_commit_waiters();
@@ -287,7 +290,7 @@ impl Log {
         self.expire_now();
         let end = self.ring.end();
         let offset = self.ring.start(end);
-        let expired_end = self.config.max_age.map_or(0, |_| self.ring.floor().min(offset));
+        let expired_end = self.counters.expired_end.load(Relaxed).min(offset);
         (LogStart { offset, expired_end }, end)
     }
 

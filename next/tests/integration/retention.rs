@@ -174,3 +174,15 @@ fn age_includes_the_time_that_the_publish_was_blocked() -> TestResult {
     assert_eq!(bounds(&topic), (2, 2));
     Ok(())
 }
+
+#[test]
+fn overwritten_record_is_skipped_not_expired_under_unacked_retention() {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u32>::new().capacity(1).drop_oldest();
+    let config = config.retention(RetentionPolicy::Unacked).max_age(Duration::from_secs(1));
+    let topic = simulator.broker().create_topic("topic", config).unwrap();
+    let group = topic.group("group", GroupConfig::earliest()).unwrap();
+    topic.publish_batch(&mut vec![1, 2]).unwrap();
+    let counters = group.stats().counters;
+    assert_eq!((counters.skipped, counters.expired), (1, 0));
+}
