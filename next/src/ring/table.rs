@@ -43,6 +43,8 @@ pub(super) struct PageTable {
     timestamps: bool,
     /// A single producer publishes every slot of a page before it replaces that page.
     single_producer: bool,
+    /// Whether the old values on a page are dropped before the page is reused.
+    eager_drop: bool,
     spares: Spares,
 }
 
@@ -55,7 +57,7 @@ pub(super) enum Missing {
 
 impl PageTable {
     pub(super) fn new(config: &RingConfig) -> Result<Self, TryReserveError> {
-        let RingConfig { layout, capacity, timestamps, .. } = *config;
+        let RingConfig { layout, capacity, timestamps, eager_drop, .. } = *config;
         let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, MAX_PAGE_SLOTS);
         let shift = capacity.next_power_of_two().min(max_slots).ilog2();
         let len = capacity.div_ceil(1 << shift) + 1;
@@ -63,8 +65,15 @@ impl PageTable {
         entries.try_reserve_exact(len)?;
         entries.resize_with(len, || AtomicPtr::new(ptr::null_mut()));
         let (entries, single_producer) = (entries.into(), config.single_producer.is_some());
-        let table =
-            Self { entries, shift, layout, timestamps, single_producer, spares: Spares::new() };
+        let table = Self {
+            entries,
+            shift,
+            layout,
+            timestamps,
+            single_producer,
+            eager_drop,
+            spares: Spares::new(),
+        };
         if single_producer {
             // Such a producer often has real-time needs, so its first lap must not allocate.
             (0..len as u64).for_each(|number| table.install(number << shift));
@@ -144,8 +153,8 @@ impl PageTable {
 
     /// Installs the page of `offset`, unless another producer has done so.
     ///
-    /// The tail must have reached that page. This may allocate, and the allocator may publish, so
-    /// the caller must load the tail again afterwards.
+    /// The tail must have reached that page. This may allocate or run destructors, and either may
+    /// publish, so the caller must load the tail again afterwards.
     #[cold]
     pub(super) fn install(&self, offset: u64) {
         let (entry, base) = (self.entry(offset), self.base_of(offset));
@@ -155,6 +164,12 @@ impl PageTable {
         }
         preemption_point();
         let new = self.spares.take_if(|page| self.is_reusable(page));
+        if let Some(page) = new.as_ref().filter(|_| self.eager_drop) {
+            // A borrow may have delayed dropping these values, and they cannot be found by their
+            // offsets once the page is reused.
+            // SAFETY: This thread owns a reusable spare page (ring invariant 3).
+            unsafe { page.get().drop_values() };
+        }
         let new = new.unwrap_or_else(|| self.allocate());
         new.get().base.store(base, Relaxed);
         preemption_point();

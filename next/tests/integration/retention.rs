@@ -186,3 +186,22 @@ fn overwritten_record_is_skipped_not_expired_under_unacked_retention() {
     let counters = group.stats().counters;
     assert_eq!((counters.skipped, counters.expired), (1, 0));
 }
+
+// B-10
+#[test]
+fn payloads_that_leave_the_log_during_a_borrow_are_dropped_after_it() {
+    for count in 4..20 {
+        let simulator = Simulator::new(0);
+        let config = TopicConfig::new().capacity(4).drop_oldest();
+        let config = config.retention(RetentionPolicy::Unacked);
+        let topic = simulator.broker().create_topic("topic", config).unwrap();
+        let group = topic.group("group", GroupConfig::earliest()).unwrap();
+        let mut consumer = group.consumer("member").unwrap();
+        let payload = Arc::new(());
+        topic.publish(payload.clone()).unwrap();
+        let batch = consumer.try_recv(1).unwrap();
+        topic.publish_batch(&mut vec![payload.clone(); count]).unwrap();
+        batch.ack().unwrap();
+        assert_eq!(Arc::strong_count(&payload), 1 + 4, "after {count} records");
+    }
+}
