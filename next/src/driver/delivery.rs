@@ -70,9 +70,7 @@ impl Delivery {
                 Ok(settled.has_remaining && !settled.interrupted)
             }
             Err(Refused::Fenced) if self.is_open.load(Relaxed) => Err(SettleError::Fenced),
-            Err(Refused::Fenced) if last.offset >= self.kept_end.load(Relaxed) => {
-                Err(SettleError::Fenced)
-            }
+            Err(_) if last.offset >= self.kept_end() => Err(SettleError::Fenced),
             Err(_) => Err(group.not_in_flight(last)),
         }
     }

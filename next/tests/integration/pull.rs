@@ -5,7 +5,9 @@ use std::task::Poll;
 
 use ringlog::config::lease;
 use ringlog::testing::Simulator;
-use ringlog::{Consumer, Group, GroupConfig, RecvError, RetryPolicy, SettleError, Topic};
+use ringlog::{
+    Consumer, Group, GroupConfig, RecvError, RetryPolicy, SettleError, Topic, TopicConfig,
+};
 
 use crate::support::*;
 
@@ -212,4 +214,17 @@ fn delivery_without_a_lease_never_expires() -> TestResult {
     assert_eq!(consumer.recv_timeout(1, secs(86_400)).unwrap_err(), RecvError::TimedOut);
     simulator.run_until_idle();
     Ok(receipt.ack()?)
+}
+
+#[test]
+fn record_released_by_a_nack_is_fenced_while_earlier_ones_are_in_flight() {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("topic", TopicConfig::<u32>::new()).unwrap();
+    let group = topic.group("group", GroupConfig::earliest()).unwrap();
+    let mut consumer = group.consumer("member").unwrap();
+    topic.publish_batch(&mut vec![0, 1, 2]).unwrap();
+    let batch = consumer.try_recv(3).unwrap();
+    batch.settle(1, Err("failed".into())).unwrap();
+    assert_eq!(batch.settle(2, Ok(())), Err(SettleError::Fenced));
+    assert_eq!(batch.settle(0, Ok(())), Ok(()));
 }
