@@ -274,6 +274,9 @@ impl Window {
         let Some(eligible) = eligible else {
             self.awaiting_ack = true;
             let admits = self.config.order == Order::Key && self.free_places() > 0;
+            if admits && available.fetch(self.spans.next(), 1).is_none() {
+                return Acquired::Lost;
+            }
             return Acquired::Empty { awaiting: admits.then(|| self.spans.next()), until };
         };
         match available.fetch(eligible.start, eligible.end - eligible.start) {
