@@ -12,6 +12,7 @@ mod presets;
 mod publish;
 mod pull;
 mod rebalance;
+mod reference_model;
 mod registry;
 mod retention;
 mod retry;

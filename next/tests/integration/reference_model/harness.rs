@@ -1,0 +1,622 @@
+//! Applies each step to the broker and to the model, and compares them.
+//!
+//! The simulator decides the order in which push members run. Their handlers therefore record each
+//! call, and the model checks that it allows those calls and that it allows no further one.
+
+use std::mem;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ringlog::config::{MemberConfig, RetentionPolicy};
+use ringlog::stats::{GroupStats, PartitionStats};
+use ringlog::testing::Simulator;
+use ringlog::{
+    Batch, Consumer, Error, Failure, Group, GroupConfig, Position, Producer, PublishError, Receipt,
+    Record, RecvError, RetryPolicy, SettleError, Subscription, Topic, TopicConfig,
+};
+use self_cell::{MutBorrow, self_cell};
+
+use super::model::{self, Model, Refusal, State, Unsettled, Verdict};
+use super::scenario::{
+    Driver, Fault, GroupSpec, MemberSpec, Operation, Scenario, Script, Settle, Step,
+};
+
+/// Runs a scenario, and panics if the broker and the model disagree.
+pub(super) fn run(scenario: &Scenario) {
+    let mut harness = Harness::new(scenario);
+    for Step { operation, skips_stats } in &scenario.steps {
+        harness.apply(*operation);
+        harness.finish_step(*skips_stats);
+    }
+    harness.finish_step(false);
+    let drops = harness.drops.clone();
+    drop(harness);
+    let wrong =
+        drops.lock().unwrap().iter().enumerate().find(|(_, n)| **n != 1).map(|(i, n)| (i, *n));
+    assert_eq!(wrong, None, "a payload was not dropped exactly once");
+}
+
+/// The number of times that each payload, original or copy, has been dropped.
+type Drops = Arc<Mutex<Vec<u32>>>;
+
+struct Payload {
+    /// The index of the original in `drops`.
+    id: usize,
+    /// The index of this value in `drops`.
+    instance: usize,
+    script: Script,
+    drops: Drops,
+}
+
+impl Payload {
+    fn new(drops: &Drops, script: Script) -> Self {
+        let mut counts = drops.lock().unwrap();
+        let id = counts.len();
+        counts.push(0);
+        Self { id, instance: id, script, drops: drops.clone() }
+    }
+
+    fn id(&self) -> usize {
+        let drops = self.drops.lock().unwrap()[self.instance];
+        assert_eq!(drops, 0, "payload {} is read after it was dropped", self.id);
+        self.id
+    }
+}
+
+impl Clone for Payload {
+    fn clone(&self) -> Self {
+        let mut copy = Self::new(&self.drops, self.script);
+        copy.id = self.id();
+        copy
+    }
+}
+
+impl Drop for Payload {
+    fn drop(&mut self) {
+        self.drops.lock().unwrap()[self.instance] += 1;
+    }
+}
+
+/// What a member has read from a record.
+#[derive(Debug, PartialEq)]
+struct Seen {
+    partition: usize,
+    offset: u64,
+    attempt: u32,
+    payload: usize,
+    time: Option<u64>,
+}
+
+impl Seen {
+    fn new(record: Record<'_, Payload>) -> Self {
+        Self {
+            partition: record.partition() as usize,
+            offset: record.offset(),
+            attempt: record.attempt(),
+            payload: record.id(),
+            time: record.timestamp().map(|time| time.as_nanos() / 1_000_000),
+        }
+    }
+}
+
+/// One call of a push handler.
+struct Call {
+    group: usize,
+    member: usize,
+    max: usize,
+    records: Vec<Seen>,
+    fault: Option<Fault>,
+}
+
+type Received<'a> = Result<Batch<'a, Payload>, RecvError>;
+
+self_cell! {
+    /// A consumer and the batch that borrows it, so that a batch can outlive a step.
+    struct Borrowed {
+        owner: MutBorrow<Consumer<Payload>>,
+        #[not_covariant]
+        dependent: Received,
+    }
+}
+
+enum Handle {
+    Idle(Consumer<Payload>),
+    /// A consumer with a batch, and the index of that delivery in the model.
+    Busy(Borrowed, usize),
+    Push(Subscription),
+}
+
+struct Member {
+    group: usize,
+    id: usize,
+    handle: Handle,
+}
+
+struct Harness {
+    model: Model,
+    members: Vec<Member>,
+    next_member: usize,
+    /// Each receipt, and the index of its delivery in the model.
+    receipts: Vec<(Receipt, usize)>,
+    groups: Vec<Group<Payload>>,
+    topic: Topic<Payload>,
+    producer: Option<Producer<Payload>>,
+    calls: Arc<Mutex<Vec<Call>>>,
+    drops: Drops,
+    simulator: Simulator,
+}
+
+fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+fn failure(fault: Fault) -> Failure {
+    match fault {
+        Fault::Retry => "failed".into(),
+        Fault::RetryAfter(delay) => Failure::retry_after(ms(delay), "failed"),
+        Fault::Reject => Failure::reject("failed"),
+    }
+}
+
+fn outcome(fault: Option<Fault>) -> Result<(), Failure> {
+    fault.map_or(Ok(()), |fault| Err(failure(fault)))
+}
+
+fn verdict(fault: Option<Fault>) -> Verdict {
+    fault.map_or(Verdict::Ack, |fault| Verdict::Fail(fault, "Error"))
+}
+
+fn refusal(error: impl Into<Error>) -> Refusal {
+    match error.into() {
+        Error::Closed
+        | Error::Recv(RecvError::Closed)
+        | Error::Publish(PublishError::Closed { .. }) => Refusal::Closed,
+        Error::PartitionNotFound(_) | Error::Publish(PublishError::PartitionNotFound { .. }) => {
+            Refusal::NoPartition
+        }
+        Error::Publish(PublishError::Full { .. }) => Refusal::Full,
+        Error::Recv(RecvError::Empty) => Refusal::Empty,
+        Error::InvalidConfig { .. } => Refusal::Invalid,
+        Error::OffsetOutOfRange { .. } => Refusal::OutOfRange,
+        error => panic!("unexpected error: {error}"),
+    }
+}
+
+#[track_caller]
+fn assert_settled(actual: Result<(), SettleError>, expected: Result<(), Unsettled>) {
+    let actual = actual.map_err(|error| match error {
+        _ if expected == Err(Unsettled::Either) => Unsettled::Either,
+        SettleError::Fenced => Unsettled::Fenced,
+        _ => Unsettled::NotInFlight,
+    });
+    assert_eq!(actual, expected);
+}
+
+/// Makes a call on the batch or the receipt in `$slot`. A call by value uses `$take` to get it.
+macro_rules! settle {
+    ($slot:expr, $take:expr, $call:expr) => {{
+        let first = $slot.offsets().start;
+        match $call {
+            Settle::Ack => $take.ack(),
+            Settle::Nack(fault) => $take.nack(failure(fault)),
+            Settle::Release => $take.release(),
+            Settle::Drop => Ok(drop($take)),
+            Settle::Extend(by) => $slot.extend(ms(by)),
+            Settle::AckThrough(index) => $slot.ack_through(first + index),
+            Settle::One(index, fault) => $slot.settle(first + index, outcome(fault)),
+            Settle::Detach => Ok(()),
+        }
+    }};
+}
+
+impl Harness {
+    fn new(&Scenario { seed, topic: spec, .. }: &Scenario) -> Self {
+        let simulator = Simulator::new(seed);
+        let mut config = TopicConfig::new()
+            .partitions(spec.partitions as u32)
+            .capacity(spec.capacity as usize)
+            .retention(spec.retention)
+            .timestamps()
+            .without_membarrier()
+            .key_with(|payload: &Payload| payload.id.to_le_bytes());
+        config = if spec.drop_oldest { config.drop_oldest() } else { config.block(Duration::ZERO) };
+        if let Some(max_age) = spec.max_age {
+            config = config.max_age(ms(max_age));
+        }
+        let (topic, producer) = if spec.single_producer {
+            let (topic, producer) = simulator.broker().create_single_producer("t", config).unwrap();
+            (topic, Some(producer))
+        } else {
+            (simulator.broker().create_topic("t", config).unwrap(), None)
+        };
+        Self {
+            model: Model::new(spec),
+            members: Vec::new(),
+            next_member: 0,
+            receipts: Vec::new(),
+            groups: Vec::new(),
+            topic,
+            producer,
+            calls: Arc::default(),
+            drops: Drops::default(),
+            simulator,
+        }
+    }
+
+    fn select_members(&self, select: impl Fn(&Handle) -> bool) -> Vec<usize> {
+        (0..self.members.len()).filter(|&index| select(&self.members[index].handle)).collect()
+    }
+
+    fn idle_consumer(&self, choice: usize) -> Option<usize> {
+        let idle = self.select_members(|handle| matches!(handle, Handle::Idle(_)));
+        Some(idle[choice.checked_rem(idle.len())?])
+    }
+
+    /// Applies an operation. Returns `None` if it has nothing to act on.
+    fn apply(&mut self, operation: Operation) -> Option<()> {
+        let groups = self.groups.len();
+        match operation {
+            Operation::Publish { partition, script } => self.publish(partition, script),
+            Operation::PublishBatch { len, script } => self.publish_batch(len, script),
+            Operation::CreateGroup(spec) => self.create_group(spec),
+            Operation::DeleteGroup { group } => {
+                let group = group.checked_rem(groups)?;
+                self.groups[group].delete();
+                self.model.delete_group(group);
+            }
+            Operation::Join { group, spec } => self.join(group.checked_rem(groups)?, spec),
+            Operation::Leave { member } => self.leave(member.checked_rem(self.members.len())?),
+            Operation::Receive { member, max, then } => {
+                let member = self.idle_consumer(member)?;
+                self.receive(member, max)?;
+                self.settle_batch(member, then?);
+            }
+            Operation::Settle { delivery, call } => {
+                let busy = self.select_members(|handle| matches!(handle, Handle::Busy(..)));
+                let index = delivery.checked_rem(busy.len() + self.receipts.len())?;
+                match busy.get(index) {
+                    Some(&member) => self.settle_batch(member, call),
+                    None => self.settle_receipt(index - busy.len(), call),
+                }
+            }
+            Operation::AckThrough { member, partition, ahead } => {
+                let Member { group, id, handle } = &self.members[self.idle_consumer(member)?];
+                let Handle::Idle(consumer) = handle else { unreachable!() };
+                let offset = self.committed(*group, partition) + ahead;
+                let actual = consumer.ack_through(Position { partition: partition as u32, offset });
+                assert_settled(actual, self.model.ack_through(*group, *id, partition, offset));
+            }
+            Operation::Seek { group, partition, to } => {
+                let group = group.checked_rem(groups)?;
+                let actual = self.groups[group].seek(partition as u32, to);
+                assert_eq!(actual.map_err(refusal), self.model.seek(group, partition, to));
+            }
+            Operation::Commit { group, partition, is_stale, back } => {
+                let group = group.checked_rem(groups)?;
+                let old = self.committed(group, partition) + u64::from(is_stale);
+                let end = self.model.logs.get(partition).map_or(0, model::Log::end);
+                let new = (end + 1).saturating_sub(back);
+                let actual = self.groups[group].commit(partition as u32, old, new);
+                assert_eq!(actual.map_err(refusal), self.model.commit(group, partition, old, new));
+            }
+            Operation::SetPaused { group, paused } => {
+                let group = group.checked_rem(groups)?;
+                if paused {
+                    self.groups[group].pause()
+                } else {
+                    self.groups[group].resume()
+                }
+                self.model.groups[group].paused = paused;
+            }
+            Operation::Advance(millis) => {
+                for _ in 0..millis {
+                    self.simulator.advance(ms(1));
+                    self.model.tick();
+                    self.finish_step(true);
+                }
+            }
+            Operation::Close => {
+                let report = self.simulator.broker().close_timeout(Duration::ZERO);
+                assert!(report.groups.iter().all(GroupStats::is_consistent));
+                self.model.close();
+            }
+        }
+        Some(())
+    }
+
+    fn committed(&self, group: usize, partition: usize) -> u64 {
+        self.model.groups[group].partitions.get(partition).map_or(0, model::Progress::committed)
+    }
+
+    fn publish(&mut self, partition: usize, script: Script) {
+        let payload = Payload::new(&self.drops, script);
+        let expected = self.model.publish(partition, payload.id);
+        let actual = match &mut self.producer {
+            Some(producer) => producer.publish_to(partition as u32, payload),
+            None => self.topic.publish_to(partition as u32, payload),
+        };
+        assert_eq!(actual.map(|position| position.offset).map_err(refusal), expected);
+    }
+
+    fn publish_batch(&mut self, len: u32, script: Script) {
+        // Only every third record follows the script, so that batches mix failures and successes.
+        let script = |index| if index % 3 == 1 { script } else { Script { failures: 0, ..script } };
+        let mut values: Vec<_> = (0..len).map(|i| Payload::new(&self.drops, script(i))).collect();
+        let mut unpublished: Vec<_> = values.iter().map(Payload::id).collect();
+        let expected = values.iter().try_for_each(|value| {
+            self.model.publish(self.topic.partition_for(value).unwrap() as usize, value.id)?;
+            unpublished.remove(0);
+            Ok(())
+        });
+        let actual = match &mut self.producer {
+            Some(producer) => producer.publish_batch(&mut values),
+            None => self.topic.publish_batch(&mut values),
+        };
+        assert_eq!(actual.map_err(refusal), expected);
+        assert_eq!(values.iter().map(Payload::id).collect::<Vec<_>>(), unpublished);
+    }
+
+    fn create_group(&mut self, spec: GroupSpec) {
+        let retry = match spec.max_attempts {
+            Some(max_attempts) => RetryPolicy::linear(max_attempts, ms(spec.backoff)),
+            None => RetryPolicy::linear(1, ms(spec.backoff)).unlimited_attempts(),
+        };
+        let mut config = GroupConfig::new(spec.start)
+            .retry(retry)
+            .max_in_flight(spec.max_in_flight)
+            .assignor(spec.assignor)
+            .dead_letter_capacity(spec.dead_letter_capacity);
+        if let Some(lease) = spec.lease {
+            config = config.lease(ms(lease));
+        }
+        let group = self.topic.group(&format!("g{}", self.groups.len()), config);
+        let actual = group.map(|group| self.groups.push(group));
+        assert_eq!(actual.map_err(refusal), self.model.create_group(spec));
+    }
+
+    fn join(&mut self, group: usize, spec: MemberSpec) {
+        let id = self.next_member;
+        self.next_member += 1;
+        let mut config = MemberConfig::new(id.to_string());
+        if let Some(partition) = spec.fixed_partition {
+            config = config.partitions([partition as u32]);
+        }
+        if let Some(prefetch) = spec.prefetch {
+            config = config.prefetch(prefetch);
+        }
+        let calls = self.calls.clone();
+        let handle = move |records: &[Record<'_, Payload>], max| {
+            let failing = records.iter().find(|record| record.attempt() <= record.script.failures);
+            let fault = failing.map(|record| record.script.fault);
+            let records = records.iter().copied().map(Seen::new).collect();
+            calls.lock().unwrap().push(Call { group, member: id, max, records, fault });
+            outcome(fault)
+        };
+        let real = &self.groups[group];
+        let joined = match spec.driver {
+            Driver::Pull => real.consumer(config).map(Handle::Idle),
+            Driver::PushRecords => {
+                real.subscribe(config, move |record| handle(&[record], 1)).map(Handle::Push)
+            }
+            Driver::PushBatches => {
+                let max = spec.prefetch.unwrap_or(usize::MAX);
+                real.subscribe_batch(config, move |batch| handle(&Vec::from_iter(batch), max))
+                    .map(Handle::Push)
+            }
+            Driver::PushPerPartition => {
+                let factory = |_| {
+                    let handle = handle.clone();
+                    move |record: Record<'_, Payload>| handle(&[record], 1)
+                };
+                real.subscribe_with(config, factory).map(Handle::Push)
+            }
+        };
+        let actual = joined.map(|handle| self.members.push(Member { group, id, handle }));
+        assert_eq!(actual.map_err(refusal), self.model.join(group, id, spec));
+    }
+
+    fn leave(&mut self, member: usize) {
+        if matches!(self.members[member].handle, Handle::Busy(..)) {
+            self.settle_batch(member, Settle::Detach);
+        }
+        let Member { group, id, handle } = self.members.remove(member);
+        if let Handle::Push(subscription) = handle {
+            subscription.stop();
+        }
+        self.model.leave(group, id);
+    }
+
+    /// Calls `try_recv` on an idle consumer. Returns `None` if there is no batch.
+    fn receive(&mut self, member: usize, max: usize) -> Option<()> {
+        let Member { group, id, handle } = self.members.remove(member);
+        let Handle::Idle(consumer) = handle else { unreachable!() };
+        let borrowed = Borrowed::new(MutBorrow::new(consumer), |c| c.borrow_mut().try_recv(max));
+        let expected = self.model.try_recv(group, id, max);
+        borrowed.with_dependent(|_, received| {
+            let actual = received.as_ref().map(|batch| batch.iter().map(Seen::new).collect());
+            assert_eq!(actual.map_err(|&error| refusal(error)), expected.map(|d| self.records(d)));
+        });
+        let handle = match expected {
+            Ok(delivery) => Handle::Busy(borrowed, delivery),
+            Err(_) => Handle::Idle(borrowed.into_owner().into_inner()),
+        };
+        self.members.insert(member, Member { group, id, handle });
+        expected.ok().map(drop)
+    }
+
+    /// Returns the records that iterating over a delivery's batch must yield.
+    fn records(&self, delivery: usize) -> Vec<Seen> {
+        let model::Delivery { partition, offsets, attempts, first_nack, .. } =
+            &self.model.deliveries[delivery];
+        let seen = |(offset, &attempt)| {
+            let model::Stored { payload, time } =
+                self.model.logs[*partition].records[offset as usize];
+            Seen { partition: *partition, offset, attempt, payload, time: Some(time) }
+        };
+        let kept = offsets.clone().filter(|&offset| first_nack.is_none_or(|nack| offset <= nack));
+        kept.zip(attempts).map(seen).collect()
+    }
+
+    fn settle_batch(&mut self, member: usize, call: Settle) {
+        let Member { group, id, handle } = self.members.remove(member);
+        let Handle::Busy(mut borrowed, delivery) = handle else { unreachable!() };
+        let (actual, is_busy) = borrowed.with_dependent_mut(|_, slot| {
+            // The records must be intact, whatever has happened since they were received.
+            let records: Vec<_> = slot.as_ref().unwrap().iter().map(Seen::new).collect();
+            assert_eq!(records, self.records(delivery));
+            let take = |slot: &mut _| mem::replace(slot, Err(RecvError::Empty));
+            if matches!(call, Settle::Detach) {
+                self.receipts.push((take(slot).map(Batch::detach).unwrap(), delivery));
+                return (Ok(()), false);
+            }
+            (settle!(slot.as_ref().unwrap(), take(slot).unwrap(), call), slot.is_ok())
+        });
+        assert_settled(actual, self.settle_in_model(delivery, call));
+        self.model.deliveries[delivery].is_borrowed = is_busy;
+        let handle = match is_busy {
+            true => Handle::Busy(borrowed, delivery),
+            false => Handle::Idle(borrowed.into_owner().into_inner()),
+        };
+        self.members.insert(member, Member { group, id, handle });
+    }
+
+    fn settle_receipt(&mut self, index: usize, call: Settle) {
+        let delivery = self.receipts[index].1;
+        let actual = settle!(self.receipts[index].0, self.receipts.remove(index).0, call);
+        assert_settled(actual, self.settle_in_model(delivery, call));
+    }
+
+    fn settle_in_model(&mut self, id: usize, call: Settle) -> Result<(), Unsettled> {
+        let (first, model) = (self.model.deliveries[id].offsets.start, &mut self.model);
+        match call {
+            Settle::Ack => model.settle_rest(id, Verdict::Ack),
+            Settle::Nack(fault) => model.settle_rest(id, verdict(Some(fault))),
+            Settle::Release => model.settle_rest(id, Verdict::Release),
+            Settle::Drop => {
+                model.settle_rest(id, Verdict::Fail(Fault::Retry, "Unsettled")).or(Ok(()))
+            }
+            Settle::Extend(by) => model.settle_rest(id, Verdict::Extend(by)),
+            Settle::AckThrough(index) => model.settle(id, first, first + index, Verdict::Ack),
+            Settle::One(index, fault) => {
+                model.settle(id, first + index, first + index, verdict(fault))
+            }
+            Settle::Detach => Ok(()),
+        }
+    }
+
+    /// Runs the push members until they are idle, and compares the state.
+    fn finish_step(&mut self, skips_stats: bool) {
+        // The model skips a lost record at once, and the broker does when it next uses the group. The
+        // difference is visible with an age limit, and if it delays reclamation or a push member.
+        let spec = self.model.spec;
+        let has_push = self.members.iter().any(|member| matches!(member.handle, Handle::Push(_)));
+        let is_visible = spec.max_age.is_some()
+            || (spec.drop_oldest && (has_push || spec.retention == RetentionPolicy::Unacked));
+        let reads_stats = is_visible || !skips_stats;
+        self.simulator.run_until_idle();
+        if is_visible {
+            self.topic.stats();
+            self.simulator.run_until_idle();
+        }
+        self.check_push_calls();
+        if reads_stats {
+            (0..self.groups.len()).for_each(|group| self.check_group(group));
+            for (partition, stats) in self.topic.stats().partitions.iter().enumerate() {
+                self.check_log(partition, stats);
+            }
+        }
+    }
+
+    fn check_push_calls(&mut self) {
+        let calls = mem::take(&mut *self.calls.lock().unwrap());
+        for Call { group, member, max, records, fault } in calls {
+            let delivery = self.model.acquire(group, member, records[0].partition, max);
+            assert_eq!(Some(records), delivery.map(|delivery| self.records(delivery)));
+            self.model.settle_rest(delivery.unwrap(), verdict(fault)).unwrap();
+            self.model.deliveries[delivery.unwrap()].is_borrowed = false;
+        }
+        for index in self.select_members(|handle| matches!(handle, Handle::Push(_))) {
+            let Member { group, id, .. } = self.members[index];
+            for partition in self.model.groups[group].partitions_of(id) {
+                let missed = self.model.acquire(group, id, partition, 1).map(|d| self.records(d));
+                assert_eq!(missed, None, "push member {id} is idle although it has records");
+            }
+        }
+    }
+
+    fn check_group(&self, index: usize) {
+        let (stats, group) = (self.groups[index].stats(), &self.model.groups[index]);
+        assert!(stats.is_consistent(), "{stats:?}");
+        assert_eq!((stats.paused, stats.dead_letters_evicted), (group.paused, group.evicted));
+        for (actual, progress) in stats.partitions.iter().zip(&group.partitions) {
+            let (committed, end) = (progress.committed(), progress.end());
+            let next = progress.offsets(|state| matches!(state, State::Waiting { .. })).next();
+            let ages = progress.entries.iter().filter_map(|entry| match entry.state {
+                State::InFlight { since, .. } => Some(ms(self.model.now - since)),
+                _ => None,
+            });
+            assert_eq!(actual.counters, progress.counters);
+            assert_eq!((actual.start, actual.end), (progress.start, end));
+            assert_eq!((actual.committed, actual.lag), (committed, end - committed));
+            assert_eq!(actual.next, next.unwrap_or(end));
+            assert_eq!(
+                actual.unacked,
+                progress.offsets(|state| state != State::Done).count() as u64
+            );
+            assert_eq!(actual.in_flight, progress.in_flight().len() as u64);
+            assert_eq!(actual.oldest_unacked_age, ages.max().filter(|_| group.has_lease()));
+        }
+
+        assert_eq!(stats.members.len(), group.members.len());
+        for (actual, member) in stats.members.iter().zip(&group.members) {
+            let partitions: Vec<_> = actual.partitions.iter().map(|&p| p as usize).collect();
+            assert_eq!((&actual.name, actual.stalled), (&member.id.to_string(), member.stalled));
+            assert_eq!(partitions, group.partitions_of(member.id));
+        }
+
+        let mut actual = self.groups[index].dead_letters();
+        let mut expected = Vec::from_iter(&group.dead_letters);
+        actual.sort_by_key(|dead_letter| dead_letter.position().partition);
+        expected.sort_by_key(|dead_letter| dead_letter.partition);
+        assert_eq!((actual.len(), stats.dead_letters), (expected.len(), expected.len() as u64));
+        for (actual, expected) in actual.iter().zip(expected) {
+            let Position { partition, offset } = actual.position();
+            let described = model::DeadLetter {
+                partition: partition as usize,
+                offset,
+                attempts: actual.attempts(),
+                kind: actual.kind(),
+                failed_at: actual.failed_at().as_nanos() / 1_000_000,
+                needs_payload: expected.needs_payload,
+            };
+            assert_eq!(&described, expected);
+            if expected.needs_payload || actual.payload().is_some() {
+                let stored = &self.model.logs[expected.partition].records[offset as usize];
+                assert_eq!(actual.payload().map(Payload::id), Some(stored.payload));
+            }
+        }
+    }
+
+    fn check_log(&self, partition: usize, stats: &PartitionStats) {
+        let log = &self.model.logs[partition];
+        assert_eq!((stats.start, stats.end), (log.start, log.end()));
+        assert_eq!(stats.min_committed, self.model.min_committed(partition));
+        assert_eq!(stats.backlog, self.model.backlog(partition));
+        assert_eq!((stats.expired, stats.rejected, stats.blocked), (log.expired, log.rejected, 0));
+        assert!((stats.backlog..=stats.capacity).contains(&stats.peak_backlog), "{stats:?}");
+        let dropped = log.min_dropped..=log.max_dropped;
+        assert!(dropped.contains(&stats.dropped), "expected {dropped:?} dropped: {stats:?}");
+
+        // B-10: a removed payload is dropped at once, unless a batch borrows from the partition.
+        let is_borrowed =
+            self.model.deliveries.iter().any(|d| d.is_borrowed && d.partition == partition);
+        let is_eager = self.model.spec.retention == RetentionPolicy::Unacked && !is_borrowed;
+        let drops = self.drops.lock().unwrap().clone();
+        for (offset, record) in (0..).zip(&log.records) {
+            if offset >= log.start || is_eager {
+                let expected = u32::from(offset < log.start);
+                assert_eq!(drops[record.payload], expected, "drops of {partition}@{offset}");
+            }
+        }
+    }
+}
