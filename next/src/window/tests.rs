@@ -270,19 +270,23 @@ fn operations() -> impl Strategy<Value = Operation> {
     let member = || prop_oneof![Just(0), 0..MEMBERS];
     prop_oneof![
         40 => collection::vec(0..4_u64, 1..6).prop_map(Operation::Publish),
-        8 => (1..6_u64, any::<bool>()).prop_map(|(count, by_age)| Operation::Lose { count, by_age }),
+        8 => (1..6_u64, any::<bool>())
+            .prop_map(|(count, by_age)| Operation::Lose { count, by_age }),
         8 => Just(Operation::Trim),
         100 => (member(), select(vec![0, 1, 1, 2, 4, u64::MAX]))
             .prop_map(|(member, max)| Operation::Acquire { member, max }),
-        100 => settle.prop_map(|(delivery, part, outcome)| Operation::Settle { delivery, part, outcome }),
-        8 => (member(), 0..6_u64).prop_map(|(member, ahead)| Operation::AckThrough { member, ahead }),
+        100 => settle
+            .prop_map(|(delivery, part, outcome)| Operation::Settle { delivery, part, outcome }),
+        8 => (member(), 0..6_u64)
+            .prop_map(|(member, ahead)| Operation::AckThrough { member, ahead }),
         20 => any::<Index>().prop_map(Operation::DeadLetter),
         25 => (1..5_u64).prop_map(Operation::Advance),
         10 => Just(Operation::Expire),
         10 => option::weighted(0.9, member()).prop_map(Operation::Assign),
         5 => member().prop_map(Operation::Leave),
         8 => prop::bool::weighted(0.25).prop_map(Operation::SetPaused),
-        5 => (any::<Index>(), any::<bool>()).prop_map(|(to, acknowledge)| Operation::Seek { to, acknowledge }),
+        5 => (any::<Index>(), any::<bool>())
+            .prop_map(|(to, acknowledge)| Operation::Seek { to, acknowledge }),
         1 => select(vec![Operation::Seal, Operation::Seal, Operation::Delete]),
     ]
 }
@@ -295,7 +299,7 @@ struct Checker {
     deliveries: Vec<(DeliveryId, Range<u64>)>,
     /// The records whose dead letters are being built.
     exhausted: Vec<Exhausted>,
-    /// The members that got `Empty` and have had no reason to try again, with `awaiting` and `until`.
+    /// The members that got `Empty` and have not been woken, with their `awaiting` and `until`.
     sleepers: Vec<(MemberId, Option<u64>, Timestamp)>,
 }
 

@@ -506,8 +506,8 @@ impl Harness {
 
     /// Runs the push members until they are idle, and compares the state.
     fn finish_step(&mut self, skips_stats: bool) {
-        // The model skips a lost record at once, and the broker does when it next uses the group. The
-        // difference is visible with an age limit, and if it delays reclamation or a push member.
+        // The model skips a lost record at once, and the broker does when it next uses the group.
+        // That is visible with an age limit, and if it delays reclamation or a push member.
         let spec = self.model.spec;
         let has_push = self.members.iter().any(|member| matches!(member.handle, Handle::Push(_)));
         let is_visible = spec.max_age.is_some()

@@ -6,8 +6,8 @@ use ringlog::StartAt;
 use ringlog::config::{Assignor, RetentionPolicy};
 use ringlog::time::Timestamp;
 
-/// The bytes of one step. A fixed size lets a shrinker or a fuzzer remove or change one step without
-/// changing the others.
+/// The bytes of one step. A fixed size lets a shrinker or a fuzzer remove or change one step
+/// without changing the others.
 pub(super) type Chunk = [u8; 16];
 
 #[derive(Debug)]
