@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
+use proptest::test_runner::RngSeed;
 use proptest::{collection, option};
 
 use super::spans::State;
@@ -169,6 +170,19 @@ fn failed_batch_is_redelivered_one_record_at_a_time() {
     assert_eq!(fixture.settle(id, Outcome::Nack(None)), Ok(vec![exhausted]));
     assert!(fixture.window.dead_letter(exhausted));
     fixture.receive(A, 10, 1..2);
+}
+
+#[test]
+fn handover_wakes_the_new_member_after_the_last_ack() {
+    let mut fixture = Fixture::new(config(Order::Partition), 0..2);
+    let id = fixture.receive(A, 1, 0..1);
+    fixture.window.assign(Some(B));
+    assert!(fixture.is_empty_for(B));
+    assert!(!fixture.window.take_notifications().wake);
+
+    fixture.settle(id, Outcome::Ack).unwrap();
+    assert!(fixture.window.take_notifications().wake);
+    fixture.receive(B, 1, 1..2);
 }
 
 // B-8
@@ -631,6 +645,7 @@ impl Checker {
 proptest! {
     #![proptest_config(ProptestConfig {
         failure_persistence: None,
+        rng_seed: RngSeed::Fixed(0),
         max_shrink_iters: 10_000,
         ..ProptestConfig::default()
     })]

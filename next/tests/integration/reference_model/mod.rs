@@ -1,8 +1,8 @@
 //! Compares the broker with a sequential reference model under random operations.
 //!
 //! The model has no fast path, so the comparison also shows that the cursor's fast path changes no
-//! behavior. Set `PROPTEST_CASES` for a longer run. The fuzz target in `fuzz/` includes the three
-//! submodules.
+//! behavior. Set `PROPTEST_CASES` for a longer run, and `PROPTEST_RNG_SEED` for other cases. The
+//! fuzz target in `fuzz/` includes the three submodules.
 
 mod harness;
 mod model;
@@ -10,6 +10,7 @@ mod scenario;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
 use scenario::{Chunk, Scenario};
 
@@ -21,6 +22,7 @@ fn scenarios() -> impl Strategy<Value = Scenario> {
 proptest! {
     #![proptest_config(ProptestConfig {
         failure_persistence: None,
+        rng_seed: RngSeed::Fixed(0),
         max_shrink_iters: 5000,
         ..ProptestConfig::default()
     })]
