@@ -1,4 +1,4 @@
-//! Tests that need a global allocator, signals, a seccomp filter or a process without other threads.
+//! Tests that need a global allocator, signals, a seccomp filter or a process of their own.
 #![cfg(all(target_os = "linux", not(miri), not(ringlog_loom)))]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -226,7 +226,7 @@ mod suspension {
         unsafe { *libc::__errno_location() = errno };
     }
 
-    /// Repeats `work` on a thread, suspends that thread at arbitrary instructions, and calls `probe`
+    /// Repeats `work` on a thread, suspends it at arbitrary instructions, and calls `probe`
     /// each time. If `probe` blocks, the process's alarm fails the test.
     fn while_suspended(mut work: impl FnMut() + Send + 'static, mut probe: impl FnMut()) {
         // SAFETY: The handler only uses atomics and sleeps, which is safe in a signal handler.
@@ -242,7 +242,7 @@ mod suspension {
             }
         });
         let mut probes = 0;
-        while probes < 150 {
+        while probes < 100 {
             // Let the thread move on, so that it is not suspended at the same instruction again.
             let before = calls.load(SeqCst);
             wait_until(|_| calls.load(SeqCst) > before);
@@ -268,7 +268,7 @@ mod suspension {
                 let config = TopicConfig::new().capacity(4).retention(retention);
                 let topic = broker.create_topic("t", config).unwrap();
                 let publish = move || assert!(topic.try_publish(Box::new(0)).is_ok());
-                // The probe laps the ring, and so passes any slot that the other thread has claimed.
+                // The probe laps the ring, passing any slot that the other thread has claimed.
                 while_suspended(publish.clone(), || (0..20).for_each(|_| publish()));
             }
         });

@@ -93,7 +93,8 @@ fn process(record: Record<'_, Tracked>, ticks: &AtomicUsize) -> (Delivery, Resul
 }
 
 /// Receives and settles in several ways until the broker closes, and rejoins from time to time.
-fn pull(group: &Group<Tracked>, seed: u64, ticks: &AtomicUsize) -> Vec<Delivery> {
+/// It sometimes calls `stall` between receiving a batch and settling it.
+fn pull(group: &Group<Tracked>, seed: u64, ticks: &AtomicUsize, stall: impl Fn()) -> Vec<Delivery> {
     let (mut rng, mut history) = (fastrand::Rng::with_seed(seed), Vec::new());
     while let Ok(mut consumer) = group.consumer(format!("m{seed}")) {
         for _ in 0..rng.usize(1..100) {
@@ -110,6 +111,9 @@ fn pull(group: &Group<Tracked>, seed: u64, ticks: &AtomicUsize) -> Vec<Delivery>
                 continue;
             }
             let records: Vec<_> = batch.iter().map(|record| process(record, ticks)).collect();
+            if rng.u8(..32) == 0 {
+                stall();
+            }
             let settle_all = |settle: &dyn Fn(u64, _) -> Result<(), SettleError>| {
                 for (delivery, result) in records {
                     let outcome = match settle(delivery.position.offset, result) {
@@ -180,6 +184,10 @@ fn produce(
         let position = publish(values.collect());
         let returned = ticks.fetch_add(1, AcqRel);
         history.extend(position.map(|position| Publish { id, position, called, returned }));
+        // A producer that never waits would otherwise finish before any other thread runs.
+        if rng.u8(..16) == 0 {
+            thread::yield_now();
+        }
     }
     history
 }
@@ -225,7 +233,14 @@ fn run(scenario: Scenario) -> TestResult {
     let (publishes, pulled) = thread::scope(|scope| {
         let (counts, ticks, topic) = (&counts, &publish_ticks, &topic);
         let (group, delivery_ticks) = (&pull_group, &*delivery_ticks);
-        let consumers = [0, 1].map(|seed| scope.spawn(move || pull(group, seed, delivery_ticks)));
+        let stall = || {
+            if disruption == Disruption::LeaseExpiry {
+                clock.advance(2 * LEASE);
+            }
+            thread::yield_now();
+        };
+        let consumers =
+            [0, 1].map(|seed| scope.spawn(move || pull(group, seed, delivery_ticks, stall)));
         let publishers = match producer {
             Some(mut producer) => vec![scope.spawn(move || {
                 let publish = |mut values: Vec<_>| match values.len() {
@@ -269,7 +284,7 @@ fn run(scenario: Scenario) -> TestResult {
         }
         let publishes = Vec::from_iter(publishers.into_iter().flat_map(|p| p.join().unwrap()));
         // Consumers cannot rejoin once the broker is closing.
-        assert!(broker.drain(Duration::MAX) && broker.close().is_drained());
+        assert!(broker.drain(Duration::MAX) && broker.close_timeout(Duration::MAX).is_drained());
         let pulled = Vec::from_iter(consumers.into_iter().flat_map(|c| c.join().unwrap()));
         Ok::<_, ringlog::Error>((publishes, pulled))
     })?;
