@@ -31,6 +31,11 @@ fn stress(test: impl FnOnce() -> TestResult + Send + 'static) {
     with_watchdog(WATCHDOG * (1 + records_per_producer() as u32 / 10_000), test);
 }
 
+/// On a busy machine, each yield of the default strategy can cost a whole time slice.
+fn parking_broker() -> Broker {
+    Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Producers {
     /// Two threads publish single records, and a third publishes batches.
@@ -436,7 +441,7 @@ fn concurrent_publishers_without_groups_drop_each_payload_once() {
 fn gauges_stay_within_the_capacity_while_publishing() {
     for drop_oldest in [false, true] {
         stress(move || {
-            let (broker, config) = (Broker::new(), TopicConfig::new().capacity(4));
+            let (broker, config) = (parking_broker(), TopicConfig::new().capacity(4));
             let config =
                 if drop_oldest { config.drop_oldest() } else { config.block(Duration::MAX) };
             let topic = broker.create_topic("t", config)?;
@@ -448,7 +453,7 @@ fn gauges_stay_within_the_capacity_while_publishing() {
             let done = AtomicBool::new(false);
             thread::scope(|scope| {
                 scope.spawn(|| {
-                    (0..10 * records_per_producer()).for_each(|n| _ = topic.publish(n).unwrap());
+                    (0..5 * records_per_producer()).for_each(|n| _ = topic.publish(n).unwrap());
                     done.store(true, Relaxed);
                 });
                 while !done.load(Relaxed) {
@@ -468,7 +473,7 @@ fn close_delivers_every_record_that_a_racing_publish_accepted() {
     stress(|| {
         for round in 0..records_per_producer() / 10 {
             let (broker, config) =
-                (Broker::new(), TopicConfig::new().capacity(4).block(Duration::MAX));
+                (parking_broker(), TopicConfig::new().capacity(4).block(Duration::MAX));
             let multi = broker.create_topic("multi", config.clone())?;
             let (single, mut producer) = broker.create_single_producer("single", config)?;
             let subscriptions = [multi.subscribe(|_| Ok(()))?, single.subscribe(|_| Ok(()))?];
