@@ -110,6 +110,14 @@ fn archive_with_one_csv_file_is_read() {
 }
 
 #[test]
+fn input_without_a_valid_row_is_unusable() {
+    let file = temp_file(format!("{HEADER}a,b\n"));
+    let (status, stdout, stderr) = run_with(&[path(&file)]);
+    assert_eq!((status, &*stdout), (Status::Error, ""));
+    assert_contains(&stderr, "every row is malformed");
+}
+
+#[test]
 fn unusable_input_fails_with_one_message() {
     let mut corrupt = archive(&["a.csv"]);
     let position = corrupt.windows(6).position(|bytes| bytes == b"N14228").unwrap();
