@@ -254,7 +254,8 @@ impl Log {
         }
     }
 
-    fn expire_now(&self) -> Sleep {
+    /// Removes the records that are too old now, and returns when the next one will be.
+    pub(crate) fn expire_now(&self) -> Sleep {
         match self.config.max_age {
             Some(_) => self.expire(self.clock.now()),
             None => Sleep::UNTIL_WOKEN,

@@ -250,6 +250,20 @@ impl PartitionReader {
                     self.group.dead_letter(self.partition, &[record], failure, Some(&self.reader));
                 }
                 Some(Acquired::Lost) => start = self.group.log_bounds(self.partition).0,
+                Some(Acquired::Empty { awaiting: None, until })
+                    if until != Timestamp::MAX && self.log.is_lossy() =>
+                {
+                    // A backoff also ends if a publish or the clock removes the record from the log.
+                    let (until, (new_start, end)) = (
+                        until.min(self.log.expire_now().until),
+                        self.group.log_bounds(self.partition),
+                    );
+                    if new_start.offset == start.offset {
+                        self.awaiting = Some(end);
+                        break NoRecords::Empty(Sleep::until(until));
+                    }
+                    start = new_start;
+                }
                 Some(Acquired::Empty { awaiting, until }) => {
                     self.awaiting = awaiting;
                     break NoRecords::Empty(Sleep::until(until));

@@ -78,8 +78,11 @@ impl Reader {
     }
 
     /// Keeps `count` records from being dropped in place. Returns `false` if it is too late.
-    fn protect(&self, offset: u64, count: u64) -> bool {
-        if let Some((hazard, _)) = self.hazard.as_ref().filter(|_| count > 0) {
+    fn protect(&mut self, offset: u64, count: u64) -> bool {
+        if count == 0 {
+            // An idle reader's pin would keep the values on a replaced page from being dropped.
+            (self.page, self.base) = (None, UNUSED);
+        } else if let Some((hazard, _)) = &self.hazard {
             preemption_point();
             // Release: this reader has finished with the records that it borrowed before. Pairs
             // with `Ring::drop_below_floor`.

@@ -205,3 +205,56 @@ fn payloads_that_leave_the_log_during_a_borrow_are_dropped_after_it() {
         assert_eq!(Arc::strong_count(&payload), 1 + 4, "after {count} records");
     }
 }
+
+// B-10
+#[test]
+fn idle_consumer_keeps_no_overwritten_payload_alive() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::new().capacity(2).drop_oldest().retention(RetentionPolicy::Unacked);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let mut idle = topic.group("idle", GroupConfig::earliest())?.consumer("m")?;
+    let mut busy = topic.group("busy", GroupConfig::earliest())?.consumer("m")?;
+    let payload = Arc::new(());
+    topic.publish(payload.clone())?;
+    idle.try_recv(1)?.ack()?;
+    assert!(idle.try_recv(1).is_err());
+
+    // The borrow delays the drop until the page has been replaced.
+    let batch = busy.try_recv(1)?;
+    topic.publish_batch(&mut (0..4).map(|_| Arc::new(())).collect())?;
+    assert_eq!(Arc::strong_count(&payload), 2);
+    batch.ack()?;
+    assert_eq!(Arc::strong_count(&payload), 1);
+    Ok(())
+}
+
+#[test]
+fn backoff_ends_when_its_record_leaves_the_log() -> TestResult {
+    for by_age in [false, true] {
+        let simulator = Simulator::new(0);
+        let config = TopicConfig::<u64>::new().capacity(2);
+        let config = if by_age { config.max_age(secs(10)) } else { config.drop_oldest() };
+        let topic = simulator.broker().create_topic("t", config)?;
+        let retry = RetryPolicy::fixed(2, secs(3600));
+        let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
+        let (sender, received) = std::sync::mpsc::channel();
+        group.subscribe("m", move |record| match *record {
+            0 => Err("fails".into()),
+            value => Ok(sender.send(value)?),
+        })?;
+        topic.publish(0)?;
+        simulator.advance(secs(5));
+        topic.publish(1)?;
+        simulator.run_until_idle();
+        assert!(received.try_recv().is_err());
+
+        if by_age {
+            simulator.advance(secs(6));
+        } else {
+            topic.publish(2)?;
+            simulator.run_until_idle();
+        }
+        assert_eq!(received.try_recv(), Ok(1));
+    }
+    Ok(())
+}
