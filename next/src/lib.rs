@@ -36,6 +36,9 @@
 //! - **Order within a partition**, and therefore for each key. There is none across partitions.
 //! - **No silent loss.** Each group acknowledges a record, dead-letters it, or counts it as lost to
 //!   a rule that you chose, such as [`TopicConfig::drop_oldest`]. See [`stats::Counters`].
+//!   Two defaults discard data, and the [`CloseReport`] counts both: a topic without groups keeps
+//!   only its most recent records (see [`config::RetentionPolicy`]), and a group keeps its last
+//!   1,024 dead letters.
 //! - **Bounded memory.** When the slowest group is a full partition behind, publishers wait, and
 //!   then get their value back in a [`PublishError`].
 //! - **Panics are contained.** A handler's panic is a nack. Panics in hooks, wakers and the

@@ -114,9 +114,10 @@ pub trait Clock: Send + Sync + 'static {
 
     /// Lets a simulated clock run tasks or advance time in place of a thread that is about to wait
     /// until `deadline`. Returns `true` if the thread should check its condition again at once.
+    /// `steps` starts at zero for each wait, and is for the clock to use.
     #[doc(hidden)]
-    fn simulate_wait(&self, deadline: Timestamp) -> bool {
-        let _ = deadline;
+    fn simulate_wait(&self, deadline: Timestamp, steps: &mut u32) -> bool {
+        let _ = (deadline, steps);
         false
     }
 }

@@ -416,7 +416,7 @@ mod idle {
         }
 
         // Every thread calls this before it sleeps, so this counts wake-ups.
-        fn simulate_wait(&self, _: Timestamp) -> bool {
+        fn simulate_wait(&self, _: Timestamp, _: &mut u32) -> bool {
             self.count(false)
         }
     }

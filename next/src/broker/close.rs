@@ -49,14 +49,15 @@ pub(super) fn drain(
     }
 }
 
-/// Drains, seals and stops `topics`. The caller has already cancelled `context.closing`.
+/// Drains, seals and stops the topics. The caller has already cancelled `context.closing`.
 pub(super) fn close(
     context: &Context,
-    mut topics: Vec<Arc<TopicState>>,
+    all_topics: &[Arc<TopicState>],
     timeout: Duration,
     wait_for_consumers: bool,
 ) -> CloseReport {
     let wait = context.runtime.wait(timeout);
+    let mut topics = all_topics.to_vec();
     let groups: Vec<_> = topics.iter().flat_map(|topic| topic.groups()).collect();
     // A handler that closes the broker cannot wait for its own member.
     let caller = current_member(&context.runtime);
@@ -97,7 +98,12 @@ pub(super) fn close(
         .map(|(group, member)| format!("{}/{}/{}", group.topic.name, group.name, member.name))
         .collect();
     let store_errors = save_offsets(&context.runtime, &groups, wait);
+    let dropped = all_topics.iter().filter_map(|state| {
+        let count = state.topic.logs.iter().map(|log| log.stats().dropped).sum();
+        (count > 0).then(|| (state.topic.name.to_string(), count))
+    });
     CloseReport {
+        dropped: dropped.collect(),
         groups: groups.iter().map(|g| g.stats()).collect(),
         running_members,
         store_errors,

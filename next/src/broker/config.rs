@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::publish::{RouteByKey, run_hook};
 use crate::executor::{Executor, Threads};
 use crate::group::{DeadLetterConfig, GroupSettings};
 use crate::log::LogConfig;
@@ -77,7 +78,8 @@ impl BrokerConfig {
         Self { ids: Arc::new(ids), ..self }
     }
 
-    /// Sets how publishers, drains and members wait. A member can choose its own strategy.
+    /// Sets how publishers, drains and members wait. The default is
+    /// [`WaitStrategy::Adaptive`], and a member can choose its own.
     pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {
         Self { strategy, ..self }
     }
@@ -110,12 +112,10 @@ impl fmt::Debug for BrokerConfig {
     }
 }
 
-/// Extracts a value's key and asks the partitioner for its partition.
-pub(super) type RouteByKey<T> = dyn Fn(&T, &dyn Partitioner, u32) -> Option<u32> + Send + Sync;
-
 /// The settings of a [`Topic`](crate::Topic) whose payload type is `T`.
 ///
-/// The settings are checked when the topic is created.
+/// The settings are checked when the topic is created. Name the payload type, as the example does,
+/// so that the compiler knows the argument of a key function.
 ///
 /// # Examples
 ///
@@ -183,7 +183,8 @@ impl<T> TopicConfig<T> {
         Self { key: Some(Arc::new(route)), ..self }
     }
 
-    /// Routes each record by a key that is computed from it; see [`key`](Self::key).
+    /// Routes each record by a key that is computed from it; see [`key`](Self::key). For a key of
+    /// several fields, combine them into one integer, byte array or string.
     pub fn key_with<K: RecordKey>(self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
         let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
             key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
@@ -210,7 +211,7 @@ impl<T> TopicConfig<T> {
         self
     }
 
-    /// Sets which acknowledged records are kept.
+    /// Sets which acknowledged records are kept. The default is [`RetentionPolicy::Recent`].
     pub fn retention(mut self, retention: RetentionPolicy) -> Self {
         self.log.retention = retention;
         self
@@ -281,7 +282,9 @@ impl<T> fmt::Debug for TopicConfig<T> {
 
 /// The settings of a [`Group`](crate::Group) on a topic whose payload type is `T`.
 ///
-/// The settings are checked when the group is created.
+/// The settings are checked when the group is created. The usual constructors need `T: Clone`,
+/// because a dead letter keeps a copy of its payload. For other types, use
+/// [`with_payload_copy`](Self::with_payload_copy).
 ///
 /// # Examples
 ///
@@ -353,18 +356,27 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     }
 
     /// Sets how failed records are retried. The default is 5 attempts with an exponential backoff
-    /// from 100 ms. Later records of the partition wait for a retry.
+    /// from 100 ms.
+    ///
+    /// Later records of the partition wait for a retry, by default for up to 1.5 seconds. If the
+    /// partition can fill in that time, give publishers a longer [wait](TopicConfig::block).
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         self.settings.window.retry = retry;
         self
     }
 
-    /// Gives each delivery a time limit. By default there is none.
+    /// Limits how long a member may hold records without receiving from their partition again. By
+    /// default there is no limit.
     ///
     /// When a lease expires, the records use an attempt and are redelivered, and the member's
     /// partitions go to other members until it asks for records again. Its late ack fails with
-    /// [`SettleError::Fenced`](crate::SettleError::Fenced). A partition has one deadline, which
-    /// each receive from that partition renews.
+    /// [`SettleError::Fenced`](crate::SettleError::Fenced).
+    ///
+    /// A partition has one deadline, which each successful receive renews, so a consumer that keeps
+    /// receiving keeps its older receipts too. Watch
+    /// [`oldest_unacked_age`](crate::stats::GroupPartitionStats::oldest_unacked_age) to find a
+    /// receipt that is never settled. A per-record handler cannot extend its lease, so choose one
+    /// that is longer than the slowest call.
     #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
     pub fn lease(mut self, lease: Duration) -> Self {
         self.settings.window.lease = Some(lease);
@@ -378,7 +390,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         self
     }
 
-    /// Sets how partitions are divided among the members.
+    /// Sets how partitions are divided among the members. The default is [`Assignor::RoundRobin`].
     pub fn assignor(mut self, assignor: Assignor) -> Self {
         self.settings.assignor = assignor;
         self
@@ -393,10 +405,11 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Calls `hook` with each dead letter, for example to log it or to publish it to another topic.
     ///
-    /// The hook runs on a member's thread before the record is committed, so a drain waits for it.
-    /// The dead letter is queued afterwards, even if the hook panics.
+    /// The hook runs on the thread that settles the record, before the record is committed, so a
+    /// drain waits for it and it can publish while the broker closes. The dead letter is queued
+    /// afterwards, even if the hook panics.
     pub fn on_dead_letter(mut self, hook: impl Fn(DeadLetter<T>) + Send + Sync + 'static) -> Self {
-        let hook = move |dead_letter: AnyDeadLetter| hook(dead_letter.downcast());
+        let hook = move |dead_letter: AnyDeadLetter| run_hook(|| hook(dead_letter.downcast()));
         self.settings.dead_letters.hook = Some(Arc::new(hook));
         self
     }

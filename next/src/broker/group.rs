@@ -1,5 +1,6 @@
 //! The handles of groups and push members, and the methods of `Topic` that create them.
 
+use std::any::Any;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -60,7 +61,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// The subscription gets a group of its own, with the default settings and a generated name
     /// such as `s1`. That group is deleted when the subscription ends. See [`Group::subscribe`] for
-    /// the handler's contract and the errors.
+    /// the handler's contract and the errors. `T` must be `Clone` so that
+    /// [dead letters](Subscription::dead_letters) can keep their payloads; otherwise create a group
+    /// with [`GroupConfig::with_payload_copy`].
     pub fn subscribe(
         &self,
         mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
@@ -69,14 +72,13 @@ impl<T: Send + Sync + 'static> Topic<T> {
         T: Clone,
     {
         let state = self.state();
-        let name = state.context.ids.next_id("s");
+        let mut name = state.context.ids.next_id("s");
         validate_name("subscription name", &name)?;
-        let mut unique_name = name.clone();
         let group = loop {
-            match state.find_or_create_group(&unique_name, GroupConfig::<T>::latest().settings)? {
+            match state.find_or_create_group(&name, GroupConfig::<T>::latest().settings)? {
                 (inner, true) => break self.handle(inner),
                 // The user has given this name to another group.
-                (_, false) => unique_name.push('\''),
+                (_, false) => name.push('\''),
             }
         };
         let guard = DeleteOnDrop(group.clone());
@@ -156,7 +158,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Adds a push member that calls `handler` with whole batches; see [`subscribe`](Self::subscribe).
     ///
     /// The handler can settle single records with [`Batch::settle`]. Its result then
-    /// [acknowledges](Batch::ack) or [nacks](Batch::nack) the others.
+    /// [acknowledges](Batch::ack) or [nacks](Batch::nack) the others. A failure of several records
+    /// exhausts none of them, so each gets at least one more attempt on its own.
     pub fn subscribe_batch(
         &self,
         member: impl Into<MemberConfig>,
@@ -250,9 +253,10 @@ impl<T: Send + Sync + 'static> Group<T> {
         Error::require(
             Arc::ptr_eq(&from.context, &to.context),
             "output",
-            "belongs to another broker",
+            "the topic belongs to another broker",
         )?;
-        Error::require(!to.single_producer, "output", "has a single producer")?;
+        let reason = format!("topic `{}` has a single producer", topic.name());
+        Error::require(!to.single_producer, "output", &reason)?;
         if self.inner.deleted.is_cancelled() {
             return Err(Error::Closed);
         }
@@ -270,7 +274,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Moves the group in one partition, and returns the offset at which it continues.
     ///
     /// Deliveries in flight are fenced, though a running handler is not interrupted. Publishers
-    /// cannot overwrite the records that are being replayed.
+    /// cannot overwrite the records that are being replayed. A replayed record that fails again gets
+    /// a second dead letter.
     ///
     /// # Errors
     ///
@@ -469,6 +474,12 @@ impl Subscription {
         self.group.stats()
     }
 
+    /// Returns a copy of the group's dead letters, oldest first, also after the member has stopped.
+    /// Their payloads can be downcast to the topic's type.
+    pub fn dead_letters(&self) -> Vec<DeadLetter<dyn Any + Send + Sync>> {
+        self.group.dead_letters.snapshot().into()
+    }
+
     /// Waits until the member has settled the records published to its partitions so far, and then
     /// [stops](Self::stop) it. Called from the member's own handler, it only stops it.
     ///
@@ -489,11 +500,14 @@ impl Subscription {
     }
 
     /// Stops the member, and blocks until its current handler call has returned and the handler is
-    /// dropped. Called from the member's own handler, it does not block.
+    /// dropped. Called from a handler of the same broker, it does not block.
     ///
     /// Records that the member has not settled stay in the group for other members.
     pub fn stop(&self) {
-        self.stop_and_wait(self.group.runtime().wait(Duration::MAX));
+        // Two handlers that stop each other would wait forever.
+        let in_handler = current_member(self.group.runtime()).is_some();
+        let timeout = if in_handler { Duration::ZERO } else { Duration::MAX };
+        self.stop_and_wait(self.group.runtime().wait(timeout));
     }
 
     fn is_current(&self) -> bool {

@@ -245,15 +245,16 @@ impl Broker {
 
     /// Stops accepting records, delivers those already accepted, and stops all push members.
     ///
-    /// 1. Publishes fail with `Closed`, except from a push handler or through an
-    ///    [`Output`](crate::Output).
+    /// 1. Publishes fail with `Closed`, except from a push handler or a dead-letter hook, or
+    ///    through an [`Output`](crate::Output).
     /// 2. The call waits until the members have settled all records of their partitions, for at
     ///    most `timeout` on the broker's clock.
     /// 3. All publishes fail, push members stop, and offsets are saved. Offset stores get at least
     ///    100 ms, even if the timeout has passed.
     ///
     /// Pull consumers can still read their backlog afterwards, and then get
-    /// [`RecvError::Closed`](crate::RecvError::Closed). Later calls return the first call's report.
+    /// [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused, so resume it
+    /// first. Later calls return the first call's report.
     pub fn close_timeout(&self, timeout: Duration) -> CloseReport {
         self.0.close(timeout, true).unwrap_or_else(|| {
             let runtime = &self.0.context.runtime;
@@ -309,7 +310,7 @@ impl Inner {
             return None;
         }
         self.context.closing.cancel();
-        let report = close::close(&self.context, self.topics(), timeout, wait_for_consumers);
+        let report = close::close(&self.context, &self.topics(), timeout, wait_for_consumers);
         self.report.get_or_init(|| report.clone());
         self.stopped.cancel();
         Some(report)

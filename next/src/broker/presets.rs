@@ -77,8 +77,8 @@ pub mod lease {
     }
 
     /// Returns a group that starts at the end, has a lease of 30 seconds, and retries at once and
-    /// without limit. Push members prefetch 10 records. A rejected record is counted, and its dead
-    /// letter is not kept.
+    /// without limit. Push members prefetch 10 records. A rejected record is counted, but
+    /// no dead letter is kept.
     pub fn group<T: Send + Sync + 'static>() -> GroupConfig<T> {
         let mut config = GroupConfig::with_payload_copy(StartAt::Latest, |_| None);
         config.settings.prefetch = Some(10);

@@ -1,9 +1,9 @@
 //! The publish path that topics, outputs and producers share.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config::RouteByKey;
 use super::context::Stage;
 use super::topic_state::TopicState;
 use crate::driver::push::current_member;
@@ -17,6 +17,21 @@ use crate::types::error::PublishError;
 use crate::types::partitioner::Partitioner;
 use crate::types::policy::WhenFull;
 use crate::wait::{CancellationToken, Wait};
+
+thread_local! {
+    /// Whether this thread is running a dead-letter hook.
+    static IN_HOOK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs a dead-letter hook, which may publish while the broker drains, on whichever thread it runs.
+pub(super) fn run_hook(hook: impl FnOnce()) {
+    let outer = IN_HOOK.replace(true);
+    unwind::contain(hook);
+    IN_HOOK.set(outer);
+}
+
+/// Extracts a value's key and asks the partitioner for its partition.
+pub(super) type RouteByKey<T> = dyn Fn(&T, &dyn Partitioner, u32) -> Option<u32> + Send + Sync;
 
 /// Chooses the partition of a value.
 pub(super) struct Router<T> {
@@ -220,7 +235,9 @@ impl Publisher {
     /// Returns `true` if the caller may publish while the broker drains.
     #[cold]
     fn is_stage(&self) -> bool {
-        self.stage.is_some() || current_member(&self.state.context.runtime).is_some()
+        self.stage.is_some()
+            || IN_HOOK.get()
+            || current_member(&self.state.context.runtime).is_some()
     }
 
     /// Returns how long a call with this timeout may wait for capacity.
@@ -242,7 +259,7 @@ impl Publisher {
         let member = current_member(runtime);
         let stop = match &self.stage {
             Some(stage) => Some(&stage.group_deleted),
-            None => member.is_none().then_some(&self.closing),
+            None => (!self.is_stage()).then_some(&self.closing),
         };
         let tokens = [self.token.as_ref(), stop, member.as_ref().map(|member| &member.stopping)];
         let wait = || {

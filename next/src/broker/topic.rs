@@ -165,6 +165,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Errors
     ///
     /// Stops at the first error of [`publish`](Self::publish), and leaves the rest in the vector.
+    /// A single-producer topic refuses the first record.
     pub fn redrive(&self, dead_letters: &mut Vec<DeadLetter<T>>) -> Result<(), PublishError<()>>
     where
         T: Clone,

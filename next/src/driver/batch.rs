@@ -306,6 +306,10 @@ impl<T> fmt::Debug for BatchIter<'_, T> {
 /// receipts can be settled in any order. **Dropping a receipt nacks the records that are not
 /// settled.** Dropping the consumer releases them, which fences the receipt.
 ///
+/// A nack or a release fences every later receipt of the partition, and their unsettled records are
+/// redelivered. So [`SettleError::Fenced`] is routine when receipts are processed concurrently. A
+/// later record that was already acknowledged is not redelivered.
+///
 /// # Examples
 ///
 /// ```

@@ -56,7 +56,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         Self { fetcher, strategy, parker, token: None, alarm, payload: PhantomData }
     }
 
-    /// Makes blocking receives fail with [`RecvError::Cancelled`] once `token` is cancelled.
+    /// Makes receives fail with [`RecvError::Cancelled`] instead of waiting, once `token` is
+    /// cancelled. Records that are available are still returned.
     #[must_use]
     pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
         self.token = Some(token);

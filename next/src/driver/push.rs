@@ -153,7 +153,7 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
 impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
     fn poll(&mut self, waker: Option<&Waker>) -> Step {
         let Some(handler) = &mut self.handler else { return Step::Done };
-        // Fetching can run the dead-letter hook, which may publish during close as a handler may.
+        // Fetching can run a dead-letter hook, which must not wait for its own member either.
         let _scope = Scope::enter(&mut self.scope);
         let index = match self.fetcher.fetch(u64::MAX, waker) {
             Ok(index) => index,

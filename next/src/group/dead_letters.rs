@@ -11,6 +11,7 @@ use crate::types::dead_letter::{AnyDeadLetter, Details};
 /// Copies the payload of the record that a reader has borrowed at an offset.
 pub(crate) type CopyPayload =
     dyn Fn(&Reader, u64) -> Option<Arc<dyn Any + Send + Sync>> + Send + Sync;
+/// Receives each dead letter. It does not panic.
 pub(crate) type Hook = dyn Fn(AnyDeadLetter) + Send + Sync;
 
 #[derive(Clone)]
@@ -42,7 +43,7 @@ impl DeadLetterQueue {
         let payload = unwind::contain(copy).flatten().map(Into::into);
         let dead_letter = AnyDeadLetter { payload, details };
         if let Some(hook) = &self.config.hook {
-            unwind::contain(|| hook(dead_letter.clone()));
+            hook(dead_letter.clone());
         }
         dead_letter
     }

@@ -13,6 +13,8 @@ use crate::executor::{Executor, Step, Task};
 use crate::sync::Mutex;
 use crate::time::{Clock, ManualClock, Timestamp};
 
+const MAX_STEPS: u32 = 250_000;
+
 /// Runs a broker's handlers and its timer on the calling thread, in an order that depends only on
 /// a seed.
 ///
@@ -22,10 +24,13 @@ use crate::time::{Clock, ManualClock, Timestamp};
 /// and moves the clock forward whenever all of them are idle.
 ///
 /// Use a simulator from one thread. Dropping it stops its members without delivering more records.
+/// A panic in a handler is a nack, as always, so make assertions outside handlers. The `wait_for`
+/// methods of the test handlers wait in real time and do not run the simulator.
 ///
 /// # Panics
 ///
-/// A blocking call panics if it has no timeout and nothing could ever end it.
+/// A blocking call panics if it has no timeout and nothing could ever end it. Any call panics if it
+/// takes 250,000 steps without the tasks becoming idle, as with endless retries without a delay.
 ///
 /// # Examples
 ///
@@ -88,7 +93,8 @@ impl Simulator {
 
     /// Calls [`step`](Self::step) until all tasks are idle, without moving the clock.
     pub fn run_until_idle(&self) {
-        while self.step() {}
+        let mut steps = 0;
+        while self.scheduler.counted_step(&mut steps) {}
     }
 
     /// Moves the clock forward by `duration`, stopping at each backoff and lease on the way to run
@@ -169,6 +175,13 @@ impl Scheduler {
         true
     }
 
+    /// Steps, and counts the steps that one call has taken since all tasks were last idle.
+    fn counted_step(&self, steps: &mut u32) -> bool {
+        *steps += 1;
+        assert!(*steps <= MAX_STEPS, "the simulation is livelocked: its tasks never become idle");
+        self.step()
+    }
+
     fn next_deadline(&self) -> Timestamp {
         self.state.lock().tasks.iter().map(|task| task.due).min().unwrap_or(Timestamp::MAX)
     }
@@ -191,8 +204,9 @@ impl Clock for Scheduler {
         self.clock.now()
     }
 
-    fn simulate_wait(&self, deadline: Timestamp) -> bool {
-        if !self.step() {
+    fn simulate_wait(&self, deadline: Timestamp, steps: &mut u32) -> bool {
+        if !self.counted_step(steps) {
+            *steps = 0;
             let next = self.next_deadline().min(deadline);
             assert!(next < Timestamp::MAX, "the simulation is deadlocked: all tasks are idle");
             self.clock.advance_to(next);

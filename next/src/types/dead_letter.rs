@@ -11,8 +11,8 @@ use crate::time::Timestamp;
 
 /// A record that was rejected or that used all of its attempts, with the last error.
 ///
-/// It displays as `topic/partition@offset failed in group after 3 attempts: Kind: message`.
-/// Cloning a dead letter does not clone its payload.
+/// It displays as `topic/partition@offset failed in group after 3 attempts: Kind: message`,
+/// followed by the error's causes. Cloning a dead letter does not clone its payload.
 ///
 /// # Examples
 ///
@@ -80,7 +80,8 @@ impl<T: ?Sized> DeadLetter<T> {
         self.details.attempts
     }
 
-    /// Returns the error of the last attempt. It can be downcast to its original type.
+    /// Returns the error of the last attempt. It can be downcast to its original type, unless that
+    /// is a wrapper such as `anyhow::Error`; then follow [`Error::source`].
     pub fn error(&self) -> &(dyn Error + Send + Sync + 'static) {
         &*self.details.error
     }
@@ -130,6 +131,8 @@ impl<T: ?Sized> fmt::Display for DeadLetter<T> {
         let Details { topic, group, position, attempts, kind, error, .. } = &self.details;
         let plural = if *attempts == 1 { "" } else { "s" };
         write!(f, "{topic}/{position} failed in {group} after {attempts} attempt{plural}: ")?;
-        write!(f, "{kind}: {}", &**error)
+        write!(f, "{kind}: {}", &**error)?;
+        let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+        causes.try_for_each(|cause| write!(f, ": {cause}"))
     }
 }

@@ -217,7 +217,9 @@ impl<T> fmt::Display for PublishError<T> {
                     None => f.write_str(": the topic keeps its backlog and has no groups"),
                 }
             }
-            Self::Closed { .. } => f.write_str("publish failed: the topic is closed"),
+            Self::Closed { .. } => f.write_str(
+                "publish failed: the broker is closed or dropped, or the topic is deleted",
+            ),
             Self::Cancelled { .. } => f.write_str("publish was cancelled: the partition is full"),
             Self::PartitionNotFound { partition, .. } => {
                 write!(f, "publish failed: unknown partition {partition}")

@@ -71,7 +71,8 @@ impl RetryPolicy {
         }
     }
 
-    /// Creates a policy that retries without a delay. `immediate(1)` disables retries.
+    /// Creates a policy that retries without a delay. `immediate(1)` dead-letters a record the
+    /// first time that it fails [on its own](crate::Batch::nack).
     pub const fn immediate(max_attempts: u32) -> Self {
         Self::fixed(max_attempts, Duration::ZERO)
     }

@@ -79,7 +79,8 @@ pub struct PartitionStats {
     /// time that they find the partition full.
     pub peak_backlog: u64,
     /// Records that left the log before every group had committed them, or while there were no
-    /// groups. A record that is overwritten while it is in flight may or may not be counted.
+    /// groups. A record that is overwritten while it, or an earlier one, is in flight may or may
+    /// not be counted.
     pub dropped: u64,
     /// Records that were removed by age, whether or not they had been acknowledged.
     pub expired: u64,
@@ -107,7 +108,7 @@ pub struct Counters {
     pub skipped: u64,
     /// Records that were removed by age before the group got to them.
     pub expired: u64,
-    /// Records that the group's own overflow policy dropped.
+    /// Records that the group's own overflow policy dropped. No setting enables one yet.
     pub dropped: u64,
     /// Settled records that a backward seek made unacknowledged again.
     pub replayed: u64,
@@ -214,6 +215,8 @@ pub struct GroupPartitionStats {
 pub struct CloseReport {
     /// The final stats of every group, ordered by topic and then by name.
     pub groups: Vec<GroupStats>,
+    /// The topics that have [dropped](PartitionStats::dropped) records, with the number of those.
+    pub dropped: Vec<(String, u64)>,
     /// The push members, as `topic/group/member`, that had not finished when the timeout passed.
     /// They stop when their current handler call returns.
     pub running_members: Vec<String>,
@@ -236,11 +239,25 @@ impl CloseReport {
 
 impl fmt::Display for CloseReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "closed with {} unacknowledged records", self.unacked())?;
-        for GroupStats { topic, name, counters, unacked, .. } in &self.groups {
-            let Counters { acked, dead_lettered, skipped, expired, dropped, .. } = counters;
-            write!(f, "\n{topic}/{name}: {acked} acked, {dead_lettered} dead-lettered, ")?;
-            write!(f, "{} not delivered, {unacked} unacked", skipped + expired + dropped)?;
+        let unacked = self.unacked();
+        let plural = if unacked == 1 { "" } else { "s" };
+        write!(f, "closed with {unacked} unacknowledged record{plural}")?;
+        for GroupStats { topic, name, counters, unacked, dead_letters_evicted, .. } in &self.groups
+        {
+            write!(f, "\n{topic}/{name}: {} acked", counters.acked)?;
+            let counts = [
+                (counters.dead_lettered, "dead-lettered"),
+                (*dead_letters_evicted, "evicted from the dead-letter queue"),
+                (counters.skipped, "skipped"),
+                (counters.expired, "expired"),
+                (*unacked, "unacked"),
+            ];
+            for (count, label) in counts.into_iter().filter(|&(count, _)| count > 0) {
+                write!(f, ", {count} {label}")?;
+            }
+        }
+        for (topic, count) in &self.dropped {
+            write!(f, "\n{topic}: {count} dropped from the log unacknowledged")?;
         }
         for member in &self.running_members {
             write!(f, "\n{member} is still running")?;

@@ -120,7 +120,7 @@ impl<'a> Wait<'a> {
         mut check: impl FnMut(Option<&Waker>) -> Result<R, Sleep>,
     ) -> Result<R, Interrupted> {
         let mut registrations = [const { None }; 3];
-        let mut checks = 0;
+        let (mut checks, mut simulated_steps) = (0, 0);
         loop {
             let waker = self.strategy.parks_after(checks).then(|| parker.waker());
             let sleep = match check(waker) {
@@ -140,7 +140,7 @@ impl<'a> Wait<'a> {
                 return Err(Interrupted::TimedOut);
             }
             let until = sleep.until.min(self.deadline);
-            if self.clock.simulate_wait(until) {
+            if self.clock.simulate_wait(until, &mut simulated_steps) {
                 continue;
             }
             let Some(waker) = waker else {

@@ -93,3 +93,41 @@ fn consumer_reads_its_backlog_after_close() -> TestResult {
     assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
     Ok(())
 }
+
+// B-E2
+#[test]
+fn dead_letter_hook_of_a_consumer_publishes_during_close() -> TestResult {
+    let broker = threaded_broker();
+    let orders = broker.create_topic("orders", TopicConfig::<u64>::new())?;
+    let failed = broker.create_topic("failed", TopicConfig::<u64>::new())?;
+    let hook_topic = failed.clone();
+    let config = GroupConfig::earliest().on_dead_letter(move |dead_letter| {
+        hook_topic.publish(dead_letter.position().offset).unwrap();
+    });
+    let mut consumer = orders.group("g", config)?.consumer("m")?;
+    orders.publish(7)?;
+    std::thread::scope(|scope| {
+        scope.spawn(|| broker.close());
+        wait_until(|| broker.state() == BrokerState::Draining);
+        assert!(matches!(failed.publish(1), Err(PublishError::Closed { .. })));
+        consumer.recv(1).unwrap().nack(ringlog::Failure::reject("bad")).unwrap();
+    });
+    assert_eq!(failed.stats().partitions[0].end, 1);
+    Ok(())
+}
+
+#[test]
+fn close_report_names_every_loss() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(2))?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+    let group = topic.group("g", GroupConfig::earliest().dead_letter_capacity(0))?;
+    group.consumer("m")?.recv(1)?.nack(ringlog::Failure::reject("bad"))?;
+    assert_eq!(
+        simulator.broker().close().to_string(),
+        "closed with 1 unacknowledged record\n\
+         t/g: 0 acked, 1 dead-lettered, 1 evicted from the dead-letter queue, 1 unacked\n\
+         t: 1 dropped from the log unacknowledged"
+    );
+    Ok(())
+}

@@ -204,3 +204,41 @@ fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
     assert!(group.dead_letters().is_empty());
     Ok(())
 }
+
+#[test]
+fn subscription_keeps_its_dead_letters_after_close() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
+    let subscription = topic.subscribe(|_| Err(Failure::reject("bad")))?;
+    topic.publish(7)?;
+    simulator.broker().close();
+    let dead_letters = subscription.dead_letters();
+    assert_eq!(dead_letters[0].payload().and_then(|payload| payload.downcast_ref()), Some(&7_u64));
+    Ok(())
+}
+
+#[test]
+fn dead_letter_displays_the_causes_of_its_error() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
+    let error = || anyhow::anyhow!("no funds").context("charging failed");
+    let subscription = topic.subscribe(move |_| Err(Failure::reject(error())))?;
+    topic.publish(7)?;
+    simulator.run_until_idle();
+    assert_eq!(
+        subscription.dead_letters()[0].to_string(),
+        "t/0@0 failed in s1 after 1 attempt: Error: charging failed: no funds"
+    );
+    Ok(())
+}
+
+#[test]
+#[should_panic = "the simulation is livelocked"]
+fn simulator_reports_endless_immediate_retries() {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new()).unwrap();
+    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::unlimited())).unwrap();
+    group.subscribe("m", |_| Err("always".into())).unwrap();
+    topic.publish(7).unwrap();
+    simulator.broker().close();
+}

@@ -334,3 +334,26 @@ fn backpressure_keeps_key_order_and_bounds_the_backlog() -> TestResult {
     assert_eq!(topic.stats().partitions.iter().map(|log| log.peak_backlog).max(), Some(64));
     Ok(())
 }
+
+#[test]
+fn handlers_that_stop_each_other_do_not_deadlock() -> TestResult {
+    let broker = threaded_broker();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+    let both_running = Arc::new(Barrier::new(2));
+    let (stopped, wait_stopped) = mpsc::channel();
+    let [first, second] = [(); 2].map(|()| {
+        let (give_other, other) = mpsc::channel::<ringlog::Subscription>();
+        let (both_running, stopped) = (both_running.clone(), stopped.clone());
+        let subscription = topic.subscribe(move |_| {
+            both_running.wait();
+            other.recv()?.stop();
+            Ok(stopped.send(())?)
+        });
+        (subscription.unwrap(), give_other)
+    });
+    first.1.send(second.0).unwrap();
+    second.1.send(first.0).unwrap();
+    topic.publish(0)?;
+    (0..2).for_each(|_| wait_stopped.recv_timeout(WATCHDOG).unwrap());
+    Ok(())
+}
