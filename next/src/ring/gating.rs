@@ -18,7 +18,7 @@
 use std::sync::Arc;
 
 use crate::sync::atomic::AtomicU64;
-use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{CachePadded, EpochCell, Slab, preemption_point};
 
 /// An offset that producers must not overwrite, stored with two flag bits for its owner's use.
@@ -44,12 +44,12 @@ impl GatingSequence {
         self.word.load(Acquire) >> Self::FLAG_BITS
     }
 
-    /// Returns the latest offset. A thread that commits later sees everything that the caller has
-    /// done, so a waiter that registers before this call cannot miss a commit.
+    /// Returns the latest offset. A thread that commits later sees everything that the caller did
+    /// before its last fence, so a waiter that has called `arm_and_fence` cannot miss a commit.
     pub(crate) fn synchronize(&self) -> u64 {
-        // Acquire: as in `offset`.
-        // Release: a later commit sees the caller's registration. Pairs with the cursor's commits.
-        self.word.fetch_or(0, AcqRel) >> Self::FLAG_BITS
+        // Acquire: as in `offset`. The caller's fence makes this write a release, which pairs with
+        // the cursor's commits.
+        self.word.fetch_or(0, Acquire) >> Self::FLAG_BITS
     }
 }
 

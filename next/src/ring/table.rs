@@ -9,11 +9,11 @@
 //! # Pinning
 //!
 //! 1. A reader increments the page's pin count, then checks that the page is still in its entry.
-//! 2. A producer removes the page from its entry. Before reusing the page, a producer reads the pin
-//!    count with a read-modify-write.
+//! 2. A producer pins the page, removes it from its entry, and unpins it. The page is reused only
+//!    after a read-modify-write has found the pin count at zero.
 //!
-//! If the increment is first, the producer sees the pin. Otherwise the reader acquires the removal
-//! from the producer's read-modify-write, and its check fails.
+//! If the increment precedes that read-modify-write, the page is not reused while the reader has
+//! it. Otherwise the reader acquires the removal from the producer's unpin, and its check fails.
 //!
 //! # Stale producers
 //!
@@ -29,7 +29,7 @@ use std::ptr::{self, NonNull};
 use super::RingConfig;
 use super::page::{Page, SlotLayout, UNUSED};
 use crate::sync::atomic::AtomicPtr;
-use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::preemption_point;
 
 const MAX_PAGE_SLOTS: usize = 256;
@@ -124,8 +124,8 @@ impl PageTable {
         loop {
             let page = self.load(entry)?;
             preemption_point();
-            // Acquire: if a producer has already read the count, the check below sees that the
-            // page was removed. Pairs with `is_reusable`.
+            // Acquire: if a producer has removed and unpinned the page, the check below sees that.
+            // Pairs with `PinnedPage::drop`.
             page.pins.fetch_add(1, Acquire);
             let pinned = PinnedPage(page);
             if self.load(entry).is_some_and(|current| ptr::eq(current, page)) {
@@ -194,8 +194,7 @@ impl PageTable {
     /// Returns `true` if no other thread can still access the values of a spare page.
     fn is_reusable(&self, page: &Page) -> bool {
         // Acquire: readers have finished with the values. Pairs with `PinnedPage::drop`.
-        // Release: a later pin sees that the page was removed. Pairs with `pin_entry`.
-        if page.pins.fetch_add(0, AcqRel) != 0 {
+        if page.pins.fetch_add(0, Acquire) != 0 {
             return false;
         }
         let base = page.base.load(Relaxed);
@@ -257,7 +256,8 @@ impl Deref for PinnedPage<'_> {
 
 impl Drop for PinnedPage<'_> {
     fn drop(&mut self) {
-        // Release: this thread has finished with the values. Pairs with `is_reusable`.
+        // Release: this thread has finished with the values, and may have removed the page from its
+        // entry. Pairs with `is_reusable` and `pin_entry`.
         self.0.pins.fetch_sub(1, Release);
     }
 }
