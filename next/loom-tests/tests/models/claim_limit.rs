@@ -4,7 +4,7 @@
 use ringlog::StartAt;
 
 use crate::fixture::{Fixture, Producers, capacity, consume_all};
-use crate::harness::{check, race};
+use crate::harness::{check, race, race3, uninterrupted};
 
 /// Publishes records whose ids are their offsets until the topic is full or the log ends at `end`.
 /// Returns the end of the log.
@@ -43,6 +43,24 @@ fn join_against_single_producer_scan() {
 #[test]
 fn join_against_single_producer_cached_limit() {
     join_against_publish(Producers::Single, 1);
+}
+
+/// One claim may still use the old limit after a join, but a second one by another thread may not.
+#[test]
+fn join_against_two_publishers() {
+    check(1, 0..=2, || {
+        let fixture = Fixture::new(capacity(1));
+        fixture.publish(0);
+        let (_, _, group) = race3(
+            || uninterrupted(|| fixture.try_publish(1)),
+            || fixture.try_publish(2),
+            || uninterrupted(|| fixture.group("group")),
+        );
+        let stats = &group.stats().partitions[0];
+        let received = consume_all(&mut group.consumer("first").unwrap());
+        assert_eq!(received.len() as u64, stats.end - stats.start);
+        stats.start
+    });
 }
 
 /// The group has committed a full page, so the publisher may replace it unless the seek is first.

@@ -89,6 +89,14 @@ pub(crate) fn uninterrupted<R>(f: impl FnOnce() -> R) -> R {
     result
 }
 
+/// Returns `condition`. If it is false, loom explores no variations of the rest of this execution.
+pub(crate) fn explore_if(condition: bool) -> bool {
+    if !condition {
+        loom::skip_branch();
+    }
+    condition
+}
+
 type Actor<'a> = Box<dyn FnOnce() + Send + 'a>;
 
 /// Runs each actor on a loom thread. Loom has no scoped threads.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use ringlog::config::RetentionPolicy;
 
 use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
-use crate::harness::{check, race, race3, uninterrupted};
+use crate::harness::{check, explore_if, race, race3, uninterrupted};
 
 /// Asserts that a new group receives the record that was published last.
 fn assert_last_record(fixture: &Fixture, id: u64) {
@@ -65,13 +65,6 @@ fn two_publishers_share_a_growing_list_of_spares() {
 /// both others suspended and one offset claimed. The outcome says whether it did.
 #[test]
 fn stale_installer_and_stale_reclaimer_drop_each_payload_once() {
-    fn explore_if(condition: bool) -> bool {
-        if !condition {
-            loom::skip_branch();
-        }
-        condition
-    }
-
     check(2, [false, true], || {
         let fixture = Fixture::new(capacity(1).retention(RetentionPolicy::Unacked));
         let (running, overtaken) = (AtomicUsize::new(0), AtomicBool::new(false));
