@@ -55,11 +55,19 @@ impl Drop for LivePayloads {
 }
 
 #[derive(Clone, Default)]
-struct ModelClock(Arc<Mutex<Timestamp>>);
+struct ModelClock {
+    now: Arc<Mutex<Timestamp>>,
+    sleeps: Arc<Mutex<usize>>,
+}
 
 impl Clock for ModelClock {
     fn now(&self) -> Timestamp {
-        *self.0.lock().unwrap()
+        *self.now.lock().unwrap()
+    }
+
+    fn simulate_wait(&self, _: Timestamp) -> bool {
+        *self.sleeps.lock().unwrap() += 1;
+        false
     }
 
     fn wake_at(&self, _: Timestamp, _: &Waker) -> Option<Duration> {
@@ -196,8 +204,13 @@ impl Fixture {
         self.tasks.lock().unwrap().try_recv().unwrap()
     }
 
+    /// Returns how many times a thread has decided to sleep.
+    pub(crate) fn sleeps(&self) -> usize {
+        *self.clock.sleeps.lock().unwrap()
+    }
+
     pub(crate) fn advance_clock(&self, by: Duration) {
-        let mut now = self.clock.0.lock().unwrap();
+        let mut now = self.clock.now.lock().unwrap();
         *now = now.saturating_add(by);
     }
 }

@@ -34,6 +34,22 @@ fn sleep_against_single_producer() {
     sleep_against_publish(2, Producers::Single);
 }
 
+/// A consumer that a publisher has woken finds the record at once, without sleeping for a recheck.
+#[test]
+fn woken_consumer_does_not_sleep_again() {
+    check(2, [None, Some(1)], || {
+        let fixture = Fixture::new(capacity(1));
+        let (_group, mut consumer) = fixture.consumer("group");
+        let publish = || {
+            let is_sleeping = fixture.sleeps() > 0;
+            fixture.publish(0);
+            is_sleeping
+        };
+        let (_, was_sleeping) = race(|| consume(consumer.recv(1).unwrap()), publish);
+        was_sleeping.then(|| fixture.sleeps())
+    });
+}
+
 fn two_sleepers_against_publish(producers: Producers) {
     check(1, [(vec![0], vec![0], 0)], move || {
         let fixture = Fixture::with_producers(producers, capacity(1));
