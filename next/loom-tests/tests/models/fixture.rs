@@ -65,7 +65,7 @@ impl Clock for ModelClock {
         *self.now.lock().unwrap()
     }
 
-    fn simulate_wait(&self, _: Timestamp) -> bool {
+    fn simulate_wait(&self, _: Timestamp, _: &mut u32) -> bool {
         *self.sleeps.lock().unwrap() += 1;
         false
     }
