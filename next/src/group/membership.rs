@@ -119,8 +119,10 @@ struct State {
     /// The worker that each partition is assigned to.
     owners: Box<[Option<Arc<Worker>>]>,
     next_id: u64,
-    /// Set when the topic is sealed or the group is deleted.
+    /// Set when the topic is sealed or the group is deleted. On a sealed topic a partition moves
+    /// only if its member stops.
     closed: bool,
+    deleted: bool,
 }
 
 impl State {
@@ -177,7 +179,9 @@ impl Membership {
         runtime: Arc<Runtime>,
     ) -> Arc<Self> {
         let owners = vec![None; cursors.len()].into();
-        let state = Mutex::new(State { members: Vec::new(), owners, next_id: 0, closed: false });
+        let state =
+            State { members: Vec::new(), owners, next_id: 0, closed: false, deleted: false };
+        let state = Mutex::new(state);
         let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
         Arc::new(Self { group, cursors, assignor, runtime, jitter_seed, state })
     }
@@ -199,7 +203,12 @@ impl Membership {
         let mut state = self.state.lock();
         let result = change(&mut state, &mut changed);
         for (partition, new) in state.plan(self.assignor).into_iter().enumerate() {
+            let is_sealed = state.closed && !state.deleted;
             let old = &mut state.owners[partition];
+            // Another consumer may have received `Closed` already, and would not ask again.
+            if is_sealed && old.as_ref().is_some_and(|old| !old.member.stopping.is_cancelled()) {
+                continue;
+            }
             if old.as_ref().map(Arc::as_ptr) != new.as_ref().map(Arc::as_ptr) {
                 let member = new.as_ref().map(|worker| worker.member.id);
                 let ((), effect) = self.cursors[partition].update(|window| window.assign(member));
@@ -309,10 +318,12 @@ impl Membership {
         state.members.iter().all(|(member, _)| member.id != worker.member.id)
     }
 
-    /// Refuses new members, and tells the workers that their assignment is final.
-    pub(super) fn close(self: &Arc<Self>) {
+    /// Refuses new members, and tells the consumers that their assignment is final. If the group is
+    /// `deleted`, it also tells the push members.
+    pub(super) fn close(self: &Arc<Self>, deleted: bool) {
         self.rebalance(|state, changed| {
             state.closed = true;
+            state.deleted |= deleted;
             changed.extend(state.workers().cloned());
         });
     }
@@ -326,9 +337,12 @@ impl Membership {
             state = self.state.lock();
         }
         worker.changed.store(false, Relaxed);
+        // A task that finishes stops its whole member, whose other tasks may still have records. On
+        // a sealed topic, tasks therefore run until `close` stops them.
+        let is_closed = state.deleted || (state.closed && worker.member.kind == MemberKind::Pull);
         Assignment {
             partitions: state.partitions_of(|owner| Arc::ptr_eq(owner, worker)),
-            is_final: state.closed || worker.member.stopping.is_cancelled(),
+            is_final: is_closed || worker.member.stopping.is_cancelled(),
         }
     }
 

@@ -357,7 +357,7 @@ impl Group {
         for (partition, &end) in (0..).zip(ends) {
             self.update(partition, |window| window.seal(end));
         }
-        self.membership.close();
+        self.membership.close(false);
     }
 
     /// Fences all deliveries, stops the members and no longer holds publishers back. Call it once.
@@ -368,7 +368,7 @@ impl Group {
             self.log(partition).remove_group(*key);
         }
         self.deleted.cancel();
-        self.membership.close();
+        self.membership.close(true);
         self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
     }
 

@@ -1,11 +1,13 @@
 //! Draining and closing a broker.
 
+use std::sync::Arc;
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use ringlog::config::handbook;
 use ringlog::stats::BrokerState;
 use ringlog::testing::{FlakyHandler, RecordingHandler, Simulator};
-use ringlog::{Error, GroupConfig, PublishError, RecvError, RetryPolicy, TopicConfig};
+use ringlog::{Error, GroupConfig, Output, PublishError, RecvError, RetryPolicy, TopicConfig};
 
 use crate::support::*;
 
@@ -129,5 +131,55 @@ fn close_report_names_every_loss() -> TestResult {
          t/g: 0 acked, 1 dead-lettered, 1 evicted from the dead-letter queue, 1 unacked\n\
          t: 1 dropped from the log unacknowledged"
     );
+    Ok(())
+}
+
+// A-49
+#[test]
+fn consumer_keeps_its_backlog_when_another_leaves_after_close() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().partitions(3))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let [mut first, mut second, mut third] = ["a", "b", "c"].map(|m| group.consumer(m).unwrap());
+    let partition = group.stats().members[1].partitions[0];
+    topic.publish_to(partition, 7)?;
+    assert_eq!(simulator.broker().close().unacked(), 1);
+
+    // A rebalance must not move the backlog to a consumer that has already received `Closed`.
+    assert_eq!(first.try_recv(1).unwrap_err(), RecvError::Closed);
+    assert_eq!(third.try_recv(1).unwrap_err(), RecvError::Closed);
+    drop(first);
+    assert_eq!(consume(&mut second), [7]);
+    Ok(())
+}
+
+// A-70
+#[test]
+fn finished_partition_does_not_stop_its_member_during_close() -> TestResult {
+    struct PublishOnWake(Output<u64>);
+
+    impl Wake for PublishOnWake {
+        fn wake(self: Arc<Self>) {
+            let _ = self.0.publish_to(1, 7);
+        }
+    }
+
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let source = broker.create_topic("source", TopicConfig::<u64>::new())?;
+    let sink = broker.create_topic("sink", TopicConfig::new().partitions(2))?;
+    let retry = RetryPolicy::fixed(2, millis(1));
+    let group = sink.group("g", GroupConfig::earliest().retry(retry))?;
+    group.subscribe_with("m", |_| FlakyHandler::new(1).handler())?;
+
+    // Sealing the source wakes the stage, which publishes after the first drain has ended.
+    let stage = source.group("stage", GroupConfig::earliest())?;
+    let waker = Waker::from(Arc::new(PublishOnWake(stage.output(&sink)?)));
+    let mut consumer = stage.consumer("m")?;
+    assert!(consumer.poll_ready(&mut Context::from_waker(&waker)).is_pending());
+
+    let report = broker.close();
+    assert!(sink.stats().partitions[1].end > 0);
+    assert!(report.is_drained(), "{report:?}");
     Ok(())
 }

@@ -80,6 +80,8 @@ pub(super) struct Group {
     pub(super) deleted: bool,
     pub(super) dead_letters: VecDeque<DeadLetter>,
     pub(super) evicted: u64,
+    /// The owner of each partition once the broker is closed. It changes only if that owner leaves.
+    final_owners: Option<Vec<Option<usize>>>,
 }
 
 pub(super) struct Member {
@@ -213,6 +215,22 @@ impl Group {
     }
 
     fn owner(&self, partition: usize) -> Option<usize> {
+        match &self.final_owners {
+            Some(owners) if !self.deleted => owners[partition],
+            _ => self.planned_owner(partition),
+        }
+    }
+
+    fn remove_member(&mut self, id: usize) {
+        self.members.retain(|member| member.id != id);
+        self.final_owners = self.final_owners.take().map(|owners| {
+            let replace =
+                |(p, owner)| if owner == Some(id) { self.planned_owner(p) } else { owner };
+            owners.into_iter().enumerate().map(replace).collect()
+        });
+    }
+
+    fn planned_owner(&self, partition: usize) -> Option<usize> {
         let fixed = |p| self.members.iter().find(|m| m.spec.fixed_partition == Some(p));
         let dynamic: Vec<_> =
             self.members.iter().filter(|m| m.spec.fixed_partition.is_none()).collect();
@@ -368,6 +386,7 @@ impl Model {
             deleted: false,
             dead_letters: VecDeque::new(),
             evicted: 0,
+            final_owners: None,
         });
         Ok(())
     }
@@ -416,7 +435,7 @@ impl Model {
 
     pub(super) fn leave(&mut self, group: usize, id: usize) {
         let group = &mut self.groups[group];
-        group.members.retain(|member| member.id != id);
+        group.remove_member(id);
         group.partitions.iter_mut().for_each(|p| p.release(|_, member| member == id));
         self.apply_retention();
     }
@@ -424,7 +443,10 @@ impl Model {
     pub(super) fn close(&mut self) {
         self.closed = true;
         for group in &mut self.groups {
-            group.members.retain(|member| member.spec.driver == Driver::Pull);
+            group.final_owners = Some((0..self.spec.partitions).map(|p| group.owner(p)).collect());
+            while let Some(push) = group.members.iter().find(|m| m.spec.driver != Driver::Pull) {
+                group.remove_member(push.id);
+            }
         }
     }
 
