@@ -202,6 +202,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.topic.context.check_running()?;
         let workers =
             self.inner.membership.join(config.name.clone(), kind, config.partitions.clone())?;
+        // An `unsubscribe` may be waiting for a partition that has now moved to the new member.
+        self.inner.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
         Ok(workers.into_iter().map(|worker| Fetcher::new(self.inner.clone(), worker)).collect())
     }
 

@@ -318,7 +318,7 @@ impl Group {
     }
 
     /// Waits until the group has committed everything below `end` in a partition, or is deleted, or
-    /// `give_up` returns `true`. `give_up` is checked again when a member stops.
+    /// `give_up` returns `true`. `give_up` is checked again when a member joins or stops.
     pub(crate) fn wait_committed(
         &self,
         partition: u32,

@@ -357,3 +357,19 @@ fn handlers_that_stop_each_other_do_not_deadlock() -> TestResult {
     (0..2).for_each(|_| wait_stopped.recv_timeout(WATCHDOG).unwrap());
     Ok(())
 }
+
+#[test]
+fn unsubscribe_returns_when_a_new_member_takes_its_partitions() -> TestResult {
+    let (broker, clock) = parking_broker();
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    group.pause();
+    let subscription = group.subscribe("old", |_| Ok(()))?;
+    topic.publish(0)?;
+    let leaving = thread::spawn(move || subscription.unsubscribe(secs(1)));
+    clock.wait_for_sleepers(1);
+
+    let _consumer = group.consumer(MemberConfig::new("new").partitions([0]))?;
+    wait_until(|| leaving.is_finished());
+    leaving.join().unwrap()
+}
