@@ -1,7 +1,7 @@
 //! Acquiring batches from a worker's partitions, and arranging to be woken when there are none.
 
-use std::sync::Arc;
-use std::task::Waker;
+use std::sync::{Arc, Weak};
+use std::task::{Wake, Waker};
 
 use super::delivery::Delivery;
 use crate::cursor::{Cursor, Holder};
@@ -57,9 +57,18 @@ impl Fetcher {
         self.worker.partition
     }
 
-    /// Returns a waker that forwards to the one last given to [`fetch`](Self::fetch).
+    /// Returns a waker that forwards to the one last given to [`fetch`](Self::fetch). The worker
+    /// owns the timer, so a strong reference from the timer's entry would form a cycle.
     pub(super) fn forwarding_waker(&self) -> Waker {
-        self.worker.clone().into()
+        struct WeakWorker(Weak<Worker>);
+
+        impl Wake for WeakWorker {
+            fn wake(self: Arc<Self>) {
+                self.0.upgrade().into_iter().for_each(Wake::wake);
+            }
+        }
+
+        Arc::new(WeakWorker(Arc::downgrade(&self.worker))).into()
     }
 
     /// Acquires up to `max` records from one partition, and returns its index in `partitions`. If

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use ringlog::config::lease;
+use ringlog::config::{BrokerConfig, lease};
 use ringlog::testing::Simulator;
+use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Consumer, Group, GroupConfig, RecvError, RetryPolicy, SettleError, Topic, TopicConfig,
+    Broker, Consumer, Group, GroupConfig, RecvError, RetryPolicy, SettleError, Topic, TopicConfig,
 };
 
 use crate::support::*;
@@ -227,4 +228,29 @@ fn record_released_by_a_nack_is_fenced_while_earlier_ones_are_in_flight() {
     batch.settle(1, Err("failed".into())).unwrap();
     assert_eq!(batch.settle(2, Ok(())), Err(SettleError::Fenced));
     assert_eq!(batch.settle(0, Ok(())), Ok(()));
+}
+
+#[test]
+fn pending_alarm_does_not_keep_a_dropped_broker_alive() -> TestResult {
+    struct SharedClock(Arc<Timestamp>);
+
+    impl Clock for SharedClock {
+        fn now(&self) -> Timestamp {
+            *self.0
+        }
+    }
+
+    let time = Arc::new(Timestamp::ZERO);
+    let broker = Broker::with_config(BrokerConfig::new().clock(SharedClock(time.clone())));
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(3600)));
+    let mut consumer = topic.group("g", config)?.consumer("m")?;
+    topic.publish(0)?;
+    consumer.try_recv(1)?.nack("failed")?;
+    assert!(Arc::<CountingWaker>::default().poll(&mut consumer).is_pending());
+
+    drop((consumer, topic, broker));
+    // The timer thread is the last owner of the clock.
+    wait_until(|| Arc::strong_count(&time) == 1);
+    Ok(())
 }
