@@ -176,11 +176,11 @@ impl Log {
             offset if synchronize && offset + capacity <= end => Some(sequence.synchronize()),
             offset => Some(offset),
         });
-        let oldest = match slowest {
-            Some(offset) => offset,
-            None if self.config.retention != RetentionPolicy::Backlog => return UNLIMITED,
-            None => self.counters.consumed_end.load(Relaxed),
-        };
+        // A temporary sequence does not release the backlog that is kept for the next group.
+        let keeps_backlog = self.config.retention == RetentionPolicy::Backlog
+            && (slowest.is_none() || self.min_committed().is_none());
+        let backlog = keeps_backlog.then(|| self.counters.consumed_end.load(Relaxed));
+        let Some(oldest) = slowest.into_iter().chain(backlog).min() else { return UNLIMITED };
         let oldest = oldest.max(self.ring.floor());
         self.record_backlog(end.saturating_sub(oldest));
         oldest + capacity
@@ -321,14 +321,23 @@ impl Log {
         slowest.map(|(_, group)| group)
     }
 
-    /// Keeps publishers from overwriting any retained record while `f` runs, so that `f` can add a
-    /// gating sequence or move one backwards. `f` receives the start and the end of the log.
-    pub(crate) fn with_retained<R>(&self, f: impl FnOnce(u64, u64) -> R) -> R {
-        let key = self.gating.insert(&GatingSequence::new(self.bounds().0.offset, None));
+    /// Keeps publishers from overwriting the records from an offset on while `f` runs, so that `f`
+    /// can add a gating sequence at that offset or move one back to it.
+    ///
+    /// `target` computes the offset from the start and the end of the log. It is called twice, and
+    /// its result must not decrease as they grow. `f` receives the offset, the start and the end.
+    pub(crate) fn with_retained<R>(
+        &self,
+        target: impl Fn(u64, u64) -> u64,
+        f: impl FnOnce(u64, (u64, u64)) -> R,
+    ) -> R {
+        // Protecting older records too would make the log appear full to publishers.
+        let (start, end) = self.bounds();
+        let key = self.gating.insert(&GatingSequence::new(target(start.offset, end), None));
         let end = self.ring.invalidate_limit();
         let start = self.ring.start(end);
         self.count_dropped(start);
-        let result = f(start, end);
+        let result = f(target(start, end), (start, end));
         self.gating.remove(key);
         self.reclaim();
         self.wake_commit_waiters();

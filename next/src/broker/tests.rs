@@ -1,4 +1,4 @@
-//! Tests that need the crate's count of the locks that a thread has taken.
+//! Tests that need the crate's internals, such as its count of the locks that a thread has taken.
 
 use std::io;
 use std::sync::mpsc;
@@ -9,6 +9,7 @@ use super::config::{GroupConfig, MemberConfig, TopicConfig};
 use super::topic::Topic;
 use crate::executor::{Executor, Step, Task};
 use crate::sync::LOCKS_TAKEN;
+use crate::types::policy::RetentionPolicy;
 
 const CAPACITY: usize = 300;
 
@@ -68,4 +69,21 @@ fn healthy_publish_and_delivery_take_no_lock() {
 
     let (topic, mut producer) = broker.create_single_producer("producer", config).unwrap();
     assert_takes_no_lock(&topic, |value| assert!(producer.publish(value).is_ok()));
+}
+
+#[test]
+fn join_or_seek_in_progress_protects_only_the_records_from_its_target() {
+    let broker = Broker::new();
+    let accepts = |retention, target: fn(u64, u64) -> u64| {
+        let config = TopicConfig::<u64>::new().capacity(4).retention(retention);
+        let topic = broker.create_topic("t", config).unwrap();
+        topic.publish_batch(&mut vec![0; 4]).unwrap();
+        let log = &topic.state().topic.logs[0];
+        let accepted = log.with_retained(target, |_, _| topic.try_publish(1).is_ok());
+        broker.delete_topic("t").unwrap();
+        accepted
+    };
+    assert!(accepts(RetentionPolicy::default(), |_, end| end));
+    assert!(!accepts(RetentionPolicy::default(), |start, _| start));
+    assert!(!accepts(RetentionPolicy::Backlog, |_, end| end));
 }

@@ -87,8 +87,8 @@ impl Group {
             .map(|partition| prepare_target(settings.start, store, &name, &topic, partition))
             .collect::<Result<Vec<_>, _>>()?;
         let cursors = topic.logs.iter().zip(starts).map(|(log, target)| {
-            log.with_retained(|start, end| {
-                let offset = resolve_target(target, log, start, end);
+            let resolve = |start, end| resolve_target(target, log, start, end);
+            log.with_retained(resolve, |offset, _| {
                 let cursor = Cursor::new(name.clone(), settings.window, offset);
                 let key = log.add_group(cursor.sequence());
                 (Arc::new(cursor), key)
@@ -265,8 +265,8 @@ impl Group {
         end
     }
 
-    /// Runs `operation` on the window while no retained record can be overwritten. It receives the
-    /// offset that `target` resolves to, and the start and the end of the log.
+    /// Runs `operation` on the window while the record at `target` cannot be overwritten. It
+    /// receives the offset of that record, and the start and the end of the log.
     fn reposition<R>(
         &self,
         partition: u32,
@@ -278,11 +278,11 @@ impl Group {
         let target = prepare_target(target, store, &self.name, &self.topic, partition)?;
         self.trim(partition);
         let log = self.log(partition);
-        let (result, effects) = log.with_retained(|start, end| {
-            let offset = resolve_target(target, log, start, end);
+        let resolve = |start, end| resolve_target(target, log, start, end);
+        let (result, effects) = log.with_retained(resolve, |offset, bounds| {
             self.cursor(partition).update(|window| match window.is_deleted() {
                 true => Err(Error::Closed),
-                false => operation(window, offset, (start, end)),
+                false => operation(window, offset, bounds),
             })
         });
         self.apply(partition, effects);
