@@ -1,35 +1,42 @@
 //! A persistent collection with stable keys, used for copy-on-write lists.
 
-use rpds::{ListSync, VectorSync};
+use rpds::{RedBlackTreeSetSync, VectorSync};
 
-/// An immutable set of values. Inserting or removing one returns a new set in O(log n) time.
+/// An immutable set. Inserting or removing a value returns a new set in amortized O(log n) time.
+///
+/// Iterating takes time in proportion to the highest key in use, so low keys are reused first.
 pub(crate) struct Slab<T> {
     entries: VectorSync<Option<T>>,
-    vacant: ListSync<usize>,
+    vacant: RedBlackTreeSetSync<usize>,
 }
 
 impl<T> Default for Slab<T> {
     fn default() -> Self {
-        Self { entries: VectorSync::new_sync(), vacant: ListSync::new_sync() }
+        Self { entries: VectorSync::new_sync(), vacant: RedBlackTreeSetSync::new_sync() }
     }
 }
 
 impl<T> Slab<T> {
     /// Returns a set that also contains `value`, and the key of that value.
     pub(crate) fn insert(&self, value: T) -> (Self, usize) {
-        let Some((&key, vacant)) = self.vacant.first().zip(self.vacant.drop_first()) else {
+        let Some(&key) = self.vacant.first() else {
             let entries = self.entries.push_back(Some(value));
             return (Self { entries, vacant: self.vacant.clone() }, self.entries.len());
         };
-        (Self { entries: self.replace(key, Some(value)), vacant }, key)
+        (Self { entries: self.replace(key, Some(value)), vacant: self.vacant.remove(&key) }, key)
     }
 
     /// Returns a set without the value at `key`, which must be occupied.
     pub(crate) fn remove(&self, key: usize) -> Self {
-        if self.vacant.len() + 1 == self.entries.len() {
+        if self.vacant.size() + 1 == self.entries.len() {
             return Self::default();
         }
-        Self { entries: self.replace(key, None), vacant: self.vacant.push_front(key) }
+        let (mut entries, mut vacant) = (self.replace(key, None), self.vacant.insert(key));
+        while entries.last().is_some_and(Option::is_none) {
+            entries.drop_last_mut();
+            vacant.remove_mut(&entries.len());
+        }
+        Self { entries, vacant }
     }
 
     fn replace(&self, key: usize, entry: Option<T>) -> VectorSync<Option<T>> {
@@ -46,5 +53,19 @@ impl<T> Slab<T> {
         let len = self.entries.len();
         let first = if first < len { first } else { first % len.max(1) };
         (first..len).chain(0..first).filter_map(|key| self.entries[key].as_ref())
+    }
+}
+
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests {
+    use super::Slab;
+
+    #[test]
+    fn shrinks_to_the_highest_key_in_use() {
+        let slab = (0..100).fold(Slab::default(), |slab, value| slab.insert(value).0);
+        let slab = (1..100).filter(|&key| key != 3).fold(slab, |slab, key| slab.remove(key));
+        assert_eq!(slab.entries.len(), 4);
+        let (slab, key) = slab.insert(7);
+        assert_eq!((key, Vec::from_iter(slab.iter().copied())), (1, vec![0, 7, 3]));
     }
 }
