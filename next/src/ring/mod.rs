@@ -389,11 +389,13 @@ impl<T: 'static> SingleWriter<T> {
     fn claim(&mut self, max: u64, publish: impl FnOnce(&Page, u64, u64)) -> Option<u64> {
         self.prepare_page()?;
         let (ring, first) = (&*self.ring, self.tail);
-        ring.tail.store(first | BUSY, Relaxed);
+        // Release: as for the last store below, because `Ring::end` may read this one instead.
+        ring.tail.store(first | BUSY, Release);
         // Either `synchronize` sees the flag, or this thread sees what its caller has stored.
         self.barrier.light();
         let Some(available) = ring.limit.available(first) else {
-            ring.tail.store(first, Relaxed);
+            // Release: as above.
+            ring.tail.store(first, Release);
             return None;
         };
         let count = if max == 1 { 1 } else { max.min(available).min(self.page_end - first) };

@@ -93,3 +93,19 @@ fn single_producer_end_implies_a_readable_record() {
         race(|| fixture.publish(0), || (group.lag(), consumer.try_recv(1).map(consume).is_ok())).1
     });
 }
+
+/// The second publish stores the same end twice more: to set the busy flag, and to clear it at the
+/// cached claim limit. Reading either store must make the first record readable.
+#[test]
+fn single_producer_end_implies_a_readable_record_during_the_next_publish() {
+    check(2, [(false, false), (false, true), (true, true)], || {
+        let fixture = Fixture::with_producers(Producers::Single, capacity(3));
+        let (group, mut consumer) = fixture.consumer("group");
+        for id in 0..2 {
+            fixture.publish(id);
+            consume(consumer.try_recv(1).unwrap());
+        }
+        let publish = || (fixture.publish(2), fixture.publish(3));
+        race(publish, || (group.lag() > 0, consumer.try_recv(1).map(consume).is_ok())).1
+    });
+}
