@@ -10,11 +10,11 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
-use std::{env, fs, io};
+use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use ringlog::config::MemberConfig;
-use ringlog::executor::{Executor, Step, Task};
+use ringlog::executor::Step;
 use ringlog::{Broker, Consumer, GroupConfig, Topic, TopicConfig};
 
 type Payload = [u64; 4];
@@ -158,21 +158,12 @@ fn pull(broker: &Broker, available: u64) -> Result<()> {
     })
 }
 
-/// An executor that passes its task to the benchmark.
-struct Capture(mpsc::Sender<Task>);
-
-impl Executor for Capture {
-    fn spawn(&self, task: Task) -> io::Result<()> {
-        self.0.send(task).map_err(|_| io::Error::other("the benchmark has ended"))
-    }
-}
-
 fn push(broker: &Broker, available: u64, lease: Option<Duration>) -> Result<()> {
     let topic = broker.create_topic("topic", TopicConfig::<Payload>::new())?;
     let config = lease.into_iter().fold(GroupConfig::earliest(), GroupConfig::lease);
     let group = topic.group("group", config)?;
     let (sender, tasks) = mpsc::channel();
-    group.subscribe(MemberConfig::new("member").executor(Capture(sender)), |record| {
+    group.subscribe(MemberConfig::new("member").executor(sender), |record| {
         black_box(record[0]);
         Ok(())
     })?;

@@ -16,7 +16,7 @@
 //! - **Enter.** Under the lock, a member takes the cursor's only permit and sets `fast`.
 //! - **Acquire.** The holder stores `batch_end` and `batch_time`, then sets `busy`.
 //! - **Ack.** The holder advances `committed`, and clears `busy` when it reaches `batch_end`.
-//! - **Revoke.** Every other operation locks, clears both flags, and brings the window up to date.
+//! - **Revoke.** Every other change locks, clears both flags, and brings the window up to date.
 //!   A busy word becomes a span in flight. Revoking cancels nothing and waits for no thread.
 //! - If the holder's compare-and-swap fails, it repeats the operation under the lock.
 //!
@@ -63,7 +63,8 @@ struct State {
     timer: Timestamp,
 }
 
-/// One member's state for a cursor. The member must pass it to [`Cursor::leave`] in the end.
+/// One member's state for a cursor. The member must pass it to [`Cursor::leave`] before dropping
+/// it.
 pub(crate) struct Holder {
     member: MemberId,
     /// The delivery id for the fast path, if this member has the permit.
@@ -104,7 +105,7 @@ impl FastBatch<'_> {
         preemption_point();
         // Acquire: the caller sees a waiter that registered before it read the word.
         // Release: a drain that sees the offset also sees what the handler did.
-        // Both pair with `GatingSequence::synchronize`.
+        // These pair with `GatingSequence::synchronize` and `GatingSequence::offset`.
         self.sequence.word.compare_exchange(old, new, AcqRel, Relaxed).is_ok()
     }
 }
@@ -182,14 +183,15 @@ impl Cursor {
         Some(first..end)
     }
 
-    /// Returns the means to acknowledge a batch that was acquired on the fast path.
+    /// Returns a handle that acknowledges a batch that was acquired on the fast path.
     #[inline(always)]
     pub(crate) fn fast_batch(&self, batch_end: u64) -> FastBatch<'_> {
         FastBatch { sequence: &self.sequence, end: batch_end }
     }
 
     /// Acquires under the lock, after skipping the records below `log_start`. Returns `None` if the
-    /// member has entered the fast path instead, and should call [`try_acquire`](Self::try_acquire).
+    /// member has entered the fast path instead, and should call
+    /// [`try_acquire`](Self::try_acquire).
     pub(crate) fn acquire(
         &self,
         holder: &mut Holder,
@@ -227,7 +229,7 @@ impl Cursor {
         (None, effects)
     }
 
-    /// Returns the holder's permit.
+    /// Releases the member's permit, if it has one.
     pub(crate) fn leave(&self, holder: &mut Holder) -> Effects {
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);
@@ -252,7 +254,7 @@ impl Cursor {
     /// While the fast path is in use, returns the window that a revoke would produce.
     fn fast_path_view(&self, state: &State) -> Option<Window> {
         let fast_path = state.fast_path?;
-        // Acquire: pairs with `try_acquire`.
+        // Acquire: a busy word makes the batch visible. Pairs with `try_acquire`.
         let batch = self.batch(self.sequence.word.load(Acquire));
         // The holder may have moved on, so that `batch` mixes two batches. Loading the word again
         // drops the records that it has acknowledged since.
@@ -285,7 +287,7 @@ impl Cursor {
     /// Makes the window the state, and returns the committed offset.
     fn revoke(&self, state: &mut State) -> u64 {
         if let Some(fast_path) = state.fast_path.take() {
-            // Acquire: pairs with `try_acquire`.
+            // Acquire: a busy word makes the batch visible. Pairs with `try_acquire`.
             let word = self.sequence.word.fetch_and(!(FAST | BUSY), Acquire);
             self.resume(&mut state.window, fast_path, self.batch(word));
         }

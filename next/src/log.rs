@@ -3,9 +3,10 @@
 //! The log decides the claim limit from its policies and from the groups' gating sequences. Nothing
 //! here takes a lock.
 //!
-//! Publishers do not count the records that they overwrite. Instead, `counted_end` marks how far
-//! the start of the log has been accounted for, and a thread that is about to change the answer
-//! (by skipping a gap, joining, seeking or leaving) or to report it brings the count up to date.
+//! Publishers do not count the records that they overwrite. Instead, `count_dropped` counts them
+//! later, and `counted_end` records how far it has counted. The count depends on the groups'
+//! offsets, so a thread updates it before a group skips a gap, joins, seeks or leaves, and before
+//! it reports stats.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -239,7 +240,7 @@ impl Log {
         fence(SeqCst);
         // Read the end first. A group that the scan misses starts at or after this end.
         let end = self.ring.end();
-        // On a single-producer ring, this pairs with the barrier in `Ring::invalidate_limit`.
+        // On a single-producer ring, this pairs with the barrier in `Ring::synchronized_tail`.
         fence(SeqCst);
         let oldest = self.gating.min(|sequence| Some(sequence.offset())).unwrap_or(end);
         self.record_backlog(end.saturating_sub(oldest));

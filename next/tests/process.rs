@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::task::Waker;
 use std::time::Duration;
-use std::{env, fs, io, thread};
+use std::{env, fs, thread};
 
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
-use ringlog::executor::{Executor, Step, Task};
+use ringlog::executor::Step;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{Broker, GroupConfig, PublishError, StartAt, Topic, TopicConfig};
@@ -86,21 +86,13 @@ mod allocation {
         TopicConfig::new().capacity(CAPACITY as usize)
     }
 
-    struct SendTask(mpsc::Sender<Task>);
-
-    impl Executor for SendTask {
-        fn spawn(&self, task: Task) -> io::Result<()> {
-            self.0.send(task).map_err(|_| io::ErrorKind::BrokenPipe.into())
-        }
-    }
-
     /// Delivers what `publish` produces to a consumer and to both kinds of handler, for many laps.
     #[track_caller]
     fn assert_allocates_nothing(topic: &Topic<u64>, mut publish: impl FnMut(u64)) {
         let groups =
             ["pull", "record", "batch"].map(|n| topic.group(n, GroupConfig::latest()).unwrap());
         let (sender, tasks) = mpsc::channel();
-        let member = MemberConfig::new("m").executor(SendTask(sender));
+        let member = MemberConfig::new("m").executor(sender);
         let mut consumer = groups[0].consumer("m").unwrap();
         groups[1].subscribe(member.clone(), |_| Ok(())).unwrap();
         groups[2].subscribe_batch(member, |_| Ok(())).unwrap();

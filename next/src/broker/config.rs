@@ -126,7 +126,7 @@ impl fmt::Debug for BrokerConfig {
 ///     customer: String,
 /// }
 ///
-/// let config = TopicConfig::<Order>::new().partitions(4).capacity(1024).key(|order| &order.customer);
+/// let config = TopicConfig::<Order>::new().partitions(4).key(|order| &order.customer);
 /// let broker = Broker::new();
 /// let orders = broker.create_topic("orders", config)?;
 /// # Ok::<(), ringlog::Error>(())
@@ -171,8 +171,9 @@ impl<T> TopicConfig<T> {
 
     /// Routes each record by a key that it contains. Equal keys go to the same partition.
     ///
-    /// Records of a topic without a key function, and those whose key is `None`, take the
-    /// partitions in turn. The function is not called if the topic has one partition.
+    /// Records of a topic without a key function, and those whose key is `None`, go where the
+    /// partitioner chooses, which by default is each partition in turn. The function is not called
+    /// if the topic has one partition.
     pub fn key<K: RecordKey + ?Sized>(
         self,
         key: impl Fn(&T) -> &K + Send + Sync + 'static,
@@ -457,7 +458,8 @@ impl<T> fmt::Debug for GroupConfig<T> {
 /// let ticks = broker.create_topic("ticks", TopicConfig::<u64>::new().partitions(2))?;
 /// let risk = ticks.group("risk", GroupConfig::latest())?;
 /// let first = risk.consumer("first")?;
-/// let second = risk.consumer(MemberConfig::new("second").partitions([0]).wait_strategy(WaitStrategy::Yield))?;
+/// let config = MemberConfig::new("second").partitions([0]).wait_strategy(WaitStrategy::Yield);
+/// let second = risk.consumer(config)?;
 /// assert_eq!(risk.stats().members[0].partitions, [1]);
 /// # Ok::<(), ringlog::Error>(())
 /// ```

@@ -52,7 +52,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
         Ok(self.handle(inner))
     }
 
-    /// Returns the names of the groups in order.
+    /// Returns the names of the groups, sorted.
     pub fn group_names(&self) -> Vec<String> {
         self.state().groups().iter().map(|group| group.name.to_string()).collect()
     }
@@ -107,7 +107,7 @@ impl<T> Drop for DeleteOnDrop<T> {
 /// which receives its records in order and at least once. Members can join and leave at any time.
 ///
 /// A group lives until it is [deleted](Self::delete), even if it has no members and all handles
-/// are dropped. Until then it holds publishers back when it is a full partition behind.
+/// are dropped. Until then it makes publishers wait when it is a full partition behind.
 ///
 /// # Examples
 ///
@@ -155,7 +155,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.spawn_one(member.into(), PerRecord(handler))
     }
 
-    /// Adds a push member that calls `handler` with whole batches; see [`subscribe`](Self::subscribe).
+    /// Adds a push member that calls `handler` with whole batches; see
+    /// [`subscribe`](Self::subscribe).
     ///
     /// The handler can settle single records with [`Batch::settle`]. Its result then
     /// [acknowledges](Batch::ack) or [nacks](Batch::nack) the others. A failure of several records
@@ -173,6 +174,10 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// `factory` is called now for every partition that the member could be assigned. The threads
     /// of partitions that are assigned to other members sleep.
+    ///
+    /// # Panics
+    ///
+    /// If `factory` panics, the member leaves the group and the panic continues.
     pub fn subscribe_with<H>(
         &self,
         member: impl Into<MemberConfig>,
@@ -276,8 +281,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Moves the group in one partition, and returns the offset at which it continues.
     ///
     /// Deliveries in flight are fenced, though a running handler is not interrupted. Publishers
-    /// cannot overwrite the records that are being replayed. A replayed record that fails again gets
-    /// a second dead letter.
+    /// cannot overwrite the records that are being replayed. A replayed record that fails again
+    /// gets a second dead letter.
     ///
     /// # Errors
     ///
@@ -302,11 +307,16 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// [Seeks](Self::seek) in every partition, one after another.
+    ///
+    /// # Errors
+    ///
+    /// Stops at the first error. Earlier partitions stay at their new offsets.
     pub fn replay(&self, from: StartAt) -> Result<(), Error> {
         self.inner.partitions().try_for_each(|partition| self.seek(partition, from).map(drop))
     }
 
-    /// Sets a partition's committed offset to `new` if it is `expected`, and returns whether it was.
+    /// Sets a partition's committed offset to `new` if it is `expected`, and returns whether it
+    /// was.
     ///
     /// This is a conditional [`seek`](Self::seek), except that the records that it passes count as
     /// acknowledged.
@@ -413,11 +423,12 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.inner.stats()
     }
 
-    /// Deletes the group, so that it no longer holds publishers back, and returns its final stats.
+    /// Deletes the group, so that it no longer applies backpressure, and returns its final stats.
     ///
-    /// Deliveries in flight are fenced, consumers get [`RecvError::Closed`](crate::RecvError), and
-    /// push members stop after their current call. This does not wait for them. The stats and the
-    /// dead letters stay readable through existing handles.
+    /// Deliveries in flight are fenced, consumers get
+    /// [`RecvError::Closed`](crate::RecvError::Closed), and push members stop after their current
+    /// call. This does not wait for them. The stats and the dead letters stay readable through
+    /// existing handles.
     pub fn delete(&self) -> GroupStats {
         self.topic.delete_group(&self.inner);
         self.stats()

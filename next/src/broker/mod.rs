@@ -154,7 +154,9 @@ impl Broker {
     /// Creates a topic to which only the returned [`Producer`] can publish.
     ///
     /// This allocates the topic's memory and registers for `membarrier` (see
-    /// [`TopicConfig::without_membarrier`]), so that the first publish does neither.
+    /// [`TopicConfig::without_membarrier`]), so that the first publish does neither. If a seccomp
+    /// filter denies `membarrier` after that, creating a group, seeking, closing and waiting for
+    /// records panic.
     ///
     /// # Errors
     ///
@@ -237,8 +239,8 @@ impl Broker {
         close::drain(&self.0.topics(), &self.0.context.runtime.wait(timeout), |_, _| false)
     }
 
-    /// Closes the broker with its [default timeout](BrokerConfig::close_timeout) of 2 seconds; see
-    /// [`close_timeout`](Self::close_timeout).
+    /// Closes the broker, blocking for up to the [configured timeout](BrokerConfig::close_timeout)
+    /// (2 seconds by default); see [`close_timeout`](Self::close_timeout).
     pub fn close(&self) -> CloseReport {
         self.close_timeout(self.0.close_timeout)
     }
@@ -254,7 +256,10 @@ impl Broker {
     ///
     /// Pull consumers can still read their backlog afterwards, and then get
     /// [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused, so resume it
-    /// first. Later calls return the first call's report.
+    /// first.
+    ///
+    /// A later call waits up to `timeout` for the first one and returns its report. If the first
+    /// call has not finished by then, the report contains only the current stats.
     pub fn close_timeout(&self, timeout: Duration) -> CloseReport {
         self.0.close(timeout, true).unwrap_or_else(|| {
             let runtime = &self.0.context.runtime;
@@ -269,7 +274,7 @@ impl Broker {
         })
     }
 
-    /// Returns the stage of the broker's life.
+    /// Returns the broker's lifecycle state.
     pub fn state(&self) -> BrokerState {
         match (self.0.stopped.is_cancelled(), self.0.context.closing.is_cancelled()) {
             (true, _) => BrokerState::Stopped,

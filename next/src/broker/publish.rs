@@ -50,8 +50,8 @@ impl<T> Router<T> {
         self.key.as_ref()?(value, &*self.partitioner, self.partitions)
     }
 
-    /// Returns the value with its partition. Taking it by value lets it stay in registers when there
-    /// is one partition, because only the other branch needs its address.
+    /// Returns the value with its partition. Taking it by value lets it stay in registers when
+    /// there is one partition, because only the other branch needs its address.
     #[inline(always)]
     pub(super) fn route_owned(&self, value: T) -> (u32, T) {
         if self.partitions == 1 {
@@ -219,7 +219,7 @@ impl Publisher {
         if !is_single_writer && self.single_producer {
             return Err(Refusal::SingleProducer);
         }
-        if self.closing.is_cancelled() && !self.is_stage() {
+        if self.closing.is_cancelled() && !self.may_publish_while_closing() {
             return Err(Refusal::Closed);
         }
         let timestamp = log.before_append();
@@ -232,9 +232,8 @@ impl Publisher {
         Ok(offset)
     }
 
-    /// Returns `true` if the caller may publish while the broker drains.
     #[cold]
-    fn is_stage(&self) -> bool {
+    fn may_publish_while_closing(&self) -> bool {
         self.stage.is_some()
             || IN_HOOK.get()
             || current_member(&self.state.context.runtime).is_some()
@@ -259,7 +258,7 @@ impl Publisher {
         let member = current_member(runtime);
         let stop = match &self.stage {
             Some(stage) => Some(&stage.group_deleted),
-            None => (!self.is_stage()).then_some(&self.closing),
+            None => (!self.may_publish_while_closing()).then_some(&self.closing),
         };
         let tokens = [self.token.as_ref(), stop, member.as_ref().map(|member| &member.stopping)];
         let wait = || {

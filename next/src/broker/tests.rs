@@ -1,25 +1,16 @@
 //! Tests that need the crate's internals, such as its count of the locks that a thread has taken.
 
-use std::io;
 use std::sync::mpsc;
 use std::task::Waker;
 
 use super::Broker;
 use super::config::{GroupConfig, MemberConfig, TopicConfig};
 use super::topic::Topic;
-use crate::executor::{Executor, Step, Task};
+use crate::executor::Step;
 use crate::sync::LOCKS_TAKEN;
 use crate::types::policy::RetentionPolicy;
 
 const CAPACITY: usize = 300;
-
-struct SendTask(mpsc::Sender<Task>);
-
-impl Executor for SendTask {
-    fn spawn(&self, task: Task) -> io::Result<()> {
-        self.0.send(task).map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-}
 
 /// Delivers what `publish` produces to a consumer and to both kinds of handler, for many laps.
 #[track_caller]
@@ -27,7 +18,7 @@ fn assert_takes_no_lock(topic: &Topic<u64>, mut publish: impl FnMut(u64)) {
     let groups =
         ["pull", "record", "batch"].map(|n| topic.group(n, GroupConfig::latest()).unwrap());
     let (sender, tasks) = mpsc::channel();
-    let member = MemberConfig::new("m").executor(SendTask(sender));
+    let member = MemberConfig::new("m").executor(sender);
     let mut consumer = groups[0].consumer("m").unwrap();
     groups[1].subscribe(member.clone(), |_| Ok(())).unwrap();
     groups[2].subscribe_batch(member, |_| Ok(())).unwrap();

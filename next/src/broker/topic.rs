@@ -86,7 +86,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Errors
     ///
     /// Returns [`PublishError::Full`] if the partition stays full, and [`PublishError::Closed`] if
-    /// the broker is closing. Every [`PublishError`] contains the value.
+    /// the broker is closing or the topic is deleted. The other [`PublishError`]s arise only with a
+    /// cancellation token, a custom partitioner or a single-producer topic. Every error contains
+    /// the value.
     ///
     /// # Panics
     ///
@@ -234,7 +236,8 @@ impl<T> fmt::Debug for Topic<T> {
 
 /// The handle through which a stage of a pipeline publishes to the next topic.
 ///
-/// Create one with [`Group::output`](crate::Group::output). It differs from a [`Topic`] in two ways:
+/// Create one with [`Group::output`](crate::Group::output). It differs from a [`Topic`] in two
+/// ways:
 ///
 /// - It waits for capacity without the topic's time limit, so backpressure does not use up a
 ///   record's attempts. A lease keeps running, though. The wait ends with
@@ -416,7 +419,8 @@ impl<T: Send + Sync + 'static> Producer<T> {
     /// use ringlog::{Broker, TopicConfig};
     ///
     /// let broker = Broker::new();
-    /// let (_, mut producer) = broker.create_single_producer("lines", TopicConfig::<String>::new())?;
+    /// let config = TopicConfig::<String>::new();
+    /// let (_, mut producer) = broker.create_single_producer("lines", config)?;
     /// producer.publish_in_place(0, |line| {
     ///     line.clear();
     ///     line.push_str("no allocation once the ring is warm");

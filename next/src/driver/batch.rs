@@ -66,7 +66,7 @@ impl<'a, T: 'static> Batch<'a, T> {
 
     /// Returns the records in offset order.
     ///
-    /// A nack gives all later records back to the group, so the iterator ends after a record that
+    /// A nack releases all later records, so the iterator ends after a record that
     /// [`settle`](Self::settle) has nacked.
     #[inline(always)]
     pub fn iter(&self) -> BatchIter<'_, T> {
@@ -137,7 +137,8 @@ impl<'a, T: 'static> Batch<'a, T> {
         for offset in records.offsets() {
             let Some(record) = record_at(source, &records, offset) else { break };
             let action = handler(record);
-            // A seek, pause, rebalance or stop revokes the fast path, so this ack also notices those.
+            // A seek, pause, rebalance or stop revokes the fast path, so this ack also notices
+            // those.
             let try_ack = |batch: FastBatch<'_>| batch.try_ack(offset..offset + 1);
             if matches!(action, Action::Ack) && fast_path.is_some_and(try_ack) {
                 log.after_commit();
@@ -205,7 +206,7 @@ impl<'a, T: 'static> Batch<'a, T> {
         self.settle_rest(Action::Fail(failure.into()))
     }
 
-    /// Gives the unsettled records back for immediate redelivery, without using an attempt.
+    /// Releases the unsettled records for immediate redelivery, without using an attempt.
     #[inline]
     pub fn release(self) -> Result<(), SettleError> {
         self.settle_rest(Action::Release)
@@ -371,7 +372,7 @@ impl Receipt {
         self.delivery.settle_rest(&self.group, None, Action::Fail(failure.into()))
     }
 
-    /// Gives the unsettled records back without using an attempt, together with every later record
+    /// Releases the unsettled records without using an attempt, together with every later record
     /// of the partition that is in flight.
     pub fn release(self) -> Result<(), SettleError> {
         self.delivery.settle_rest(&self.group, None, Action::Release)

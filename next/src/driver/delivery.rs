@@ -3,7 +3,8 @@
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 
-// These atomics only let `settle` take `&self`. They synchronize nothing, so loom need not see them.
+// These atomics only let `settle` take `&self`. They synchronize nothing, so loom need not see
+// them.
 use portable_atomic::{AtomicBool, AtomicU64};
 
 use crate::group::{Action, Group};

@@ -262,7 +262,8 @@ impl PartitionReader {
                 Some(Acquired::Empty { awaiting: None, until })
                     if until != Timestamp::MAX && self.log.is_lossy() =>
                 {
-                    // A backoff also ends if a publish or the clock removes the record from the log.
+                    // A backoff also ends if a publish or the clock removes the record from the
+                    // log.
                     let (until, (new_start, end)) = (
                         until.min(self.log.expire_now().until),
                         self.group.log_bounds(self.partition),

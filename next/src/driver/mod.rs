@@ -1,7 +1,7 @@
 //! The push and pull drivers.
 //!
-//! Both take batches from a [`Fetcher`] and settle them through [`Batch`], so they share every
-//! delivery rule. A push task is a pull loop that calls a handler.
+//! Both take batches from a [`Fetcher`] and settle them through [`Batch`](batch::Batch), so they
+//! share every delivery rule. A push task is a pull loop that calls a handler.
 
 pub(crate) mod batch;
 pub(crate) mod consumer;

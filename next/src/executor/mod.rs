@@ -33,7 +33,7 @@
 
 mod timer;
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::task::Waker;
 use std::time::Duration;
 use std::{fmt, io, thread};
@@ -62,6 +62,13 @@ pub trait Executor: Send + Sync + 'static {
 impl<E: Executor + ?Sized> Executor for Arc<E> {
     fn spawn(&self, task: Task) -> io::Result<()> {
         (**self).spawn(task)
+    }
+}
+
+/// Sends each task to the channel's receiver, which must run or poll it.
+impl Executor for mpsc::Sender<Task> {
+    fn spawn(&self, task: Task) -> io::Result<()> {
+        self.send(task).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 

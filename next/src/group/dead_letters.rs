@@ -48,8 +48,8 @@ impl DeadLetterQueue {
         dead_letter
     }
 
-    /// Appends a dead letter, and returns the oldest one if the queue was full. The caller must drop
-    /// that without holding a lock.
+    /// Appends a dead letter, and returns the oldest one if the queue was full. The caller must
+    /// drop that without holding a lock.
     #[must_use]
     pub(crate) fn push(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();

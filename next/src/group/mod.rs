@@ -72,7 +72,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// Creates a group, which holds publishers back until it is deleted.
+    /// Creates a group, which applies backpressure until it is deleted.
     pub(crate) fn new(
         name: Arc<str>,
         topic: TopicLogs,
@@ -360,7 +360,7 @@ impl Group {
         self.membership.close(false);
     }
 
-    /// Fences all deliveries, stops the members and no longer holds publishers back. Call it once.
+    /// Fences all deliveries, stops the members and removes the gating sequences. Call it once.
     pub(crate) fn delete(&self) {
         for (partition, (_, key)) in (0..).zip(&self.cursors) {
             let end = self.trim(partition);

@@ -39,8 +39,8 @@ impl GatingSequence {
 
     #[inline]
     pub(crate) fn offset(&self) -> u64 {
-        // Acquire: a drain that sees the offset also sees what the handlers did. Pairs with the
-        // cursor's commits.
+        // Acquire: a drain that sees the offset also sees what the handlers did. Pairs with
+        // `FastBatch::try_ack` and `Cursor::finish`.
         self.word.load(Acquire) >> Self::FLAG_BITS
     }
 
@@ -48,7 +48,7 @@ impl GatingSequence {
     /// before its last fence, so a waiter that has called `arm_and_fence` cannot miss a commit.
     pub(crate) fn synchronize(&self) -> u64 {
         // Acquire: as in `offset`. The caller's fence makes this write a release, which pairs with
-        // the cursor's commits.
+        // `FastBatch::try_ack` and `Cursor::finish`.
         self.word.fetch_or(0, Acquire) >> Self::FLAG_BITS
     }
 }

@@ -130,7 +130,9 @@ impl Ring {
     /// Returns the offset after the last claimed record.
     #[inline]
     pub(crate) fn end(&self) -> u64 {
-        // Acquire: the caller sees what was stored before a `synchronize` that precedes this claim.
+        // Acquire: the caller sees what was stored before a `synchronize` that precedes this claim,
+        // and the records of a single producer. Pairs with `synchronized_tail` and
+        // `SingleWriter::claim`.
         self.tail.load(Acquire) & !(SEALED | BUSY)
     }
 
@@ -166,7 +168,7 @@ impl Ring {
         assert!(self.single_producer.is_none(), "the ring has a single producer");
         loop {
             // Acquire: the page table and the claim limit are at least as recent as this tail.
-            // Pairs with the claim below and with `synchronize`.
+            // Pairs with the claim below, `synchronized_tail` and `seal`.
             let tail = self.tail.load(Acquire);
             let available = self.limit.available(tail)?;
             let Some(page) = self.pages.find(tail) else {
@@ -175,7 +177,8 @@ impl Ring {
             };
             let count = if max == 1 { 1 } else { max.min(available).min(page.remaining(tail)) };
             preemption_point();
-            // Acquire: the caller sees sleepers that registered earlier. Pairs with `synchronize`.
+            // Acquire: the caller sees sleepers that registered earlier. Pairs with
+            // `synchronized_tail`.
             // Release: later producers see the page that this one found. Pairs with the load above.
             if self.tail.compare_exchange_weak(tail, tail + count, AcqRel, Relaxed).is_ok() {
                 preemption_point();
@@ -219,9 +222,11 @@ impl Ring {
 
     fn synchronized_tail(&self) -> u64 {
         match self.single_producer {
-            // Release: later claims see what the caller has stored. Pairs with `push`.
+            // Release: later claims see what the caller has stored. Pairs with `push` and `end`.
             None => self.tail.fetch_or(0, Release),
             Some(barrier) => {
+                // Pairs with the light barriers in `SingleWriter`, and with the second fence in
+                // `Log::reclaim_committed`.
                 barrier.heavy();
                 self.tail.load(Relaxed)
             }
@@ -280,7 +285,7 @@ impl Ring {
         // with the fence in `Reader::protect`.
         fence(SeqCst);
         // Acquire: the reader has finished with the records below its hazard offset. Pairs with
-        // the stores in `Reader`.
+        // `Reader::protect` and `Reader::release`.
         let hazard = eager.hazards.min(|hazard| Some(hazard.load(Acquire)));
         let end = floor.min(hazard.unwrap_or(u64::MAX));
         loop {
@@ -325,7 +330,8 @@ unsafe fn write<T>(
     timestamp: Option<Timestamp>,
 ) {
     page.set_timestamps(first, count, timestamp);
-    // SAFETY: Guaranteed by the caller.
+    // SAFETY: The caller owns `count` slots of this page, and `Values::store` passes each index
+    // below `count` once.
     unsafe {
         let slots = page.slots::<T>(first);
         values.store(count, |index, value| {
@@ -375,7 +381,7 @@ impl<T: 'static> SingleWriter<T> {
     fn turn_page(&mut self) -> Option<()> {
         let pages = &self.ring.pages;
         // Installing a page removes records. Either a join or a seek sees the tail that allows
-        // this, or this thread sees that the limit is invalid. Pairs with `invalidate_limit`.
+        // this, or this thread sees that the limit is invalid. Pairs with `synchronized_tail`.
         self.barrier.light();
         self.ring.limit.available(self.tail)?;
         pages.install(self.tail);
@@ -391,7 +397,8 @@ impl<T: 'static> SingleWriter<T> {
         let (ring, first) = (&*self.ring, self.tail);
         // Release: as for the last store below, because `Ring::end` may read this one instead.
         ring.tail.store(first | BUSY, Release);
-        // Either `synchronize` sees the flag, or this thread sees what its caller has stored.
+        // Either the caller of `synchronized_tail` sees the flag, or this thread sees what that
+        // caller has stored. Pairs with the heavy barrier there.
         self.barrier.light();
         let Some(available) = ring.limit.available(first) else {
             // Release: as above.
@@ -437,7 +444,8 @@ impl<T: 'static> SingleWriter<T> {
         // SAFETY: `new` checked the type, `prepare_page` set the pointer, and the ring keeps the
         // page alive.
         let slot = unsafe { self.page.as_ref().slots::<T>(self.tail) };
-        // SAFETY: No other thread touches the value of an unpublished slot (invariants 1 and 3).
+        // SAFETY: Only this writer can claim the slot, other threads touch only published slots,
+        // and the page was unpinned when it was installed (invariant 3).
         let value = unsafe { slot.get_or_default() };
         if let Some(fill) = fill.take() {
             fill(value);

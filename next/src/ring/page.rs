@@ -352,7 +352,8 @@ impl<T> SlotPtr<T> {
     /// The caller must have claimed `offset`, and this slot of it must contain a value.
     #[inline(always)]
     pub(super) unsafe fn publish(&self, offset: u64) {
-        // Release: the value is written before it is read. Pairs with `Page::count` and `Page::is_complete`.
+        // Release: the value is written before it is read. Pairs with `Page::count` and
+        // `Page::is_complete`.
         self.header().sequence.store(sequence_of(offset), Release);
     }
 

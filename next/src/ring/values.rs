@@ -10,7 +10,8 @@ use crate::sync::unwind::drop_contained;
 /// A queue of values to publish.
 pub(crate) trait Values<T> {
     /// Passes the next `count` values to `store` with their indices, and keeps the displaced values
-    /// that it returns. There must be at least `count` values.
+    /// that it returns. There must be at least `count` values. Unsafe code relies on each index
+    /// below `count` being passed exactly once.
     ///
     /// This runs between a claim and its publication, so it must not allocate or run user code.
     fn store(&mut self, count: u64, store: impl FnMut(u64, T) -> Option<T>);

@@ -1,6 +1,7 @@
 //! Copy-on-write cells. Reads and updates are lock-free.
-//!
-//! `update` calls its closure again if another thread replaced the value in the meantime.
+//! `update` calls its closure again if another thread replaced the value in the meantime. It
+//! publishes the new value with a Release compare-and-swap, which pairs with the Acquire loads, so
+//! a thread that finds a value sees it initialized.
 #![allow(unsafe_code)]
 
 pub(crate) use imp::{ArcCell, EpochCell};

@@ -46,7 +46,7 @@ pub enum Error {
     OffsetOutOfRange {
         /// The offset that the caller gave.
         offset: u64,
-        /// The valid offsets, from the oldest retained record to the end of the log.
+        /// The oldest retained offset and the offset of the next record.
         valid: RangeInclusive<u64>,
     },
     /// The output would complete a cycle of blocking topics, which could deadlock when they fill.
@@ -99,7 +99,9 @@ impl fmt::Display for Error {
             }
             Self::PartitionNotFound(partition) => write!(f, "unknown partition {partition}"),
             Self::OffsetOutOfRange { offset, valid } => {
-                write!(f, "offset {offset} is outside the log ({valid:?})")
+                let (start, end) = (valid.start(), valid.end());
+                write!(f, "offset {offset} is out of range: ")?;
+                write!(f, "the log starts at {start} and its next offset is {end}")
             }
             Self::OutputCycle { from, to } => {
                 write!(f, "an output from `{from}` to `{to}` would form a cycle of blocking topics")
@@ -135,7 +137,10 @@ impl From<SettleError> for Error {
     }
 }
 
-/// An error from publishing. Nothing was stored, and every variant contains the value.
+/// An error from publishing. Every variant contains the value that was not published.
+///
+/// Batch, redrive and in-place calls use `()` instead, and a batch or a redrive may already have
+/// published earlier values.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PublishError<T> {

@@ -18,8 +18,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 ///
 /// Every type that converts into `Box<dyn Error + Send + Sync>` converts into a `Failure`. This
 /// includes error types, strings and `anyhow::Error`. Because of that conversion, `Failure` cannot
-/// implement [`Error`] itself. To use a function that returns `anyhow::Result` as a handler, wrap it:
-/// `|record| Ok(process(&record)?)`.
+/// implement [`Error`] itself. To use a function that returns `anyhow::Result` as a handler, wrap
+/// it: `|record| Ok(process(&record)?)`.
 ///
 /// # Examples
 ///

@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use crate::sync::Mutex;
 use crate::time::Timestamp;
 
 /// A payload with an id, an optional key, headers and a creation time.
@@ -144,7 +145,7 @@ impl SequentialIds {
 
 impl IdGenerator for SequentialIds {
     fn next_id(&self, prefix: &str) -> String {
-        let mut counters = self.counters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = self.counters.lock();
         // The `entry` API would allocate a key on every call.
         let number = if let Some(counter) = counters.get_mut(prefix) {
             *counter += 1;

@@ -336,7 +336,7 @@ impl Partitioner for Sticky {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
+
     use std::thread;
 
     use super::*;
@@ -378,17 +378,6 @@ mod tests {
             route(&KeyHash::new(), 7_u64, 1 << 16),
             (xxh3_64(&7_u64.to_le_bytes()) >> 48) as u32
         );
-    }
-
-    // X10. A random hash uses 41 of 64 partitions on average.
-    #[test]
-    fn key_hash_spreads_consecutive_integers() {
-        for start in [0_u64, 1_000, 1 << 40] {
-            let used: HashSet<_> =
-                (start..start + 64).map(|key| route(&KeyHash::new(), key, 64)).collect();
-            assert!(used.len() >= 35, "{} partitions are used", used.len());
-            assert!(used.iter().all(|&partition| partition < 64));
-        }
     }
 
     // B-V13

@@ -1,6 +1,6 @@
 //! Counters and gauges for brokers, topics and groups.
 //!
-//! Reading stats does not stop publishers or consumers. The figures of one group partition are
+//! Reading stats does not stop publishers or consumers. The stats of one group partition are
 //! consistent with each other; different partitions and groups are read one after another.
 
 use std::fmt;
@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use super::error::Error;
 
-/// The stage of a broker's life.
+/// A broker's lifecycle state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BrokerState {
     /// The broker accepts publishes, topics, groups and members.
     Running,
-    /// The broker is closing. It delivers what it has accepted, and only stages can publish.
+    /// The broker is closing. It delivers what it has accepted, and only push handlers, dead-letter
+    /// hooks and outputs can publish.
     Draining,
     /// The broker is closed. Pull consumers can still read their backlog.
     Stopped,
@@ -41,7 +42,7 @@ pub enum DeliveryState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BrokerStats {
-    /// The stage of the broker's life.
+    /// The broker's lifecycle state.
     pub state: BrokerState,
     /// The topics in name order.
     pub topics: Vec<TopicStats>,
@@ -59,7 +60,7 @@ pub struct TopicStats {
     pub groups: Vec<GroupStats>,
 }
 
-/// The stats of one partition's log. All figures count records unless stated otherwise.
+/// The stats of one partition's log. All fields count records unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PartitionStats {
@@ -108,7 +109,7 @@ pub struct Counters {
     pub skipped: u64,
     /// Records that were removed by age before the group got to them.
     pub expired: u64,
-    /// Records that the group's own overflow policy dropped. No setting enables one yet.
+    /// Always zero, because groups have no overflow policy of their own yet.
     pub dropped: u64,
     /// Settled records that a backward seek made unacknowledged again.
     pub replayed: u64,

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use crate::sync::Mutex;
 
 /// Identifies the offset of one group in one partition.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -43,7 +45,7 @@ pub type StoreError = Box<dyn Error + Send + Sync>;
 
 /// Loads and saves the committed offsets of groups.
 ///
-/// The broker loads offsets when a group is created with
+/// The broker loads offsets when a group starts at or seeks to
 /// [`StartAt::Committed`](crate::StartAt::Committed). It saves them in
 /// [`Group::save_offsets`](crate::Group::save_offsets) and while it closes. Acknowledging a record
 /// never calls the store, so an implementation may block on I/O.
@@ -93,7 +95,7 @@ impl MemoryOffsetStore {
 
     /// Returns the stored offset for `key`, or 0 if there is no entry.
     pub fn offset(&self, key: &OffsetKey) -> u64 {
-        self.lock().get(key).map_or(0, |stored| stored.offset)
+        self.entries.lock().get(key).map_or(0, |stored| stored.offset)
     }
 
     /// Atomically stores `new` if the current [`offset`](Self::offset) equals `expected`.
@@ -113,7 +115,7 @@ impl MemoryOffsetStore {
     /// ```
     #[must_use = "the offset is not stored if the result is false"]
     pub fn advance(&self, key: &OffsetKey, expected: u64, new: StoredOffset) -> bool {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         let matches = entries.get(key).map_or(0, |stored| stored.offset) == expected;
         if matches {
             entries.insert(key.clone(), new);
@@ -123,21 +125,17 @@ impl MemoryOffsetStore {
 
     /// Returns a copy of all entries.
     pub fn snapshot(&self) -> BTreeMap<OffsetKey, StoredOffset> {
-        self.lock().clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<OffsetKey, StoredOffset>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().clone()
     }
 }
 
 impl OffsetStore for MemoryOffsetStore {
     fn load(&self, key: &OffsetKey) -> Result<Option<StoredOffset>, StoreError> {
-        Ok(self.lock().get(key).copied())
+        Ok(self.entries.lock().get(key).copied())
     }
 
     fn save(&self, key: &OffsetKey, offset: StoredOffset) -> Result<(), StoreError> {
-        self.lock().insert(key.clone(), offset);
+        self.entries.lock().insert(key.clone(), offset);
         Ok(())
     }
 }

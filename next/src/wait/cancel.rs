@@ -56,7 +56,7 @@ impl CancellationToken {
     /// Returns `true` if [`cancel`](Self::cancel) has been called.
     #[inline]
     pub fn is_cancelled(&self) -> bool {
-        // Acquire: pairs with `cancel`.
+        // Acquire: the caller sees what preceded the cancellation. Pairs with `cancel`.
         self.0.cancelled.load(Acquire)
     }
 

@@ -10,7 +10,8 @@
 //! 2. Such a thread changes the condition and calls [`WaitList::wake`].
 //!
 //! The list relies on the synchronization in step 1: a
-//! read-modify-write on the word that the other thread modifies, or a `SeqCst` fence on both sides.
+//! read-modify-write on the word that the other thread modifies, a `SeqCst` fence on both sides, or
+//! an asymmetric barrier.
 //!
 //! An entry is disarmed after its waker has been woken, not before. If the waking thread is
 //! suspended halfway, the next one still finds the entry armed. Each arming has its own generation,
@@ -48,7 +49,8 @@ impl WaitList {
         Registration { list: self.clone(), entry, key, generation: DISARMED }
     }
 
-    /// Wakes all armed entries. The caller has changed the condition with a read-modify-write.
+    /// Wakes all armed entries. The caller has changed the condition with a read-modify-write or
+    /// before a light barrier.
     #[inline(always)]
     pub(crate) fn wake(&self) {
         if self.armed.load(Relaxed) != 0 {

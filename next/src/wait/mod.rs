@@ -23,8 +23,8 @@ use crate::time::{Clock, Timestamp};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WaitStrategy {
-    /// Spins without pause. This has the lowest latency and needs a core for each waiting thread.
-    /// Publishers never have to wake such a thread.
+    /// Spins and never yields. This has the lowest latency and needs a core for each waiting
+    /// thread. Publishers never have to wake such a thread.
     BusySpin,
     /// Spins briefly, then yields to the scheduler between checks. The thread never parks, so
     /// publishers never have to wake it.

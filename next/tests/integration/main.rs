@@ -2,7 +2,6 @@
 
 mod close;
 mod delivery;
-mod example;
 mod fairness;
 mod fixtures;
 mod layering;

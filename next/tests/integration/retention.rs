@@ -101,7 +101,7 @@ fn unacked_retention_drops_a_payload_at_the_last_ack() -> TestResult {
 
 // A-T14, X18, X27
 #[test]
-fn drop_oldest_sheds_one_record_per_publish_and_the_slow_group_skips() {
+fn drop_oldest_overwrites_one_record_per_publish_and_the_slow_group_skips() {
     each_driver_and_capacity(|f| {
         let topic = f.topic(handbook::topic().drop_oldest());
         let group = topic.group("slow", handbook::group())?;

@@ -117,7 +117,8 @@ fn commit_is_a_compare_and_set_within_the_log() -> TestResult {
     for outside in [1, 6] {
         let error = group.commit(0, 2, outside).unwrap_err();
         assert!(matches!(error, Error::OffsetOutOfRange { .. }));
-        assert_eq!(error.to_string(), format!("offset {outside} is outside the log (2..=5)"));
+        let log = "the log starts at 2 and its next offset is 5";
+        assert_eq!(error.to_string(), format!("offset {outside} is out of range: {log}"));
     }
     assert_eq!(group.lag(), 3);
     assert!(group.commit(0, 2, 4)?);

@@ -6,7 +6,6 @@ use std::sync::{Arc, Barrier};
 use std::thread;
 
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy, handbook, lease};
-use ringlog::executor::{Executor, Task};
 use ringlog::stats::BrokerState;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::ManualClock;
@@ -65,19 +64,11 @@ fn handlers_run_on_a_named_thread_per_member_or_partition() -> TestResult {
 
 #[test]
 fn member_runs_on_its_own_executor() -> TestResult {
-    struct Forward(Sender<Task>);
-
-    impl Executor for Forward {
-        fn spawn(&self, task: Task) -> std::io::Result<()> {
-            self.0.send(task).map_err(|_| std::io::Error::other("the executor has shut down"))
-        }
-    }
-
     let broker = threaded_broker();
     let topic = broker.create_topic("t", TopicConfig::new())?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let ((sender, tasks), recorder) = (mpsc::channel(), RecordingHandler::new());
-    let member = MemberConfig::new("m").executor(Forward(sender));
+    let member = MemberConfig::new("m").executor(sender);
     group.subscribe(member.clone(), recorder.handler())?;
     topic.publish(7)?;
     tasks.try_recv().unwrap().poll(None);
