@@ -24,7 +24,7 @@
 //! rebalance or expiry sees the records committed. Otherwise the window decides whether the
 //! delivery id is still live.
 //!
-//! Only the holder returns the permit, in a call that takes its [`Holder`] by `&mut`. No other
+//! Only the holder returns the permit, in a call that takes its [`MemberState`] by `&mut`. No other
 //! member can enter until then, so a revoked word cannot reappear under a pending compare-and-swap,
 //! even after a seek to the same offset.
 
@@ -65,7 +65,7 @@ struct State {
 
 /// One member's state for a cursor. The member must pass it to [`Cursor::leave`] before dropping
 /// it.
-pub(crate) struct Holder {
+pub(crate) struct MemberState {
     member: MemberId,
     /// The delivery id for the fast path, if this member has the permit.
     permit: Option<DeliveryId>,
@@ -76,7 +76,7 @@ pub(crate) struct Holder {
     pub(crate) failed: FailedAttempts,
 }
 
-impl Holder {
+impl MemberState {
     pub(crate) fn new(member: MemberId) -> Self {
         Self { member, permit: None, detached: false, failed: Vec::new() }
     }
@@ -194,34 +194,34 @@ impl Cursor {
     /// [`try_acquire`](Self::try_acquire).
     pub(crate) fn acquire(
         &self,
-        holder: &mut Holder,
+        caller: &mut MemberState,
         reader: &mut Reader,
         log_start: LogStart,
         max: u64,
         moment: Moment,
     ) -> (Option<Acquired>, Effects) {
-        holder.failed.clear();
+        caller.failed.clear();
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);
         // A member that has just been forced off the fast path acquires under the lock once. This
         // guarantees progress when it is forced off every time.
-        let had_permit = holder.permit.take().is_some();
+        let had_permit = caller.permit.take().is_some();
         state.permit_taken &= !had_permit;
         state.window.trim(log_start);
-        if !(had_permit || state.permit_taken || holder.detached || max == 0) {
-            holder.permit = state.window.reserve_fast_path(holder.member);
+        if !(had_permit || state.permit_taken || caller.detached || max == 0) {
+            caller.permit = state.window.reserve_fast_path(caller.member);
         }
-        let Some(id) = holder.permit else {
+        let Some(id) = caller.permit else {
             let acquired =
-                state.window.acquire(holder.member, reader, max, moment, &mut holder.failed);
-            holder.detached &= !matches!(acquired, Acquired::Records { .. });
+                state.window.acquire(caller.member, reader, max, moment, &mut caller.failed);
+            caller.detached &= !matches!(acquired, Acquired::Records { .. });
             let mut effects = self.finish(&mut state, committed);
             // A member that finds its own lease expired is evidently not stalled.
-            effects.stalled.take_if(|member| *member == holder.member);
+            effects.stalled.take_if(|member| *member == caller.member);
             return (Some(acquired), effects);
         };
         let mut effects = self.finish(&mut state, committed);
-        (state.fast_path, state.permit_taken) = (Some((id, holder.member)), true);
+        (state.fast_path, state.permit_taken) = (Some((id, caller.member)), true);
         self.sequence.word.fetch_or(FAST, Relaxed);
         // The fast path sets no timer, so one check is scheduled now for the first possible expiry.
         let deadline = state.window.deadline(moment.now);
@@ -230,10 +230,10 @@ impl Cursor {
     }
 
     /// Releases the member's permit, if it has one.
-    pub(crate) fn leave(&self, holder: &mut Holder) -> Effects {
+    pub(crate) fn leave(&self, caller: &mut MemberState) -> Effects {
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);
-        state.permit_taken &= holder.permit.take().is_none();
+        state.permit_taken &= caller.permit.take().is_none();
         self.finish(&mut state, committed)
     }
 

@@ -48,7 +48,7 @@ pub(crate) struct Log {
     config: LogConfig,
     /// Whether records can leave the log before a group has committed them.
     lossy: bool,
-    plain: bool,
+    fast_append: bool,
     clock: Arc<dyn Clock>,
     gating: SequenceList<GatingSequence>,
     /// Consumers that wait for a record.
@@ -89,7 +89,7 @@ impl Log {
             ring: Arc::new(ring),
             config,
             lossy: config.when_full == WhenFull::DropOldest || config.max_age.is_some(),
-            plain: !timestamps && !eager_drop,
+            fast_append: !timestamps && !eager_drop,
             clock,
             gating: SequenceList::default(),
             record_waiters: Arc::default(),
@@ -121,8 +121,8 @@ impl Log {
     /// Returns `true` if appending needs neither [`before_append`](Self::before_append) nor
     /// [`reclaim`](Self::reclaim).
     #[inline(always)]
-    pub(crate) fn is_plain(&self) -> bool {
-        self.plain
+    pub(crate) fn has_fast_append(&self) -> bool {
+        self.fast_append
     }
 
     /// Wakes sleeping consumers. The caller has just published.
@@ -182,7 +182,7 @@ impl Log {
             && (slowest.is_none() || self.min_committed().is_none());
         let backlog = keeps_backlog.then(|| self.counters.consumed_end.load(Relaxed));
         let Some(oldest) = slowest.into_iter().chain(backlog).min() else { return UNLIMITED };
-        let oldest = oldest.max(self.ring.floor());
+        let oldest = oldest.max(self.ring.retention_start());
         self.record_backlog(end.saturating_sub(oldest));
         oldest + capacity
     }
@@ -244,8 +244,8 @@ impl Log {
         fence(SeqCst);
         let oldest = self.gating.min(|sequence| Some(sequence.offset())).unwrap_or(end);
         self.record_backlog(end.saturating_sub(oldest));
-        self.ring.raise_floor(oldest.max(self.ring.start(end)));
-        self.ring.drop_below_floor();
+        self.ring.advance_retention_start(oldest.max(self.ring.start(end)));
+        self.ring.drop_removed_records();
     }
 
     fn record_backlog(&self, backlog: u64) {
@@ -274,8 +274,8 @@ impl Log {
             let counted = self.counters.counted_end.fetch_max(oldest, Relaxed);
             self.counters.expired.fetch_add(oldest.saturating_sub(counted), Relaxed);
             self.counters.expired_end.fetch_max(oldest, Relaxed);
-            self.ring.raise_floor(oldest);
-            self.ring.drop_below_floor();
+            self.ring.advance_retention_start(oldest);
+            self.ring.drop_removed_records();
             self.wake_commit_waiters();
         }
         match timestamp {

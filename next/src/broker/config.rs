@@ -220,6 +220,9 @@ impl<T> TopicConfig<T> {
 
     /// Removes records that are older than `max_age`, even if a group has not received them. The
     /// group counts them as expired. This turns [`timestamps`](Self::timestamps) on.
+    ///
+    /// Age counts from the start of the publish call, including any time that it waits for
+    /// capacity.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.log.max_age = Some(max_age);
         self.timestamps()

@@ -107,7 +107,7 @@ impl<T: 'static> Writer<T> for MultiWriter {
 
 /// The reason why a publish failed. It is small, so that returning it costs a success nothing.
 #[derive(Clone, Copy)]
-pub(super) enum Refusal {
+pub(super) enum PublishErrorKind {
     Full,
     Closed,
     Cancelled,
@@ -152,7 +152,8 @@ impl Publisher {
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
         let is_open = (W::SINGLE || !self.single_producer) && !self.closing.is_cancelled();
-        if let Some(log) = self.logs.get(partition as usize).filter(|log| is_open && log.is_plain())
+        if let Some(log) =
+            self.logs.get(partition as usize).filter(|log| is_open && log.has_fast_append())
         {
             let mut pending = Some(value);
             if let Some(offset) = writer.push((partition, log), &mut pending, 1, None) {
@@ -181,9 +182,9 @@ impl Publisher {
                 unwind::drop_contained(value);
                 Ok(Position { partition, offset })
             }
-            Err(refusal) => {
+            Err(kind) => {
                 let value = value.expect("a failed publish does not take the value");
-                Err(self.error(refusal, partition, timeout).replace_value(value).0)
+                Err(self.error(kind, partition, timeout).replace_value(value).0)
             }
         }
     }
@@ -201,7 +202,7 @@ impl Publisher {
                 (router.route(first), if router.partitions == 1 { len } else { 1 });
             let push = |log: &Log, time| writer.push((partition, log), &mut values, max, time);
             self.append(W::SINGLE, partition, Duration::MAX, push)
-                .map_err(|refusal| self.error(refusal, partition, Duration::MAX))?;
+                .map_err(|kind| self.error(kind, partition, Duration::MAX))?;
         }
         Ok(())
     }
@@ -214,13 +215,13 @@ impl Publisher {
         partition: u32,
         timeout: Duration,
         mut push: impl FnMut(&Log, Option<Timestamp>) -> Option<u64>,
-    ) -> Result<u64, Refusal> {
-        let log = self.logs.get(partition as usize).ok_or(Refusal::PartitionNotFound)?;
+    ) -> Result<u64, PublishErrorKind> {
+        let log = self.logs.get(partition as usize).ok_or(PublishErrorKind::PartitionNotFound)?;
         if !is_single_writer && self.single_producer {
-            return Err(Refusal::SingleProducer);
+            return Err(PublishErrorKind::SingleProducer);
         }
         if self.closing.is_cancelled() && !self.may_publish_while_closing() {
-            return Err(Refusal::Closed);
+            return Err(PublishErrorKind::Closed);
         }
         let timestamp = log.before_append();
         let offset = match push(log, timestamp) {
@@ -253,7 +254,7 @@ impl Publisher {
         log: &Log,
         timeout: Duration,
         push: &mut dyn FnMut() -> Option<u64>,
-    ) -> Result<u64, Refusal> {
+    ) -> Result<u64, PublishErrorKind> {
         let runtime = &self.state.context.runtime;
         let member = current_member(runtime);
         let stop = match &self.stage {
@@ -265,33 +266,33 @@ impl Publisher {
             let max_wait = Some(self.max_wait(log, timeout)).filter(|wait| !wait.is_zero())?;
             Some(Wait { tokens, ..runtime.wait(max_wait) })
         };
-        let refusal = match log.append_slow(push, wait) {
+        let kind = match log.append_slow(push, wait) {
             Ok(offset) => return Ok(offset),
-            Err(AppendError::Full) => return Err(Refusal::Full),
+            Err(AppendError::Full) => return Err(PublishErrorKind::Full),
             Err(AppendError::Cancelled)
                 if tokens[0].is_some_and(CancellationToken::is_cancelled) =>
             {
-                Refusal::Cancelled
+                PublishErrorKind::Cancelled
             }
-            Err(AppendError::Cancelled | AppendError::Sealed) => Refusal::Closed,
+            Err(AppendError::Cancelled | AppendError::Sealed) => PublishErrorKind::Closed,
         };
         if let Some(member) =
             member.filter(|m| m.stopping.is_cancelled() || self.closing.is_cancelled())
         {
             member.interrupted.store(true, Relaxed);
         }
-        Err(refusal)
+        Err(kind)
     }
 
     #[cold]
     pub(super) fn error(
         &self,
-        refusal: Refusal,
+        kind: PublishErrorKind,
         partition: u32,
         timeout: Duration,
     ) -> PublishError<()> {
-        match refusal {
-            Refusal::Full => {
+        match kind {
+            PublishErrorKind::Full => {
                 let log = &self.logs[partition as usize];
                 PublishError::Full {
                     value: (),
@@ -302,10 +303,12 @@ impl Publisher {
                     gating_group: log.gating_group(),
                 }
             }
-            Refusal::Closed => PublishError::Closed { value: () },
-            Refusal::Cancelled => PublishError::Cancelled { value: () },
-            Refusal::PartitionNotFound => PublishError::PartitionNotFound { value: (), partition },
-            Refusal::SingleProducer => PublishError::SingleProducer { value: () },
+            PublishErrorKind::Closed => PublishError::Closed { value: () },
+            PublishErrorKind::Cancelled => PublishError::Cancelled { value: () },
+            PublishErrorKind::PartitionNotFound => {
+                PublishError::PartitionNotFound { value: (), partition }
+            }
+            PublishErrorKind::SingleProducer => PublishError::SingleProducer { value: () },
         }
     }
 }

@@ -440,7 +440,7 @@ impl<T: Send + Sync + 'static> Producer<T> {
         let push = |_: &Log, time| self.writers[partition as usize].push_in_place(&mut fill, time);
         match publisher.append(true, partition, Duration::MAX, push) {
             Ok(offset) => Ok(Position { partition, offset }),
-            Err(refusal) => Err(publisher.error(refusal, partition, Duration::MAX)),
+            Err(kind) => Err(publisher.error(kind, partition, Duration::MAX)),
         }
     }
 }

@@ -224,7 +224,7 @@ impl<'a, T: 'static> Batch<'a, T> {
     pub fn detach(self) -> Receipt {
         let partition = self.source.partition;
         let delivery = mem::replace(&mut self.source.delivery, Delivery::new(partition));
-        self.source.holder.detached = true;
+        self.source.member.detached = true;
         if self.source.on_fast_path {
             // Revoke the fast path, which reuses this delivery id for its next batch.
             self.source.group.update(partition, |_| ());
@@ -285,7 +285,7 @@ fn record_at<'a, T>(
     offset: u64,
 ) -> Option<Record<'a, T>> {
     let (value, timestamp) = records.get(offset)?;
-    let failed = source.holder.failed.iter().find(|(offsets, _)| offsets.contains(&offset));
+    let failed = source.member.failed.iter().find(|(offsets, _)| offsets.contains(&offset));
     Some(Record {
         value,
         topic: &source.group.topic.name,

@@ -13,7 +13,7 @@ use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::error::SettleError;
 use crate::types::failure::{Disposition, Failure};
-use crate::window::{DeliveryId, Refused};
+use crate::window::{DeliveryId, SettleErrorKind};
 
 /// Consecutive records that a member has acquired.
 pub(super) struct Delivery {
@@ -70,7 +70,7 @@ impl Delivery {
                 }
                 Ok(settled.has_remaining && !settled.interrupted)
             }
-            Err(Refused::Fenced) if self.is_open.load(Relaxed) => Err(SettleError::Fenced),
+            Err(SettleErrorKind::Fenced) if self.is_open.load(Relaxed) => Err(SettleError::Fenced),
             Err(_) if last.offset >= self.kept_end() => Err(SettleError::Fenced),
             Err(_) => Err(group.not_in_flight(last)),
         }

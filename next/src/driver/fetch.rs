@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Wake, Waker};
 
 use super::delivery::Delivery;
-use crate::cursor::{Cursor, Holder};
+use crate::cursor::{Cursor, MemberState};
 use crate::group::{Group, Member, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
@@ -174,7 +174,7 @@ impl Drop for Fetcher {
 /// A worker's state for one partition that is assigned to it.
 pub(super) struct PartitionReader {
     pub(super) reader: Reader,
-    pub(super) holder: Holder,
+    pub(super) member: MemberState,
     pub(super) cursor: Arc<Cursor>,
     pub(super) log: Arc<Log>,
     pub(super) group: Arc<Group>,
@@ -195,7 +195,7 @@ impl PartitionReader {
         let (log, window) = (group.log(partition).clone(), &group.settings.window);
         Self {
             reader: Reader::new(log.ring().clone()),
-            holder: Holder::new(worker.member.id),
+            member: MemberState::new(worker.member.id),
             cursor: group.cursor(partition).clone(),
             delivery: Delivery::new(partition),
             on_fast_path: false,
@@ -221,7 +221,7 @@ impl PartitionReader {
     /// Returns `None` if the caller must acquire under the lock.
     #[inline(always)]
     fn acquire_fast(&mut self, max: u64, log_start: u64) -> Option<Result<(), NoRecords>> {
-        let id = self.holder.permit().filter(|_| max > 0)?;
+        let id = self.member.permit().filter(|_| max > 0)?;
         let now = || self.lease_clock.as_ref().map(|clock| clock.now());
         let max = max.min(self.max_batch);
         let offsets = self.cursor.try_acquire(&mut self.reader, log_start, max, now)?;
@@ -241,7 +241,7 @@ impl PartitionReader {
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);
             let (acquired, effects) =
-                self.cursor.acquire(&mut self.holder, &mut self.reader, start, max, moment);
+                self.cursor.acquire(&mut self.member, &mut self.reader, start, max, moment);
             self.group.apply(self.partition, effects);
             match acquired {
                 None => match self.acquire_fast(max, start.offset) {
@@ -297,7 +297,7 @@ impl PartitionReader {
 
 impl Drop for PartitionReader {
     fn drop(&mut self) {
-        let effects = self.cursor.leave(&mut self.holder);
+        let effects = self.cursor.leave(&mut self.member);
         self.group.apply(self.partition, effects);
         self.release();
     }

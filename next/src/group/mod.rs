@@ -27,7 +27,9 @@ use crate::types::stats::{Counters, DeliveryState, GroupPartitionStats, GroupSta
 use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
 use crate::wait::{CancellationToken, Interrupted, Wait};
-use crate::window::{DeliveryId, Exhausted, Outcome, Refused, Settled, Window, WindowConfig};
+use crate::window::{
+    DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig,
+};
 use dead_letters::DeadLetterQueue;
 use membership::Membership;
 
@@ -155,7 +157,7 @@ impl Group {
         offsets: Range<u64>,
         action: Action,
         reader: Option<&Reader>,
-    ) -> Result<Settled, Refused> {
+    ) -> Result<Settled, SettleErrorKind> {
         let outcome = match &action {
             Action::Ack => Outcome::Ack,
             Action::Release => Outcome::Release,

@@ -21,8 +21,8 @@
 //! 2. A page is replaced only after the tail has passed it by at least the capacity. A producer
 //!    finds the page before it claims, so a successful claim proves that the page was installed.
 //! 3. A replaced page is reused only when it is not pinned and all of its slots are published.
-//! 4. A record is dropped in place only if it is below the floor and below every hazard offset, by
-//!    the one thread that advanced `dropped_end` over it while it had the page pinned.
+//! 4. A record is dropped in place only if it is below the retention start and below every hazard
+//!    offset, by the one thread that advanced `dropped_end` over it while it had the page pinned.
 //!
 //! # The tail handshake
 //!
@@ -71,7 +71,7 @@ pub(crate) struct RingConfig {
     pub(crate) layout: SlotLayout,
     pub(crate) capacity: usize,
     pub(crate) timestamps: bool,
-    /// Whether records below the floor are dropped without waiting to be overwritten.
+    /// Whether records below the retention start are dropped without waiting to be overwritten.
     pub(crate) eager_drop: bool,
     /// The barrier of a single-producer ring, or `None` for multiple producers.
     pub(crate) single_producer: Option<AsymmetricBarrier>,
@@ -95,7 +95,7 @@ pub(crate) struct Ring {
     producer_taken: AtomicBool,
     sealed: AtomicBool,
     /// The offset below which retention has removed all records, overwritten or not.
-    floor: AtomicU64,
+    retention_start: AtomicU64,
     eager_drop: Option<EagerDrop>,
 }
 
@@ -118,7 +118,7 @@ impl Ring {
             single_producer: config.single_producer,
             producer_taken: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
-            floor: AtomicU64::new(0),
+            retention_start: AtomicU64::new(0),
             eager_drop: (config.eager_drop && config.layout.needs_drop()).then(EagerDrop::default),
         })
     }
@@ -139,16 +139,16 @@ impl Ring {
     /// Returns the oldest offset that is retained when the log ends at `end`.
     #[inline]
     pub(crate) fn start(&self, end: u64) -> u64 {
-        self.floor().clamp(end.saturating_sub(self.capacity), end)
+        self.retention_start().clamp(end.saturating_sub(self.capacity), end)
     }
 
     #[inline]
-    pub(crate) fn floor(&self) -> u64 {
-        self.floor.load(Relaxed)
+    pub(crate) fn retention_start(&self) -> u64 {
+        self.retention_start.load(Relaxed)
     }
 
-    pub(crate) fn raise_floor(&self, offset: u64) {
-        self.floor.fetch_max(offset, Relaxed);
+    pub(crate) fn advance_retention_start(&self, offset: u64) {
+        self.retention_start.fetch_max(offset, Relaxed);
     }
 
     /// Claims up to `max` offsets on one page and publishes that many of `values`, which must have
@@ -276,18 +276,18 @@ impl Ring {
         }
     }
 
-    /// On an eager-drop ring, drops the published records below the floor that no reader is
-    /// borrowing. This runs their destructors. Any number of threads may call it at once.
-    pub(crate) fn drop_below_floor(&self) {
+    /// On an eager-drop ring, drops the published records below the retention start that no reader
+    /// is borrowing. This runs their destructors. Any number of threads may call it at once.
+    pub(crate) fn drop_removed_records(&self) {
         let Some(eager) = &self.eager_drop else { return };
-        let floor = self.floor();
-        // Either this thread sees a reader's hazard offset, or the reader sees this floor. Pairs
-        // with the fence in `Reader::protect`.
+        let retention_start = self.retention_start();
+        // Either this thread sees a reader's hazard offset, or the reader sees this retention
+        // start. Pairs with the fence in `Reader::protect`.
         fence(SeqCst);
         // Acquire: the reader has finished with the records below its hazard offset. Pairs with
         // `Reader::protect` and `Reader::release`.
         let hazard = eager.hazards.min(|hazard| Some(hazard.load(Acquire)));
-        let end = floor.min(hazard.unwrap_or(u64::MAX));
+        let end = retention_start.min(hazard.unwrap_or(u64::MAX));
         loop {
             let from = eager.dropped_end.load(Relaxed);
             if from >= end {
@@ -374,11 +374,11 @@ impl<T: 'static> SingleWriter<T> {
     /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit.
     #[inline(always)]
     fn prepare_page(&mut self) -> Option<()> {
-        if self.tail < self.page_end { Some(()) } else { self.turn_page() }
+        if self.tail < self.page_end { Some(()) } else { self.advance_page() }
     }
 
     #[cold]
-    fn turn_page(&mut self) -> Option<()> {
+    fn advance_page(&mut self) -> Option<()> {
         let pages = &self.ring.pages;
         // Installing a page removes records. Either a join or a seek sees the tail that allows
         // this, or this thread sees that the limit is invalid. Pairs with `synchronized_tail`.

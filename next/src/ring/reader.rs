@@ -85,13 +85,13 @@ impl Reader {
         } else if let Some((hazard, _)) = &self.hazard {
             preemption_point();
             // Release: this reader has finished with the records that it borrowed before. Pairs
-            // with `Ring::drop_below_floor`.
+            // with `Ring::drop_removed_records`.
             hazard.store(offset, Release);
             // Either a thread that drops records sees the hazard offset, or this thread sees its
-            // floor. Pairs with the fence in `Ring::drop_below_floor`.
+            // retention start. Pairs with the fence in `Ring::drop_removed_records`.
             fence(SeqCst);
         }
-        offset >= self.ring.floor()
+        offset >= self.ring.retention_start()
     }
 
     /// Ends the borrow on an eager-drop ring. Returns `true` if the caller should now drop the
@@ -101,7 +101,8 @@ impl Reader {
         let Some((hazard, _)) = &self.hazard else { return false };
         // Unpin too, because the values of a replaced page are dropped only once it is unpinned.
         (self.page, self.base, self.borrowed) = (None, UNUSED, 0..0);
-        // Release: this reader has finished with the records. Pairs with `Ring::drop_below_floor`.
+        // Release: this reader has finished with the records. Pairs with
+        // `Ring::drop_removed_records`.
         hazard.store(NO_HAZARD, Release);
         true
     }

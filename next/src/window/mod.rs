@@ -144,7 +144,7 @@ pub(crate) struct Settled {
 
 /// The reason why a settle was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Refused {
+pub(crate) enum SettleErrorKind {
     /// No record is in flight with this id.
     Fenced,
     /// The delivery is live, but none of these offsets is in flight with it.
@@ -273,7 +273,7 @@ impl Window {
         let (eligible, until) = self.eligible(max.max(1), moment.now);
         let Some(eligible) = eligible else {
             self.awaiting_ack = true;
-            let admits = self.config.order == Order::Key && self.free_places() > 0;
+            let admits = self.config.order == Order::Key && self.free_capacity() > 0;
             if admits && available.fetch(self.spans.next(), 1).is_none() {
                 return Acquired::Lost;
             }
@@ -299,7 +299,7 @@ impl Window {
         self.config.lease.map_or(Timestamp::MAX, |lease| now.saturating_add(lease))
     }
 
-    fn free_places(&self) -> u64 {
+    fn free_capacity(&self) -> u64 {
         self.config.max_in_flight.saturating_sub(self.spans.unsettled())
     }
 
@@ -326,7 +326,7 @@ impl Window {
 
     /// Adds new records to the window with their keys, so that they can wait for those keys.
     fn admit_keys(&mut self, available: &mut impl Available) {
-        for _ in 0..self.free_places() {
+        for _ in 0..self.free_capacity() {
             let Some(key) = available.key_hash(self.spans.next()) else { break };
             self.spans.push_keyed(key);
         }
@@ -369,7 +369,7 @@ impl Window {
             }
         }
         let next = self.spans.next();
-        let new_records = if self.config.order == Order::Key { 0 } else { self.free_places() };
+        let new_records = if self.config.order == Order::Key { 0 } else { self.free_capacity() };
         let run = run.map_or(next, |run| run.start)..next.saturating_add(new_records);
         (Some(limit(run)).filter(|run| !run.is_empty()), until)
     }
@@ -406,15 +406,15 @@ impl Window {
         offsets: Range<u64>,
         outcome: Outcome,
         moment: Moment,
-    ) -> Result<Settled, Refused> {
+    ) -> Result<Settled, SettleErrorKind> {
         let mut live = self.spans.in_flight().filter(|(_, delivery)| delivery.id == id).peekable();
-        let member = live.peek().ok_or(Refused::Fenced)?.1.member;
+        let member = live.peek().ok_or(SettleErrorKind::Fenced)?.1.member;
         let overlap = |span: Range<u64>| {
             span.end.min(offsets.end).saturating_sub(span.start.max(offsets.start))
         };
         let count: u64 = live.map(|(span, _)| overlap(span)).sum();
         if count == 0 {
-            return Err(Refused::NotInFlight);
+            return Err(SettleErrorKind::NotInFlight);
         }
         let exhausted = self.apply(id, offsets, count, outcome, moment);
         Ok(Settled {

@@ -11,7 +11,7 @@ use proptest::{collection, option};
 
 use super::spans::State;
 use super::{
-    Acquired, Available, DeliveryId, Exhausted, Moment, Order, Outcome, Refused, Window,
+    Acquired, Available, DeliveryId, Exhausted, Moment, Order, Outcome, SettleErrorKind, Window,
     WindowConfig,
 };
 use crate::time::Timestamp;
@@ -84,7 +84,11 @@ impl Fixture {
     }
 
     /// Settles a whole delivery, and returns the records that this exhausts.
-    fn settle(&mut self, id: DeliveryId, outcome: Outcome) -> Result<Vec<Exhausted>, Refused> {
+    fn settle(
+        &mut self,
+        id: DeliveryId,
+        outcome: Outcome,
+    ) -> Result<Vec<Exhausted>, SettleErrorKind> {
         self.window.settle(id, 0..u64::MAX, outcome, self.moment).map(|settled| settled.exhausted)
     }
 
@@ -197,7 +201,7 @@ fn lease_ends_when_its_expiry_is_detected() {
     let detected = fixture.receive(A, 1, 1..2);
     fixture.advance(5);
     fixture.window.expire(fixture.moment);
-    assert_eq!(fixture.settle(detected, Outcome::Ack), Err(Refused::Fenced));
+    assert_eq!(fixture.settle(detected, Outcome::Ack), Err(SettleErrorKind::Fenced));
     assert_eq!(fixture.window.take_notifications().stalled, Some(A));
 }
 
@@ -475,7 +479,11 @@ impl Checker {
         let chosen: Vec<_> = live.iter().copied().filter(|at| offsets.contains(at)).collect();
         let result = self.fixture.window.settle(id, offsets, outcome, before.moment);
         if chosen.is_empty() {
-            let reason = if live.is_empty() { Refused::Fenced } else { Refused::NotInFlight };
+            let reason = if live.is_empty() {
+                SettleErrorKind::Fenced
+            } else {
+                SettleErrorKind::NotInFlight
+            };
             assert_eq!(result.unwrap_err(), reason);
             assert_eq!(format!("{:?}", self.fixture.window), format!("{:?}", before.window));
             return;

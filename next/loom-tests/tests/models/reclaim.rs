@@ -89,8 +89,8 @@ fn seek_against_a_reader_that_begins_to_borrow() {
     });
 }
 
-/// Expiry raises the floor without changing the cursor, so only the hazard offset protects the
-/// reader.
+/// Expiry raises the retention start without changing the cursor, so only the hazard offset
+/// protects the reader.
 #[test]
 fn age_expiry_against_a_reader_that_begins_to_borrow() {
     check(2, [vec![], vec![0]], || {
