@@ -143,6 +143,9 @@ impl From<SettleError> for Error {
 /// published earlier values.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
+// This puts `value` at the same offset in every variant. With different offsets, LLVM takes minutes
+// to optimize a publish of a large array.
+#[repr(u8)]
 pub enum PublishError<T> {
     /// The partition stayed full for as long as the call could wait.
     #[non_exhaustive]
