@@ -221,7 +221,9 @@ impl Harness {
             .key_with(|payload: &Payload| payload.id.to_le_bytes());
         config = if spec.drop_oldest { config.drop_oldest() } else { config.block(Duration::ZERO) };
         if let Some(max_age) = spec.max_age {
-            config = config.max_age(ms(max_age));
+            // The model's clock has whole milliseconds. A member in a backoff wakes when its record
+            // expires, so the broker's records must expire on a whole millisecond too.
+            config = config.max_age(ms(max_age + 1) - Duration::from_nanos(1));
         }
         let (topic, producer) = if spec.single_producer {
             let (topic, producer) = simulator.broker().create_single_producer("t", config).unwrap();
