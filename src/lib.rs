@@ -1,105 +1,102 @@
-#![doc = include_str!("../README.md")]
-// The layers are public inside the crate and re-exported by the `internals` feature; without it, what only models,
-// benches and higher layers to come use looks unused.
-#![cfg_attr(not(feature = "internals"), allow(unreachable_pub, unused_imports, dead_code))]
+//! Publish/subscribe inside one process, with the semantics of a message broker and the cost of a
+//! ring buffer.
+//!
+//! ```
+//! use ringlog::{Broker, TopicConfig};
+//!
+//! fn main() -> Result<(), ringlog::Error> {
+//!     let broker = Broker::new();
+//!     let names = broker.create_topic("names", TopicConfig::<String>::new())?;
+//!     names.subscribe(|name| {
+//!         println!("hello, {}", name.value());
+//!         Ok(())
+//!     })?;
+//!     names.publish("world".into())?;
+//!     broker.close(); // delivers what was accepted
+//!     Ok(())
+//! }
+//! ```
+//!
+//! # Concepts
+//!
+//! - A [`Broker`] holds named topics and closes them together.
+//! - A [`Topic`] is divided into partitions. Each partition is a bounded log in which every record
+//!   has an offset. Records with the same key go to the same partition.
+//! - A [`Group`] has an offset in each partition. Every group receives every record, and the
+//!   group's members share the partitions.
+//! - A member is either a handler that the broker calls ([`Group::subscribe`]) or a [`Consumer`]
+//!   that asks for a [`Batch`].
+//! - A member settles each record. An ack finishes it. A nack retries it as the [`RetryPolicy`]
+//!   says, until it becomes a [`DeadLetter`].
+//!
+//! # Guarantees
+//!
+//! - **At least once.** A record can be delivered again after a failure, an expired lease or a
+//!   seek, so handlers should be idempotent. Everything is in memory, so a crash loses all records.
+//! - **Order within a partition**, and therefore for each key. There is none across partitions.
+//! - **No silent loss.** Each group acknowledges a record, dead-letters it, or counts it as lost to
+//!   a rule that you chose, such as [`TopicConfig::drop_oldest`]. See [`stats::Counters`].
+//!   Two defaults discard data, and the [`CloseReport`] counts both: a topic without groups keeps
+//!   only its most recent records (see [`config::RetentionPolicy`]), and a group keeps its last
+//!   1,024 dead letters.
+//! - **Bounded memory.** When the slowest group is a full partition behind, publishers wait, and
+//!   then get their value back in a [`PublishError`].
+//! - **Panics are contained.** A handler's panic is a nack. Panics in hooks, wakers and the
+//!   destructors of stored payloads are caught. This needs `panic = "unwind"`.
+//!
+//! # Features
+//!
+//! - `testing`: the `testing` module, with a deterministic simulator and ready-made handlers.
+#![deny(unsafe_code)]
 
-// L0: substrate
-mod seq;
-mod sync;
-mod time;
-// L1: the ring and the wait, which do not meet
-mod ring;
-mod wait;
-// L2: one partition
-mod log;
-// L3: groups and delivery. From here up there is little protocol on memory that the layers below have not, and much that
-// loom's pointers cannot do (trait objects): models are of the layers below, of the lane word, of claims and leases, and of the pool.
-#[cfg(not(ringlog_loom))]
-mod group;
-#[cfg(ringlog_loom)]
-#[path = "group/models.rs"]
-mod group;
-// L4: the broker
-#[cfg(not(ringlog_loom))]
 mod broker;
-// L5: adapters
-#[cfg(not(ringlog_loom))]
-mod adapter;
-#[cfg(ringlog_loom)]
-#[path = "adapter/models.rs"]
-mod adapter;
-// L6: what users' tests want
-#[cfg(all(feature = "testing", not(ringlog_loom)))]
+mod cursor;
+mod driver;
+pub mod executor;
+mod group;
+mod log;
+mod ring;
+mod sync;
+#[cfg(feature = "testing")]
 pub mod testing;
+pub mod time;
+mod types;
+mod wait;
+mod window;
 
-#[cfg(all(target_os = "linux", feature = "eventfd", not(ringlog_loom)))]
-pub use adapter::EventFd;
-#[cfg(not(ringlog_loom))]
-pub use adapter::{Manual, Pool, PoolConfig, PoolError, Stepped, Stranded, Worker, WorkerConfig, WorkerError};
-#[cfg(not(ringlog_loom))]
-pub use broker::Select;
-#[cfg(not(ringlog_loom))]
-pub use broker::{
-    Account, BatchError, Behind, Broker, BrokerConfig, BrokerState, CAPACITY_MAX, Crc32, CreateError, DrainError, Full,
-    Group, JavaString, Key, Limiting, LookupError, Member, NewMember, PARTITIONS_MAX, PartitionStats, Partitioner,
-    Producer, PublishCounts, PublishError, Published, Share, Stall, StalledBy, Sticky, Subscription, SubscriptionError,
-    Topic, TopicConfig, WaitError,
-};
-#[cfg(not(ringlog_loom))]
-pub use broker::{BrokerDescription, GroupDescription, TopicDescription, WhyFull};
-#[cfg(not(ringlog_loom))]
-pub use broker::{Bytes, Message, NewMessage, ORIGIN_HEADER, RedriveError, Republished};
-#[cfg(not(ringlog_loom))]
-pub use broker::{Last, LastError, LastValue, LastValues, LastValuesIter, LeaveError};
-#[cfg(not(ringlog_loom))]
-pub use group::{
-    Assignment, Assignor, Deal, Delivery, Ended, LeftOverError, RoundRobinAssignor, Standing, StickyAssignor,
-};
-#[cfg(not(ringlog_loom))]
-pub use group::{
-    Backoff, Batch, BatchOutcome, CommitError, ConfigError, ControlError, Executor, Expired, ExtendError, Failure,
-    FileOffsets, Gap, GroupConfig, GroupError, GroupOffset, GroupStats, IntoBatchOutcome, IntoOutcome, LagAlarm,
-    LaneStats, Letter, MemoryOffsets, NAME_BYTES_MAX, NameError, OffsetError, OffsetStore, Once, Outcome, Pick, Place,
-    PlaceError, Position, Record, Redriven, Retry, Run, SeekTo, StartAt, Step, StoreError, StoreFailure,
-    SubscribeError,
-};
-#[cfg(not(ringlog_loom))]
-pub use group::{Consumer, FencedBy, OwnedBatch, OwnedRecord, PollError, Polled, PolledIter, Receipt, SettleError};
-#[cfg(not(ringlog_loom))]
-pub use group::{Order, Overflow, Pollable, Readiness, Straggler};
-pub use log::{Retain, Timestamps};
-pub use sync::futex::{Futex, Woken};
-pub use time::{Clock, CoarseClock, Ids, ManualClock, Random, SeededRandom, SequentialIds, SystemClock, Time};
-pub use wait::{Canceller, WaitPolicy};
+pub use broker::Broker;
+pub use broker::config::{GroupConfig, TopicConfig};
+pub use broker::group::{Group, Subscription};
+pub use broker::topic::{Output, Producer, Topic};
+pub use driver::batch::{Batch, BatchIter, Receipt};
+pub use driver::consumer::Consumer;
+pub use driver::record::Record;
+pub use types::dead_letter::DeadLetter;
+pub use types::error::{Error, PublishError, RecvError, SettleError};
+pub use types::failure::Failure;
+pub use types::policy::StartAt;
+pub use types::retry::RetryPolicy;
+pub use types::stats::CloseReport;
+pub use types::{Position, message, stats, store};
+pub use wait::CancellationToken;
 
-/// The layers below the public API, for this project's own models, benches and fuzzers. No promise of stability.
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub mod internals {
-    pub mod seq {
-        pub use crate::seq::*;
-    }
-    pub mod sync {
-        pub use crate::sync::*;
-    }
-    pub mod time {
-        pub use crate::time::*;
-    }
-    pub mod ring {
-        pub use crate::ring::*;
-    }
-    pub mod wait {
-        pub use crate::wait::*;
-    }
-    pub mod log {
-        pub use crate::log::*;
-    }
-    pub mod group {
-        pub use crate::group::*;
-    }
-    pub mod pool {
-        #[cfg(ringlog_loom)]
-        pub use crate::adapter::{Partition, Pool};
-        pub use crate::adapter::{crew, hand, turn};
-    }
+/// Marks a point at which loom must try switching threads. Only the loom models can call this.
+#[cfg(ringlog_loom)]
+pub fn preemption_point() {
+    sync::preemption_point();
 }
+
+/// Less common settings: brokers, members, partitioners, wait strategies and presets.
+pub mod config {
+    pub use crate::broker::config::{BrokerConfig, MemberConfig};
+    pub use crate::broker::presets::{handbook, lease};
+    pub use crate::types::partitioner::{
+        Crc32, JavaString, KeyHash, Partitioner, RecordKey, RoundRobin, Sticky,
+    };
+    pub use crate::types::policy::{Assignor, RetentionPolicy};
+    pub use crate::wait::WaitStrategy;
+}
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

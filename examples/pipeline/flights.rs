@@ -1,116 +1,127 @@
-//! From lines to departures. What does not fit is counted and described, and reading goes on.
-#![forbid(unsafe_code)]
+//! Parses CSV rows into departures.
+//!
+//! Each line is parsed separately, so a quoted field cannot contain a line break. In exchange, a
+//! stray quote invalidates one row instead of consuming the rest of the file.
 
-use std::fmt;
-use std::io::{self, BufRead};
+use std::io::{self, BufRead, BufReader, Cursor, Read, SeekFrom};
+use std::ops::RangeInclusive;
 use std::time::Instant;
 
-use crate::input::Trouble;
-use crate::lines::{Fields, LINE_BYTES_MAX, Line, Lines, Unsplit};
-use crate::text::excerpt;
+use anyhow::{Context, Error, Result, anyhow, ensure};
+use arrayvec::ArrayString;
+use csv::{ByteRecord, Position, ReaderBuilder, StringRecord, Terminator};
 
-/// How many malformed lines are kept to be shown; the others are only counted.
-pub(crate) const SHOWN_MAX: usize = 10;
-/// How this data writes a value that is not there. An empty field says the same.
-const MISSING: &str = "NA";
+/// The maximum length of a line in bytes. A longer line is skipped without being stored.
+const MAX_LINE_LEN: usize = 64 * 1024;
 
-/// A short code in place: of a carrier, an airport, an aircraft.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Code {
-    bytes: [u8; Self::BYTES_MAX],
-    len: u8,
-}
+/// The code of a carrier or an airport.
+pub(crate) type Code = ArrayString<12>;
 
-impl Code {
-    pub(crate) const BYTES_MAX: usize = 15;
+/// A year, a month and a day.
+pub(crate) type Date = [u16; 3];
 
-    pub(crate) fn new(text: &str) -> Option<Self> {
-        let mut bytes = [0; Self::BYTES_MAX];
-        bytes.get_mut(..text.len())?.copy_from_slice(text.as_bytes());
-        Some(Self { bytes, len: text.len() as u8 })
-    }
-
-    pub(crate) fn as_str(&self) -> &str {
-        std::str::from_utf8(&self.bytes[..usize::from(self.len)]).unwrap_or("?")
-    }
-}
-
-impl fmt::Display for Code {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
-    }
-}
-
-impl fmt::Debug for Code {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self.as_str(), f)
-    }
-}
-
-/// A calendar day; ordered as days are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Date {
-    pub(crate) year: u16,
-    pub(crate) month: u8,
-    pub(crate) day: u8,
-}
-
-impl fmt::Display for Date {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:04}-{:02}-{:02}", self.year, self.month, self.day)
-    }
-}
-
-/// The event: one departure, or a flight that should have been one.
+/// The payload of a record: one scheduled flight.
 #[derive(Clone, Debug)]
 pub(crate) struct Departure {
-    /// Which well-formed row of the file it is, from 1.
+    /// The position among the valid rows, starting at 1.
     pub(crate) row: u64,
-    /// In which line it stands.
+    /// The line number in the file, starting at 1.
     pub(crate) line: u64,
-    /// Value of the key column, if the row has one.
-    pub(crate) key: Option<Box<str>>,
+    /// The value of the key column, unless it is missing.
+    pub(crate) key: Option<String>,
     pub(crate) carrier: Code,
     pub(crate) origin: Code,
-    pub(crate) dest: Code,
-    /// Minutes later than planned, negative if earlier; `None` if the flight was cancelled.
+    pub(crate) destination: Code,
+    /// The delay in minutes, or `None` if the flight was cancelled.
     pub(crate) delay: Option<i32>,
-    /// When it was handed to the topic.
-    pub(crate) published: Instant,
+    /// The time at which the row was parsed, immediately before it is published.
+    pub(crate) created: Instant,
 }
 
-/// One thing wrong with one line.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Malformed {
-    pub(crate) line: u64,
-    pub(crate) column: String,
-    pub(crate) what: String,
+/// Counts of the rows that have been read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct InputStats {
+    /// The number of valid rows.
+    pub(crate) rows: u64,
+    pub(crate) cancelled: u64,
+    pub(crate) without_tail_number: u64,
+    pub(crate) malformed: u64,
+    /// The earliest and the latest date, if the file has date columns.
+    pub(crate) dates: Option<(Date, Date)>,
 }
 
-impl fmt::Display for Malformed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}, column {}: {}", self.line, self.column, self.what)
+/// Reads the departures of a CSV file.
+pub(crate) struct FlightReader<R> {
+    lines: Lines<R>,
+    columns: Columns,
+    stats: InputStats,
+}
+
+impl<R: Read> FlightReader<R> {
+    /// Reads the header and finds the required columns, which may be in any order.
+    pub(crate) fn new(reader: R, key_column: &str) -> Result<Self> {
+        let mut lines = Lines::new(reader);
+        ensure!(lines.advance()?, "the file is empty");
+        let header = lines.parse().context("invalid header")?;
+        let columns = Columns::find(header, key_column)?;
+        Ok(Self { lines, columns, stats: InputStats::default() })
+    }
+
+    /// Returns the next departure, or `None` at the end of the input.
+    ///
+    /// Malformed rows are passed to `on_malformed` and skipped. Only an I/O error is returned.
+    pub(crate) fn next_departure(
+        &mut self,
+        mut on_malformed: impl FnMut(Error),
+    ) -> Result<Option<Departure>> {
+        while self.lines.advance()? {
+            match self.parse_row() {
+                Ok(departure) => return Ok(Some(departure)),
+                Err(error) => {
+                    self.stats.malformed += 1;
+                    on_malformed(error.context(format!("skipped line {}", self.lines.number)));
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn stats(&self) -> InputStats {
+        self.stats
+    }
+
+    fn parse_row(&mut self) -> Result<Departure> {
+        let (columns, line) = (&self.columns, self.lines.number);
+        let row = Row { header: &columns.header, fields: self.lines.parse()? };
+        let (expected, found) = (row.header.len(), row.fields.len());
+        ensure!(found == expected, "expected {expected} fields, found {found}");
+
+        let date = columns.date.map(|indices| row.date(indices)).transpose()?;
+        let departure = Departure {
+            row: self.stats.rows + 1,
+            line,
+            key: row.get(columns.key).map(str::to_owned),
+            carrier: row.parse(columns.carrier, "a carrier code", |text| text.parse().ok())?,
+            origin: row.parse(columns.origin, "an airport code", |text| text.parse().ok())?,
+            destination: row.parse(columns.dest, "an airport code", |text| text.parse().ok())?,
+            delay: row.delay(columns)?,
+            created: Instant::now(),
+        };
+
+        self.stats.rows += 1;
+        self.stats.cancelled += u64::from(departure.delay.is_none());
+        self.stats.without_tail_number += u64::from(row.get(columns.tailnum).is_none());
+        if let Some(date) = date {
+            let (first, last) = self.stats.dates.unwrap_or((date, date));
+            self.stats.dates = Some((first.min(date), last.max(date)));
+        }
+        Ok(departure)
     }
 }
 
-/// What has been read so far.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Tally {
-    pub(crate) rows: u64,
-    pub(crate) cancelled: u64,
-    pub(crate) without_tailnum: u64,
-    pub(crate) keyless: u64,
-    pub(crate) malformed: u64,
-    /// The first malformed lines, [`SHOWN_MAX`] at most.
-    pub(crate) shown: Vec<Malformed>,
-    /// First and last day met, if the file has days.
-    pub(crate) days: Option<(Date, Date)>,
-}
-
-/// Where in a line each value stands.
-#[derive(Debug)]
+/// The header and the indices of the columns in use.
 struct Columns {
-    names: Vec<String>,
+    header: StringRecord,
     dep_time: usize,
     dep_delay: usize,
     carrier: usize,
@@ -118,16 +129,17 @@ struct Columns {
     origin: usize,
     dest: usize,
     key: usize,
-    /// Year, month and day, which a file may lack.
     date: Option<[usize; 3]>,
 }
 
 impl Columns {
-    /// Finds the columns by name, in any order among any others.
-    fn find(names: Vec<String>, key: &str) -> Result<Self, (String, String)> {
-        let place = |wanted: &str| names.iter().position(|name| name == wanted);
-        let find = |wanted: &str| place(wanted).ok_or_else(|| (wanted.to_owned(), list(&names)));
+    fn find(header: &StringRecord, key: &str) -> Result<Self> {
+        let find = |name: &str| {
+            let index = header.iter().position(|column| column == name);
+            index.with_context(|| format!("the header has no column `{name}`"))
+        };
         Ok(Self {
+            header: header.clone(),
             dep_time: find("dep_time")?,
             dep_delay: find("dep_delay")?,
             carrier: find("carrier")?,
@@ -135,201 +147,185 @@ impl Columns {
             origin: find("origin")?,
             dest: find("dest")?,
             key: find(key)?,
-            date: place("year").zip(place("month")).zip(place("day")).map(|((y, m), d)| [y, m, d]),
-            names,
+            date: match ["year", "month", "day"].map(find) {
+                [Ok(year), Ok(month), Ok(day)] => Some([year, month, day]),
+                _ => None,
+            },
+        })
+    }
+}
+
+/// A row with the same number of fields as the header.
+struct Row<'a> {
+    header: &'a StringRecord,
+    fields: &'a StringRecord,
+}
+
+impl Row<'_> {
+    /// Returns a field unless its value is missing.
+    fn get(&self, index: usize) -> Option<&str> {
+        Some(&self.fields[index]).filter(|text| !matches!(*text, "" | "NA"))
+    }
+
+    /// Parses a required field. `expected` describes a valid value in the error message.
+    fn parse<T>(
+        &self,
+        index: usize,
+        expected: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<T> {
+        self.get(index).and_then(parse).with_context(|| {
+            let (column, found) = (&self.header[index], &self.fields[index]);
+            format!("expected {expected} in column `{column}`, found `{found:.40}`")
         })
     }
 
-    /// The name of column `index`, or its number, from 1, if it has none.
-    fn name(&self, index: usize) -> String {
-        self.names.get(index).cloned().unwrap_or_else(|| (index + 1).to_string())
-    }
-}
-
-/// The names of the columns in a sentence, cut short if there are very many.
-fn list(names: &[String]) -> String {
-    const NAMES_MAX: usize = 24;
-    let mut out: Vec<String> = names.iter().take(NAMES_MAX).map(|name| excerpt(name.as_bytes())).collect();
-    if names.len() > NAMES_MAX {
-        out.push(format!("and {} more", names.len() - NAMES_MAX));
-    }
-    out.join(", ")
-}
-
-/// A fault in a line: in which column, and what.
-type Fault = (usize, String);
-
-/// The departures of one file, in its order.
-#[derive(Debug)]
-pub(crate) struct Flights<R> {
-    lines: Lines<R>,
-    fields: Fields,
-    columns: Columns,
-    pub(crate) tally: Tally,
-}
-
-impl<R: BufRead> Flights<R> {
-    /// Reads the line that names the columns. `name` is how errors call the file.
-    pub(crate) fn open(name: &str, reader: R, key: &str) -> Result<Self, Trouble> {
-        let mut lines = Lines::new(reader);
-        let mut fields = Fields::default();
-        let header = |why| Trouble::Header { name: name.to_owned(), why };
-        match lines.next() {
-            Err(why) => return Err(Trouble::Broken { name: name.to_owned(), line: 0, why }),
-            Ok(Line::End) => return Err(Trouble::Empty { name: name.to_owned() }),
-            Ok(Line::TooLong(_)) => return Err(header("the first line is too long")),
-            Ok(Line::Text(text)) => {
-                let text = std::str::from_utf8(text).map_err(|_| header("the first line is not UTF-8 text"))?;
-                fields.split(text).map_err(|_| header("the first line has a quote too many or too few"))?;
-            }
-        }
-        let names = fields.iter().map(str::to_owned).collect();
-        let columns = Columns::find(names, key).map_err(|(column, found)| Trouble::Column {
-            name: name.to_owned(),
-            column,
-            found,
-        })?;
-        Ok(Self { lines, fields, columns, tally: Tally::default() })
-    }
-
-    /// The next departure, or `None` at the end. Malformed lines on the way are counted in the tally.
-    pub(crate) fn next(&mut self) -> io::Result<Option<Departure>> {
-        loop {
-            let line = self.lines.next()?;
-            let found = match line {
-                Line::End => return Ok(None),
-                Line::Text([]) => continue,
-                Line::Text(text) => split(&mut self.fields, text),
-                Line::TooLong(start) => {
-                    Err((0, format!("found a line of more than {LINE_BYTES_MAX} bytes, {}", excerpt(start))))
-                }
-            };
-            match found.and_then(|()| self.departure()) {
-                Ok(departure) => return Ok(Some(departure)),
-                Err((column, what)) => self.note(column, what),
-            }
-        }
-    }
-
-    /// Number of the line last read.
-    pub(crate) fn line(&self) -> u64 {
-        self.lines.number
-    }
-
-    /// Bytes read so far.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.lines.bytes
-    }
-
-    /// Makes a departure of the fields at hand and counts it.
-    fn departure(&mut self) -> Result<Departure, Fault> {
-        let (columns, fields) = (&self.columns, &self.fields);
-        if fields.len() != columns.names.len() {
-            return Err(miscounted(fields, columns.names.len()));
-        }
-        let date = columns.date.map(|places| date(fields, places)).transpose()?;
-        let delay = delay(fields, columns)?;
-        let carrier = code(fields, columns.carrier, "the code of a carrier")?;
-        let origin = code(fields, columns.origin, "the code of an airport")?;
-        let dest = code(fields, columns.dest, "the code of an airport")?;
-        let key = value(fields, columns.key).map(Box::from);
-        let tally = &mut self.tally;
-        tally.rows += 1;
-        tally.cancelled += u64::from(delay.is_none());
-        tally.without_tailnum += u64::from(value(fields, columns.tailnum).is_none());
-        tally.keyless += u64::from(key.is_none());
-        if let Some(date) = date {
-            let (first, last) = tally.days.unwrap_or((date, date));
-            tally.days = Some((first.min(date), last.max(date)));
-        }
-        let (row, line, published) = (tally.rows, self.lines.number, Instant::now());
-        Ok(Departure { row, line, key, carrier, origin, dest, delay, published })
-    }
-
-    #[cold]
-    fn note(&mut self, column: usize, what: String) {
-        self.tally.malformed += 1;
-        if self.tally.shown.len() < SHOWN_MAX {
-            let malformed = Malformed { line: self.lines.number, column: self.columns.name(column), what };
-            self.tally.shown.push(malformed);
-        }
-    }
-}
-
-/// Takes the line apart, and finds which column is at fault if it cannot be.
-fn split(fields: &mut Fields, line: &[u8]) -> Result<(), Fault> {
-    let text = match std::str::from_utf8(line) {
-        Ok(text) => text,
-        Err(error) => return Err(not_utf8(fields, line, error.valid_up_to())),
-    };
-    fields.split(text).map_err(|why| {
-        let column = fields.len() - 1;
-        let found = excerpt(fields.get(column).as_bytes());
-        let what = match why {
-            Unsplit::OpenQuote => format!("found a quote that is not closed in this line, before {found}"),
-            Unsplit::AfterQuote => format!("found text after the closing quote of {found}"),
+    fn date(&self, [year, month, day]: [usize; 3]) -> Result<Date> {
+        let number = |index, expected, range: RangeInclusive<u16>| {
+            self.parse(index, expected, |text| text.parse().ok().filter(|n| range.contains(n)))
         };
-        (column, what)
-    })
-}
-
-/// The column of the first byte that is not UTF-8, and the field around it.
-#[cold]
-fn not_utf8(fields: &mut Fields, line: &[u8], valid: usize) -> Fault {
-    let before = std::str::from_utf8(&line[..valid]).unwrap_or_default();
-    let column = match fields.split(before) {
-        Ok(()) | Err(_) => fields.len() - 1,
-    };
-    let start = line[..valid].iter().rposition(|&byte| byte == b',').map_or(0, |comma| comma + 1);
-    let rest = line[start..].split(|&byte| byte == b',').next().unwrap_or_default();
-    (column, format!("found {}, which is not UTF-8", excerpt(rest)))
-}
-
-/// A line with too few fields or too many.
-#[cold]
-fn miscounted(fields: &Fields, wanted: usize) -> Fault {
-    let found = fields.len();
-    if found < wanted {
-        return (found, format!("found the end of the line after {found} of {wanted} fields"));
+        Ok([
+            number(year, "a year", 1..=9999)?,
+            number(month, "a month", 1..=12)?,
+            number(day, "a day of the month", 1..=31)?,
+        ])
     }
-    let extra = excerpt(fields.get(wanted).as_bytes());
-    (wanted, format!("found {extra} beyond the last of {wanted} columns"))
+
+    /// Returns the delay, or `None` if the flight has no departure time.
+    fn delay(&self, columns: &Columns) -> Result<Option<i32>> {
+        if self.get(columns.dep_time).is_none() {
+            return Ok(None);
+        }
+        self.parse(columns.dep_time, "a time of day (HHMM)", |text| {
+            text.parse::<u16>().ok().filter(|time| *time <= 2400 && time % 100 < 60)
+        })?;
+        self.parse(columns.dep_delay, "a number of minutes", |text| text.parse().ok()).map(Some)
+    }
 }
 
-/// Field `index`, unless it is missing.
-fn value(fields: &Fields, index: usize) -> Option<&str> {
-    Some(fields.get(index)).filter(|text| !text.is_empty() && *text != MISSING)
+/// Reads lines of bounded length and passes them to the CSV parser one at a time.
+struct Lines<R> {
+    reader: BufReader<R>,
+    /// The parser's input is the current line, without its terminator.
+    parser: csv::Reader<Cursor<Vec<u8>>>,
+    fields: StringRecord,
+    /// The number of the current line.
+    number: u64,
 }
 
-fn wanted(fields: &Fields, index: usize, what: &str) -> Fault {
-    (index, format!("found {}, wanted {what}", excerpt(fields.get(index).as_bytes())))
-}
+impl<R: Read> Lines<R> {
+    fn new(reader: R) -> Self {
+        let mut parser = ReaderBuilder::new()
+            .flexible(true)
+            .terminator(Terminator::Any(b'\n'))
+            .from_reader(Cursor::default());
+        // Set a placeholder header, so that the parser returns the first line like any other.
+        parser.set_byte_headers(ByteRecord::new());
+        Self { reader: BufReader::new(reader), parser, fields: StringRecord::new(), number: 0 }
+    }
 
-fn code(fields: &Fields, index: usize, what: &str) -> Result<Code, Fault> {
-    value(fields, index).and_then(Code::new).ok_or_else(|| wanted(fields, index, what))
-}
+    /// Advances to the next line that is not empty. Returns `false` at the end of the input.
+    fn advance(&mut self) -> io::Result<bool> {
+        let line = self.parser.get_mut().get_mut();
+        line.clear();
+        while line.is_empty() {
+            let limit = MAX_LINE_LEN + "\r\n".len();
+            if self.reader.by_ref().take(limit as u64).read_until(b'\n', line)? == 0 {
+                return Ok(false);
+            }
+            self.number += 1;
+            if line.ends_with(b"\n") {
+                line.truncate(line.len() - if line.ends_with(b"\r\n") { 2 } else { 1 });
+            } else if line.len() == limit && self.number > 1 {
+                // An overlong header is fatal, so it is not skipped: the line may never end.
+                self.reader.skip_until(b'\n')?;
+            }
+        }
+        Ok(true)
+    }
 
-/// The delay of a flight that left, `None` for one that did not.
-fn delay(fields: &Fields, columns: &Columns) -> Result<Option<i32>, Fault> {
-    let Some(left) = value(fields, columns.dep_time) else { return Ok(None) };
-    let time = left.parse::<u16>().ok().filter(|time| *time <= 2400 && time % 100 < 60);
-    time.ok_or_else(|| wanted(fields, columns.dep_time, "a time of day such as 517, or NA"))?;
-    let minutes = value(fields, columns.dep_delay).and_then(|text| text.parse().ok());
-    minutes.map(Some).ok_or_else(|| wanted(fields, columns.dep_delay, "whole minutes, as the flight has left"))
-}
+    /// Splits the current line into fields.
+    fn parse(&mut self) -> Result<&StringRecord> {
+        let line = self.parser.get_ref().get_ref();
+        ensure!(line.len() <= MAX_LINE_LEN, "the line is longer than {MAX_LINE_LEN} bytes");
+        let quotes = line.iter().filter(|&&byte| byte == b'"').count();
+        ensure!(quotes % 2 == 0, "the line has an unmatched quote");
 
-fn date(fields: &Fields, [year, month, day]: [usize; 3]) -> Result<Date, Fault> {
-    let number = |index: usize, low: u16, high: u16, what: &str| {
-        let number = fields.get(index).parse::<u16>().ok().filter(|number| (low..=high).contains(number));
-        number.ok_or_else(|| wanted(fields, index, what))
-    };
-    Ok(Date {
-        year: number(year, 1, 9999, "a year")?,
-        month: number(month, 1, 12, "a month from 1 to 12")? as u8,
-        day: number(day, 1, 31, "a day from 1 to 31")? as u8,
-    })
+        // Seeking resets the state of the parser, which is much cheaper than building a new one.
+        self.parser.seek_raw(SeekFrom::Start(0), Position::new())?;
+        self.parser.read_record(&mut self.fields).map_err(|error| match error.kind() {
+            csv::ErrorKind::Utf8 { err, .. } => anyhow!("field {} is not UTF-8", err.field() + 1),
+            _ => error.into(),
+        })?;
+        Ok(&self.fields)
+    }
 }
 
 #[cfg(test)]
-#[path = "flights_tests.rs"]
-mod tests;
+mod tests {
+    use super::*;
+
+    const HEADER: &str = "dep_time,dep_delay,carrier,tailnum,origin,dest\n";
+    const ROW: &str = "517,2,UA,N14228,EWR,IAH\n";
+
+    fn read(input: &[u8]) -> (Vec<Departure>, Vec<String>, InputStats) {
+        let mut reader = FlightReader::new(input, "tailnum").unwrap();
+        let mut errors = Vec::new();
+        let next = || reader.next_departure(|error| errors.push(format!("{error:#}"))).unwrap();
+        let departures = std::iter::from_fn(next).collect();
+        (departures, errors, reader.stats())
+    }
+
+    #[test]
+    fn malformed_row_is_reported_and_reading_continues() {
+        let long_line = "x".repeat(3 * MAX_LINE_LEN);
+        let cases: [(&[u8], &str); 9] = [
+            (b"517,2,UA", "expected 6 fields, found 3"),
+            (b"517,2,UA,N1,EWR,IAH,x", "expected 6 fields, found 7"),
+            (b"517,2,UA,N1,EWR,\"IAH", "the line has an unmatched quote"),
+            (b"517,2,U\xff,N1,EWR,IAH", "field 3 is not UTF-8"),
+            (b"575,2,UA,N1,EWR,IAH", "expected a time of day (HHMM) in column `dep_time`"),
+            (b"517,NA,UA,N1,EWR,IAH", "expected a number of minutes in column `dep_delay`"),
+            (b"517,2,,N1,EWR,IAH", "expected a carrier code in column `carrier`, found ``"),
+            (b"517,2,UA,N1,EWR,Houston Intercontinental", "expected an airport code"),
+            (long_line.as_bytes(), "the line is longer than 65536 bytes"),
+        ];
+        for (line, message) in cases {
+            let input = [HEADER.as_bytes(), ROW.as_bytes(), line, b"\n", ROW.as_bytes()].concat();
+            let (departures, errors, stats) = read(&input);
+            let positions: Vec<_> = departures.iter().map(|d| (d.row, d.line)).collect();
+            assert_eq!(positions, [(1, 2), (2, 4)], "{message}");
+            assert_eq!((stats.rows, stats.malformed, errors.len()), (2, 1, 1), "{message}");
+            assert!(errors[0].starts_with(&format!("skipped line 3: {message}")), "{errors:?}");
+        }
+    }
+
+    #[test]
+    fn accepts_bom_crlf_blank_lines_quotes_and_any_column_order() {
+        let (departures, errors, stats) = read(
+            b"\xef\xbb\xbfdest,origin,tailnum,carrier,dep_delay,dep_time\r\n\r\n\
+              IAH,EWR,\"N,\"\"1\",UA,-3,517\r\n\nLAX,JFK,NA,AA,NA,NA",
+        );
+        assert_eq!(errors, [""; 0]);
+        let rows: Vec<_> = departures
+            .iter()
+            .map(|d| (d.line, d.key.as_deref(), &*d.destination, d.delay))
+            .collect();
+        assert_eq!(rows, [(3, Some("N,\"1"), "IAH", Some(-3)), (5, None, "LAX", None)]);
+        assert_eq!((stats.cancelled, stats.without_tail_number), (1, 1));
+    }
+
+    #[test]
+    fn date_range_covers_only_valid_rows() {
+        let input = format!("year,month,day,{HEADER}2013,10,1,{ROW}2013,13,1,{ROW}2013,2,9,{ROW}");
+        let (_, errors, stats) = read(input.as_bytes());
+        assert_eq!(errors, ["skipped line 3: expected a month in column `month`, found `13`"]);
+        assert_eq!(stats.dates, Some(([2013, 2, 9], [2013, 10, 1])));
+    }
+
+    #[test]
+    fn endless_header_is_an_error() {
+        let error = FlightReader::new(io::repeat(0), "tailnum").err().unwrap();
+        assert_eq!(format!("{error:#}"), "invalid header: the line is longer than 65536 bytes");
+    }
+}

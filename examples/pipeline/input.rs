@@ -1,133 +1,66 @@
-//! Where the bytes come from: the sample built in, a plain file, or the one CSV file in a zip archive.
-#![forbid(unsafe_code)]
+//! Opens the input: the embedded sample, a CSV file, or a zip archive with one CSV file.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Cursor, Read, Seek};
+use std::io::{BufRead, BufReader, Cursor, Read, Seek};
 use std::path::Path;
 
+use anyhow::{Context, Result, bail, ensure};
 use zip::ZipArchive;
 
-/// January 2013, zipped.
 const SAMPLE: &[u8] = include_bytes!("../data/flights-2013-01.csv.zip");
-const SAMPLE_NAME: &str = "the built-in sample";
-/// How much is read at a time.
-const BUFFER: usize = 256 * 1024;
 
-/// Why the run could not begin or could not read to the end. Each is one sentence for a person.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Trouble {
-    #[error("cannot open {name}: {why}")]
-    Open { name: String, why: io::Error },
-    #[error("{name} is a directory; name a CSV file, or a zip archive with one in it")]
-    Directory { name: String },
-    #[error("{name} is compressed with gzip, which is not read here; unpack it first")]
-    Gzip { name: String },
-    #[error("{name} cannot be read as a zip archive: {why}")]
-    Archive { name: String, why: zip::result::ZipError },
-    #[error("{name} is a zip archive without a CSV file in it")]
-    NoCsv { name: String },
-    #[error("{name} is a zip archive with several CSV files in it ({found}); unpack the one you mean")]
-    ManyCsv { name: String, found: String },
-    #[error("{name} is empty; its first line should name the columns")]
-    Empty { name: String },
-    #[error("{name} does not begin with a line that names columns: {why}")]
-    Header { name: String, why: &'static str },
-    #[error("{name} has no column `{column}`; its columns are {found}")]
-    Column { name: String, column: String, found: String },
-    #[error("reading {name} stopped after line {line}: {why}")]
-    Broken { name: String, line: u64, why: io::Error },
-    #[error("the broker refused: {0}")]
-    Broker(String),
+/// An open input file.
+pub(crate) enum Input {
+    Sample(ZipArchive<Cursor<&'static [u8]>>),
+    Zip(ZipArchive<BufReader<File>>),
+    Csv(BufReader<File>),
 }
 
-/// What is being read: its name for people, and how many bytes it will give, if that is known.
-#[derive(Clone, Debug)]
-pub(crate) struct Source {
-    pub(crate) name: String,
-    pub(crate) bytes: Option<u64>,
+/// Returns the name of the input for use in messages.
+pub(crate) fn name(path: Option<&Path>) -> String {
+    path.map_or_else(|| "the embedded sample".to_owned(), |path| path.display().to_string())
 }
 
-/// Opens `file`, or the sample if there is none, and lends its bytes, unzipped, to `then`.
-pub(crate) fn read<T>(
-    file: Option<&Path>,
-    then: impl FnOnce(Source, &mut dyn BufRead) -> Result<T, Trouble>,
-) -> Result<T, Trouble> {
-    let Some(path) = file else { return unzip(SAMPLE_NAME.to_owned(), Cursor::new(SAMPLE), then) };
-    let name = path.display().to_string();
-    let open = |why| Trouble::Open { name: name.clone(), why };
-    let about = std::fs::metadata(path).map_err(open)?;
-    if about.is_dir() {
-        return Err(Trouble::Directory { name });
-    }
-    let mut reader = BufReader::with_capacity(BUFFER, File::open(path).map_err(open)?);
-    let start = reader.fill_buf().map_err(open)?;
-    if start.starts_with(b"PK\x03\x04") || start.starts_with(b"PK\x05\x06") {
-        return unzip(name, reader, then);
-    }
-    if start.starts_with(&[0x1f, 0x8b]) {
-        return Err(Trouble::Gzip { name });
-    }
-    let bytes = about.is_file().then_some(about.len());
-    then(Source { name, bytes }, &mut reader)
-}
-
-fn unzip<R: Read + Seek, T>(
-    name: String,
-    reader: R,
-    then: impl FnOnce(Source, &mut dyn BufRead) -> Result<T, Trouble>,
-) -> Result<T, Trouble> {
-    let broken = |why| Trouble::Archive { name: name.clone(), why };
-    let mut archive = ZipArchive::new(reader).map_err(broken)?;
-    let mut found = Vec::new();
-    for index in 0..archive.len() {
-        let entry = archive.by_index_raw(index).map_err(broken)?;
-        let path = String::from_utf8_lossy(entry.name_raw()).into_owned();
-        if is_csv(&path) {
-            found.push((index, path));
-        }
-    }
-    let index = match found.as_slice() {
-        [] => return Err(Trouble::NoCsv { name }),
-        [(index, _)] => *index,
-        [(_, one), (_, two)] => return Err(Trouble::ManyCsv { name, found: format!("{one} and {two}") }),
-        [(_, one), (_, two), rest @ ..] => {
-            return Err(Trouble::ManyCsv { name, found: format!("{one}, {two} and {} more", rest.len()) });
-        }
+/// Opens `path`, or the embedded sample if it is `None`. The content determines the format.
+pub(crate) fn open(path: Option<&Path>) -> Result<Input> {
+    let Some(path) = path else {
+        return Ok(Input::Sample(ZipArchive::new(Cursor::new(SAMPLE))?));
     };
-    let entry = archive.by_index(index).map_err(broken)?;
-    let bytes = Some(entry.size());
-    then(Source { name: name.clone(), bytes }, &mut BufReader::with_capacity(BUFFER, entry))
+    let mut file = BufReader::new(File::open(path)?);
+    match file.fill_buf()? {
+        [b'P', b'K', 3, 4, ..] | [b'P', b'K', 5, 6, ..] => Ok(Input::Zip(ZipArchive::new(file)?)),
+        [0x1f, 0x8b, ..] => bail!("gzip is not supported; decompress the file first"),
+        _ => Ok(Input::Csv(file)),
+    }
 }
 
-/// True for the path of a CSV file, but not for the shadow files some archivers add.
-fn is_csv(path: &str) -> bool {
-    let file = path.rsplit('/').next().unwrap_or(path);
-    let csv = file.len() > 4 && file.to_ascii_lowercase().ends_with(".csv");
-    csv && !file.starts_with("._") && !path.starts_with("__MACOSX/")
+impl Input {
+    /// Returns a reader of the CSV text and its size in bytes, which is unknown for a pipe.
+    pub(crate) fn reader(&mut self) -> Result<(Box<dyn Read + '_>, Option<u64>)> {
+        match self {
+            Self::Sample(archive) => csv_entry(archive),
+            Self::Zip(archive) => csv_entry(archive),
+            Self::Csv(file) => {
+                let metadata = file.get_ref().metadata()?;
+                Ok((Box::new(file), metadata.is_file().then_some(metadata.len())))
+            }
+        }
+    }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::{is_csv, read};
-
-    #[test]
-    fn the_sample_opens_and_has_the_size_it_says() {
-        let (said, got) = read(None, |source, reader| {
-            let mut text = Vec::new();
-            reader.read_to_end(&mut text).expect("the sample unpacks");
-            Ok((source.bytes, text.len() as u64))
-        })
-        .expect("the sample opens");
-        assert_eq!(said, Some(got));
-    }
-
-    #[test]
-    fn only_real_csv_files_count() {
-        for yes in ["a.csv", "dir/A.CSV", "x.y.csv"] {
-            assert!(is_csv(yes), "{yes}");
-        }
-        for no in ["a.txt", "__MACOSX/a.csv", "dir/._a.csv", ".csv", "a.csv/", "csv"] {
-            assert!(!is_csv(no), "{no}");
+fn csv_entry<R: Read + Seek>(
+    archive: &mut ZipArchive<R>,
+) -> Result<(Box<dyn Read + '_>, Option<u64>)> {
+    let mut found = None;
+    for index in 0..archive.len() {
+        let name = archive.by_index_raw(index)?.name_raw().to_ascii_lowercase();
+        // macOS stores the metadata of each file under the same name in `__MACOSX`.
+        if name.ends_with(b".csv") && !name.starts_with(b"__macosx/") {
+            ensure!(found.is_none(), "the archive contains more than one CSV file");
+            found = Some(index);
         }
     }
+    let entry = archive.by_index(found.context("the archive contains no CSV file")?)?;
+    let size = entry.size();
+    Ok((Box::new(entry), Some(size)))
 }

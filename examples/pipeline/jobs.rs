@@ -1,270 +1,196 @@
-//! What the five groups do with a departure. Each is a plain state; nothing here knows of topics or threads.
-#![forbid(unsafe_code)]
+//! The work that each of the five groups does with a departure.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+use hdrhistogram::Histogram;
 
 use crate::flights::{Code, Departure};
 
-/// What became of a departure in a group's hands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Done,
-    /// It failed, and may succeed if tried again.
-    Again(&'static str),
-    /// It will never succeed.
-    Poison(&'static str),
+/// The largest latency that a histogram records, in nanoseconds: one hour.
+const MAX_LATENCY: u64 = 3_600_000_000_000;
+
+/// The reason why a job could not process a departure.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum JobError {
+    /// Another attempt may succeed.
+    Transient(&'static str),
+    /// No attempt can succeed.
+    Permanent(&'static str),
 }
 
-/// A group's work. `attempt` counts from 1.
-pub(crate) trait Job: Send + 'static {
-    fn handle(&mut self, departure: &Departure, attempt: u32) -> Verdict;
+/// The state and the logic of one group.
+pub(crate) trait Job: Send {
+    /// Processes a departure. `attempt` is 1 for the first delivery.
+    fn handle(&mut self, departure: &Departure, attempt: u32) -> Result<(), JobError>;
 }
 
-/// How many flights of a carrier left, and how many minutes late in all.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Mean {
-    pub(crate) flights: u64,
-    pub(crate) minutes: i64,
+/// A job and its measurements.
+pub(crate) struct Worker<J: ?Sized> {
+    /// The number of departures that the job processed successfully.
+    pub(crate) succeeded: u64,
+    /// The time from publishing to the first delivery, in nanoseconds.
+    pub(crate) latency: Histogram<u64>,
+    pub(crate) job: J,
 }
 
-impl Mean {
-    /// Minutes a flight.
-    pub(crate) fn value(self) -> f64 {
-        if self.flights == 0 { 0.0 } else { self.minutes as f64 / self.flights as f64 }
+impl<J> Worker<J> {
+    /// Creates a worker that a handler updates and the main thread reads at the end.
+    pub(crate) fn shared(job: J) -> Arc<Mutex<Self>> {
+        let latency = Histogram::new_with_max(MAX_LATENCY, 3).expect("the bounds are valid");
+        Arc::new(Mutex::new(Self { succeeded: 0, latency, job }))
     }
 }
 
-/// Group `delays`: by carrier. A cancelled flight has no delay, so it is rejected.
-#[derive(Debug, Default)]
+impl<J: Job + ?Sized> Worker<J> {
+    pub(crate) fn handle(&mut self, departure: &Departure, attempt: u32) -> Result<(), JobError> {
+        if attempt == 1 {
+            self.latency.saturating_record(departure.created.elapsed().as_nanos() as u64);
+        }
+        self.job.handle(departure, attempt)?;
+        self.succeeded += 1;
+        Ok(())
+    }
+}
+
+/// Computes the mean delay of each carrier. It rejects cancelled flights, which have no delay.
+#[derive(Default)]
 pub(crate) struct Delays {
-    carriers: BTreeMap<Code, Mean>,
-}
-
-impl Job for Delays {
-    fn handle(&mut self, departure: &Departure, _: u32) -> Verdict {
-        let Some(delay) = departure.delay else { return Verdict::Poison("cancelled: no departure time") };
-        let mean = self.carriers.entry(departure.carrier).or_default();
-        mean.flights += 1;
-        mean.minutes += i64::from(delay);
-        Verdict::Done
-    }
+    /// The number of flights and their total delay in minutes, by carrier.
+    totals: BTreeMap<Code, (u64, i64)>,
 }
 
 impl Delays {
-    /// Carriers, the latest first.
-    pub(crate) fn ranked(&self) -> Vec<(Code, Mean)> {
-        let mut all: Vec<_> = self.carriers.iter().map(|(carrier, mean)| (*carrier, *mean)).collect();
-        all.sort_by(|(_, a), (_, b)| b.value().total_cmp(&a.value()));
-        all
+    /// Returns each carrier with its mean delay and number of flights, longest delay first.
+    pub(crate) fn ranking(&self) -> Vec<(Code, f64, u64)> {
+        let mut ranking = Vec::new();
+        for (&carrier, &(flights, minutes)) in &self.totals {
+            ranking.push((carrier, minutes as f64 / flights as f64, flights));
+        }
+        ranking.sort_by(|a, b| b.1.total_cmp(&a.1));
+        ranking
     }
 }
 
-/// From one airport to another.
-pub(crate) type Route = (Code, Code);
+impl Job for Delays {
+    fn handle(&mut self, departure: &Departure, _attempt: u32) -> Result<(), JobError> {
+        let delay = departure.delay.ok_or(JobError::Permanent("the flight was cancelled"))?;
+        let (flights, minutes) = self.totals.entry(departure.carrier).or_default();
+        *flights += 1;
+        *minutes += i64::from(delay);
+        Ok(())
+    }
+}
 
-/// Group `routes`: how often each is flown, cancelled flights included.
-#[derive(Debug, Default)]
+/// Counts the scheduled flights on each route.
+#[derive(Default)]
 pub(crate) struct Routes {
-    flights: HashMap<Route, u64>,
-}
-
-impl Job for Routes {
-    fn handle(&mut self, departure: &Departure, _: u32) -> Verdict {
-        *self.flights.entry((departure.origin, departure.dest)).or_default() += 1;
-        Verdict::Done
-    }
+    flights: HashMap<(Code, Code), u64>,
 }
 
 impl Routes {
-    /// Routes, the busiest first; equally busy ones by name.
-    pub(crate) fn ranked(&self) -> Vec<(Route, u64)> {
-        let mut all: Vec<_> = self.flights.iter().map(|(route, flights)| (*route, *flights)).collect();
-        all.sort_by_key(|&(route, flights)| (std::cmp::Reverse(flights), route));
-        all
+    /// Returns each origin and destination with its number of flights, busiest first.
+    pub(crate) fn ranking(&self) -> Vec<((Code, Code), u64)> {
+        let mut ranking: Vec<_> = self.flights.clone().into_iter().collect();
+        ranking.sort_by_key(|&(route, flights)| (std::cmp::Reverse(flights), route));
+        ranking
     }
 }
 
-/// Group `notices`: tells passengers of delays of an hour and more, through a mail gate that fails now and then.
-#[derive(Debug, Default)]
+impl Job for Routes {
+    fn handle(&mut self, departure: &Departure, _attempt: u32) -> Result<(), JobError> {
+        *self.flights.entry((departure.origin, departure.destination)).or_default() += 1;
+        Ok(())
+    }
+}
+
+/// Simulates sending a notice for each delay of an hour or more through an unreliable mail server.
+#[derive(Default)]
 pub(crate) struct Notices {
     fail_every: u64,
-    airports: BTreeMap<Code, u64>,
-}
-
-impl Job for Notices {
-    fn handle(&mut self, departure: &Departure, attempt: u32) -> Verdict {
-        if attempt == 1 && self.fail_every > 0 && departure.row % self.fail_every == 0 {
-            return Verdict::Again("the mail gate did not answer");
-        }
-        if departure.delay.is_some_and(|minutes| minutes >= 60) {
-            *self.airports.entry(departure.origin).or_default() += 1;
-        }
-        Verdict::Done
-    }
+    /// The number of notices by airport of origin.
+    pub(crate) sent: BTreeMap<Code, u64>,
 }
 
 impl Notices {
-    /// At every row that is a multiple of `fail_every`, the first attempt fails; 0 means never.
-    pub(crate) fn failing(fail_every: u64) -> Self {
+    /// Creates a job that fails the first attempt of every `fail_every`th row, or never if it is 0.
+    pub(crate) fn new(fail_every: u64) -> Self {
         Self { fail_every, ..Self::default() }
-    }
-
-    /// Notices sent, by airport.
-    pub(crate) fn sent(&self) -> impl Iterator<Item = (Code, u64)> {
-        self.airports.iter().map(|(airport, notices)| (*airport, *notices))
     }
 }
 
-/// Group `order`: for each key, row numbers only rise.
-#[derive(Debug, Default)]
+impl Job for Notices {
+    fn handle(&mut self, departure: &Departure, attempt: u32) -> Result<(), JobError> {
+        if attempt == 1 && departure.row.checked_rem(self.fail_every) == Some(0) {
+            return Err(JobError::Transient("the mail server did not respond"));
+        }
+        if departure.delay.is_some_and(|minutes| minutes >= 60) {
+            *self.sent.entry(departure.origin).or_default() += 1;
+        }
+        Ok(())
+    }
+}
+
+/// Checks that the row numbers of each key are strictly increasing.
+#[derive(Default)]
 pub(crate) struct Order {
-    last: HashMap<Box<str>, u64>,
-    pub(crate) checked: u64,
-    pub(crate) keyless: u64,
-    pub(crate) broken: u64,
+    /// The highest row number of each key.
+    pub(crate) last_rows: HashMap<String, u64>,
+    pub(crate) in_order: u64,
+    pub(crate) out_of_order: u64,
+    pub(crate) without_key: u64,
 }
 
 impl Job for Order {
-    fn handle(&mut self, departure: &Departure, _: u32) -> Verdict {
-        let Some(key) = departure.key.as_deref() else {
-            self.keyless += 1;
-            return Verdict::Done;
+    fn handle(&mut self, departure: &Departure, _attempt: u32) -> Result<(), JobError> {
+        let Some(key) = &departure.key else {
+            self.without_key += 1;
+            return Ok(());
         };
-        self.checked += 1;
-        match self.last.get_mut(key) {
-            Some(last) => {
-                self.broken += u64::from(departure.row <= *last);
-                *last = departure.row;
+        match self.last_rows.get_mut(key) {
+            Some(last_row) if departure.row <= *last_row => {
+                self.out_of_order += 1;
+                return Ok(());
             }
-            None => {
-                self.last.insert(key.into(), departure.row);
-            }
+            Some(last_row) => *last_row = departure.row,
+            None => _ = self.last_rows.insert(key.clone(), departure.row),
         }
-        Verdict::Done
+        self.in_order += 1;
+        Ok(())
     }
 }
 
-impl Order {
-    /// How many different keys were met.
-    pub(crate) fn keys(&self) -> u64 {
-        self.last.len() as u64
-    }
-}
-
-/// Group `audit`: every row arrives, and none twice.
-#[derive(Debug, Default)]
+/// Checks that every row arrives exactly once.
+#[derive(Default)]
 pub(crate) struct Audit {
-    pause: Duration,
+    sleep: Duration,
+    /// Whether each row has arrived, indexed by row number.
     seen: Vec<bool>,
-    pub(crate) rows: u64,
-    pub(crate) twice: u64,
-}
-
-impl Job for Audit {
-    fn handle(&mut self, departure: &Departure, _: u32) -> Verdict {
-        if !self.pause.is_zero() {
-            std::thread::sleep(self.pause);
-        }
-        let row = departure.row as usize;
-        if self.seen.len() <= row {
-            self.seen.resize(row + 1, false);
-        }
-        if std::mem::replace(&mut self.seen[row], true) {
-            self.twice += 1;
-        } else {
-            self.rows += 1;
-        }
-        Verdict::Done
-    }
+    /// The number of distinct rows that have arrived.
+    pub(crate) received: u64,
+    pub(crate) duplicated: u64,
 }
 
 impl Audit {
-    /// Takes `pause` over each row, to be the slow one.
-    pub(crate) fn pausing(pause: Duration) -> Self {
-        Self { pause, ..Self::default() }
+    /// Creates a job that sleeps for each departure to simulate a slow consumer.
+    pub(crate) fn new(sleep: Duration) -> Self {
+        Self { sleep, ..Self::default() }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::time::Instant;
-
-    use super::{Audit, Delays, Job, Mean, Notices, Order, Routes, Verdict};
-    use crate::flights::{Code, Departure};
-
-    fn code(text: &str) -> Code {
-        Code::new(text).expect("codes in tests are short")
-    }
-
-    fn departure(row: u64, key: Option<&str>, carrier: &str, dest: &str, delay: Option<i32>) -> Departure {
-        let (carrier, origin, dest) = (code(carrier), code("JFK"), code(dest));
-        Departure {
-            row,
-            line: row + 1,
-            key: key.map(Box::from),
-            carrier,
-            origin,
-            dest,
-            delay,
-            published: Instant::now(),
+impl Job for Audit {
+    fn handle(&mut self, departure: &Departure, _attempt: u32) -> Result<(), JobError> {
+        if !self.sleep.is_zero() {
+            std::thread::sleep(self.sleep);
         }
-    }
-
-    #[test]
-    fn delays_ranks_by_mean_and_rejects_cancelled_flights() {
-        let mut delays = Delays::default();
-        for (row, carrier, delay) in [(1, "UA", 1), (2, "HA", 9), (3, "UA", -4)] {
-            assert_eq!(delays.handle(&departure(row, None, carrier, "LAX", Some(delay)), 1), Verdict::Done);
+        let row = departure.row as usize;
+        self.seen.resize(self.seen.len().max(row + 1), false);
+        if std::mem::replace(&mut self.seen[row], true) {
+            self.duplicated += 1;
+        } else {
+            self.received += 1;
         }
-        assert!(matches!(delays.handle(&departure(4, None, "UA", "LAX", None), 1), Verdict::Poison(_)));
-        let means = [(code("HA"), Mean { flights: 1, minutes: 9 }), (code("UA"), Mean { flights: 2, minutes: -3 })];
-        assert_eq!(delays.ranked(), means);
-        assert_eq!(means[1].1.value(), -1.5);
-        assert_eq!(Mean::default().value(), 0.0);
-    }
-
-    #[test]
-    fn routes_ranks_by_flights_then_name() {
-        let mut routes = Routes::default();
-        for (row, dest) in [(1, "SFO"), (2, "LAX"), (3, "BOS"), (4, "LAX")] {
-            routes.handle(&departure(row, None, "UA", dest, None), 1);
-        }
-        let ranked: Vec<_> = routes.ranked().into_iter().map(|((_, dest), n)| (dest.to_string(), n)).collect();
-        assert_eq!(ranked, [("LAX".to_owned(), 2), ("BOS".to_owned(), 1), ("SFO".to_owned(), 1)]);
-    }
-
-    #[test]
-    fn notices_fails_once_at_every_nth_row() {
-        let mut notices = Notices::failing(2);
-        let late = |row| departure(row, None, "UA", "LAX", Some(60));
-        assert_eq!(notices.handle(&late(1), 1), Verdict::Done);
-        assert!(matches!(notices.handle(&late(2), 1), Verdict::Again(_)));
-        assert_eq!(notices.handle(&late(2), 2), Verdict::Done);
-        assert_eq!(notices.handle(&departure(3, None, "UA", "LAX", Some(59)), 1), Verdict::Done);
-        assert_eq!(notices.sent().collect::<Vec<_>>(), [(code("JFK"), 2)]);
-        let mut never = Notices::default();
-        assert_eq!(never.handle(&late(1), 1), Verdict::Done);
-    }
-
-    #[test]
-    fn order_sees_a_row_that_goes_back_or_stands_still() {
-        let mut order = Order::default();
-        for (row, key) in [(1, Some("a")), (2, Some("b")), (3, Some("a")), (1, None)] {
-            order.handle(&departure(row, key, "UA", "LAX", None), 1);
-        }
-        assert_eq!((order.checked, order.keyless, order.keys(), order.broken), (3, 1, 2, 0));
-        order.handle(&departure(1, Some("b"), "UA", "LAX", None), 1);
-        order.handle(&departure(1, Some("b"), "UA", "LAX", None), 1);
-        assert_eq!(order.broken, 2);
-    }
-
-    #[test]
-    fn audit_counts_each_row_once() {
-        let mut audit = Audit::default();
-        for row in [3, 1, 3, 2] {
-            audit.handle(&departure(row, None, "UA", "LAX", None), 1);
-        }
-        assert_eq!((audit.rows, audit.twice), (3, 1));
+        Ok(())
     }
 }

@@ -1,85 +1,175 @@
-//! A month of departures through a broker: one topic, five groups, and a report.
+//! Publishes flight departures to one topic, processes them in five groups and prints a report.
 //!
-//! ```text
-//!   lines ──▶ flights ──▶ topic `departures` ──┬──▶ delays    jobs.rs: what each group does
-//!   input.rs   flights.rs   flow.rs            ├──▶ routes    station.rs: what is measured about it
-//!                                              ├──▶ notices
-//!                                              ├──▶ order     progress.rs: shown meanwhile
-//!                                              └──▶ audit     summary.rs, report.rs: said at the end
-//! ```
+//! `cargo run --release --example pipeline` processes the embedded sample of January 2013. Append
+//! `-- --help` to list the options.
 //!
-//! `cargo run --release --example pipeline` runs January 2013, which is built in; `-- --help` says what else there is.
+//! Start reading at `pipeline.rs`, which contains all the code that uses ringlog. `input.rs` and
+//! `flights.rs` read the CSV file, `jobs.rs` contains the work of each group, and `progress.rs` and
+//! `report.rs` produce the output.
 #![forbid(unsafe_code)]
 
-mod args;
 mod flights;
-mod flow;
 mod input;
 mod jobs;
-mod lines;
+mod pipeline;
 mod progress;
 mod report;
-mod station;
-mod summary;
+#[cfg(test)]
+mod tests;
 mod text;
 
-use std::io::{self, ErrorKind, Write};
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
+use anyhow::{Context, Result};
+use clap::{Parser, value_parser};
 
-use crate::args::Args;
-use crate::flights::Flights;
-use crate::input::Trouble;
-use crate::text::Style;
+use crate::flights::FlightReader;
+use crate::progress::Progress;
+use crate::text::write_lines;
 
-/// The input could not be opened, understood, or read to its end; or an option is wrong.
-const EXIT_TROUBLE: u8 = 1;
-/// Some lines were malformed.
-const EXIT_MALFORMED: u8 = 2;
-/// Order, audit or books did not hold.
-const EXIT_UNSOUND: u8 = 3;
+const AFTER_HELP: &str = "\
+Each of these groups receives every record of the topic `departures`:
+  delays    computes the mean delay by carrier and dead-letters cancelled flights
+  routes    counts the flights on each route
+  notices   counts delays of an hour or more; simulates failures, which are retried
+  order     checks that the rows of each key arrive in order
+  audit     checks that every row arrives exactly once
+
+Examples:
+  pipeline                              process the embedded sample
+  pipeline flights.csv.zip              process another file
+  pipeline --slow-audit --capacity 64   watch a slow group apply backpressure
+  pipeline --attempts 1 --fail-every 9  dead-letter every failure without a retry
+
+Exit status:
+  0  all rows were read and all checks passed
+  1  an option is invalid, the input is unusable or the output cannot be written
+  2  malformed rows were reported and skipped
+  3  a check failed";
+
+/// Publishes flight departures to one topic, processes them in five groups and prints a report.
+#[derive(Debug, Parser)]
+#[command(name = "pipeline", after_help = AFTER_HELP)]
+struct Args {
+    /// CSV file, or zip archive with one CSV file [default: the embedded sample of January 2013]
+    file: Option<PathBuf>,
+
+    /// Column to use as the record key
+    #[arg(short, long, value_name = "COLUMN", default_value = "tailnum")]
+    key: String,
+
+    /// Number of partitions
+    #[arg(short, long, value_name = "N", default_value_t = 4)]
+    #[arg(value_parser = value_parser!(u32).range(1..=256))]
+    partitions: u32,
+
+    /// Capacity of each partition, in records
+    #[arg(short, long, value_name = "N", default_value_t = 1024)]
+    #[arg(value_parser = value_parser!(u32).range(1..=65_536))]
+    capacity: u32,
+
+    /// Make `audit` sleep for each record [without a value: 200]
+    #[arg(long, value_name = "MICROSECONDS", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "200", value_parser = value_parser!(u64).range(0..=60_000_000))]
+    slow_audit: Option<u64>,
+
+    /// Make `notices` fail the first attempt of every Nth row (0 disables failures)
+    #[arg(long, value_name = "N", default_value_t = 1000)]
+    fail_every: u64,
+
+    /// Number of attempts before a record is dead-lettered
+    #[arg(long, value_name = "N", default_value_t = 3)]
+    #[arg(value_parser = value_parser!(u32).range(1..=100))]
+    attempts: u32,
+
+    /// Hide the progress bars (they are always hidden if stderr is not a terminal)
+    #[arg(long)]
+    no_progress: bool,
+
+    /// Hide the progress bars and print a one-line report
+    #[arg(short, long)]
+    quiet: bool,
+}
+
+/// The exit status of the process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Status {
+    Success = 0,
+    Error = 1,
+    MalformedRows = 2,
+    CheckFailed = 3,
+}
 
 fn main() -> ExitCode {
-    let args = match Args::try_parse() {
-        Ok(args) => args,
-        Err(error) => {
-            let _ = error.print();
-            return if error.use_stderr() { ExitCode::from(EXIT_TROUBLE) } else { ExitCode::SUCCESS };
+    ExitCode::from(run(std::env::args_os(), &mut io::stdout(), &mut io::stderr()) as u8)
+}
+
+/// Runs the program with the given command line and output streams.
+fn run(
+    command_line: impl IntoIterator<Item = OsString>,
+    stdout: &mut dyn Write,
+    stderr: &mut dyn Write,
+) -> Status {
+    let result = match Args::try_parse_from(command_line) {
+        Ok(args) => process(&args, stdout, stderr),
+        Err(usage) if usage.use_stderr() => {
+            let _ = write_lines(stderr, usage.to_string().lines());
+            Ok(Status::Error)
         }
+        Err(help) => write_lines(stdout, help.to_string().lines())
+            .map(|()| Status::Success)
+            .context("cannot write the help text"),
     };
-    run(&args).unwrap_or_else(|trouble| {
-        eprintln!("pipeline: {trouble}");
-        ExitCode::from(EXIT_TROUBLE)
+    result.unwrap_or_else(|error| {
+        print_diagnostic(stderr, &error);
+        Status::Error
     })
 }
 
-/// Reads, publishes, reports; and says how it went.
-fn run(args: &Args) -> Result<ExitCode, Trouble> {
-    input::read(args.file.as_deref(), |source, reader| {
-        let mut flights = Flights::open(&source.name, reader, &args.key)?;
-        let (summary, trouble) = flow::run(args, &source, &mut flights)?;
-        let text = if args.quiet { report::short(&summary) } else { report::full(&summary, Style::of_stdout()) };
-        print(&text);
-        eprint!("{}", report::malformed(&summary.tally));
-        if !summary.sound() {
-            eprintln!("pipeline: a check failed: see the report");
-        }
-        match trouble {
-            Some(trouble) => Err(trouble),
-            None if !summary.sound() => Ok(ExitCode::from(EXIT_UNSOUND)),
-            None if summary.tally.malformed > 0 => Ok(ExitCode::from(EXIT_MALFORMED)),
-            None => Ok(ExitCode::SUCCESS),
-        }
-    })
-}
+/// Sends the input through the pipeline and prints the report.
+fn process(args: &Args, stdout: &mut dyn Write, stderr: &mut dyn Write) -> Result<Status> {
+    let name = input::name(args.file.as_deref());
+    let cannot_read = || format!("cannot read {name}");
+    let mut input = input::open(args.file.as_deref()).with_context(cannot_read)?;
+    let (reader, size) = input.reader().with_context(cannot_read)?;
 
-/// Writes to stdout. That a reader has gone, as `head` does, is no error of ours.
-fn print(text: &str) {
-    let mut out = io::stdout().lock();
-    if let Err(error) = out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        if error.kind() != ErrorKind::BrokenPipe {
-            eprintln!("pipeline: the report could not be written: {error}");
-        }
+    let progress = Progress::new(size, !args.quiet && !args.no_progress);
+    let mut flights =
+        FlightReader::new(progress.track(reader), &args.key).with_context(cannot_read)?;
+    let departures = std::iter::from_fn(|| {
+        let on_malformed = |error| progress.suspend(|| print_diagnostic(stderr, &error));
+        flights.next_departure(on_malformed).with_context(cannot_read).transpose()
+    });
+    let summary = pipeline::run(args, departures, &progress)?;
+    drop(progress);
+
+    let stats = flights.stats();
+    if stats.rows == 0 && stats.malformed > 0 {
+        return Err(anyhow::anyhow!("every row is malformed").context(cannot_read()));
     }
+    let report = if args.quiet {
+        vec![report::one_line(stats, &summary)]
+    } else {
+        report::full(args, stats, &summary)
+    };
+    write_lines(stdout, report).context("cannot write the report")?;
+
+    Ok(if !summary.checks_passed() {
+        print_diagnostic(stderr, &anyhow::anyhow!("a check failed; see the report"));
+        Status::CheckFailed
+    } else if stats.malformed > 0 {
+        Status::MalformedRows
+    } else {
+        Status::Success
+    })
+}
+
+/// Prints an error and its causes on one line.
+fn print_diagnostic(stderr: &mut dyn Write, error: &anyhow::Error) {
+    // A failure to write to stderr cannot be reported, but every diagnostic also results in a
+    // nonzero exit status.
+    let _ = write_lines(stderr, [format!("pipeline: {error:#}")]);
 }

@@ -1,314 +1,359 @@
-//! The report at the end, as text.
-#![forbid(unsafe_code)]
+//! Checks the results of a run and formats the report.
 
-use std::fmt::Write;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::flights::{Date, Tally};
-use crate::summary::{Books, GroupEnd, Summary};
-use crate::text::{Style, bar, plural, rate, thousands, time};
+use hdrhistogram::Histogram;
 
-/// Routes shown.
-const ROUTES_MAX: usize = 10;
-/// Carriers shown.
-const CARRIERS_MAX: usize = 20;
-/// Cells of the longest bar.
+use crate::flights::InputStats;
+use crate::jobs::{Audit, Delays, Notices, Order, Routes};
+use crate::text::{count, count_of, rate};
+use crate::{Args, input};
+
+const MAX_CARRIERS: usize = 20;
+const MAX_ROUTES: usize = 10;
+const MAX_AIRPORTS: usize = 5;
 const BAR_WIDTH: usize = 28;
 
-const MONTHS: [&str; 12] = [
-    "January",
-    "February",
-    "March",
-    "April",
-    "May",
-    "June",
-    "July",
-    "August",
-    "September",
-    "October",
-    "November",
-    "December",
-];
-
-const CARRIERS: [(&str, &str); 16] = [
-    ("9E", "Endeavor Air"),
-    ("AA", "American Airlines"),
-    ("AS", "Alaska Airlines"),
-    ("B6", "JetBlue Airways"),
-    ("DL", "Delta Air Lines"),
-    ("EV", "ExpressJet Airlines"),
-    ("F9", "Frontier Airlines"),
-    ("FL", "AirTran Airways"),
-    ("HA", "Hawaiian Airlines"),
-    ("MQ", "Envoy Air"),
-    ("OO", "SkyWest Airlines"),
-    ("UA", "United Air Lines"),
-    ("US", "US Airways"),
-    ("VX", "Virgin America"),
-    ("WN", "Southwest Airlines"),
-    ("YV", "Mesa Airlines"),
-];
-
-/// The report in full.
-pub(crate) fn full(summary: &Summary, style: Style) -> String {
-    let sections = [head, groups, delays, routes, pressure, checks].map(|section| section(summary, style));
-    let mut out = String::new();
-    for section in sections.iter().filter(|section| !section.is_empty()) {
-        let _ = write!(out, "\n{section}");
-    }
-    out
+/// The results of a run.
+#[derive(Default)]
+pub(crate) struct Summary {
+    pub(crate) published: u64,
+    pub(crate) elapsed: Duration,
+    /// Whether the broker had no unacknowledged records when it closed.
+    pub(crate) drained: bool,
+    pub(crate) backpressure: Backpressure,
+    pub(crate) groups: Vec<GroupSummary>,
+    pub(crate) delays: Delays,
+    pub(crate) routes: Routes,
+    pub(crate) notices: Notices,
+    pub(crate) order: Order,
+    pub(crate) audit: Audit,
 }
 
-/// The report in one line.
-pub(crate) fn short(summary: &Summary) -> String {
-    let tally = &summary.tally;
-    let retried = summary.groups.iter().map(|group| group.retried).sum();
-    let dead = summary.groups.iter().map(|group| group.books.dead).sum();
+impl Summary {
+    pub(crate) fn checks_passed(&self) -> bool {
+        self.drained
+            && self.order_passed()
+            && self.audit_passed()
+            && self.groups.iter().all(|group| group.is_consistent(self.published))
+    }
+
+    fn order_passed(&self) -> bool {
+        let order = &self.order;
+        order.out_of_order == 0 && order.in_order + order.without_key == self.published
+    }
+
+    fn audit_passed(&self) -> bool {
+        self.audit.received == self.published && self.audit.duplicated == 0
+    }
+}
+
+/// The final stats of one group.
+pub(crate) struct GroupSummary {
+    pub(crate) name: &'static str,
+    pub(crate) acked: u64,
+    pub(crate) retried: u64,
+    pub(crate) dead_lettered: u64,
+    pub(crate) skipped: u64,
+    pub(crate) lag: u64,
+    pub(crate) latest_dead_letter: Option<String>,
+    /// The number of successes that the handler counted, independently of the broker.
+    pub(crate) succeeded: u64,
+    pub(crate) latency: Histogram<u64>,
+}
+
+impl GroupSummary {
+    /// Returns `true` if every record was settled and the broker's count matches the handler's.
+    fn is_consistent(&self, published: u64) -> bool {
+        self.acked + self.dead_lettered == published
+            && (self.skipped, self.lag) == (0, 0)
+            && self.acked == self.succeeded
+    }
+}
+
+/// How often and how long the publisher waited for capacity.
+#[derive(Default)]
+pub(crate) struct Backpressure {
+    waits: u64,
+    time: Duration,
+    waits_by_group: BTreeMap<String, u64>,
+}
+
+impl Backpressure {
+    pub(crate) fn record(&mut self, time: Duration, gating_group: Option<&str>) {
+        self.waits += 1;
+        self.time += time;
+        if let Some(group) = gating_group {
+            *self.waits_by_group.entry(group.to_owned()).or_default() += 1;
+        }
+    }
+}
+
+/// Returns the report for `--quiet`.
+pub(crate) fn one_line(stats: InputStats, summary: &Summary) -> String {
     format!(
-        "{} {}, {} cancelled, {} without a tail number, {} malformed; {} in {}; {} retried, {} dead letters; {}\n",
-        thousands(tally.rows),
-        plural(tally.rows, "row", "rows"),
-        thousands(tally.cancelled),
-        thousands(tally.without_tailnum),
-        thousands(tally.malformed),
-        speed(summary),
-        time(summary.elapsed),
-        thousands(retried),
-        thousands(dead),
-        if summary.sound() { "all checks passed" } else { "A CHECK FAILED" },
+        "{}; {} records/s in {:.1?}; {} retried, {} dead-lettered; {}",
+        row_counts(stats),
+        rate(summary.published, summary.elapsed),
+        summary.elapsed,
+        count(summary.groups.iter().map(|group| group.retried).sum()),
+        count(summary.groups.iter().map(|group| group.dead_lettered).sum()),
+        if summary.checks_passed() { "all checks passed" } else { "A CHECK FAILED" },
     )
 }
 
-/// The malformed lines that are shown, for stderr; empty if there are none.
-pub(crate) fn malformed(tally: &Tally) -> String {
-    let mut out = String::new();
-    if tally.malformed == 0 {
-        return out;
-    }
-    let count = thousands(tally.malformed);
-    let lines = plural(tally.malformed, "line", "lines");
-    let shown = tally.shown.len();
-    let first = if tally.malformed > shown as u64 { format!("; the first {shown}") } else { String::new() };
-    let _ = writeln!(out, "pipeline: {count} malformed {lines}, skipped{first}:");
-    for one in &tally.shown {
-        let _ = writeln!(out, "  {one}");
-    }
-    out
+/// Returns the lines of the full report.
+pub(crate) fn full(args: &Args, stats: InputStats, summary: &Summary) -> Vec<String> {
+    let sections = [
+        overview(args, stats, summary),
+        groups(summary),
+        delays(summary),
+        routes(summary),
+        backpressure(summary),
+        checks(summary),
+    ];
+    sections.join(&String::new())
 }
 
-fn speed(summary: &Summary) -> String {
-    format!("{} events a second", rate(summary.published, summary.elapsed))
+fn row_counts(stats: InputStats) -> String {
+    format!(
+        "{}, {} cancelled, {} without a tail number, {} malformed",
+        count_of(stats.rows, "row"),
+        count(stats.cancelled),
+        count(stats.without_tail_number),
+        count(stats.malformed),
+    )
 }
 
-/// A heading, with a remark at the right edge if there is one.
-fn heading(style: Style, left: &str, right: &str) -> String {
-    if right.is_empty() {
-        return format!("{}\n", style.bold(left));
-    }
-    let pad = 78usize.saturating_sub(left.chars().count() + right.chars().count());
-    format!("{}{}{}\n", style.bold(left), " ".repeat(pad), style.dim(right))
+fn overview(args: &Args, stats: InputStats, summary: &Summary) -> Vec<String> {
+    let date = |[year, month, day]: [u16; 3]| format!("{year:04}-{month:02}-{day:02}");
+    let dates = stats.dates.map(|(first, last)| format!(", {} to {}", date(first), date(last)));
+    vec![
+        format!("Departures from New York{}", dates.unwrap_or_default()),
+        format!("  input    {}", input::name(args.file.as_deref())),
+        format!("  read     {}", row_counts(stats)),
+        format!(
+            "  topic    `departures`, {} of {}, keyed by {}",
+            count_of(args.partitions.into(), "partition"),
+            count_of(args.capacity.into(), "record"),
+            args.key,
+        ),
+        format!(
+            "  elapsed  {:.1?}, {} records/s, {} deliveries/s",
+            summary.elapsed,
+            rate(summary.published, summary.elapsed),
+            rate(summary.published * summary.groups.len() as u64, summary.elapsed),
+        ),
+    ]
 }
 
-fn days(first: Date, last: Date) -> String {
-    let month = |date: Date| MONTHS[usize::from(date.month.clamp(1, 12)) - 1];
-    let full = |date: Date| format!("{} {} {}", date.day, month(date), date.year);
-    if first == last {
-        return full(first);
-    }
-    match (first.year == last.year, first.month == last.month) {
-        (true, true) => format!("{} to {}", first.day, full(last)),
-        (true, false) => format!("{} {} to {}", first.day, month(first), full(last)),
-        _ => format!("{} to {}", full(first), full(last)),
-    }
-}
-
-fn head(summary: &Summary, style: Style) -> String {
-    let tally = &summary.tally;
-    let when = tally.days.map(|(first, last)| format!(", {}", days(first, last))).unwrap_or_default();
-    let mut out = heading(style, &format!("Departures from New York{when}"), "");
-    let _ = writeln!(out, "  from       {}", summary.source);
-    let _ = writeln!(
-        out,
-        "  read       {} {}: {} cancelled, {} without a tail number; {} malformed {}",
-        thousands(tally.rows),
-        plural(tally.rows, "row", "rows"),
-        thousands(tally.cancelled),
-        thousands(tally.without_tailnum),
-        thousands(tally.malformed),
-        plural(tally.malformed, "line", "lines"),
-    );
-    let _ = writeln!(
-        out,
-        "  published  to `departures`, {} {} of {}, keyed by {}; {} keyless",
-        summary.partitions,
-        plural(u64::from(summary.partitions), "partition", "partitions"),
-        thousands(u64::from(summary.capacity)),
-        summary.key,
-        thousands(tally.keyless),
-    );
-    let all = summary.published * summary.groups.len() as u64;
-    let _ = writeln!(
-        out,
-        "  took       {}: {}, {} deliveries a second",
-        time(summary.elapsed),
-        style.bold(&speed(summary)),
-        rate(all, summary.elapsed),
-    );
-    out
-}
-
-fn groups(summary: &Summary, style: Style) -> String {
-    let mut out = heading(style, "Groups", "from publish to handler");
-    let columns = format!(
-        "  {:<8} {:>9} {:>8} {:>6}  {:>9} {:>9} {:>9} {:>9}",
-        "", "handled", "retried", "dead", "median", "90 %", "99 %", "longest"
-    );
-    let _ = writeln!(out, "{}", style.dim(&columns));
+fn groups(summary: &Summary) -> Vec<String> {
+    let mut lines = vec![
+        "Groups (latency from publish to handler)".to_owned(),
+        "               acked  retried  dead letters      p50      p90      p99      max"
+            .to_owned(),
+    ];
     for group in &summary.groups {
-        let _ = writeln!(
-            out,
-            "  {:<8} {:>9} {:>8} {:>6}  {:>9} {:>9} {:>9} {:>9}",
+        let [acked, retried, dead_lettered] =
+            [group.acked, group.retried, group.dead_lettered].map(count);
+        let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0]
+            .map(|quantile| Duration::from_nanos(group.latency.value_at_quantile(quantile)));
+        lines.push(format!(
+            "  {:<8} {acked:>9} {retried:>8} {dead_lettered:>13} \
+             {p50:>8.1?} {p90:>8.1?} {p99:>8.1?} {max:>8.1?}",
             group.name,
-            thousands(group.books.acked),
-            thousands(group.retried),
-            thousands(group.books.dead),
-            quantile(group, 0.5),
-            quantile(group, 0.9),
-            quantile(group, 0.99),
-            quantile(group, 1.0),
-        );
+        ));
     }
-    letters(&mut out, summary);
-    out
-}
-
-/// Why there are dead letters.
-fn letters(out: &mut String, summary: &Summary) {
-    for group in summary.groups.iter().filter(|group| group.books.dead > 0) {
-        let count = thousands(group.books.dead);
-        let letters = plural(group.books.dead, "dead letter", "dead letters");
-        let reason = group.reason.as_deref().unwrap_or("a line not kept");
-        let _ = writeln!(out, "  {count} {letters} in {}, the latest from {reason}", group.name);
-    }
-}
-
-fn quantile(group: &GroupEnd, quantile: f64) -> String {
-    if group.latency.is_empty() {
-        return "-".to_owned();
-    }
-    time(Duration::from_nanos(group.latency.value_at_quantile(quantile)))
-}
-
-fn delays(summary: &Summary, style: Style) -> String {
-    if summary.delays.is_empty() {
-        return String::new();
-    }
-    let mut out = heading(style, "Mean delay by carrier", "minutes, flights that left");
-    let most = summary.delays.iter().map(|(_, mean)| mean.value()).fold(0.0, f64::max);
-    for (carrier, mean) in summary.delays.iter().take(CARRIERS_MAX) {
-        let name = CARRIERS.iter().find(|(code, _)| *code == carrier.as_str()).map_or("", |(_, name)| name);
-        let bar = bar(mean.value(), most, BAR_WIDTH);
-        let _ = writeln!(
-            out,
-            "  {carrier:<3} {name:<21} {:>6.1}  {bar:<BAR_WIDTH$}  {:>12}",
-            mean.value(),
-            thousands(mean.flights)
-        );
-    }
-    more(&mut out, summary.delays.len(), CARRIERS_MAX, "carriers");
-    out
-}
-
-fn routes(summary: &Summary, style: Style) -> String {
-    let Some((_, most)) = summary.routes.first() else { return String::new() };
-    let mut out = heading(style, "Busiest routes", "flights planned");
-    for (rank, ((origin, dest), flights)) in summary.routes.iter().take(ROUTES_MAX).enumerate() {
-        let bar = bar(*flights as f64, *most as f64, BAR_WIDTH);
-        let route = format!("{origin} → {dest}");
-        let _ = writeln!(out, "  {:>2}  {route:<27}  {bar:<BAR_WIDTH$}  {:>13}", rank + 1, thousands(*flights));
-    }
-    more(&mut out, summary.routes.len(), ROUTES_MAX, "routes");
-    let notices: Vec<_> =
-        summary.notices.iter().map(|(airport, n)| format!("{} from {airport}", thousands(*n))).collect();
-    if !notices.is_empty() {
-        let _ = writeln!(
-            out,
-            "  an hour late or more: {}",
-            notices.iter().take(5).map(String::as_str).collect::<Vec<_>>().join(", ")
-        );
-    }
-    out
-}
-
-fn more(out: &mut String, all: usize, shown: usize, what: &str) {
-    if all > shown {
-        let _ = writeln!(out, "      and {} {what} more", thousands((all - shown) as u64));
-    }
-}
-
-fn pressure(summary: &Summary, style: Style) -> String {
-    let blocked = &summary.blocked;
-    let mut out = heading(style, "Back-pressure", "");
-    if blocked.publishes == 0 {
-        out.push_str("  no publish had to wait for room\n");
-        return out;
-    }
-    let share = blocked.time.as_secs_f64() / summary.elapsed.as_secs_f64().max(1e-9) * 100.0;
-    let _ = writeln!(
-        out,
-        "  {} of {} publishes waited for room, {} in all, {share:.0} % of the run",
-        thousands(blocked.publishes),
-        thousands(summary.published),
-        time(blocked.time),
-    );
-    let mut groups: Vec<_> = blocked.by_group.iter().collect();
-    groups.sort_by_key(|(name, count)| (std::cmp::Reverse(**count), *name));
-    for (name, count) in groups {
-        let _ = writeln!(out, "  held back by {name:<8} {:>9} {}", thousands(*count), plural(*count, "time", "times"));
-    }
-    out
-}
-
-fn checks(summary: &Summary, style: Style) -> String {
-    let mut out = heading(style, "Checks", "");
-    let order = &summary.order;
-    let text = format!(
-        "order: {} rows of {} {} in order, {} out of order, {} without a key",
-        thousands(order.checked - order.broken),
-        thousands(order.keys),
-        plural(order.keys, "key", "keys"),
-        thousands(order.broken),
-        thousands(order.keyless),
-    );
-    let _ = writeln!(out, "  {}  {text}", mark(style, summary.order_holds()));
-    let audit = &summary.audit;
-    let missing = thousands(summary.published.saturating_sub(audit.rows));
-    let text =
-        format!("audit: {} rows arrived, {missing} missing, {} twice", thousands(audit.rows), thousands(audit.twice));
-    let _ = writeln!(out, "  {}  {text}", mark(style, summary.audit_holds()));
-    let columns = format!(
-        "      {:<8} {:>11}  = {:>11}  + {:>8}  + {:>8}  + {:>6}",
-        "books", "published", "acked", "dead", "skipped", "left"
-    );
-    let _ = writeln!(out, "{}", style.dim(&columns));
     for group in &summary.groups {
-        let _ = writeln!(out, "  {}  {}", mark(style, group.sound()), books(group));
+        if let Some(description) = &group.latest_dead_letter {
+            lines.push(format!("  latest dead letter of {}: {description}", group.name));
+        }
     }
-    out
+    lines
 }
 
-/// One line of the books, in columns.
-fn books(group: &GroupEnd) -> String {
-    let Books { published, acked, dead, skipped, left } = group.books;
-    let [published, acked, dead, skipped, left] = [published, acked, dead, skipped, left].map(thousands);
-    let equals = if group.books.balance() { "=" } else { "≠" };
-    format!("{:<8} {published:>11}  {equals} {acked:>11}  + {dead:>8}  + {skipped:>8}  + {left:>6}", group.name)
+fn delays(summary: &Summary) -> Vec<String> {
+    let mut lines = vec!["Mean delay by carrier (minutes, departed flights)".to_owned()];
+    let ranking = summary.delays.ranking();
+    for &(carrier, mean, flights) in ranking.iter().take(MAX_CARRIERS) {
+        let (name, bar) = (carrier_name(&carrier), bar(mean, ranking[0].1));
+        lines.push(format!("  {carrier:<3} {name:<21} {mean:>6.1}  {bar} {:>14}", count(flights)));
+    }
+    lines.extend(omitted(ranking.len(), MAX_CARRIERS, "more carrier"));
+    lines
 }
 
-fn mark(style: Style, holds: bool) -> String {
-    if holds { style.bold("ok") } else { style.alarm("NO") }
+fn routes(summary: &Summary) -> Vec<String> {
+    let mut lines = vec!["Busiest routes (scheduled flights)".to_owned()];
+    let ranking = summary.routes.ranking();
+    for (rank, &((origin, destination), flights)) in (1..=MAX_ROUTES).zip(&ranking) {
+        let route = format!("{origin} → {destination}");
+        let bar = bar(flights as f64, ranking[0].1 as f64);
+        lines.push(format!("  {rank:>2}  {route:<28}  {bar} {:>14}", count(flights)));
+    }
+    lines.extend(omitted(ranking.len(), MAX_ROUTES, "more route"));
+    let sent = &summary.notices.sent;
+    for (airport, &notices) in sent.iter().take(MAX_AIRPORTS) {
+        let flights = count_of(notices, "flight");
+        lines.push(format!("  {flights} from {airport} departed an hour or more late"));
+    }
+    lines.extend(omitted(sent.len(), MAX_AIRPORTS, "more airport"));
+    lines
+}
+
+fn backpressure(summary: &Summary) -> Vec<String> {
+    let Backpressure { waits, time, waits_by_group } = &summary.backpressure;
+    let mut lines = vec![
+        "Backpressure".to_owned(),
+        format!(
+            "  {} of {} waited for capacity, {time:.1?} in total ({:.0}% of the run)",
+            count(*waits),
+            count_of(summary.published, "record"),
+            100.0 * time.div_duration_f64(summary.elapsed),
+        ),
+    ];
+    let mut groups: Vec<_> = waits_by_group.iter().collect();
+    groups.sort_by_key(|&(_, waits)| std::cmp::Reverse(waits));
+    for (name, &waits) in groups {
+        lines.push(format!("  {name:<8} was the gating group {}", count_of(waits, "time")));
+    }
+    lines
+}
+
+fn checks(summary: &Summary) -> Vec<String> {
+    let Summary { published, order, audit, .. } = summary;
+    let result = |passed| if passed { "ok  " } else { "FAIL" };
+    let mut lines = vec![
+        "Checks".to_owned(),
+        format!(
+            "  {}  order: {} of {} in order, {} out of order, {} without a key",
+            result(summary.order_passed()),
+            count_of(order.in_order, "row"),
+            count_of(order.last_rows.len() as u64, "key"),
+            count(order.out_of_order),
+            count(order.without_key),
+        ),
+        format!(
+            "  {}  audit: {} received, {} missing, {} duplicated",
+            result(summary.audit_passed()),
+            count_of(audit.received, "row"),
+            count(published.saturating_sub(audit.received)),
+            count(audit.duplicated),
+        ),
+        format!("  {}  close: all groups are drained", result(summary.drained)),
+        "        stats    published =     acked + dead letters +  skipped +      lag".to_owned(),
+    ];
+    for group in &summary.groups {
+        let result = result(group.is_consistent(*published));
+        let [published, acked, dead_lettered, skipped, lag] =
+            [*published, group.acked, group.dead_lettered, group.skipped, group.lag].map(count);
+        lines.push(format!(
+            "  {result}  {:<8} {published:>9} = {acked:>9} + {dead_lettered:>12} + \
+             {skipped:>8} + {lag:>8}",
+            group.name,
+        ));
+    }
+    lines
+}
+
+/// Returns a bar of `BAR_WIDTH` columns, which is full at `max` and empty for a negative value.
+fn bar(value: f64, max: f64) -> String {
+    let fraction = if value > 0.0 { value / max } else { 0.0 };
+    format!("{:BAR_WIDTH$}", "█".repeat((fraction * BAR_WIDTH as f64).round() as usize))
+}
+
+/// Returns the last line of a list that was truncated to `limit` entries.
+fn omitted(len: usize, limit: usize, noun: &str) -> Option<String> {
+    (len > limit).then(|| format!("      and {}", count_of((len - limit) as u64, noun)))
+}
+
+fn carrier_name(code: &str) -> &'static str {
+    match code {
+        "9E" => "Endeavor Air",
+        "AA" => "American Airlines",
+        "AS" => "Alaska Airlines",
+        "B6" => "JetBlue Airways",
+        "DL" => "Delta Air Lines",
+        "EV" => "ExpressJet Airlines",
+        "F9" => "Frontier Airlines",
+        "FL" => "AirTran Airways",
+        "HA" => "Hawaiian Airlines",
+        "MQ" => "Envoy Air",
+        "OO" => "SkyWest Airlines",
+        "UA" => "United Air Lines",
+        "US" => "US Airways",
+        "VX" => "Virgin America",
+        "WN" => "Southwest Airlines",
+        "YV" => "Mesa Airlines",
+        _ => "",
+    }
 }
 
 #[cfg(test)]
-#[path = "report_tests.rs"]
-mod tests;
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+    use crate::flights::{Code, Departure};
+    use crate::jobs::Job;
+
+    /// Returns the summary of a run that published three rows and delivered `rows` with one key.
+    fn summary_after(rows: &[u64]) -> Summary {
+        let mut summary = Summary { published: 3, drained: true, ..Summary::default() };
+        for &row in rows {
+            let departure = Departure {
+                row,
+                line: row + 1,
+                key: Some("N1".to_owned()),
+                carrier: Code::new(),
+                origin: Code::new(),
+                destination: Code::new(),
+                delay: None,
+                created: Instant::now(),
+            };
+            summary.order.handle(&departure, 1).unwrap();
+            summary.audit.handle(&departure, 1).unwrap();
+        }
+        summary
+    }
+
+    #[test]
+    fn checks_detect_reordered_missing_and_duplicated_rows() {
+        assert!(summary_after(&[1, 2, 3]).checks_passed());
+        let cases: [(&[u64], &str); 3] = [
+            (&[1, 3, 2], "FAIL  order: 2 rows of 1 key in order, 1 out of order"),
+            (&[1, 3], "FAIL  audit: 2 rows received, 1 missing, 0 duplicated"),
+            (&[1, 2, 2, 3], "FAIL  audit: 3 rows received, 0 missing, 1 duplicated"),
+        ];
+        for (rows, expected) in cases {
+            let summary = summary_after(rows);
+            assert!(!summary.checks_passed(), "{rows:?}");
+            let report = checks(&summary).join("\n");
+            assert!(report.contains(expected), "{report}");
+        }
+    }
+
+    #[test]
+    fn checks_detect_inconsistent_stats() {
+        let passes = |[acked, dead_lettered, skipped, lag, succeeded]: [u64; 5], drained| {
+            let group = GroupSummary {
+                name: "group",
+                acked,
+                retried: 0,
+                dead_lettered,
+                skipped,
+                lag,
+                latest_dead_letter: None,
+                succeeded,
+                latency: Histogram::new(1).unwrap(),
+            };
+            Summary { groups: vec![group], drained, ..summary_after(&[1, 2, 3]) }.checks_passed()
+        };
+        assert!(passes([2, 1, 0, 0, 2], true));
+        assert!(!passes([2, 1, 0, 0, 2], false));
+        for stats in [[2, 0, 0, 0, 2], [2, 1, 1, 0, 2], [2, 1, 0, 1, 2], [2, 1, 0, 0, 3]] {
+            assert!(!passes(stats, true), "{stats:?}");
+        }
+    }
+}

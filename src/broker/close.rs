@@ -1,322 +1,145 @@
-//! Drain and close: when everything is done, and what to do when it must end.
-//!
-//! # When is everything done?
-//!
-//! Each lane that has a member has committed up to the end of its partition. Lanes are looked at one after the other
-//! while handlers publish, so one look proves nothing: lane A may be done when we look, then get a record from B's
-//! handler, which commits before we look at B. So we look twice, and demand that every end is what it was, and that
-//! nothing was sent back meanwhile by a seek or a redrive. Ends only rise, and a lane commits a record only after its
-//! handler has returned; hence between the two looks there was a moment at which every lane was at its end and no
-//! handler ran. Nobody polls: after a failed look we sleep until a commit, a hand-over or a stop is announced on the
-//! broker's one event of progress.
-//!
-//! # The steps of a close
-//!
-//! | stage     | who works                        | the others                                                      |
-//! |-----------|----------------------------------|-----------------------------------------------------------------|
-//! | `Open`    | nobody                           | the first to come takes it to `Running`                         |
-//! | `Running` | the first: refuse, drain, seal, drain what slipped in before the seal, stop, save, account | shorten the deadline, then wait; handlers and stores do not wait |
-//! | `Done`    | nobody                           | take the account                                                |
-//!
-//! The lock guards the stage alone; nothing runs and nobody waits under it.
-#![forbid(unsafe_code)]
+//! Draining and closing a broker's topics.
 
-use super::account::{Account, DrainError};
-use super::handle::Inner;
-use super::life::BrokerState;
-use super::registry::AnyTopic;
-use crate::group::context;
-use crate::sync::{Arc, Mutex, MutexGuard, thread_number};
-use crate::time::Deadline;
-use crate::wait::{Canceller, Event, Sleeper, Wait};
-
+use std::collections::HashSet;
+use std::mem;
+use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
-/// How far a close has come, and who waits for it.
-#[derive(Debug)]
-pub(crate) struct Closing {
-    stage: Mutex<Stage>,
-    progress: Arc<Event>,
-}
+use super::context::Context;
+use super::topic_state::TopicState;
+use crate::driver::push::current_member;
+use crate::executor::{Job, Runtime, Step};
+use crate::group::{Group, Member, MemberKind};
+use crate::sync::Mutex;
+use crate::types::error::Error;
+use crate::types::stats::CloseReport;
+use crate::wait::{CancellationToken, Wait};
 
-#[derive(Debug, Clone)]
-enum Stage {
-    Open,
-    /// Until when, and the number of the thread that does the work.
-    Running(Deadline, u64),
-    Done(Account),
-}
+/// The time that offset stores get even if delivery has used the whole timeout.
+const MIN_SAVE_TIME: Duration = Duration::from_millis(100);
 
-/// What a closer finds.
-enum Role {
-    Works,
-    /// It is at work itself, further up: a destructor of a record called it.
-    Is,
-    Waits,
-    Reads(Account),
-}
-
-impl Closing {
-    pub(crate) fn new(progress: Arc<Event>) -> Self {
-        Self { stage: Mutex::new(Stage::Open), progress }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Stage> {
-        self.stage.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
-    }
-
-    /// Takes part in a close with this deadline.
-    fn join(&self, deadline: Deadline) -> Role {
-        let role = match &mut *self.lock() {
-            stage @ Stage::Open => {
-                *stage = Stage::Running(deadline, thread_number());
-                return Role::Works;
-            }
-            Stage::Running(until, works) => {
-                *until = until.earlier(deadline);
-                if *works == thread_number() { Role::Is } else { Role::Waits }
-            }
-            Stage::Done(account) => return Role::Reads(account.clone()),
-        };
-        self.progress.notify();
-        role
-    }
-
-    /// The deadline of the close under way: the earliest that anybody gave.
-    fn deadline(&self) -> Deadline {
-        match &*self.lock() {
-            Stage::Running(deadline, _) => *deadline,
-            Stage::Open | Stage::Done(_) => Deadline::Now,
-        }
-    }
-
-    fn account(&self) -> Option<Account> {
-        match &*self.lock() {
-            Stage::Done(account) => Some(account.clone()),
-            Stage::Open | Stage::Running(..) => None,
-        }
-    }
-
-    fn finish(&self, account: &Account) {
-        *self.lock() = Stage::Done(account.clone());
-        self.progress.notify();
-    }
-}
-
-impl Inner {
-    pub(super) fn drain(&self, limit: Duration, cancel: Option<&Canceller>) -> Result<(), DrainError> {
-        if self.waits_for_itself() {
-            return Err(DrainError::WouldDeadlock);
-        }
-        let begun = self.life.clock().now();
-        let deadline = self.life.within(Some(limit));
-        if self.wait_for(|| deadline, cancel, settled) {
-            return Ok(());
-        }
-        let mut behind = Vec::new();
-        self.topics.all().iter().for_each(|topic| topic.behind(&mut behind));
-        if cancel.is_some_and(Canceller::is_cancelled) {
-            return Err(DrainError::Cancelled { behind });
-        }
-        Err(DrainError::TimedOut { waited: self.life.clock().now() - begun, behind })
-    }
-
-    /// Whether waiting on this thread for the handlers to finish would never end: it runs one of them, or one of another
-    /// broker's on an executor that serves both.
-    fn waits_for_itself(&self) -> bool {
-        self.life.inside() || (context::current().is_some() && self.topics.is_any(|topic| topic.served_here()))
-    }
-
-    pub(super) fn close(&self, limit: Option<Duration>, cancel: Option<&Canceller>) -> Account {
-        let inside = self.waits_for_itself();
-        let deadline = if inside { Deadline::Now } else { self.life.within(limit) };
-        match self.closing.join(deadline) {
-            Role::Works => self.shut(inside, cancel),
-            Role::Is => self.account(false),
-            // Whoever is at work may wait for what this thread saves.
-            Role::Waits if inside || self.topics.is_any(|topic| topic.saving_here()) => self.account(false),
-            Role::Waits => self.wait_for_account(cancel),
-            Role::Reads(account) => account,
-        }
-    }
-
-    /// The work of a close. `hurried`: wait for nothing.
-    fn shut(&self, hurried: bool, cancel: Option<&Canceller>) -> Account {
-        let until = || if hurried { Deadline::Now } else { self.closing.deadline() };
-        self.life.advance(BrokerState::Draining);
-        self.topics.close();
-        let drained = self.wait_for(until, cancel, settled);
-        self.life.advance(BrokerState::Closed);
-        let (version, topics) = (self.topics.version(), self.topics.all());
-        topics.iter().for_each(|topic| topic.seal());
-        // What read `Open` before the close and was stored before the seal is not refused any more, so it is delivered.
-        let drained = drained && self.wait_for(until, cancel, settled);
-        topics.iter().for_each(|topic| topic.stop());
-        if !self.wait_for(until, cancel, |topics| topics.iter().all(|topic| topic.stopped())) {
-            topics.iter().for_each(|topic| topic.fence());
-        }
-        // Lanes have let go since: letters that were queued to be handed over again are letters.
-        topics.iter().for_each(|topic| topic.call_back());
-        self.life.progress().notify();
-        if topics.iter().fold(false, |any, topic| topic.save() | any) {
-            self.wait_for(until, cancel, |topics| topics.iter().all(|topic| topic.saved()));
-        }
-        self.life.timer().stop();
-        // Topics may have been deleted meanwhile.
-        let account =
-            if self.topics.version() == version { self.account_of(&topics, drained) } else { self.account(drained) };
-        self.closing.finish(&account);
-        account
-    }
-
-    /// The account as things stand.
-    fn account(&self, drained: bool) -> Account {
-        self.account_of(&self.topics.all(), drained)
-    }
-
-    fn account_of(&self, topics: &[Arc<dyn AnyTopic>], drained: bool) -> Account {
-        // Who closes it from inside has not returned, whether he has a record in hand or not.
-        let stopped = !self.life.inside() && topics.iter().all(|topic| topic.stopped());
-        let ended = self.life.closing().ended();
-        Account { groups: topics.iter().flat_map(|topic| topic.account()).collect(), ended, drained, stopped }
-    }
-
-    fn wait_for_account(&self, mut cancel: Option<&Canceller>) -> Account {
-        let mut sleeper = Sleeper::new(self.life.clock().clone());
-        let bell = sleeper.bell().clone();
-        let _registered = cancel.map(|cancel| cancel.register(&bell));
-        loop {
-            if let Some(account) = self.closing.account() {
-                return account;
-            }
-            if cancel.take_if(|cancel| cancel.is_cancelled()).is_some() {
-                self.closing.join(Deadline::Now); // whoever is at work hurries from now on
-            }
-            sleeper.wait([&**self.life.progress()], None, || self.closing.account().is_some());
-        }
-    }
-
-    /// Waits until `done`, at most until `deadline`, which may come nearer meanwhile; says whether it is done.
-    fn wait_for(
-        &self,
-        deadline: impl Fn() -> Deadline,
-        cancel: Option<&Canceller>,
-        done: impl Fn(&[Arc<dyn AnyTopic>]) -> bool,
-    ) -> bool {
-        let mut sleeper = Sleeper::new(self.life.clock().clone());
-        let bell = sleeper.bell().clone();
-        let _registered = cancel.map(|cancel| cancel.register(&bell));
-        let deadline = || if cancel.is_some_and(Canceller::is_cancelled) { Deadline::Now } else { deadline() };
-        loop {
-            let (version, topics) = self.topics.versioned();
-            let until = deadline();
-            if until == Deadline::Now {
-                return done(&topics);
-            }
-            let mut is_done = false;
-            let look = || {
-                is_done = done(&topics);
-                let moved = self.topics.version() != version || deadline() != until;
-                is_done || moved
-            };
-            let timed_out = sleeper.wait([&**self.life.progress()], until.at(), look) == Wait::TimedOut;
-            if is_done || timed_out {
-                return is_done;
-            }
-        }
-    }
-}
-
-/// Whether everything is done; see the module.
-fn settled(topics: &[Arc<dyn AnyTopic>]) -> bool {
-    let mut before = None;
+/// Waits until the groups have committed everything and nothing more was published meanwhile. It
+/// does not wait for a partition of a group while `skip` is true. Returns `false` on timeout.
+///
+/// A stage publishes its output before it commits its input. So if a pass finds every group caught
+/// up and no log has grown during it, no record is between two topics.
+pub(super) fn drain(
+    topics: &[Arc<TopicState>],
+    wait: &Wait<'_>,
+    skip: impl Fn(&Group, u32) -> bool,
+) -> bool {
+    let published = || topics.iter().map(|topic| topic.published()).sum::<u64>();
     loop {
-        let mut ends = Vec::new();
-        if !topics.iter().all(|topic| topic.settled(&mut ends)) {
-            return false;
+        let before = published();
+        for group in topics.iter().flat_map(|topic| topic.groups()) {
+            for partition in group.partitions() {
+                let end = group.log(partition).ring().end();
+                if group.wait_committed(partition, end, wait, || skip(&group, partition)).is_err() {
+                    return false;
+                }
+            }
         }
-        if before.as_ref() == Some(&ends) {
+        if published() == before {
             return true;
         }
-        before = Some(ends);
-    }
-}
-
-impl Drop for Inner {
-    /// The last handle is gone: close at once, waiting for nobody.
-    fn drop(&mut self) {
-        if let Role::Works = self.closing.join(Deadline::Now) {
-            self.shut(true, None);
+        if wait.clock.now() >= wait.deadline {
+            return false;
         }
     }
 }
 
-#[cfg(all(test, not(ringlog_loom)))]
-mod tests {
-    use super::settled;
-    use crate::broker::account::Behind;
-    use crate::broker::describe::TopicDescription;
-    use crate::broker::registry::AnyTopic;
-    use crate::group::{GroupStats, Letter};
-    use std::any::Any;
-    use std::sync::{Arc, Mutex};
+/// Drains, seals and stops the topics. The caller has already cancelled `context.closing`.
+pub(super) fn close(
+    context: &Context,
+    all_topics: &[Arc<TopicState>],
+    timeout: Duration,
+    wait_for_consumers: bool,
+) -> CloseReport {
+    let wait = context.runtime.wait(timeout);
+    let mut topics = all_topics.to_vec();
+    let groups: Vec<_> = topics.iter().flat_map(|topic| topic.groups()).collect();
+    // A handler that closes the broker cannot wait for its own member.
+    let caller = current_member(&context.runtime);
+    let is_caller = |member: &Arc<Member>| caller.as_ref().is_some_and(|c| Arc::ptr_eq(c, member));
+    let skip = |group: &Group, partition| {
+        group.membership.owner(partition).is_none_or(|owner| {
+            is_caller(&owner) || (owner.kind == MemberKind::Pull && !wait_for_consumers)
+        })
+    };
+    drain(&topics, &wait, skip);
 
-    /// A topic that answers each look by the next line of a script: its end, or that it is not done.
-    struct Scripted(Arc<str>, Mutex<Vec<Option<u64>>>);
-
-    impl AnyTopic for Scripted {
-        fn name(&self) -> &Arc<str> {
-            &self.0
+    // A publish that began before the broker was closing can still succeed until its topic is
+    // sealed. Seal upstream topics first, so that stages can forward such a record.
+    while !topics.is_empty() {
+        let open: HashSet<_> = topics.iter().map(|state| state.topic.log_id).collect();
+        let downstream = context.stages.fed_by(&open);
+        let (mut later, mut now): (Vec<_>, Vec<_>) =
+            topics.into_iter().partition(|state| downstream.contains(&state.topic.log_id));
+        if now.is_empty() {
+            now = mem::take(&mut later);
         }
-        fn holds(&self) -> &'static str {
-            "nothing"
-        }
-        fn any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync> {
-            self
-        }
-        fn settled(&self, ends: &mut Vec<u64>) -> bool {
-            let line = self.1.lock().unwrap().remove(0);
-            ends.extend(line);
-            line.is_some()
-        }
-        fn behind(&self, _: &mut Vec<Behind>) {}
-        fn seal(&self) {}
-        fn delete(&self) {}
-        fn stop(&self) {}
-        fn stopped(&self) -> bool {
-            true
-        }
-        fn served_here(&self) -> bool {
-            false
-        }
-        fn fence(&self) {}
-        fn account(&self) -> Vec<GroupStats> {
-            Vec::new()
-        }
-        fn describe(&self) -> TopicDescription {
-            unreachable!("nobody asks for it here")
-        }
-        fn letters(&self, _: &mut Vec<Letter>) {}
+        now.iter().for_each(|topic| topic.seal());
+        drain(&now, &wait, skip);
+        topics = later;
     }
 
-    fn look(scripts: [&[Option<u64>]; 2]) -> bool {
-        let topic = |script: &[Option<u64>]| Arc::new(Scripted("t".into(), Mutex::new(script.to_vec())));
-        let topics = scripts.map(topic);
-        let all: Vec<Arc<dyn AnyTopic>> = topics.iter().map(|topic| topic.clone() as Arc<dyn AnyTopic>).collect();
-        let is_settled = settled(&all);
-        assert!(topics.iter().all(|topic| topic.1.lock().unwrap().is_empty()), "every line of the script was asked");
-        is_settled
+    let mut stopping = Vec::new();
+    for group in &groups {
+        for member in group.membership.members().into_iter().filter(|m| m.kind != MemberKind::Pull)
+        {
+            group.stop_member(&member);
+            stopping.push((group, member));
+        }
     }
-
-    //
-    #[test]
-    fn a_record_that_arrives_behind_the_first_look_is_seen_by_the_second() {
-        assert!(!look([&[Some(1), None], &[Some(5)]]));
+    stopping.retain(|(_, member)| is_caller(member) || !wait.until_cancelled(&member.finished));
+    let running_members = stopping
+        .iter()
+        .map(|(group, member)| format!("{}/{}/{}", group.topic.name, group.name, member.name))
+        .collect();
+    let store_errors = save_offsets(&context.runtime, &groups, wait);
+    let dropped = all_topics.iter().filter_map(|state| {
+        let count = state.topic.logs.iter().map(|log| log.stats().dropped).sum();
+        (count > 0).then(|| (state.topic.name.to_string(), count))
+    });
+    CloseReport {
+        dropped: dropped.collect(),
+        groups: groups.iter().map(|g| g.stats()).collect(),
+        running_members,
+        store_errors,
     }
+}
 
-    #[test]
-    fn ends_that_moved_between_two_looks_are_looked_at_again() {
-        assert!(look([&[Some(1), Some(2), Some(2)], &[Some(5), Some(5), Some(5)]]));
-        assert!(look([&[Some(1), Some(1)], &[Some(5), Some(5)]]));
+/// Saves offsets in a task, so that a store that blocks cannot keep `close` from returning.
+fn save_offsets(runtime: &Runtime, groups: &[Arc<Group>], wait: Wait<'_>) -> Vec<Error> {
+    let groups: Vec<_> = groups.iter().filter(|g| g.settings.store.is_some()).cloned().collect();
+    if groups.is_empty() {
+        return Vec::new();
+    }
+    let (errors, done) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
+    let job = SaveOffsets { groups, errors: errors.clone(), done: done.clone() };
+    if let Err(error) = runtime.spawn("ringlog-offsets", job) {
+        return vec![error];
+    }
+    let deadline = wait.deadline.max(runtime.wait(MIN_SAVE_TIME).deadline);
+    let finished = Wait { deadline, ..wait }.until_cancelled(&done);
+    let mut errors = mem::take(&mut *errors.lock());
+    errors.extend((!finished).then(|| Error::Store(Arc::new(Error::TimedOut))));
+    errors
+}
+
+struct SaveOffsets {
+    groups: Vec<Arc<Group>>,
+    errors: Arc<Mutex<Vec<Error>>>,
+    done: CancellationToken,
+}
+
+impl Job for SaveOffsets {
+    fn poll(&mut self, _: Option<&Waker>) -> Step {
+        for error in self.groups.drain(..).filter_map(|group| group.save_offsets().err()) {
+            self.errors.lock().push(error);
+        }
+        self.done.cancel();
+        Step::Done
     }
 }

@@ -1,297 +1,265 @@
-//! The plain values that describe a topic and a broker, each validated once, where it is used.
-#![forbid(unsafe_code)]
+//! The settings of brokers, topics, groups and members.
 
-use super::auto::Auto;
-use super::key::Key;
-use super::last::Wishes;
-use super::partitioner::Partitioner;
-use super::route::Rule;
-use crate::group::ConfigError;
-use crate::log::{Retain, Timestamps};
-use crate::seq::Capacity;
-use crate::sync::Arc;
-use crate::time::{Clock, Ids, Random, SeededRandom, SequentialIds, SystemClock};
+use std::any::Any;
 use std::fmt;
-use std::num::NonZeroU32;
+use std::marker::PhantomData;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// The most partitions a topic may have.
-pub const PARTITIONS_MAX: u32 = 4_096;
+use super::publish::{RouteByKey, run_hook};
+use crate::executor::{Executor, Threads};
+use crate::group::{DeadLetterConfig, GroupSettings};
+use crate::log::LogConfig;
+use crate::ring::Reader;
+use crate::time::{Clock, SystemClock};
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
+use crate::types::error::Error;
+use crate::types::message::{IdGenerator, Message, SequentialIds};
+use crate::types::partitioner::{KeyHash, Partitioner, RecordKey};
+use crate::types::policy::{Assignor, RetentionPolicy, StartAt, WhenFull};
+use crate::types::retry::RetryPolicy;
+use crate::types::store::OffsetStore;
+use crate::wait::WaitStrategy;
+use crate::window::{Order, WindowConfig};
 
-/// The most records a partition may hold.
-pub const CAPACITY_MAX: usize = 1 << 30;
-
-/// How a topic stores, routes and refuses; given to [`Broker::create_topic`](crate::Broker::create_topic).
-///
-/// Setters check nothing; creating the topic validates all of it and names the field, the value and the bound.
-///
-/// ```
-/// use ringlog::{Broker, CreateError, TopicConfig};
-///
-/// let refused = Broker::new().create_topic("orders", TopicConfig::<u64>::new().capacity(0));
-/// assert_eq!(refused.unwrap_err().to_string(), "capacity is 0, but must be between 1 and 1073741824");
-/// ```
-pub struct TopicConfig<T> {
-    partitions: u32,
-    capacity: usize,
-    pub(crate) rule: Rule<T>,
-    pub(crate) last: Wishes<T>,
-    pub(crate) retain: Retain,
-    pub(crate) full: WhenFull,
-    pub(crate) timestamps: Timestamps,
-    pub(crate) max_age: Option<Duration>,
-    pub(crate) prefault: bool,
-    pub(crate) measured: bool,
+/// Checks a topic, group or member name. Names become thread names and appear in messages.
+pub(super) fn validate_name(field: &'static str, name: &str) -> Result<(), Error> {
+    Error::require(!name.is_empty(), field, "must not be empty")?;
+    Error::require(!name.contains(char::is_control), field, "must not contain control characters")
 }
 
-/// What a publish does that finds no room.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WhenFull {
-    /// It waits for the slowest group, no longer than this if there is a limit.
-    Block(Option<Duration>),
-    /// There always is room: the oldest record goes.
-    DropOldest,
+/// The settings of a [`Broker`](crate::Broker).
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use ringlog::Broker;
+/// use ringlog::config::{BrokerConfig, WaitStrategy};
+///
+/// let config = BrokerConfig::new()
+///     .wait_strategy(WaitStrategy::Park)
+///     .close_timeout(Duration::from_secs(30));
+/// let broker = Broker::with_config(config);
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct BrokerConfig {
+    pub(crate) clock: Arc<dyn Clock>,
+    /// Runs the timer and the members that choose no executor. Only the simulator replaces it.
+    pub(crate) executor: Arc<dyn Executor>,
+    /// The seed for retry jitter and log ids, or `None` for a random one.
+    pub(crate) seed: Option<u64>,
+    pub(super) ids: Arc<dyn IdGenerator>,
+    pub(super) strategy: WaitStrategy,
+    pub(super) close_timeout: Duration,
 }
 
-impl WhenFull {
-    /// How long a publish may wait for room.
-    pub(crate) const fn waits(self) -> Option<Duration> {
-        match self {
-            Self::Block(longest) => longest,
-            Self::DropOldest => Some(Duration::ZERO),
+impl BrokerConfig {
+    /// Returns the default settings.
+    pub fn new() -> Self {
+        Self {
+            clock: Arc::new(SystemClock::new()),
+            executor: Arc::new(Threads),
+            seed: None,
+            ids: Arc::new(SequentialIds::new()),
+            strategy: WaitStrategy::default(),
+            close_timeout: Duration::from_secs(2),
         }
+    }
+
+    /// Sets the clock for timeouts, leases, backoff and timestamps. The default is [`SystemClock`].
+    pub fn clock(self, clock: impl Clock) -> Self {
+        Self { clock: Arc::new(clock), ..self }
+    }
+
+    /// Sets the source of message ids and subscription names. The default is [`SequentialIds`].
+    pub fn ids(self, ids: impl IdGenerator) -> Self {
+        Self { ids: Arc::new(ids), ..self }
+    }
+
+    /// Sets how publishers, drains and members wait. The default is
+    /// [`WaitStrategy::Adaptive`], and a member can choose its own.
+    pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {
+        Self { strategy, ..self }
+    }
+
+    /// Sets how long [`close`](crate::Broker::close) and dropping the broker wait for delivery. The
+    /// default is 2 seconds, and [`Duration::MAX`] means no limit.
+    pub fn close_timeout(self, close_timeout: Duration) -> Self {
+        Self { close_timeout, ..self }
+    }
+
+    /// Replaces the executor of the timer and of push members, so that a loom model can run them.
+    #[cfg(ringlog_loom)]
+    pub fn executor(self, executor: impl Executor) -> Self {
+        Self { executor: Arc::new(executor), ..self }
     }
 }
 
-/// What [`TopicConfig`] says once it has been validated.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Shape {
-    pub(crate) partitions: NonZeroU32,
-    pub(crate) capacity: Capacity,
+impl Default for BrokerConfig {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl fmt::Debug for BrokerConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BrokerConfig")
+            .field("wait_strategy", &self.strategy)
+            .field("close_timeout", &self.close_timeout)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The settings of a [`Topic`](crate::Topic) whose payload type is `T`.
+///
+/// The settings are checked when the topic is created. Name the payload type, as the example does,
+/// so that the compiler knows the argument of a key function.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, TopicConfig};
+///
+/// struct Order {
+///     customer: String,
+/// }
+///
+/// let config = TopicConfig::<Order>::new().partitions(4).key(|order| &order.customer);
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", config)?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[must_use]
+pub struct TopicConfig<T> {
+    pub(super) partitions: u32,
+    pub(super) log: LogConfig,
+    pub(super) key: Option<Arc<RouteByKey<T>>>,
+    /// `None` for the default, which each topic creates for itself.
+    pub(super) partitioner: Option<Arc<dyn Partitioner>>,
+    pub(super) membarrier: bool,
 }
 
 impl<T> TopicConfig<T> {
-    /// One partition of 8,192 records, keyless, `Recent` retention, publishes wait at most one second for room.
-    pub const fn new() -> Self {
-        Self {
-            partitions: 1,
-            capacity: 8_192,
-            rule: Rule::new(),
-            last: Wishes::new(),
-            retain: Retain::Recent,
-            full: WhenFull::Block(Some(Duration::from_secs(1))),
-            timestamps: Timestamps::Off,
+    /// Returns the default settings: one partition of 8,192 records, where a publish waits for up
+    /// to one second when it is full.
+    pub fn new() -> Self {
+        let log = LogConfig {
+            capacity: 8192,
+            when_full: WhenFull::Block(Duration::from_secs(1)),
+            retention: RetentionPolicy::default(),
             max_age: None,
-            prefault: false,
-            measured: false,
-        }
+            timestamps: false,
+        };
+        Self { partitions: 1, log, key: None, partitioner: None, membarrier: true }
     }
 
-    /// The number of partitions, 1 to [`PARTITIONS_MAX`] (default 1). Order is kept inside a partition only.
-    #[must_use]
-    pub const fn partitions(mut self, partitions: u32) -> Self {
-        self.partitions = partitions;
+    /// Sets the number of partitions, from 1 to 65,536. Order is kept within a partition, and not
+    /// across partitions.
+    pub fn partitions(self, partitions: u32) -> Self {
+        Self { partitions, ..self }
+    }
+
+    /// Sets the exact number of records that each partition holds, from 1 to 2<sup>30</sup>.
+    ///
+    /// Memory is allocated as a partition first fills, or at once for a single-producer topic.
+    pub fn capacity(mut self, capacity: usize) -> Self {
+        self.log.capacity = capacity;
         self
     }
 
-    /// The number of records each partition holds, 1 to [`CAPACITY_MAX`], exactly as asked (default 8,192).
-    #[must_use]
-    pub const fn capacity(mut self, records: usize) -> Self {
-        self.capacity = records;
+    /// Routes each record by a key that it contains. Equal keys go to the same partition.
+    ///
+    /// Records of a topic without a key function, and those whose key is `None`, go where the
+    /// partitioner chooses, which by default is each partition in turn. The function is not called
+    /// if the topic has one partition.
+    pub fn key<K: RecordKey + ?Sized>(
+        self,
+        key: impl Fn(&T) -> &K + Send + Sync + 'static,
+    ) -> Self {
+        let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
+            key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
+        };
+        Self { key: Some(Arc::new(route)), ..self }
+    }
+
+    /// Routes each record by a key that is computed from it; see [`key`](Self::key). For a key of
+    /// several fields, combine them into one integer, byte array or string.
+    pub fn key_with<K: RecordKey>(self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
+        let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
+            key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
+        };
+        Self { key: Some(Arc::new(route)), ..self }
+    }
+
+    /// Sets how keys are mapped to partitions. The default is [`KeyHash`].
+    pub fn partitioner(self, partitioner: impl Partitioner) -> Self {
+        Self { partitioner: Some(Arc::new(partitioner)), ..self }
+    }
+
+    /// Makes a publish to a full partition wait for the slowest group, for at most `max_wait`.
+    /// [`Duration::MAX`] means no limit. This replaces [`drop_oldest`](Self::drop_oldest).
+    pub fn block(mut self, max_wait: Duration) -> Self {
+        self.log.when_full = WhenFull::Block(max_wait);
         self
     }
 
-    /// Routes by the key that `f` finds in a value: the same key always goes to the same partition.
-    ///
-    /// `f` runs in the publishing thread before anything is claimed; if it panics, the publish does, and nothing is
-    /// stored. With one partition and no [partitioner](Self::partitioner) of your own it is not asked.
-    ///
-    /// It returns a reference into the value. So a key of several parts (tenant and account, say) is either a field that holds
-    /// them together, made before the publish, or a type of yours that holds the parts and implements [`Key`], by giving
-    /// their bytes one behind the other, in a way that keeps `("ab", "c")` and `("a", "bc")` apart.
-    #[must_use]
-    pub fn key<K: Key + ?Sized>(mut self, f: impl Fn(&T) -> &K + Send + Sync + 'static) -> Self {
-        self.rule.key(f);
+    /// Makes a publish to a full partition overwrite the oldest record, so that publishers never
+    /// wait. A group that had not received that record counts it as skipped.
+    pub fn drop_oldest(mut self) -> Self {
+        self.log.when_full = WhenFull::DropOldest;
         self
     }
 
-    /// Like [`TopicConfig::key`], for values of which some have no key; those go round robin.
-    #[must_use]
-    pub fn optional_key<K: Key + ?Sized>(mut self, f: impl Fn(&T) -> Option<&K> + Send + Sync + 'static) -> Self {
-        self.rule.optional_key(f);
+    /// Sets which acknowledged records are kept. The default is [`RetentionPolicy::Recent`].
+    pub fn retention(mut self, retention: RetentionPolicy) -> Self {
+        self.log.retention = retention;
         self
     }
 
-    /// The rule from key to partition (default [`Crc32`](crate::Crc32), and round robin for values without a key).
-    #[must_use]
-    pub fn partitioner(mut self, rule: impl Partitioner) -> Self {
-        self.rule.partitioner(rule);
+    /// Removes records that are older than `max_age`, even if a group has not received them. The
+    /// group counts them as expired. This turns [`timestamps`](Self::timestamps) on.
+    ///
+    /// Age counts from the start of the publish call, including any time that it waits for
+    /// capacity.
+    pub fn max_age(mut self, max_age: Duration) -> Self {
+        self.log.max_age = Some(max_age);
+        self.timestamps()
+    }
+
+    /// Stores the time of each publish, which costs one clock read per call.
+    pub fn timestamps(mut self) -> Self {
+        self.log.timestamps = true;
         self
     }
 
-    /// What is kept when no group needs it (default [`Retain::Recent`]).
-    #[must_use]
-    pub const fn retain(mut self, retain: Retain) -> Self {
-        self.retain = retain;
-        self
+    /// Makes a single-producer topic execute a fence on each publish, instead of using Linux's
+    /// `membarrier` system call each time that a consumer goes to sleep.
+    ///
+    /// Choose this if a sandbox forbids the call, if isolated cores must not be interrupted, or if
+    /// consumers sleep often. Other topics never use `membarrier`.
+    pub fn without_membarrier(self) -> Self {
+        Self { membarrier: false, ..self }
     }
 
-    /// The longest that a publish waits for room (default one second): `Some(Duration::ZERO)` never waits, `None`
-    /// waits until there is room or the topic closes. Takes [`drop_oldest`](Self::drop_oldest) back.
-    ///
-    /// A handler never waits for a lane of its own thread. Two handlers on two threads that publish into each other's
-    /// full topics do wait for each other, and only this limit ends that: do not give such topics `None`.
-    #[must_use]
-    pub const fn block(mut self, longest: Option<Duration>) -> Self {
-        self.full = WhenFull::Block(longest);
-        self
+    pub(super) fn validate(&self) -> Result<(), Error> {
+        let partitions = (1..=1 << 16).contains(&self.partitions);
+        Error::require(partitions, "partitions", "must be from 1 to 65,536")?;
+        let capacity = (1..=1 << 30).contains(&self.log.capacity);
+        Error::require(capacity, "capacity", "must be from 1 to 1,073,741,824")?;
+        Error::require(self.log.max_age != Some(Duration::ZERO), "max_age", "must not be zero")
     }
 
-    /// When a partition is full, its oldest record goes, whoever has still to read it. Takes [`block`](Self::block) back:
-    /// of the two, what was said last counts.
-    ///
-    /// * Publishing never waits for a group and is never refused for want of room: no handler, slow, stuck or paused,
-    ///   holds anybody up, and neither does a group without a member. A publish to a full partition sheds exactly one
-    ///   record, a batch as many as it needs.
-    /// * A partition retains its last [`capacity`](Self::capacity) records exactly. (A batch that is being built in place, or
-    ///   was given up, may cost some of those it would have replaced.) A group that falls further behind loses
-    ///   what lies before them. It hears of it in that very place, by [`GroupConfig::on_gap`](crate::GroupConfig::on_gap)
-    ///   and by [`Record::lost_before`](crate::Record::lost_before) of the next record, and counts it as `skipped`. Groups
-    ///   that keep up lose nothing.
-    /// * What a handler has in hand when it is overwritten stays valid until the handler returns, is acknowledged as usual,
-    ///   and is not lost. A record that waits for its retry is not in hand: it may go.
-    /// * The partition counts in [`dropped`](crate::PartitionStats::dropped) what was overwritten before every group had it
-    ///   done, once however many groups lost it, or while there was no group at all.
-    /// * [`Retain::Backlog`] and [`Retain::Recent`] are the same here: nothing waits for a group that is still to come.
-    ///   With [`Retain::Unacked`] a record goes as soon as every group has it done, or when it is overwritten, whichever is
-    ///   first; while there is no group nothing is kept.
-    ///
-    /// For a stream of which the latest part matters (prices, positions, metrics), never for payments.
-    ///
-    /// ```
-    /// use ringlog::{Broker, TopicConfig};
-    ///
-    /// let broker = Broker::new();
-    /// let topic = broker.create_topic("ticks", TopicConfig::<u64>::new().capacity(3).drop_oldest())?;
-    /// for n in 0..10 {
-    ///     topic.publish(n)?;
-    /// }
-    /// let partition = topic.partition_stats(0).unwrap();
-    /// assert_eq!((partition.earliest, partition.end, partition.dropped), (7, 10, 7));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    #[must_use]
-    pub const fn drop_oldest(mut self) -> Self {
-        self.full = WhenFull::DropOldest;
-        self
+    pub(super) fn partitioner_or_default(&self) -> Arc<dyn Partitioner> {
+        self.partitioner.clone().unwrap_or_else(|| Arc::new(KeyHash::new()))
     }
+}
 
-    /// The longest that a record is kept (default: no limit): one that was published more than `age` ago goes, whoever has
-    /// still to read it. One that is exactly as old stays. Zero is refused: it would keep nothing that anybody could rely
-    /// on.
-    ///
-    /// * A record's age counts from the moment its publish was called, by the broker's clock, so a publish that waits for
-    ///   room ages meanwhile. Only the oldest record of a partition is looked at: where a waiting publish, or a clock that
-    ///   jumps, has left an older one behind a younger one, it goes when the younger one does. What has gone never
-    ///   comes back, not even if the clock is turned back.
-    /// * What is too old is never handed out, whoever asks: age is checked when a record is published, read or looked for,
-    ///   with every question about the partition, and by the broker's timer in between.
-    /// * It goes with both answers to a full partition. Where publishers wait for the slowest group, they wait for records
-    ///   that are not too old: a group that hangs holds nobody up for longer than `age`.
-    /// * A group hears of it as of any loss, by [`GroupConfig::on_gap`](crate::GroupConfig::on_gap) and
-    ///   [`Record::lost_before`](crate::Record::lost_before), and counts it as `expired`. The partition counts in
-    ///   [`expired`](crate::PartitionStats::expired) every record that went for its age, read or not.
-    /// * What a handler has in hand is not lost, as with [`drop_oldest`](Self::drop_oldest).
-    ///
-    /// ```
-    /// use ringlog::{Broker, BrokerConfig, ManualClock, TopicConfig};
-    /// use std::{sync::Arc, time::Duration};
-    ///
-    /// let clock = Arc::new(ManualClock::new());
-    /// let broker = Broker::with(BrokerConfig::new().clock(clock.clone()));
-    /// let config = TopicConfig::<u64>::new().max_age(Duration::from_secs(60));
-    /// let topic = broker.create_topic("sessions", config)?;
-    /// topic.publish(1)?;
-    /// clock.advance(Duration::from_secs(60));
-    /// assert_eq!(topic.len(0), Some(1));
-    /// clock.advance(Duration::from_nanos(1));
-    /// assert_eq!((topic.len(0), topic.partition_stats(0).unwrap().expired), (Some(0), 1));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    #[must_use]
-    pub const fn max_age(mut self, age: Duration) -> Self {
-        self.max_age = Some(age);
-        self
-    }
-
-    /// Whether records know when they were published (default [`Timestamps::Off`]). With a [`max_age`](Self::max_age) they do
-    /// in any case, exactly.
-    ///
-    /// A group can then [start](crate::StartAt::Time) or [be moved](crate::SeekTo::Time) by time, a handler
-    /// [sees the time](crate::Record::published_at), and what a group lags by can be said
-    /// [in time](crate::Group::lag_time).
-    ///
-    /// ```
-    /// use ringlog::{Broker, BrokerConfig, GroupConfig, ManualClock, SeekTo, Time, Timestamps, TopicConfig};
-    /// use std::{sync::Arc, time::Duration};
-    ///
-    /// let clock = Arc::new(ManualClock::new());
-    /// let broker = Broker::with(BrokerConfig::new().clock(clock.clone()));
-    /// let topic = broker.create_topic("orders", TopicConfig::<u64>::new().timestamps(Timestamps::Exact))?;
-    /// for order in 0..10 {
-    ///     topic.publish(order)?;
-    ///     clock.advance(Duration::from_secs(60));
-    /// }
-    /// let audit = topic.group("audit", GroupConfig::latest())?;
-    /// assert_eq!(audit.seek(0, SeekTo::Time(Time::ZERO + Duration::from_secs(90)))?, 2);
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    #[must_use]
-    pub const fn timestamps(mut self, timestamps: Timestamps) -> Self {
-        self.timestamps = timestamps;
-        self
-    }
-
-    /// Whether creating the topic touches all its memory, so that no publish meets a page fault (default no).
-    #[must_use]
-    pub const fn prefault(mut self, prefault: bool) -> Self {
-        self.prefault = prefault;
-        self
-    }
-
-    /// Whether each partition keeps the [largest backlog](crate::PartitionStats::largest_backlog) it ever had (default no): what
-    /// some group had still to acknowledge, counted right after each publish.
-    ///
-    /// To see how much of a capacity is really needed, and whether it was ever reached. It costs each publish a look at the
-    /// cursors of all groups; where it is off, nothing.
-    ///
-    /// ```
-    /// use ringlog::{Broker, GroupConfig, TopicConfig};
-    ///
-    /// let broker = Broker::new();
-    /// let topic = broker.create_topic("orders", TopicConfig::new().capacity(8).measure_backlog(true))?;
-    /// topic.group("billing", GroupConfig::earliest())?;
-    /// topic.publish_batch(0..5)?;
-    /// assert_eq!(topic.partition_stats(0).unwrap().largest_backlog, Some(5));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    #[must_use]
-    pub const fn measure_backlog(mut self, measure: bool) -> Self {
-        self.measured = measure;
-        self
-    }
-
-    /// Checks every bound.
-    pub(crate) fn validate(&self) -> Result<Shape, ConfigError> {
-        let partitions = NonZeroU32::new(self.partitions)
-            .filter(|partitions| partitions.get() <= PARTITIONS_MAX)
-            .ok_or_else(|| ConfigError::new("partitions", self.partitions.to_string(), "between 1 and 4096"))?;
-        let capacity = Capacity::new(self.capacity)
-            .ok_or_else(|| ConfigError::new("capacity", self.capacity.to_string(), "between 1 and 1073741824"))?;
-        if self.max_age.is_some_and(|age| age.is_zero()) {
-            return Err(ConfigError::new("max_age", "0ns", "longer than zero"));
-        }
-        Ok(Shape { partitions, capacity })
+impl<P: 'static> TopicConfig<Message<P>> {
+    /// Routes each [`Message`] by its own key.
+    pub fn message_key(self) -> Self {
+        self.key(Message::key_field)
     }
 }
 
@@ -303,7 +271,7 @@ impl<T> Default for TopicConfig<T> {
 
 impl<T> Clone for TopicConfig<T> {
     fn clone(&self) -> Self {
-        Self { rule: self.rule.clone(), last: self.last.clone(), retain: self.retain, ..*self }
+        Self { key: self.key.clone(), partitioner: self.partitioner.clone(), ..*self }
     }
 }
 
@@ -311,73 +279,254 @@ impl<T> fmt::Debug for TopicConfig<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TopicConfig")
             .field("partitions", &self.partitions)
-            .field("capacity", &self.capacity)
-            .field("rule", &self.rule)
-            .field("last", &self.last)
-            .field("retain", &self.retain)
-            .field("full", &self.full)
-            .field("timestamps", &self.timestamps)
-            .field("max_age", &self.max_age)
-            .field("prefault", &self.prefault)
-            .field("measure_backlog", &self.measured)
-            .finish()
+            .field("log", &self.log)
+            .finish_non_exhaustive()
     }
 }
 
-/// What a broker gets from outside: the time and its identifiers.
+/// The settings of a [`Group`](crate::Group) on a topic whose payload type is `T`.
+///
+/// The settings are checked when the group is created. The usual constructors need `T: Clone`,
+/// because a dead letter keeps a copy of its payload. For other types, use
+/// [`with_payload_copy`](Self::with_payload_copy).
+///
+/// # Examples
 ///
 /// ```
-/// use ringlog::{Broker, BrokerConfig, ManualClock};
-/// use std::sync::Arc;
+/// use std::time::Duration;
+/// use ringlog::{Broker, GroupConfig, RetryPolicy, TopicConfig};
 ///
-/// let clock = Arc::new(ManualClock::new());
-/// let broker = Broker::with(BrokerConfig::new().clock(clock.clone()));
-/// # drop(broker);
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", TopicConfig::<String>::new())?;
+/// let config = GroupConfig::earliest()
+///     .retry(RetryPolicy::exponential(3, Duration::from_millis(10)))
+///     .lease(Duration::from_secs(30));
+/// let billing = orders.group("billing", config)?;
+/// # Ok::<(), ringlog::Error>(())
 /// ```
-#[derive(Debug, Clone)]
-pub struct BrokerConfig {
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) ids: Arc<dyn Ids>,
-    pub(crate) random: Arc<dyn Random>,
-    pub(crate) auto: Auto,
+#[must_use]
+pub struct GroupConfig<T> {
+    pub(super) settings: GroupSettings,
+    payload: PhantomData<fn(&T)>,
 }
 
-impl BrokerConfig {
-    /// The system's monotonic clock, sequential identifiers, dice that fall differently each time.
-    pub fn new() -> Self {
-        let random = Arc::new(SeededRandom::unseeded());
-        Self {
-            clock: Arc::new(SystemClock::new()),
-            ids: Arc::new(SequentialIds::new("m")),
-            random,
-            auto: Auto::default(),
-        }
+impl<T: Clone + Send + Sync + 'static> GroupConfig<T> {
+    /// Returns the default settings for a group that starts at `start`.
+    pub fn new(start: StartAt) -> Self {
+        Self::with_payload_copy(start, |value| Some(value.clone()))
     }
 
-    /// The clock that every deadline, backoff and timestamp of this broker is measured by.
-    #[must_use]
-    pub fn clock(mut self, clock: Arc<dyn Clock>) -> Self {
-        self.clock = clock;
-        self
+    /// Returns the default settings for a group that starts at the oldest retained record.
+    pub fn earliest() -> Self {
+        Self::new(StartAt::Earliest)
     }
 
-    /// Where names come from that nobody gave.
-    #[must_use]
-    pub fn ids(mut self, ids: Arc<dyn Ids>) -> Self {
-        self.ids = ids;
-        self
-    }
-
-    /// The dice for [`Retry::jitter`](crate::Retry::jitter): [`SeededRandom`] for runs that can be repeated.
-    #[must_use]
-    pub fn random(mut self, random: Arc<dyn Random>) -> Self {
-        self.random = random;
-        self
+    /// Returns the default settings for a group that receives only records published later.
+    pub fn latest() -> Self {
+        Self::new(StartAt::Latest)
     }
 }
 
-impl Default for BrokerConfig {
-    fn default() -> Self {
-        Self::new()
+impl<T: Send + Sync + 'static> GroupConfig<T> {
+    /// Returns the default settings for a payload type that need not be `Clone`.
+    ///
+    /// `copy` makes the payload of a dead letter, and returns `None` to omit it.
+    pub fn with_payload_copy(
+        start: StartAt,
+        copy: impl Fn(&T) -> Option<T> + Send + Sync + 'static,
+    ) -> Self {
+        let copy_payload = Arc::new(move |reader: &Reader, offset| {
+            let (value, _) = reader.records::<T>()?.get(offset)?;
+            Some(Arc::new(copy(value)?) as Arc<dyn Any + Send + Sync>)
+        });
+        let window = WindowConfig {
+            order: Order::Partition,
+            max_backlog: None,
+            lease: None,
+            retry: RetryPolicy::default(),
+            max_in_flight: 1024,
+        };
+        let dead_letters = DeadLetterConfig { capacity: 1024, copy_payload, hook: None };
+        let assignor = Assignor::default();
+        let settings =
+            GroupSettings { start, window, assignor, dead_letters, store: None, prefetch: None };
+        Self { settings, payload: PhantomData }
+    }
+
+    /// Sets where the group starts.
+    pub fn start(mut self, start: StartAt) -> Self {
+        self.settings.start = start;
+        self
+    }
+
+    /// Sets how failed records are retried. The default is 5 attempts with an exponential backoff
+    /// from 100 ms.
+    ///
+    /// Later records of the partition wait for a retry, by default for up to 1.5 seconds. If the
+    /// partition can fill in that time, give publishers a longer [wait](TopicConfig::block).
+    pub fn retry(mut self, retry: RetryPolicy) -> Self {
+        self.settings.window.retry = retry;
+        self
+    }
+
+    /// Limits how long a member may hold records without receiving from their partition again. By
+    /// default there is no limit.
+    ///
+    /// When a lease expires, the records use an attempt and are redelivered, and the member's
+    /// partitions go to other members until it asks for records again. Its late ack fails with
+    /// [`SettleError::Fenced`](crate::SettleError::Fenced).
+    ///
+    /// A partition has one deadline, which each successful receive renews, so a consumer that keeps
+    /// receiving keeps its older receipts too. Watch
+    /// [`oldest_unacked_age`](crate::stats::GroupPartitionStats::oldest_unacked_age) to find a
+    /// receipt that is never settled. A per-record handler cannot extend its lease, so choose one
+    /// that is longer than the slowest call.
+    #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
+    pub fn lease(mut self, lease: Duration) -> Self {
+        self.settings.window.lease = Some(lease);
+        self
+    }
+
+    /// Sets how many records of a partition may be delivered and not yet settled. The default is
+    /// 1,024, and the minimum is 1.
+    pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
+        self.settings.window.max_in_flight = max_in_flight as u64;
+        self
+    }
+
+    /// Sets how partitions are divided among the members. The default is [`Assignor::RoundRobin`].
+    pub fn assignor(mut self, assignor: Assignor) -> Self {
+        self.settings.assignor = assignor;
+        self
+    }
+
+    /// Sets how many dead letters the group keeps. The default is 1,024. A full queue evicts its
+    /// oldest dead letter and counts the eviction.
+    pub fn dead_letter_capacity(mut self, capacity: usize) -> Self {
+        self.settings.dead_letters.capacity = capacity;
+        self
+    }
+
+    /// Calls `hook` with each dead letter, for example to log it or to publish it to another topic.
+    ///
+    /// The hook runs on the thread that settles the record, before the record is committed, so a
+    /// drain waits for it and it can publish while the broker closes. The dead letter is queued
+    /// afterwards, even if the hook panics.
+    pub fn on_dead_letter(mut self, hook: impl Fn(DeadLetter<T>) + Send + Sync + 'static) -> Self {
+        let hook = move |dead_letter: AnyDeadLetter| run_hook(|| hook(dead_letter.downcast()));
+        self.settings.dead_letters.hook = Some(Arc::new(hook));
+        self
+    }
+
+    /// Sets the store that [`StartAt::Committed`] reads, and that
+    /// [`Group::save_offsets`](crate::Group::save_offsets) and closing the broker write.
+    pub fn offset_store(mut self, store: impl OffsetStore) -> Self {
+        self.settings.store = Some(Arc::new(store));
+        self
+    }
+
+    pub(super) fn validate(&self) -> Result<(), Error> {
+        let window = &self.settings.window;
+        window.retry.validate().map_err(|(field, reason)| Error::invalid(field, reason))?;
+        Error::require(window.lease != Some(Duration::ZERO), "lease", "must not be zero")?;
+        Error::require(window.max_in_flight > 0, "max_in_flight", "must be at least 1")
+    }
+}
+
+impl<T> Clone for GroupConfig<T> {
+    fn clone(&self) -> Self {
+        Self { settings: self.settings.clone(), payload: PhantomData }
+    }
+}
+
+impl<T> fmt::Debug for GroupConfig<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupConfig")
+            .field("start", &self.settings.start)
+            .field("retry", &self.settings.window.retry)
+            .field("lease", &self.settings.window.lease)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The settings of one member of a group. A name converts into the default settings.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::config::{MemberConfig, WaitStrategy};
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let ticks = broker.create_topic("ticks", TopicConfig::<u64>::new().partitions(2))?;
+/// let risk = ticks.group("risk", GroupConfig::latest())?;
+/// let first = risk.consumer("first")?;
+/// let config = MemberConfig::new("second").partitions([0]).wait_strategy(WaitStrategy::Yield);
+/// let second = risk.consumer(config)?;
+/// assert_eq!(risk.stats().members[0].partitions, [1]);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct MemberConfig {
+    pub(super) name: String,
+    pub(super) partitions: Option<Vec<u32>>,
+    pub(super) executor: Option<Arc<dyn Executor>>,
+    pub(super) strategy: Option<WaitStrategy>,
+    pub(super) prefetch: Option<usize>,
+}
+
+impl MemberConfig {
+    /// Returns the default settings. The name must be unique in the group.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), partitions: None, executor: None, strategy: None, prefetch: None }
+    }
+
+    /// Gives the member exactly these partitions. The group's assignor divides the others among the
+    /// members without fixed partitions.
+    pub fn partitions(self, partitions: impl IntoIterator<Item = u32>) -> Self {
+        let partitions: std::collections::BTreeSet<_> = partitions.into_iter().collect();
+        Self { partitions: Some(partitions.into_iter().collect()), ..self }
+    }
+
+    /// Sets where a push member runs. The default is [`Threads`]. Consumers ignore this.
+    pub fn executor(self, executor: impl Executor) -> Self {
+        Self { executor: Some(Arc::new(executor)), ..self }
+    }
+
+    /// Sets how the member waits for records. The default is the broker's strategy.
+    pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {
+        Self { strategy: Some(strategy), ..self }
+    }
+
+    /// Sets how many records a push member acquires at once, at least 1. Consumers ignore this.
+    ///
+    /// For a per-record handler the default is 1 in a group with a lease, 8 while the member has
+    /// several partitions, and otherwise a page of up to 256 records. For a batch handler it is a
+    /// page.
+    pub fn prefetch(self, prefetch: usize) -> Self {
+        Self { prefetch: Some(prefetch), ..self }
+    }
+
+    pub(super) fn validate(&self) -> Result<(), Error> {
+        validate_name("member name", &self.name)?;
+        let has_partitions = self.partitions.as_ref().is_none_or(|fixed| !fixed.is_empty());
+        Error::require(has_partitions, "partitions", "must not be empty")?;
+        Error::require(self.prefetch != Some(0), "prefetch", "must be at least 1")
+    }
+}
+
+impl<S: Into<String>> From<S> for MemberConfig {
+    fn from(name: S) -> Self {
+        Self::new(name)
+    }
+}
+
+impl fmt::Debug for MemberConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemberConfig")
+            .field("name", &self.name)
+            .field("partitions", &self.partitions)
+            .finish_non_exhaustive()
     }
 }

@@ -1,329 +1,544 @@
-//! The handle of a group, and how a topic makes, finds and deletes groups.
-#![forbid(unsafe_code)]
+//! The handles of groups and push members, and the methods of `Topic` that create them.
 
-use super::core::Core;
-use super::groups::Groups;
-use super::leave::Member;
-use super::life::{BrokerState, Life};
-use super::member::NewMember;
-use super::topic::Topic;
-use crate::group::{
-    ControlError, Group as Inner, GroupConfig, GroupError, GroupSpec, GroupStats, Home, IntoOutcome, LaneStats, Record,
-    SeekTo, SubscribeError,
-};
-use crate::sync::Arc;
+use std::any::Any;
 use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
 
-/// A consumer group of a topic: a handle, cheap to clone.
-///
-/// The group reads every record of the topic, with a cursor of its own for each partition. It holds the settings and the
-/// cursors; members come and go. It exists without a member, and holds back publishers all the same; on a topic that
-/// [drops its oldest](crate::TopicConfig::drop_oldest) no group holds anybody back, and one that is late loses records.
-pub struct Group<T> {
-    inner: Arc<Inner<T>>,
-    siblings: Groups<T>,
-    life: Arc<Life>,
-}
+use super::config::{GroupConfig, MemberConfig, validate_name};
+use super::context::Stage;
+use super::topic::{Output, Topic};
+use super::topic_state::TopicState;
+use crate::driver::Fetcher;
+use crate::driver::batch::Batch;
+use crate::driver::consumer::Consumer;
+use crate::driver::push::{self, Handler, PerBatch, PerRecord, PushJob, current_member};
+use crate::driver::record::Record;
+use crate::executor::Task;
+use crate::group::{self, Member, MemberKind};
+use crate::types::Position;
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
+use crate::types::error::Error;
+use crate::types::failure::Failure;
+use crate::types::policy::{StartAt, WhenFull};
+use crate::types::stats::{DeliveryState, GroupStats};
+use crate::wait::Wait;
 
 impl<T: Send + Sync + 'static> Topic<T> {
-    /// The group of that name, made by `config` if there is none. From its making on it holds back publishers, where groups
-    /// do.
-    ///
-    /// Idempotent: an existing group is returned if `config` is equal to its settings. Of several calls at once one
-    /// makes it.
+    /// Returns the group with this name, creating it if there is none. An existing group keeps its
+    /// offsets and its settings, and `config` is only validated.
     ///
     /// # Errors
     ///
-    /// Bad name, impossible setting, existing group with other settings (names the first field), topic deleted or
-    /// broker closed; see [`GroupError`].
-    ///
-    /// ```
-    /// use ringlog::{Broker, GroupConfig, TopicConfig};
-    ///
-    /// let broker = Broker::new();
-    /// let topic = broker.create_topic("orders", TopicConfig::<u64>::new())?;
-    /// topic.group("audit", GroupConfig::earliest())?;
-    /// topic.group("audit", GroupConfig::earliest())?;
-    /// assert!(topic.group("audit", GroupConfig::latest()).is_err());
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, GroupError> {
-        self.group_unless(name, config.clone(), |there| there.check(&config))
+    /// Returns [`Error::InvalidConfig`] for an empty name or a bad setting, [`Error::Closed`] if
+    /// the broker is closing or the topic is deleted, [`Error::Store`] if the offset store fails,
+    /// and [`Error::Spawn`] if the timer for a lease cannot start.
+    pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
+        validate_name("group name", name)?;
+        config.validate()?;
+        let (inner, _) = self.state().find_or_create_group(name, config.settings)?;
+        Ok(self.handle(inner))
     }
 
-    /// The group of that name if `refuse` lets it pass, made by `config` if there is none.
-    pub(super) fn group_unless(
+    /// Returns an existing group.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::GroupNotFound`] if there is none with this name.
+    pub fn find_group(&self, name: &str) -> Result<Group<T>, Error> {
+        let inner =
+            self.state().find_group(name).ok_or_else(|| Error::GroupNotFound(name.into()))?;
+        Ok(self.handle(inner))
+    }
+
+    /// Returns the names of the groups, sorted.
+    pub fn group_names(&self) -> Vec<String> {
+        self.state().groups().iter().map(|group| group.name.to_string()).collect()
+    }
+
+    /// Calls `handler` on a new thread for each record that is published from now on.
+    ///
+    /// The subscription gets a group of its own, with the default settings and a generated name
+    /// such as `s1`. That group is deleted when the subscription ends. See [`Group::subscribe`] for
+    /// the handler's contract and the errors. `T` must be `Clone` so that
+    /// [dead letters](Subscription::dead_letters) can keep their payloads; otherwise create a group
+    /// with [`GroupConfig::with_payload_copy`].
+    pub fn subscribe(
         &self,
-        name: &str,
-        config: GroupConfig<T>,
-        mut refuse: impl FnMut(&Inner<T>) -> Result<(), GroupError>,
-    ) -> Result<Group<T>, GroupError> {
-        let core = &*self.0;
-        let closed = || GroupError::Closed { topic: core.name.clone(), group: name.into() };
-        if core.life.state() != BrokerState::Open {
-            return Err(closed());
-        }
-        let inner = loop {
-            // Stores and clocks are the user's, and so they are asked before the list is being changed.
-            let found = match core.groups.find(name) {
-                None => Some(config.find(&core.name, name, &core.logs)?),
-                Some(_) => None,
-            };
-            let (mut made, mut gone) = (false, false);
-            // A handle goes in, so that nothing of the user's is dropped while the list is being changed.
-            let spec = found.is_some().then(|| core.groups.alike(&config).unwrap_or_else(|| self.spec(config.clone())));
-            let make = || {
-                (made, gone) = (found.is_some(), found.is_none());
-                let (found, spec) = found.zip(spec.clone()).ok_or_else(closed)?;
-                Inner::new(spec, name.into(), &core.logs, found)
-            };
-            // One that is just going does not go by its settings any more.
-            let accept = |there: &Inner<T>| if there.is_retired() { Ok(()) } else { refuse(there) };
-            match core.groups.get_or_make(name, accept, make, closed) {
-                Err(_) if gone => {} // it was there, and was deleted before we had it
-                Ok(inner) if made => break core.look_after(&inner).map(|()| inner)?,
-                Ok(found) if found.is_retired() => drop(core.groups.remove(&found)), // an ephemeral group that is just going
-                done => break done?,
+        mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
+    ) -> Result<Subscription, Error>
+    where
+        T: Clone,
+    {
+        let state = self.state();
+        let mut name = state.context.ids.next_id("s");
+        validate_name("subscription name", &name)?;
+        let group = loop {
+            match state.find_or_create_group(&name, GroupConfig::<T>::latest().settings)? {
+                (inner, true) => break self.handle(inner),
+                // The user has given this name to another group.
+                (_, false) => name.push('\''),
             }
         };
-        core.logs.iter().for_each(|log| log.sweep()); // only now, for destructors may look at the list
-        Ok(core.group_handle(inner))
-    }
-
-    /// The group of that name, if there is one: with the settings it was made with. For groups whose settings hold closures:
-    /// two closures are equal only if they are clones of one, so [`group`](Topic::group) finds such a group with a clone of its
-    /// settings, and refuses settings that were written down once more.
-    ///
-    /// # Errors
-    ///
-    /// [`GroupError::Unknown`] if there is none.
-    pub fn find_group(&self, name: &str) -> Result<Group<T>, GroupError> {
-        let unknown = || GroupError::Unknown { topic: self.0.name.clone(), group: name.into() };
-        self.0.groups.find(name).map(|inner| self.0.group_handle(inner)).ok_or_else(unknown)
-    }
-
-    /// The groups there are, by name. Others may come and go at once.
-    pub fn groups(&self) -> Vec<Group<T>> {
-        self.0.groups.all().into_iter().map(|inner| self.0.group_handle(inner)).collect()
-    }
-
-    /// Deletes a group; see [`Group::delete`].
-    ///
-    /// # Errors
-    ///
-    /// [`GroupError::Unknown`] if there is none.
-    pub fn delete_group(&self, name: &str) -> Result<(), GroupError> {
-        let unknown = || GroupError::Unknown { topic: self.0.name.clone(), group: name.into() };
-        if self.find_group(name)?.delete() { Ok(()) } else { Err(unknown()) }
-    }
-}
-
-impl<T: Send + Sync + 'static> Topic<T> {
-    fn spec(&self, config: GroupConfig<T>) -> Arc<GroupSpec<T>> {
-        let core = &self.0;
-        // The list holds the group, so the group holds it weakly.
-        let topic = Arc::downgrade(core);
-        Arc::new(GroupSpec {
-            topic: core.name.clone(),
-            key: core.key.clone().filter(|_| config.is_by_key()),
-            config,
-            clock: core.life.clock().clone(),
-            random: core.life.random().clone(),
-            progress: core.life.progress().clone(),
-            broker: core.life.id(),
-            home: Home::new(core.name.clone(), core.life.closing().clone()),
-            retire: Box::new(move |group| _ = topic.upgrade().map(|topic| topic.groups.remove(group))),
+        let guard = DeleteOnDrop(group.clone());
+        group.subscribe(name, move |record| {
+            let _owned_by_handler = &guard;
+            handler(record)
         })
     }
+
+    fn handle(&self, inner: Arc<group::Group>) -> Group<T> {
+        Group { topic: self.state().clone(), inner, payload: PhantomData }
+    }
 }
 
-impl<T: Send + Sync + 'static> Core<T> {
-    fn group_handle(&self, inner: Arc<Inner<T>>) -> Group<T> {
-        Group { inner, siblings: self.groups.clone(), life: self.life.clone() }
+struct DeleteOnDrop<T>(Group<T>);
+
+impl<T> Drop for DeleteOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.topic.delete_group(&self.0.inner);
     }
+}
+
+/// A consumer group: a set of members that share one offset in each partition of a topic.
+///
+/// Every group receives every record. Within a group each partition is assigned to one member,
+/// which receives its records in order and at least once. Members can join and leave at any time.
+///
+/// A group lives until it is [deleted](Self::delete), even if it has no members and all handles
+/// are dropped. Until then it makes publishers wait when it is a full partition behind.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let orders = broker.create_topic("orders", TopicConfig::<u32>::new().partitions(4))?;
+/// let billing = orders.group("billing", GroupConfig::earliest())?;
+/// for name in ["first", "second"] {
+///     billing.subscribe(name, move |order| Ok(println!("{name} bills {order}")))?;
+/// }
+/// orders.publish_batch(&mut (0..100).collect())?;
+/// broker.close();
+/// assert_eq!(billing.stats().counters.acked, 100);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Group<T> {
+    topic: Arc<TopicState>,
+    inner: Arc<group::Group>,
+    payload: PhantomData<fn() -> T>,
 }
 
 impl<T: Send + Sync + 'static> Group<T> {
-    pub(super) fn inner(&self) -> &Arc<Inner<T>> {
-        &self.inner
-    }
-
-    /// All groups of the topic.
-    pub(super) fn siblings(&self) -> Vec<Arc<Inner<T>>> {
-        self.siblings.all()
-    }
-
-    pub(super) fn life(&self) -> &Life {
-        &self.life
-    }
-
-    pub(super) fn shared_life(&self) -> &Arc<Life> {
-        &self.life
-    }
-
-    /// The name.
+    /// Returns the group's name.
     pub fn name(&self) -> &str {
-        self.inner.name()
+        &self.inner.name
     }
 
-    /// The settings it was made by.
-    pub fn config(&self) -> &GroupConfig<T> {
-        &self.inner.config
-    }
-
-    /// Adds a member with a thread of its own, whose handler is called for one record at a time.
+    /// Adds a push member that calls `handler` for each record of its partitions, on one thread.
+    ///
+    /// Returning `Ok` acknowledges the record. An error or a panic nacks it: it is retried as the
+    /// group's [`RetryPolicy`](crate::RetryPolicy) says, and then becomes a [`DeadLetter`].
     ///
     /// # Errors
     ///
-    /// Name bad or taken, group or broker closed, no thread for it; see [`SubscribeError`].
-    pub fn subscribe<F, O>(&self, name: &str, handler: F) -> Result<Member<T>, SubscribeError>
-    where
-        F: FnMut(&Record<'_, T>) -> O + Send + 'static,
-        O: IntoOutcome + 'static,
-    {
-        self.member(name).subscribe(handler)
+    /// Returns [`Error::MemberExists`] if the name is taken, [`Error::InvalidConfig`] or
+    /// [`Error::PartitionNotFound`] for a bad setting, [`Error::Closed`] if the broker is closing
+    /// or the group is deleted, and [`Error::Spawn`] if the thread cannot start.
+    pub fn subscribe(
+        &self,
+        member: impl Into<MemberConfig>,
+        handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
+    ) -> Result<Subscription, Error> {
+        self.spawn_one(member.into(), PerRecord(handler))
     }
 
-    /// A member with settings of its own; give it a handler to have it join.
+    /// Adds a push member that calls `handler` with whole batches; see
+    /// [`subscribe`](Self::subscribe).
+    ///
+    /// The handler can settle single records with [`Batch::settle`]. Its result then
+    /// [acknowledges](Batch::ack) or [nacks](Batch::nack) the others. A failure of several records
+    /// exhausts none of them, so each gets at least one more attempt on its own.
+    pub fn subscribe_batch(
+        &self,
+        member: impl Into<MemberConfig>,
+        handler: impl FnMut(&Batch<'_, T>) -> Result<(), Failure> + Send + 'static,
+    ) -> Result<Subscription, Error> {
+        self.spawn_one(member.into(), PerBatch(handler))
+    }
+
+    /// Adds a push member with a handler and a thread for each partition; see
+    /// [`subscribe`](Self::subscribe).
+    ///
+    /// `factory` is called now for every partition that the member could be assigned. The threads
+    /// of partitions that are assigned to other members sleep.
+    ///
+    /// # Panics
+    ///
+    /// If `factory` panics, the member leaves the group and the panic continues.
+    pub fn subscribe_with<H>(
+        &self,
+        member: impl Into<MemberConfig>,
+        mut factory: impl FnMut(u32) -> H,
+    ) -> Result<Subscription, Error>
+    where
+        H: FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
+    {
+        self.spawn(member.into(), MemberKind::PushPerPartition, |partition| {
+            PerRecord(factory(partition.expect("each worker has a partition")))
+        })
+    }
+
+    /// Adds a pull member.
+    ///
+    /// # Errors
+    ///
+    /// See [`subscribe`](Self::subscribe).
+    pub fn consumer(&self, member: impl Into<MemberConfig>) -> Result<Consumer<T>, Error> {
+        let config = member.into();
+        let fetcher = self.join(&config, MemberKind::Pull)?.remove(0);
+        Ok(Consumer::new(fetcher, config.strategy.unwrap_or(self.inner.runtime().strategy)))
+    }
+
+    fn join(&self, config: &MemberConfig, kind: MemberKind) -> Result<Vec<Fetcher>, Error> {
+        config.validate()?;
+        self.topic.context.check_running()?;
+        let workers =
+            self.inner.membership.join(config.name.clone(), kind, config.partitions.clone())?;
+        // An `unsubscribe` may be waiting for a partition that has now moved to the new member.
+        self.inner.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
+        Ok(workers.into_iter().map(|worker| Fetcher::new(self.inner.clone(), worker)).collect())
+    }
+
+    fn spawn_one(
+        &self,
+        config: MemberConfig,
+        handler: impl Handler<T>,
+    ) -> Result<Subscription, Error> {
+        let mut handler = Some(handler);
+        self.spawn(config, MemberKind::Push, |_| handler.take().expect("there is one worker"))
+    }
+
+    /// Joins and starts a task for each worker. If that fails or panics halfway, dropping the other
+    /// fetchers stops the member.
+    fn spawn<H: Handler<T>>(
+        &self,
+        config: MemberConfig,
+        kind: MemberKind,
+        mut new_handler: impl FnMut(Option<u32>) -> H,
+    ) -> Result<Subscription, Error> {
+        let (group, runtime) = (&self.inner, self.inner.runtime());
+        let fetchers = self.join(&config, kind)?;
+        let member = fetchers[0].member().clone();
+        for fetcher in fetchers {
+            let partition = fetcher.partition();
+            let suffix = partition.map_or_else(|| config.name.clone(), |p| p.to_string());
+            let task = Task {
+                name: format!("{}-{}-{suffix}", group.name, group.topic.name),
+                payload_size: size_of::<T>(),
+                clock: runtime.clock.clone(),
+                strategy: config.strategy.unwrap_or(runtime.strategy),
+                job: Box::new(PushJob::new(fetcher, new_handler(partition), config.prefetch)),
+            };
+            let executor = config.executor.as_ref().unwrap_or(&runtime.executor);
+            executor.spawn(task).map_err(|error| Error::Spawn(error.into()))?;
+        }
+        Ok(Subscription { group: group.clone(), member })
+    }
+
+    /// Declares that this group publishes to `topic`, and returns the handle to do so with.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OutputCycle`] if stages could then wait for each other forever,
+    /// [`Error::InvalidConfig`] if `topic` has a single producer or belongs to another broker, and
+    /// [`Error::Closed`] if this group is deleted.
+    pub fn output<U: Send + Sync + 'static>(&self, topic: &Topic<U>) -> Result<Output<U>, Error> {
+        let (from, to) = (&self.topic, topic.state());
+        Error::require(
+            Arc::ptr_eq(&from.context, &to.context),
+            "output",
+            "the topic belongs to another broker",
+        )?;
+        let reason = format!("topic `{}` has a single producer", topic.name());
+        Error::require(!to.single_producer, "output", &reason)?;
+        if self.inner.deleted.is_cancelled() {
+            return Err(Error::Closed);
+        }
+        let stage = from.context.stages.add(Stage {
+            from: from.topic.log_id,
+            to: to.topic.log_id,
+            blocks: to.topic.logs[0].config().when_full != WhenFull::DropOldest,
+            group_deleted: self.inner.deleted.clone(),
+        });
+        let cycle =
+            || Error::OutputCycle { from: from.topic.name.to_string(), to: topic.name().into() };
+        Ok(Output::new(topic.clone(), stage.ok_or_else(cycle)?))
+    }
+
+    /// Moves the group in one partition, and returns the offset at which it continues.
+    ///
+    /// Deliveries in flight are fenced, though a running handler is not interrupted. Publishers
+    /// cannot overwrite the records that are being replayed. A replayed record that fails again
+    /// gets a second dead letter.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the topic or the group
+    /// lacks what `to` needs, [`Error::Store`], or [`Error::Closed`] if the group is deleted.
+    ///
+    /// # Examples
     ///
     /// ```
-    /// use ringlog::{Broker, GroupConfig, Run, TopicConfig, WaitPolicy};
+    /// use ringlog::{Broker, GroupConfig, StartAt, TopicConfig};
     ///
     /// let broker = Broker::new();
-    /// let topic = broker.create_topic("orders", TopicConfig::<u64>::new().partitions(4))?;
-    /// let group = topic.group("sums", GroupConfig::earliest())?;
-    /// group.member("sums-1").run(Run::ThreadPerLane).wait(WaitPolicy::Park).subscribe_with(|_partition| {
-    ///     let mut sum = 0; // one for each partition
-    ///     move |order| sum += **order
-    /// })?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// let events = broker.create_topic("events", TopicConfig::<char>::new())?;
+    /// events.publish_batch(&mut vec!['a', 'b', 'c'])?;
+    /// let audit = events.group("audit", GroupConfig::latest())?;
+    /// assert_eq!(audit.seek(0, StartAt::LastN(2))?, 1);
+    /// assert_eq!(audit.lag(), 2);
+    /// # Ok::<(), ringlog::Error>(())
     /// ```
-    pub fn member<'a>(&'a self, name: &'a str) -> NewMember<'a, T> {
-        NewMember::new(self, Some(name))
-    }
-
-    /// Moves the cursor of a partition and says where it landed, between the earliest offset retained and the end.
-    ///
-    /// Takes effect at once, whoever is at work: a handler finishes its record, whose acknowledgement is refused. What
-    /// lies between is counted as replayed or as skipped (or as expired, if it was too old); no hook is called for what was
-    /// lost there. Lock-free for publishers.
-    ///
-    /// # Errors
-    ///
-    /// No such partition, or the group was deleted, or its broker closed; see [`ControlError`].
-    pub fn seek(&self, partition: u32, to: SeekTo) -> Result<u64, ControlError> {
+    pub fn seek(&self, partition: u32, to: StartAt) -> Result<u64, Error> {
         self.inner.seek(partition, to)
     }
 
-    /// Moves every partition's cursor, as [`Group::seek`], to the same place; says where each landed.
+    /// [Seeks](Self::seek) in every partition, one after another.
+    ///
+    /// # Errors
+    ///
+    /// Stops at the first error. Earlier partitions stay at their new offsets.
+    pub fn replay(&self, from: StartAt) -> Result<(), Error> {
+        self.inner.partitions().try_for_each(|partition| self.seek(partition, from).map(drop))
+    }
+
+    /// Sets a partition's committed offset to `new` if it is `expected`, and returns whether it
+    /// was.
+    ///
+    /// This is a conditional [`seek`](Self::seek), except that the records that it passes count as
+    /// acknowledged.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::OffsetOutOfRange`] if `new` is not in the log,
+    /// [`Error::PartitionNotFound`], or [`Error::Closed`] if the group is deleted.
+    pub fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
+        self.inner.commit(partition, expected, new)
+    }
+
+    /// Stops delivering records. Members can still settle what they have, and a push handler
+    /// finishes its current call.
+    pub fn pause(&self) {
+        self.inner.set_paused(true);
+    }
+
+    /// Resumes delivery after [`pause`](Self::pause).
+    pub fn resume(&self) {
+        self.inner.set_paused(false);
+    }
+
+    /// Returns a copy of the dead-letter queue, oldest first.
+    pub fn dead_letters(&self) -> Vec<DeadLetter<T>> {
+        self.inner.dead_letters.snapshot().into_iter().map(AnyDeadLetter::downcast).collect()
+    }
+
+    /// Empties the dead-letter queue and returns its contents, oldest first.
+    pub fn take_dead_letters(&self) -> Vec<DeadLetter<T>> {
+        self.inner.dead_letters.take_all().into_iter().map(AnyDeadLetter::downcast).collect()
+    }
+
+    /// Calls `handler` once for each queued dead letter, on the calling thread, and returns the
+    /// number of calls that succeeded. Other groups see nothing.
+    ///
+    /// A dead letter is removed if the call succeeds. It is queued again, with the new error, if
+    /// the call fails or panics. Dead letters without a payload stay in the queue.
+    ///
+    /// # Examples
     ///
     /// ```
-    /// use ringlog::{Broker, GroupConfig, SeekTo, TopicConfig};
-    /// use std::time::Duration;
+    /// use ringlog::{Broker, Failure, GroupConfig, TopicConfig};
     ///
     /// let broker = Broker::new();
-    /// let topic = broker.create_topic("orders", TopicConfig::<u64>::new())?;
-    /// let audit = topic.group("audit", GroupConfig::earliest())?;
-    /// audit.subscribe("audit-1", |_| ())?;
-    /// topic.publish_batch(0..3)?;
-    /// broker.drain(Duration::from_secs(2))?;
+    /// let orders = broker.create_topic("orders", TopicConfig::<u32>::new())?;
+    /// let billing = orders.group("billing", GroupConfig::earliest())?;
+    /// orders.publish(7)?;
+    /// billing.consumer("worker")?.recv(1)?.nack(Failure::reject("unknown customer"))?;
     ///
-    /// audit.pause();
-    /// assert_eq!(audit.replay(SeekTo::Earliest)?, [0]);
-    /// assert_eq!(audit.lag(), 3);
-    /// audit.resume();
-    /// broker.drain(Duration::from_secs(2))?;
-    /// assert_eq!((audit.stats().acked(), audit.stats().replayed()), (6, 3));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// assert_eq!(billing.redrive(|order| Ok(println!("billing {order}"))), 1);
+    /// assert!(billing.dead_letters().is_empty());
+    /// # Ok::<(), ringlog::Error>(())
     /// ```
+    pub fn redrive(&self, mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>) -> usize {
+        let queue = &self.inner.dead_letters;
+        let mut succeeded = 0;
+        for mut dead_letter in (0..queue.counts().0).map_while(|_| queue.pop()) {
+            let AnyDeadLetter { payload, details } = &mut dead_letter;
+            if let Some(value) = payload.as_deref().and_then(|payload| payload.downcast_ref()) {
+                let attempt = details.attempts.saturating_add(1);
+                let (position, timestamp) = (details.position, details.timestamp);
+                let record = Record { value, topic: &details.topic, position, attempt, timestamp };
+                let Err(failure) = push::call(|| handler(record)) else {
+                    succeeded += 1;
+                    continue;
+                };
+                let (kind, error) = failure.into_parts();
+                (details.kind, details.error, details.attempts) = (kind, error.into(), attempt);
+                details.failed_at = self.inner.runtime().clock.now();
+            }
+            drop(queue.push(dead_letter));
+        }
+        succeeded
+    }
+
+    /// Writes the committed offsets to the group's
+    /// [offset store](crate::GroupConfig::offset_store). It does nothing if there is none.
     ///
     /// # Errors
     ///
-    /// The group was deleted, or its broker closed; see [`ControlError`].
-    pub fn replay(&self, from: SeekTo) -> Result<Vec<u64>, ControlError> {
-        (0..).take(self.inner.stats().lanes.len()).map(|partition| self.seek(partition, from)).collect()
+    /// Returns [`Error::Store`] at the first write that fails.
+    pub fn save_offsets(&self) -> Result<(), Error> {
+        self.inner.save_offsets()
     }
 
-    /// Pauses the group. Does not wait for the records in hand: of those that a lane has taken it hands over at most one
-    /// more, which says that it [ends a batch](crate::Record::ends_batch).
-    pub fn pause(&self) {
-        self.inner.pause();
-    }
-
-    /// Takes [`Group::pause`] back; partitions that were paused on their own stay so.
-    pub fn resume(&self) {
-        self.inner.resume();
-    }
-
-    /// Pauses one partition.
+    /// Returns the state of one record in this group.
     ///
     /// # Errors
     ///
-    /// No such partition.
-    pub fn pause_partition(&self, partition: u32) -> Result<(), ControlError> {
-        self.inner.pause_partition(partition)
+    /// Returns [`Error::PartitionNotFound`], or [`Error::OffsetOutOfRange`] if nothing has been
+    /// published at `position`.
+    pub fn delivery_state(&self, position: Position) -> Result<DeliveryState, Error> {
+        self.inner.delivery_state(position)
     }
 
-    /// Takes [`Group::pause_partition`] back.
-    ///
-    /// # Errors
-    ///
-    /// No such partition.
-    pub fn resume_partition(&self, partition: u32) -> Result<(), ControlError> {
-        self.inner.resume_partition(partition)
-    }
-
-    /// The records that are not done, over all partitions: what is in hand, and what is retained from the cursor on. A hint
-    /// while anybody is at work.
+    /// Returns the number of records after the committed offsets, summed over all partitions.
     pub fn lag(&self) -> u64 {
-        self.inner.lag()
+        self.inner.partitions().map(|partition| self.inner.partition_stats(partition).lag).sum()
     }
 
-    /// The records of one partition that are not done.
-    ///
-    /// # Errors
-    ///
-    /// No such partition.
-    pub fn lag_of(&self, partition: u32) -> Result<u64, ControlError> {
-        self.inner.lag_of(partition)
-    }
-
-    /// The group in figures; exact while nobody is at work.
+    /// Returns the group's counters, members and progress in each partition.
     pub fn stats(&self) -> GroupStats {
         self.inner.stats()
     }
 
-    /// One partition of the group in figures.
+    /// Deletes the group, so that it no longer applies backpressure, and returns its final stats.
     ///
-    /// # Errors
-    ///
-    /// No such partition.
-    pub fn stats_of(&self, partition: u32) -> Result<LaneStats, ControlError> {
-        self.inner.stats_of(partition)
-    }
-
-    /// Deletes the group: its members leave without being waited for, its cursors hold nobody back any more, what its
-    /// handlers still have in hand is not acknowledged, and its name is free. Whether this call did it.
-    ///
-    /// Its offsets are saved, if it has a store for them, before its name is free and once more when its cursors stand still;
-    /// if another thread is saving at the time, it is left to that one and not waited for. So a group of the same name that is
-    /// made at once may begin a little before where this one ended, and be handed some records again.
-    pub fn delete(&self) -> bool {
-        let _reported = self.inner.save_behind();
-        let removed = self.siblings.remove(&self.inner);
-        self.inner.delete();
-        removed
+    /// Deliveries in flight are fenced, consumers get
+    /// [`RecvError::Closed`](crate::RecvError::Closed), and push members stop after their current
+    /// call. This does not wait for them. The stats and the dead letters stay readable through
+    /// existing handles.
+    pub fn delete(&self) -> GroupStats {
+        self.topic.delete_group(&self.inner);
+        self.stats()
     }
 }
 
 impl<T> Clone for Group<T> {
     fn clone(&self) -> Self {
-        Self { inner: self.inner.clone(), siblings: self.siblings.clone(), life: self.life.clone() }
+        Self { topic: self.topic.clone(), inner: self.inner.clone(), payload: PhantomData }
     }
 }
 
 impl<T> fmt::Debug for Group<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.inner.fmt(f)
+        f.debug_struct("Group")
+            .field("topic", &self.inner.topic.name)
+            .field("name", &self.inner.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A handle to a push member.
+///
+/// Dropping the handle detaches it, as with a thread's `JoinHandle`: the member runs until its
+/// group is deleted or the broker closes.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let events = broker.create_topic("events", TopicConfig::<u32>::new())?;
+/// let subscription = events.subscribe(|event| Ok(println!("{event}")))?;
+/// events.publish(1)?;
+///
+/// subscription.unsubscribe(Duration::from_secs(60))?;
+/// assert_eq!(subscription.stats().counters.acked, 1);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct Subscription {
+    group: Arc<group::Group>,
+    member: Arc<Member>,
+}
+
+impl Subscription {
+    /// Returns the member's name.
+    pub fn name(&self) -> &str {
+        &self.member.name
+    }
+
+    /// Returns the stats of the member's group.
+    pub fn stats(&self) -> GroupStats {
+        self.group.stats()
+    }
+
+    /// Returns a copy of the group's dead letters, oldest first, also after the member has stopped.
+    /// Their payloads can be downcast to the topic's type.
+    pub fn dead_letters(&self) -> Vec<DeadLetter<dyn Any + Send + Sync>> {
+        self.group.dead_letters.snapshot().into()
+    }
+
+    /// Waits until the member has settled the records published to its partitions so far, and then
+    /// [stops](Self::stop) it. Called from the member's own handler, it only stops it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if that takes longer than `timeout`. The member stops anyway,
+    /// after its current call.
+    pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
+        let (group, wait) = (&self.group, self.group.runtime().wait(timeout));
+        let ends: Vec<_> = group.topic.logs.iter().map(|log| log.ring().end()).collect();
+        let drained = self.is_current()
+            || (0..).zip(ends).all(|(partition, end)| {
+                let owner = || group.membership.owner(partition);
+                let moved = || owner().is_none_or(|owner| owner.id != self.member.id);
+                group.wait_committed(partition, end, &wait, moved).is_ok()
+            });
+        if self.stop_and_wait(wait) && drained { Ok(()) } else { Err(Error::TimedOut) }
+    }
+
+    /// Stops the member, and blocks until its current handler call has returned and the handler is
+    /// dropped. Called from a handler of the same broker, it does not block.
+    ///
+    /// Records that the member has not settled stay in the group for other members.
+    pub fn stop(&self) {
+        // Two handlers that stop each other would wait forever.
+        let in_handler = current_member(self.group.runtime()).is_some();
+        let timeout = if in_handler { Duration::ZERO } else { Duration::MAX };
+        self.stop_and_wait(self.group.runtime().wait(timeout));
+    }
+
+    fn is_current(&self) -> bool {
+        current_member(self.group.runtime())
+            .is_some_and(|current| Arc::ptr_eq(&current, &self.member))
+    }
+
+    fn stop_and_wait(&self, wait: Wait<'_>) -> bool {
+        self.group.stop_member(&self.member);
+        self.is_current() || wait.until_cancelled(&self.member.finished)
+    }
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription")
+            .field("group", &self.group.name)
+            .field("name", &self.member.name)
+            .finish_non_exhaustive()
     }
 }

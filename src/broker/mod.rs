@@ -1,67 +1,348 @@
-//! Layer 4: topics, routing, the registry, and how a broker drains and closes.
-#![forbid(unsafe_code)]
+//! The broker, its registry of topics, and the public handles.
 
-mod account;
-mod assign;
-mod auto;
-mod batch;
-mod cancel;
 mod close;
-mod committed;
-mod config;
-mod consumer;
-mod core;
-mod describe;
-mod error;
-mod global;
-mod group;
-mod groups;
-mod handle;
-mod key;
-mod lag;
-mod last;
-mod leave;
-mod leftover;
-mod letters;
-mod life;
-mod member;
-mod message;
-mod names;
-mod offsets;
-mod partitioner;
-mod planned;
-mod preset;
-mod producer;
-mod redrive;
-mod registry;
-mod route;
-mod select;
-mod sight;
-mod subscription;
-mod timer;
-mod topic;
-mod way;
-mod why;
+pub(crate) mod config;
+mod context;
+pub(crate) mod group;
+pub(crate) mod presets;
+mod publish;
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests;
+pub(crate) mod topic;
+mod topic_state;
 
-pub use self::account::{Account, Behind, DrainError};
-pub use self::committed::WaitError;
-pub use self::config::{BrokerConfig, CAPACITY_MAX, PARTITIONS_MAX, TopicConfig};
-pub use self::core::Published;
-pub use self::describe::{BrokerDescription, GroupDescription, TopicDescription};
-pub use self::error::{BatchError, CreateError, Full, Limiting, LookupError, PublishError, Share};
-pub use self::group::Group;
-pub use self::handle::Broker;
-pub use self::key::Key;
-pub use self::last::{Last, LastError, LastValue, LastValues, LastValuesIter};
-pub use self::leave::{LeaveError, Member};
-pub use self::life::BrokerState;
-pub use self::member::NewMember;
-pub use self::message::{Bytes, Message, NewMessage, ORIGIN_HEADER};
-pub use self::partitioner::{Crc32, JavaString, Partitioner, Sticky};
-pub use self::producer::Producer;
-pub use self::redrive::{RedriveError, Republished};
-pub use self::select::Select;
-pub use self::sight::{PartitionStats, Stall, StalledBy};
-pub use self::subscription::{Subscription, SubscriptionError};
-pub use self::topic::{PublishCounts, Topic};
-pub use self::why::WhyFull;
+use std::any::{Any, type_name};
+use std::fmt;
+use std::sync::{Arc, OnceLock, PoisonError};
+use std::time::Duration;
+
+use rpds::RedBlackTreeMapSync;
+
+use crate::driver::push::current_member;
+use crate::executor::Runtime;
+use crate::group::TopicLogs;
+use crate::log::Log;
+use crate::ring::SlotLayout;
+use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
+use crate::types::error::Error;
+use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
+use crate::wait::CancellationToken;
+use config::{BrokerConfig, TopicConfig, validate_name};
+use context::{Context, StageGraph};
+use publish::Router;
+use topic::{Producer, Topic};
+use topic_state::TopicState;
+
+static GLOBAL: std::sync::Mutex<Option<Broker>> = std::sync::Mutex::new(None);
+
+/// A set of named topics that close together.
+///
+/// Clones refer to the same broker. Dropping the last clone closes the broker as
+/// [`close`](Self::close) does, except that it does not wait for pull consumers. Topic and group
+/// handles do not keep the broker open.
+///
+/// A broker does not survive `fork`: the child process must not use or drop an inherited one.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// broker.create_topic("greetings", TopicConfig::<String>::new())?;
+///
+/// let greetings = broker.topic::<String>("greetings")?;
+/// greetings.subscribe(|greeting| Ok(println!("{}", greeting.value())))?;
+/// greetings.publish("hello".into())?;
+/// assert!(broker.close().is_drained());
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct Broker(Arc<Inner>);
+
+struct Inner {
+    context: Arc<Context>,
+    topics: ArcCell<Registry>,
+    log_ids: Mutex<fastrand::Rng>,
+    close_timeout: Duration,
+    report: OnceLock<CloseReport>,
+    /// Cancelled when `report` is set.
+    stopped: CancellationToken,
+}
+
+#[derive(Clone, Default)]
+struct Registry {
+    by_name: RedBlackTreeMapSync<Arc<str>, Entry>,
+    /// Set by the first call to close. No topic is added afterwards.
+    closed: bool,
+}
+
+#[derive(Clone)]
+struct Entry {
+    state: Arc<TopicState>,
+    /// A `Topic<T>`.
+    handle: Arc<dyn Any + Send + Sync>,
+    payload_type: &'static str,
+}
+
+impl Broker {
+    /// Creates a broker with the default settings. It starts no thread.
+    pub fn new() -> Self {
+        Self::with_config(BrokerConfig::new())
+    }
+
+    /// Creates a broker with the given settings.
+    pub fn with_config(config: BrokerConfig) -> Self {
+        let BrokerConfig { clock, executor, seed, ids, strategy, close_timeout } = config;
+        let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
+        let runtime = Arc::new(Runtime::new(clock, executor, strategy, rng.u64(..)));
+        let (closing, stages) = (CancellationToken::new(), StageGraph::default());
+        Self(Arc::new(Inner {
+            context: Arc::new(Context { runtime, ids, closing, stages }),
+            topics: ArcCell::default(),
+            log_ids: Mutex::new(rng),
+            close_timeout,
+            report: OnceLock::new(),
+            stopped: CancellationToken::new(),
+        }))
+    }
+
+    /// Returns the process-wide broker, creating it with the default settings on first use.
+    ///
+    /// It is never dropped, so call [`close`](Self::close) before the process exits.
+    pub fn global() -> Self {
+        GLOBAL.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(Self::new).clone()
+    }
+
+    /// Closes the process-wide broker, if there is one, and returns its report. The next call to
+    /// [`global`](Self::global) creates a new one.
+    pub fn reset_global() -> Option<CloseReport> {
+        let broker = GLOBAL.lock().unwrap_or_else(PoisonError::into_inner).take();
+        broker.map(|broker| broker.close())
+    }
+
+    /// Creates a topic to which any number of threads can publish.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TopicExists`] if the name is taken, [`Error::InvalidConfig`] for an empty
+    /// name or a bad setting, and [`Error::Closed`] if the broker is closing.
+    ///
+    /// # Payload types
+    ///
+    /// Any thread may drop a payload, so its type must be `Send`:
+    ///
+    /// ```compile_fail,E0277
+    /// # use ringlog::{Broker, TopicConfig};
+    /// Broker::new().create_topic("guards", TopicConfig::<std::sync::MutexGuard<u8>>::new());
+    /// ```
+    ///
+    /// Several groups may borrow a payload at once, so its type must be `Sync`:
+    ///
+    /// ```compile_fail,E0277
+    /// # use ringlog::{Broker, TopicConfig};
+    /// Broker::new().create_topic("cells", TopicConfig::<std::cell::Cell<u8>>::new());
+    /// ```
+    pub fn create_topic<T: Send + Sync + 'static>(
+        &self,
+        name: &str,
+        config: TopicConfig<T>,
+    ) -> Result<Topic<T>, Error> {
+        self.create(name, config, None)
+    }
+
+    /// Creates a topic to which only the returned [`Producer`] can publish.
+    ///
+    /// This allocates the topic's memory and registers for `membarrier` (see
+    /// [`TopicConfig::without_membarrier`]), so that the first publish does neither. If a seccomp
+    /// filter denies `membarrier` after that, creating a group, seeking, closing and waiting for
+    /// records panic.
+    ///
+    /// # Errors
+    ///
+    /// See [`create_topic`](Self::create_topic).
+    pub fn create_single_producer<T: Send + Sync + 'static>(
+        &self,
+        name: &str,
+        config: TopicConfig<T>,
+    ) -> Result<(Topic<T>, Producer<T>), Error> {
+        let barrier = AsymmetricBarrier::new(config.membarrier);
+        let topic = self.create(name, config, Some(barrier))?;
+        Ok((topic.clone(), Producer::new(topic)))
+    }
+
+    fn create<T: Send + Sync + 'static>(
+        &self,
+        name: &str,
+        config: TopicConfig<T>,
+        single_producer: Option<AsymmetricBarrier>,
+    ) -> Result<Topic<T>, Error> {
+        validate_name("topic name", name)?;
+        config.validate()?;
+        let context = &self.0.context;
+        let new_log = |_| {
+            let clock = context.runtime.clock.clone();
+            Log::new(config.log, SlotLayout::of::<T>(), single_producer, clock).map(Arc::new)
+        };
+        let logs = (0..config.partitions).map(new_log).collect::<Result<_, _>>()?;
+        let logs = TopicLogs { name: name.into(), log_id: self.0.log_ids.lock().u64(..), logs };
+        let state = Arc::new(TopicState::new(context.clone(), logs, single_producer.is_some()));
+        let partitioner = config.partitioner_or_default();
+        let router = Router { partitions: config.partitions, key: config.key, partitioner };
+        let topic = Topic::new(state.clone(), router);
+        let handle = Arc::new(topic.clone());
+        self.0.register(Entry { state, handle, payload_type: type_name::<T>() })?;
+        Ok(topic)
+    }
+
+    /// Returns an existing topic. This takes no lock, and also works after the broker has closed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TopicNotFound`], or [`Error::WrongType`] if its payload type is not `T`.
+    pub fn topic<T: Send + Sync + 'static>(&self, name: &str) -> Result<Topic<T>, Error> {
+        self.0.topics.read(|registry| {
+            let entry =
+                registry.by_name.get(name).ok_or_else(|| Error::TopicNotFound(name.into()))?;
+            entry.handle.downcast_ref().cloned().ok_or_else(|| Error::WrongType {
+                topic: name.into(),
+                actual: entry.payload_type,
+                requested: type_name::<T>(),
+            })
+        })
+    }
+
+    /// Deletes a topic and [its groups](crate::Group::delete) without waiting for delivery. Later
+    /// publishes through existing handles fail with `Closed`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TopicNotFound`] if there is no such topic.
+    pub fn delete_topic(&self, name: &str) -> Result<(), Error> {
+        let removed = self.0.topics.update(|registry| {
+            let new = Registry { by_name: registry.by_name.remove(name), ..*registry };
+            (new, registry.by_name.get(name).map(|entry| entry.state.clone()))
+        });
+        let state = removed.ok_or_else(|| Error::TopicNotFound(name.into()))?;
+        state.seal();
+        state.groups().iter().for_each(|group| state.delete_group(group));
+        Ok(())
+    }
+
+    /// Blocks until every group has settled every record, including those that stages publish in
+    /// the meantime. Returns `false` if `timeout` passes first.
+    ///
+    /// Publishers are not stopped. A group that has records and is paused or has no members keeps
+    /// this waiting.
+    #[must_use = "the broker may not have drained"]
+    pub fn drain(&self, timeout: Duration) -> bool {
+        close::drain(&self.0.topics(), &self.0.context.runtime.wait(timeout), |_, _| false)
+    }
+
+    /// Closes the broker, blocking for up to the [configured timeout](BrokerConfig::close_timeout)
+    /// (2 seconds by default); see [`close_timeout`](Self::close_timeout).
+    pub fn close(&self) -> CloseReport {
+        self.close_timeout(self.0.close_timeout)
+    }
+
+    /// Stops accepting records, delivers those already accepted, and stops all push members.
+    ///
+    /// 1. Publishes fail with `Closed`, except from a push handler or a dead-letter hook, or
+    ///    through an [`Output`](crate::Output).
+    /// 2. The call waits until the members have settled all records of their partitions, for at
+    ///    most `timeout` on the broker's clock.
+    /// 3. All publishes fail, push members stop, and offsets are saved. Offset stores get at least
+    ///    100 ms, even if the timeout has passed.
+    ///
+    /// Pull consumers can still read their backlog afterwards, and then get
+    /// [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused, so resume it
+    /// first.
+    ///
+    /// A later call waits up to `timeout` for the first one and returns its report. If the first
+    /// call has not finished by then, the report contains only the current stats.
+    pub fn close_timeout(&self, timeout: Duration) -> CloseReport {
+        self.0.close(timeout, true).unwrap_or_else(|| {
+            let runtime = &self.0.context.runtime;
+            // The first call may be waiting for the handler that makes this one.
+            if current_member(runtime).is_none() {
+                runtime.wait(timeout).until_cancelled(&self.0.stopped);
+            }
+            self.0.report.get().cloned().unwrap_or_else(|| {
+                let groups = self.stats().topics.into_iter().flat_map(|topic| topic.groups);
+                CloseReport { groups: groups.collect(), ..CloseReport::default() }
+            })
+        })
+    }
+
+    /// Returns the broker's lifecycle state.
+    pub fn state(&self) -> BrokerState {
+        match (self.0.stopped.is_cancelled(), self.0.context.closing.is_cancelled()) {
+            (true, _) => BrokerState::Stopped,
+            (false, true) => BrokerState::Draining,
+            (false, false) => BrokerState::Running,
+        }
+    }
+
+    /// Returns the stats of all topics and groups.
+    pub fn stats(&self) -> BrokerStats {
+        let topics = self.0.topics().iter().map(|topic| topic.stats()).collect();
+        BrokerStats { state: self.state(), topics }
+    }
+}
+
+impl Inner {
+    fn topics(&self) -> Vec<Arc<TopicState>> {
+        self.topics.read(|registry| registry.by_name.values().map(|e| e.state.clone()).collect())
+    }
+
+    fn register(&self, entry: Entry) -> Result<(), Error> {
+        let name = &entry.state.topic.name;
+        self.topics.update(|registry| {
+            if registry.closed {
+                (registry.clone(), Err(Error::Closed))
+            } else if registry.by_name.contains_key(name) {
+                (registry.clone(), Err(Error::TopicExists(name.to_string())))
+            } else {
+                let by_name = registry.by_name.insert(name.clone(), entry.clone());
+                (Registry { by_name, closed: false }, Ok(()))
+            }
+        })
+    }
+
+    /// Closes the broker, or returns `None` if another call has begun to.
+    fn close(&self, timeout: Duration, wait_for_consumers: bool) -> Option<CloseReport> {
+        if self.topics.update(|old| (Registry { closed: true, ..old.clone() }, old.closed)) {
+            return None;
+        }
+        self.context.closing.cancel();
+        let report = close::close(&self.context, &self.topics(), timeout, wait_for_consumers);
+        self.report.get_or_init(|| report.clone());
+        self.stopped.cancel();
+        Some(report)
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.close(self.close_timeout, false);
+    }
+}
+
+/// Returns a number that differs between processes, from the seed that `HashMap` gets from the
+/// operating system.
+fn random_seed() -> u64 {
+    use std::hash::BuildHasher;
+    std::hash::RandomState::new().hash_one(())
+}
+
+impl Default for Broker {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl fmt::Debug for Broker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Broker").field("state", &self.state()).finish_non_exhaustive()
+    }
+}

@@ -1,292 +1,452 @@
-//! The handle of a topic: publish to it, ask it, make groups on it.
-#![forbid(unsafe_code)]
+//! The handles that publish to a topic.
 
-use super::batch::{self, Spoilt};
-use super::cancel::Patience;
-use super::core::{self, Core, Published, ctl};
-use super::error::{BatchError, PublishError, Share};
-use super::way::Way;
-use crate::log::Log;
-use crate::sync::Arc;
-use crate::time::Deadline;
-use crate::wait::Canceller;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
-/// A topic of records of type `T`: a handle, cheap to clone, that keeps nothing but the topic alive.
-///
-/// Publishing through it looks up no name, takes no lock and allocates nothing. Records of one partition are delivered
-/// to each group in the order of their offsets; across partitions no order is promised. All that a thread did before a
-/// publish is visible to whoever receives the record.
-///
-/// A handle stays valid after its topic was deleted or its broker closed; it then refuses to publish and says why.
-pub struct Topic<T>(pub(crate) Arc<Core<T>>, Option<Way<T>>);
+use super::context::Stage;
+use super::publish::{MultiWriter, Publisher, Router, Writer};
+use super::topic_state::TopicState;
+use crate::log::Log;
+use crate::ring::{SingleWriter, Values};
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::dead_letter::DeadLetter;
+use crate::types::error::{Error, PublishError};
+use crate::types::message::Message;
+use crate::types::stats::TopicStats;
+use crate::wait::CancellationToken;
 
-/// How publishes to a topic fared. Each only grows; read one after the other.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct PublishCounts {
-    /// Publishes that found no room and waited.
-    pub blocked: u64,
-    /// Publishes that found no room and gave up, at once or after a wait.
-    pub rejected: u64,
-    /// The largest of the partitions' [largest backlogs](crate::PartitionStats::largest_backlog); `None` unless the topic
-    /// [measures](crate::TopicConfig::measure_backlog) them.
-    pub largest_backlog: Option<u64>,
+/// A named log of records of type `T`, divided into partitions.
+///
+/// Any number of threads can publish through clones of a topic or through a shared reference. While
+/// a partition has capacity, a publish takes no lock and waits for no other thread.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let events = broker.create_topic("events", TopicConfig::<u32>::new())?;
+/// let audit = events.group("audit", GroupConfig::earliest())?;
+///
+/// std::thread::scope(|scope| {
+///     for id in 0..4 {
+///         let events = &events;
+///         scope.spawn(move || events.publish(id).unwrap());
+///     }
+/// });
+/// assert_eq!(audit.lag(), 4);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Topic<T> {
+    publisher: Publisher,
+    router: Router<T>,
 }
 
 impl<T: Send + Sync + 'static> Topic<T> {
-    pub(super) fn of(core: Arc<Core<T>>) -> Self {
-        let way = Way::of(&core);
-        Self(core, way)
+    pub(super) fn new(state: Arc<TopicState>, router: Router<T>) -> Self {
+        Self { publisher: Publisher::new(state), router }
     }
 
-    /// Its partitions, for a publish.
-    #[inline(always)]
-    fn approach(&self) -> &[Arc<Log<T>>] {
-        match &self.1 {
-            Some(way) => way.fetch(&self.0),
-            None => &self.0.logs,
-        }
+    pub(super) fn state(&self) -> &Arc<TopicState> {
+        &self.publisher.state
     }
 
-    /// The name it was created under.
+    /// Returns the topic's name.
     pub fn name(&self) -> &str {
-        &self.0.name
+        &self.state().topic.name
     }
 
-    /// Stores `value` in the partition of its key (or of the next turn), waiting for room as long as the topic allows.
-    ///
-    /// Lock-free while there is room: some producer always gets on, and a producer that is preempted in the middle
-    /// delays only the visibility of what follows it in that partition. Blocks up to
-    /// [`TopicConfig::block`](crate::TopicConfig::block) when the slowest group leaves no room, and never where the topic
-    /// [drops its oldest](crate::TopicConfig::drop_oldest). A waiting publish has claimed nothing.
-    ///
-    /// # Errors
-    ///
-    /// The value comes back in every one: no room in time, broker closed, topic deleted, would deadlock, no such
-    /// partition (by the partitioner), topic with an exclusive producer, out of memory; see [`PublishError`].
-    ///
-    /// # Panics
-    ///
-    /// Where the topic's key extractor or partitioner does, if they are asked; nothing is stored then.
-    ///
-    /// ```
-    /// use ringlog::{Broker, Position, TopicConfig};
-    ///
-    /// let broker = Broker::new();
-    /// let words = broker.create_topic("words", TopicConfig::new().partitions(2).key(|word: &String| word))?;
-    /// let at = words.publish("alice".to_string())?;
-    /// assert_eq!(at.position, Position { partition: 1, offset: 0 });
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    #[inline(always)]
-    pub fn publish(&self, value: T) -> Result<Published, PublishError<T>> {
-        self.0.append(self.approach(), |value| self.0.route(value), value, |core| core.block)
-    }
-
-    /// Like [`Topic::publish`], but never waits.
-    #[inline(always)]
-    pub fn try_publish(&self, value: T) -> Result<Published, PublishError<T>> {
-        self.0.append(self.approach(), |value| self.0.route(value), value, |_| Some(Duration::ZERO))
-    }
-
-    /// Like [`Topic::try_publish`], but wakes nobody, so that the call makes no system call: for real-time threads.
-    ///
-    /// Members that are awake see the record as soon as ever; one that sleeps sees it with the next ordinary publish to
-    /// the partition, with [`Topic::wake`], or when it looks of its own accord, after ten seconds at the latest. With
-    /// [`TopicConfig::prefault`](crate::TopicConfig::prefault) no memory is touched for the first time either, unless
-    /// readers that stay behind make the partition larger.
-    ///
-    /// One thing can make it wait all the same: a partition that another thread has had to itself so far. It is then
-    /// taken over behind a system call, at most four times in its life. A [`Producer`](crate::Producer) never meets that.
-    ///
-    /// # Errors
-    ///
-    /// As [`Topic::try_publish`].
-    ///
-    /// ```
-    /// let broker = ringlog::Broker::new();
-    /// let samples = broker.create_topic("samples", ringlog::TopicConfig::<f32>::new())?;
-    /// samples.publish_quietly(0.25)?; // in the audio callback
-    /// samples.wake(); // now and then, elsewhere
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn publish_quietly(&self, value: T) -> Result<Published, PublishError<T>> {
-        let core = &*self.0;
-        if core.exclusive {
-            return Err(core.refuse(value));
-        }
-        let at = core.route(&value);
-        core.append_now(at, value, |from| Some(core.logs.get(at as usize)?.offer_quietly(from)))
-    }
-
-    /// Wakes the members that sleep, whoever they wait for: the other half of [`Topic::publish_quietly`].
-    pub fn wake(&self) {
-        self.0.logs.iter().for_each(|log| log.not_empty().notify());
-    }
-
-    /// Like [`Topic::publish`], but waits for room no longer than `limit` by the broker's clock, nor than the topic
-    /// allows.
-    #[inline]
-    pub fn publish_within(&self, value: T, limit: Duration) -> Result<Published, PublishError<T>> {
-        self.0.append(self.approach(), |value| self.0.route(value), value, |core| Some(core.no_longer_than(limit)))
-    }
-
-    /// Like [`Topic::publish`], to a partition of the caller's choice; nothing is routed.
-    #[inline]
-    pub fn publish_to(&self, partition: u32, value: T) -> Result<Published, PublishError<T>> {
-        self.0.append(self.approach(), |_| partition, value, |core| core.block)
-    }
-
-    /// Stores many values: routed first, then one claim for each partition's share, in order of the partitions.
-    ///
-    /// Each share is stored whole or not at all, contiguous and in the order of `values`. One wait, as long as the topic
-    /// allows, serves all shares. Allocates the buffers for the shares, once per call.
-    ///
-    /// # Errors
-    ///
-    /// [`BatchError::Stopped`] at the first partition that refuses its share: it says what was stored before and gives
-    /// all the rest back. [`BatchError::TooLarge`] if a share is larger than its partition, which stores nothing; a
-    /// source without a known size, or whose size no memory has room for, is then not read further (pass `&mut source` to
-    /// go on with it).
-    ///
-    /// # Panics
-    ///
-    /// Where the source, the key extractor or the partitioner does; nothing is stored then.
-    ///
-    /// ```
-    /// use ringlog::{Broker, TopicConfig};
-    ///
-    /// let broker = Broker::new();
-    /// let numbers = broker.create_topic("numbers", TopicConfig::new().partitions(2))?;
-    /// let stored = numbers.publish_batch(0..10)?;
-    /// assert_eq!((stored[0].partition, stored[0].offsets.clone()), (0, 0..5));
-    /// assert_eq!((stored[1].partition, stored[1].offsets.clone()), (1, 0..5));
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn publish_batch(&self, values: impl IntoIterator<Item = T>) -> Result<Vec<Share>, BatchError<T>> {
-        self.store_batch(values, Patience::of(self.0.block))
-    }
-
-    pub(super) fn store_batch(
-        &self,
-        values: impl IntoIterator<Item = T>,
-        patience: Patience<'_>,
-    ) -> Result<Vec<Share>, BatchError<T>> {
-        let core = &*self.0;
-        let capacity = core.capacity();
-        let shares = batch::shares(core.partitions.get());
-        let shares = batch::gather(values.into_iter(), shares, capacity, |value| core.route(value))
-            .map_err(|spoilt| core.spoilt(spoilt))?;
-        let (mut deadline, mut last) = (None, core.last.prepare(&shares));
-        batch::store(Vec::with_capacity(shares.len()), shares, |partition, share, stored| {
-            if !core.life.admits() || core.exclusive {
-                return Err(core.refuse(()));
-            }
-            let deadline = *deadline.get_or_insert_with(|| core.life.within(patience.block));
-            core.append_share(partition, share, deadline, patience.cancel, |share| {
-                last.stored(&share);
-                stored.push(share);
-            })
-        })
-    }
-
-    /// The partition that [`Topic::publish`] would choose, without publishing. For a value without a key this is a
-    /// hint: another producer may take the turn.
-    pub fn partition_for(&self, value: &T) -> u32 {
-        self.0.router.route(value, || self.0.turns.peek())
-    }
-
-    /// The number of partitions.
+    /// Returns the number of partitions.
     pub fn partitions(&self) -> u32 {
-        self.0.partitions.get()
+        self.router.partitions
     }
 
-    /// The records that each partition holds at most.
-    pub fn capacity(&self) -> usize {
-        self.0.capacity()
+    /// Returns a random number that distinguishes this topic from earlier ones of the same name,
+    /// whose offsets refer to other records.
+    pub fn log_id(&self) -> u64 {
+        self.state().topic.log_id
     }
 
-    /// The earliest offset of a partition that a new group may start at; `None` if there is no such partition. It only
-    /// rises, and may have risen already.
-    pub fn earliest(&self, partition: u32) -> Option<u64> {
-        self.0.log(partition).map(|log| log.earliest().get())
+    /// Returns a handle whose publishes fail with [`PublishError::Cancelled`] instead of waiting,
+    /// once `token` is cancelled.
+    #[must_use]
+    pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
+        self.publisher.token = Some(token);
+        self
     }
 
-    /// The offset that the next record of a partition gets; `None` if there is no such partition. It only rises, and
-    /// may have risen already.
-    pub fn end(&self, partition: u32) -> Option<u64> {
-        self.0.log(partition).map(|log| log.end().get())
+    /// Publishes a record and returns its position.
+    ///
+    /// If the partition is full, this waits for as long as [`TopicConfig::block`] allows. A publish
+    /// may drop the value of the old record whose slot it reuses.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PublishError::Full`] if the partition stays full, and [`PublishError::Closed`] if
+    /// the broker is closing or the topic is deleted. The other [`PublishError`]s arise only with a
+    /// cancellation token, a custom partitioner or a single-producer topic. Every error contains
+    /// the value.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    ///
+    /// [`TopicConfig::block`]: crate::TopicConfig::block
+    #[inline]
+    pub fn publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::MAX)
     }
 
-    /// How many records of a partition are retained: a hint, as producers may be at work; `None` if there is no such
-    /// partition.
-    pub fn len(&self, partition: u32) -> Option<u64> {
-        self.0.log(partition).map(|log| log.len())
+    /// Publishes a record without waiting; see [`publish`](Self::publish).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, PublishError, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new().capacity(1))?;
+    /// jobs.group("idle", GroupConfig::earliest())?;
+    /// jobs.try_publish(1)?;
+    /// assert!(matches!(jobs.try_publish(2), Err(PublishError::Full { value: 2, .. })));
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[inline]
+    pub fn try_publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::ZERO)
     }
 
-    /// Whether the topic takes no more records: it was deleted, or its broker is closed.
-    pub fn is_closed(&self) -> bool {
-        self.0.logs.iter().all(|log| log.is_closed())
+    /// Publishes a record, waiting for at most `timeout` on the broker's clock and no longer than
+    /// the topic allows; see [`publish`](Self::publish).
+    #[inline(always)]
+    pub fn publish_timeout(
+        &self,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        let (partition, value) = self.router.route_owned(value);
+        self.publisher.publish(&mut MultiWriter, partition, value, timeout)
+    }
+
+    /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).
+    #[inline]
+    pub fn publish_to(&self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
+        self.publisher.publish(&mut MultiWriter, partition, value, Duration::MAX)
+    }
+
+    /// Publishes the values in order, and removes them from the vector.
+    ///
+    /// The batch is not atomic: records of other publishers can come between its records, and it
+    /// can be larger than the capacity. Each time that a partition is full, this waits as
+    /// [`publish`](Self::publish) does. On a topic with one partition it is several times as fast
+    /// as publishing one by one.
+    ///
+    /// # Errors
+    ///
+    /// After an error or a panic, the values that were not published are still in the vector.
+    #[inline]
+    pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        self.publisher.publish_batch(&mut MultiWriter, &self.router, values)
+    }
+
+    /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic
+    /// has several and the value is not routed by a key.
+    pub fn partition_for(&self, value: &T) -> Option<u32> {
+        self.router.by_key(value)
+    }
+
+    /// Publishes the payloads of dead letters as new records, and removes those dead letters from
+    /// the vector. Dead letters without a payload stay in it.
+    ///
+    /// **All** groups receive the new records. To retry them in one group only, use
+    /// [`Group::redrive`](crate::Group::redrive).
+    ///
+    /// # Errors
+    ///
+    /// Stops at the first error of [`publish`](Self::publish), and leaves the rest in the vector.
+    /// A single-producer topic refuses the first record.
+    pub fn redrive(&self, dead_letters: &mut Vec<DeadLetter<T>>) -> Result<(), PublishError<()>>
+    where
+        T: Clone,
+    {
+        let mut result = Ok(());
+        dead_letters.retain(|dead_letter| match dead_letter.payload() {
+            Some(value) if result.is_ok() => {
+                result = self.publish(value.clone()).map(drop).map_err(|e| e.replace_value(()).0);
+                result.is_err()
+            }
+            _ => true,
+        });
+        result
+    }
+
+    /// Returns the stats of the topic's partitions and groups.
+    pub fn stats(&self) -> TopicStats {
+        self.state().stats()
+    }
+
+    /// Describes a partition in one line: the first and last retained offsets, the backlog, and
+    /// each group's progress.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PartitionNotFound`] if there is no such partition.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new().capacity(10))?;
+    /// jobs.group("workers", GroupConfig::earliest())?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// assert_eq!(jobs.describe(0)?, "p0: log 0..2, backlog 3/10, workers committed 0 next 0");
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn describe(&self, partition: u32) -> Result<String, Error> {
+        self.state().describe(partition)
     }
 }
 
-impl<T: Send + Sync + 'static> Core<T> {
-    pub(crate) fn log(&self, partition: u32) -> Option<&Arc<Log<T>>> {
-        self.logs.get(partition as usize)
-    }
-
-    pub(crate) fn capacity(&self) -> usize {
-        self.logs[0].ring().capacity().get() as usize
-    }
-
-    /// Why a batch was given up while it was gathered.
-    #[cold]
-    pub(crate) fn spoilt(&self, spoilt: Spoilt<T>) -> BatchError<T> {
-        match spoilt {
-            Spoilt::TooLarge { rest, partition, len } => {
-                BatchError::TooLarge { rest, topic: self.name.clone(), partition, len, capacity: self.capacity() }
-            }
-            Spoilt::NoSuchPartition { rest, partition } => {
-                BatchError::Stopped { stored: Vec::new(), rest, why: self.no_such(partition, ()) }
-            }
-        }
-    }
-
-    #[inline]
-    fn append_share(
-        &self,
-        partition: u32,
-        share: &mut Vec<T>,
-        deadline: Deadline,
-        cancel: Option<&Canceller>,
-        stored: impl FnOnce(Share),
-    ) -> Result<(), PublishError<()>> {
-        if let Some(full) = self.full_as_planned(partition) {
-            return Err(PublishError::Full { value: (), full });
-        }
-        let refuse = |tag| self.groups.stepped_here(tag);
-        match self.logs[partition as usize].append_all(share, deadline, &ctl(&refuse, cancel)) {
-            Ok(appended) => stored(core::share(partition, appended)),
-            Err(error) => return Err(self.explain(partition, error)),
-        }
-        Ok(())
+impl<P: Send + Sync + 'static> Topic<Message<P>> {
+    /// Creates a message for this topic, with the broker's next id and the current time.
+    pub fn message(&self, payload: P) -> Message<P> {
+        let TopicState { context, topic, .. } = &**self.state();
+        let (id, now) = (context.ids.next_id("m"), context.runtime.clock.now());
+        Message::new(id, topic.name.clone(), payload, now)
     }
 }
 
 impl<T> Clone for Topic<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone(), self.1.clone())
+        Self { publisher: self.publisher.clone(), router: self.router.clone() }
     }
 }
 
 impl<T> fmt::Debug for Topic<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Topic")
-            .field("name", &self.0.name)
-            .field("partitions", &self.0.partitions)
-            .field("state", &self.0.life.state())
-            .finish_non_exhaustive()
+        let name = &self.publisher.state.topic.name;
+        f.debug_struct("Topic").field("name", name).finish_non_exhaustive()
+    }
+}
+
+/// The handle through which a stage of a pipeline publishes to the next topic.
+///
+/// Create one with [`Group::output`](crate::Group::output). It differs from a [`Topic`] in two
+/// ways:
+///
+/// - It waits for capacity without the topic's time limit, so backpressure does not use up a
+///   record's attempts. A lease keeps running, though. The wait ends with
+///   [`PublishError::Closed`] if the group is deleted, the calling push member is stopped, or the
+///   broker finishes closing.
+/// - It keeps working while the broker drains, so a graceful close delivers every record to the end
+///   of the pipeline.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let lines = broker.create_topic("lines", TopicConfig::<String>::new())?;
+/// let lengths = broker.create_topic("lengths", TopicConfig::<usize>::new())?;
+/// lengths.subscribe(|length| Ok(println!("{}", length.value())))?;
+///
+/// let measure = lines.group("measure", GroupConfig::earliest())?;
+/// let output = measure.output(&lengths)?;
+/// measure.subscribe("worker", move |line| {
+///     output.publish(line.len())?;
+///     Ok(())
+/// })?;
+/// lines.publish("hello".into())?;
+/// assert!(broker.close().is_drained());
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Output<T>(Topic<T>);
+
+impl<T: Send + Sync + 'static> Output<T> {
+    pub(super) fn new(mut topic: Topic<T>, stage: Arc<Stage>) -> Self {
+        topic.publisher.stage = Some(stage);
+        Self(topic)
+    }
+
+    /// Publishes a record, waiting for capacity without a time limit; see [`Topic::publish`].
+    pub fn publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.0.publish(value)
+    }
+
+    /// Publishes a record without waiting; see [`Topic::try_publish`].
+    pub fn try_publish(&self, value: T) -> Result<Position, PublishError<T>> {
+        self.0.try_publish(value)
+    }
+
+    /// Publishes a record, waiting for at most `timeout`; see [`Topic::publish_timeout`].
+    pub fn publish_timeout(
+        &self,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        self.0.publish_timeout(value, timeout)
+    }
+
+    /// Publishes a record to the given partition; see [`Topic::publish_to`].
+    pub fn publish_to(&self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
+        self.0.publish_to(partition, value)
+    }
+
+    /// Publishes the values in order; see [`Topic::publish_batch`].
+    pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        self.0.publish_batch(values)
+    }
+}
+
+impl<T> Clone for Output<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<T> fmt::Debug for Output<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Output").field(&self.0).finish()
+    }
+}
+
+/// The only publisher of a single-producer topic. It claims offsets without a compare-and-swap.
+///
+/// Create one with [`Broker::create_single_producer`](crate::Broker::create_single_producer).
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let (ticks, mut producer) = broker.create_single_producer("ticks", TopicConfig::<u64>::new())?;
+/// ticks.subscribe(|tick| Ok(println!("{}", tick.value())))?;
+/// producer.publish(42)?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Producer<T> {
+    topic: Topic<T>,
+    /// One writer for each partition.
+    writers: Box<[SingleWriter<T>]>,
+}
+
+impl<T: 'static> Writer<T> for Box<[SingleWriter<T>]> {
+    const SINGLE: bool = true;
+
+    #[inline(always)]
+    fn push(
+        &mut self,
+        (partition, _): (u32, &Log),
+        values: &mut impl Values<T>,
+        max: u64,
+        timestamp: Option<Timestamp>,
+    ) -> Option<u64> {
+        self[partition as usize].push(values, max, timestamp)
+    }
+}
+
+impl<T: Send + Sync + 'static> Producer<T> {
+    pub(super) fn new(topic: Topic<T>) -> Self {
+        let logs = topic.state().topic.logs.iter();
+        Self { writers: logs.map(|log| SingleWriter::new(log.ring().clone())).collect(), topic }
+    }
+
+    /// Attaches a cancellation token; see [`Topic::with_cancellation`].
+    #[must_use]
+    pub fn with_cancellation(self, token: CancellationToken) -> Self {
+        Self { topic: self.topic.with_cancellation(token), ..self }
+    }
+
+    /// Publishes a record; see [`Topic::publish`].
+    #[inline]
+    pub fn publish(&mut self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::MAX)
+    }
+
+    /// Publishes a record without waiting; see [`Topic::try_publish`].
+    #[inline]
+    pub fn try_publish(&mut self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::ZERO)
+    }
+
+    /// Publishes a record, waiting for at most `timeout`; see [`Topic::publish_timeout`].
+    #[inline(always)]
+    pub fn publish_timeout(
+        &mut self,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        let (partition, value) = self.topic.router.route_owned(value);
+        self.topic.publisher.publish(&mut self.writers, partition, value, timeout)
+    }
+
+    /// Publishes a record to the given partition; see [`Topic::publish_to`].
+    #[inline]
+    pub fn publish_to(&mut self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
+        self.topic.publisher.publish(&mut self.writers, partition, value, Duration::MAX)
+    }
+
+    /// Publishes the values in order; see [`Topic::publish_batch`].
+    #[inline]
+    pub fn publish_batch(&mut self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        self.topic.publisher.publish_batch(&mut self.writers, &self.topic.router, values)
+    }
+
+    /// Publishes a record by overwriting an old value in its slot, so that the record can reuse the
+    /// old value's allocations.
+    ///
+    /// This waits for capacity as [`Topic::publish`] does. `fill` then receives an earlier record's
+    /// value, or a default value, and must overwrite all of it.
+    ///
+    /// # Errors
+    ///
+    /// See [`Topic::publish`]. If the broker closes during the call, `fill` may already have run.
+    ///
+    /// # Panics
+    ///
+    /// If `fill` panics, nothing is published and the panic continues.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let config = TopicConfig::<String>::new();
+    /// let (_, mut producer) = broker.create_single_producer("lines", config)?;
+    /// producer.publish_in_place(0, |line| {
+    ///     line.clear();
+    ///     line.push_str("no allocation once the ring is warm");
+    /// })?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[inline]
+    pub fn publish_in_place(
+        &mut self,
+        partition: u32,
+        fill: impl FnOnce(&mut T),
+    ) -> Result<Position, PublishError<()>>
+    where
+        T: Default,
+    {
+        let (publisher, mut fill) = (&self.topic.publisher, Some(fill));
+        let push = |_: &Log, time| self.writers[partition as usize].push_in_place(&mut fill, time);
+        match publisher.append(true, partition, Duration::MAX, push) {
+            Ok(offset) => Ok(Position { partition, offset }),
+            Err(kind) => Err(publisher.error(kind, partition, Duration::MAX)),
+        }
+    }
+}
+
+impl<T> fmt::Debug for Producer<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Producer").field("topic", &self.topic).finish_non_exhaustive()
     }
 }

@@ -1,106 +1,470 @@
-//! Groups and delivery: cursors, members and their deal, the lane as a state machine without threads, retry, dead letters.
+//! A consumer group: a cursor for each partition, the members, and the dead letters.
 //!
-//! A [`Group`] holds the settings and one *lane* per partition; it gates with or without members. A member's lanes are a
-//! [`Task`] which an [`Executor`] steps; everything that may stop a lane (pause, move, seek, delete) changes one word,
-//! which the lane compares once per record. Nothing here runs user code under a lock.
-#![forbid(unsafe_code)]
+//! This layer runs window operations and then carries out their effects, with no lock held. It does
+//! not know the payload type.
 
-mod assign;
-mod burial;
-pub mod claims;
-pub mod clones;
-mod config;
-mod conflate;
-mod consumer;
-pub(crate) mod contain;
-pub mod context;
-mod deal;
-mod ended;
-mod error;
-mod executor;
-mod fence;
-mod figures;
-mod flight;
-mod gap;
-#[allow(clippy::module_inception)]
-mod group;
-mod handing;
-mod handler;
-mod home;
-mod hung;
-mod inbox;
-mod join;
-mod lag;
-mod lane;
-mod lease;
-mod leased;
-mod leftover;
-mod letters;
-mod mover;
-pub(crate) mod name;
-mod newest;
-mod offset_file;
-mod offset_store;
-mod once;
-mod outcome;
-mod overflow;
-mod pick;
-mod place;
-mod position;
-mod pull;
-mod receipt;
-mod record;
-mod redrive;
-mod retry;
-mod roster;
-mod rounds;
-mod saving;
-mod settle;
-mod settling;
-mod shared;
-mod sight;
-mod stats;
-mod store;
-mod task;
-mod thread;
-mod watch;
-mod watermark;
-pub mod word;
+mod dead_letters;
+mod membership;
 
-pub use assign::{Assignor, Deal, RoundRobinAssignor, StickyAssignor};
-pub use config::{ConfigError, GroupConfig, LETTERS};
-pub use consumer::{Consumer, OwnedBatch, OwnedRecord, PollError, Pollable, Polled, PolledIter, Readiness};
-pub use deal::Assignment;
-pub use ended::Ended;
-pub use error::{CommitError, ControlError, GroupError, OffsetError, StoreFailure, SubscribeError};
-pub use executor::{Executor, Origin, Place, PlaceError, Reserved, Run, Seat, Step, Task, Turn};
-pub use fence::FencedBy;
-pub use gap::Gap;
-pub use group::{Group, GroupSpec, KeyOf, Retire};
-pub use home::Closing;
-pub(crate) use home::Home;
-pub use hung::Expired;
-pub use inbox::{Ends, Inbox};
-pub use join::Join;
-pub use lease::{ExtendError, Order, Straggler};
-pub use leftover::LeftOverError;
-pub use letters::Letter;
-pub use name::{NAME_BYTES_MAX, NameError};
-pub use offset_file::FileOffsets;
-pub use offset_store::{GroupOffset, MemoryOffsets, OffsetStore, StoreError};
-pub use once::Once;
-pub use outcome::{BatchOutcome, Failure, IntoBatchOutcome, IntoOutcome, Outcome, PANIC};
-pub use overflow::Overflow;
-pub use pick::Pick;
-pub use place::{Found, SeekTo, StartAt};
-pub use position::Position;
-pub use receipt::{Receipt, SettleError};
-pub use record::{Batch, Record};
-pub use redrive::Redriven;
-pub use retry::{Backoff, Retry};
-pub use sight::{Delivery, Standing};
-pub use stats::{GroupStats, LaneStats};
-pub use thread::drive;
+use std::ops::Range;
+use std::sync::Arc;
 
-pub use watermark::LagAlarm;
-pub use word::{MemberId, PauseReason};
+pub(crate) use dead_letters::DeadLetterConfig;
+pub(crate) use membership::{Member, MemberKind, Worker};
+
+use crate::cursor::{Cursor, Effects};
+use crate::executor::Runtime;
+use crate::log::Log;
+use crate::ring::Reader;
+use crate::sync::atomic::AtomicBool;
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::unwind;
+use crate::types::dead_letter::Details;
+use crate::types::error::{Error, SettleError};
+use crate::types::failure::{Disposition, Failure};
+use crate::types::policy::{Assignor, StartAt};
+use crate::types::stats::{Counters, DeliveryState, GroupPartitionStats, GroupStats};
+use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
+use crate::types::{LogStart, MemberId, Position};
+use crate::wait::{CancellationToken, Interrupted, Wait};
+use crate::window::{
+    DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig,
+};
+use dead_letters::DeadLetterQueue;
+use membership::Membership;
+
+#[derive(Clone)]
+pub(crate) struct GroupSettings {
+    pub(crate) start: StartAt,
+    pub(crate) window: WindowConfig,
+    pub(crate) assignor: Assignor,
+    pub(crate) dead_letters: DeadLetterConfig,
+    pub(crate) store: Option<Arc<dyn OffsetStore>>,
+    /// The prefetch of push members that set none. Only presets set it.
+    pub(crate) prefetch: Option<usize>,
+}
+
+/// The name and the logs of a topic.
+#[derive(Clone)]
+pub(crate) struct TopicLogs {
+    pub(crate) name: Arc<str>,
+    pub(crate) log_id: u64,
+    pub(crate) logs: Arc<[Arc<Log>]>,
+}
+
+/// What a member does with records that it has received.
+pub(crate) enum Action {
+    Ack,
+    Fail(Failure),
+    Release,
+    Extend(std::time::Duration),
+}
+
+pub(crate) struct Group {
+    pub(crate) name: Arc<str>,
+    pub(crate) topic: TopicLogs,
+    pub(crate) settings: GroupSettings,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) dead_letters: DeadLetterQueue,
+    /// Cancelled when the group is deleted.
+    pub(crate) deleted: CancellationToken,
+    /// Each partition's cursor, and the key of its gating sequence in the log.
+    cursors: Box<[(Arc<Cursor>, usize)]>,
+    paused: AtomicBool,
+}
+
+impl Group {
+    /// Creates a group, which applies backpressure until it is deleted.
+    pub(crate) fn new(
+        name: Arc<str>,
+        topic: TopicLogs,
+        settings: GroupSettings,
+        runtime: Arc<Runtime>,
+    ) -> Result<Self, Error> {
+        if settings.window.lease.is_some() {
+            runtime.start_timer()?;
+        }
+        let store = settings.store.as_deref();
+        let starts = (0..topic.logs.len() as u32)
+            .map(|partition| prepare_target(settings.start, store, &name, &topic, partition))
+            .collect::<Result<Vec<_>, _>>()?;
+        let cursors = topic.logs.iter().zip(starts).map(|(log, target)| {
+            let resolve = |start, end| resolve_target(target, log, start, end);
+            log.with_retained(resolve, |offset, _| {
+                let cursor = Cursor::new(name.clone(), settings.window, offset);
+                let key = log.add_group(cursor.sequence());
+                (Arc::new(cursor), key)
+            })
+        });
+        let cursors: Box<[_]> = cursors.collect();
+        let shared_cursors = cursors.iter().map(|(cursor, _)| cursor.clone()).collect();
+        Ok(Self {
+            membership: Membership::new(name.clone(), shared_cursors, settings.assignor, runtime),
+            dead_letters: DeadLetterQueue::new(settings.dead_letters.clone()),
+            deleted: CancellationToken::new(),
+            paused: AtomicBool::new(false),
+            name,
+            topic,
+            settings,
+            cursors,
+        })
+    }
+
+    pub(crate) fn runtime(&self) -> &Arc<Runtime> {
+        &self.membership.runtime
+    }
+
+    pub(crate) fn partitions(&self) -> Range<u32> {
+        0..self.cursors.len() as u32
+    }
+
+    pub(crate) fn check_partition(&self, partition: u32) -> Result<(), Error> {
+        self.partitions()
+            .contains(&partition)
+            .then_some(())
+            .ok_or(Error::PartitionNotFound(partition))
+    }
+
+    pub(crate) fn log(&self, partition: u32) -> &Arc<Log> {
+        &self.topic.logs[partition as usize]
+    }
+
+    pub(crate) fn cursor(&self, partition: u32) -> &Arc<Cursor> {
+        &self.cursors[partition as usize].0
+    }
+
+    /// Carries out the effects of a window operation.
+    pub(crate) fn apply(&self, partition: u32, effects: Effects) {
+        if effects.committed {
+            self.log(partition).after_commit();
+        }
+        self.membership.apply(partition, effects);
+    }
+
+    /// Runs an operation on a partition's window, and then its effects.
+    pub(crate) fn update<R>(&self, partition: u32, operation: impl FnOnce(&mut Window) -> R) -> R {
+        let (result, effects) = self.cursor(partition).update(operation);
+        self.apply(partition, effects);
+        result
+    }
+
+    /// Settles records under the lock, and dead-letters those that this exhausts. `reader` is the
+    /// reader that is borrowing the records, if there is one.
+    pub(crate) fn settle(
+        &self,
+        partition: u32,
+        id: DeliveryId,
+        offsets: Range<u64>,
+        action: Action,
+        reader: Option<&Reader>,
+    ) -> Result<Settled, SettleErrorKind> {
+        let outcome = match &action {
+            Action::Ack => Outcome::Ack,
+            Action::Release => Outcome::Release,
+            Action::Extend(by) => Outcome::Extend(*by),
+            Action::Fail(failure) => match failure.disposition() {
+                Disposition::Retry => Outcome::Nack(None),
+                Disposition::RetryAfter(delay) => Outcome::Nack(Some(delay)),
+                Disposition::Reject => Outcome::Reject,
+            },
+        };
+        let moment = self.membership.moment(partition);
+        let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
+        match (action, &result) {
+            (Action::Fail(failure), Ok(settled)) if !settled.exhausted.is_empty() => {
+                self.dead_letter(partition, &settled.exhausted, failure, reader);
+            }
+            (action, _) => unwind::drop_contained(action),
+        }
+        result
+    }
+
+    pub(crate) fn ack_through(
+        &self,
+        member: MemberId,
+        position: Position,
+    ) -> Result<(), SettleError> {
+        let Position { partition, offset } = position;
+        let ack = |partition| {
+            let moment = self.membership.moment(partition);
+            self.update(partition, |window| window.ack_through(member, offset, moment))
+        };
+        if self.partitions().contains(&partition) && ack(partition) {
+            return Ok(());
+        }
+        Err(self.not_in_flight(position))
+    }
+
+    pub(crate) fn not_in_flight(&self, Position { partition, offset }: Position) -> SettleError {
+        let cursor = self.cursors.get(partition as usize);
+        let in_flight = cursor.and_then(|(cursor, _)| cursor.inspect(Window::in_flight_bounds));
+        SettleError::NotInFlight { offset, group: self.name.clone(), in_flight }
+    }
+
+    /// Builds and stores the dead letters of exhausted records, and commits those records.
+    pub(crate) fn dead_letter(
+        &self,
+        partition: u32,
+        records: &[Exhausted],
+        failure: Failure,
+        reader: Option<&Reader>,
+    ) {
+        let (kind, error) = failure.into_parts();
+        let log = self.log(partition);
+        let mut own_reader = None;
+        for &record in records {
+            let reader = reader.unwrap_or_else(|| {
+                let reader = own_reader.get_or_insert_with(|| Reader::new(log.ring().clone()));
+                reader.fetch(record.offset, 1);
+                reader
+            });
+            let details = Details {
+                topic: self.topic.name.clone(),
+                group: self.name.clone(),
+                position: Position { partition, offset: record.offset },
+                timestamp: reader.timestamp(record.offset),
+                attempts: record.attempts,
+                kind,
+                error: error.clone().into(),
+                failed_at: self.runtime().clock.now(),
+            };
+            let dead_letter = self.dead_letters.build(reader, details);
+            // The dead letter is stored in the critical section that commits the record, so a
+            // thread that sees the commit also finds the dead letter.
+            let discarded = self.update(partition, |window| match window.dead_letter(record) {
+                true => self.dead_letters.push(dead_letter),
+                false => Some(dead_letter),
+            });
+            drop(discarded);
+        }
+        if own_reader.is_some_and(|mut reader| reader.release()) {
+            log.reclaim();
+        }
+        unwind::drop_contained(error);
+    }
+
+    /// Returns the start and the end of a partition's log. If the group is behind that start, the
+    /// log's stats are updated first, so the caller may skip to it.
+    pub(crate) fn log_bounds(&self, partition: u32) -> (LogStart, u64) {
+        let log = self.log(partition);
+        let (start, end) = log.bounds();
+        if self.committed(partition) < start.offset {
+            log.count_dropped(start.offset);
+        }
+        (start, end)
+    }
+
+    pub(crate) fn committed(&self, partition: u32) -> u64 {
+        self.cursor(partition).sequence().offset()
+    }
+
+    /// Skips the records that a partition's log has lost, and returns the end of that log.
+    fn trim(&self, partition: u32) -> u64 {
+        let (start, end) = self.log_bounds(partition);
+        if self.log(partition).is_lossy() && self.committed(partition) < start.offset {
+            self.update(partition, |window| window.trim(start));
+        }
+        end
+    }
+
+    /// Runs `operation` on the window while the record at `target` cannot be overwritten. It
+    /// receives the offset of that record, and the start and the end of the log.
+    fn reposition<R>(
+        &self,
+        partition: u32,
+        target: StartAt,
+        operation: impl FnOnce(&mut Window, u64, (u64, u64)) -> Result<R, Error>,
+    ) -> Result<R, Error> {
+        self.check_partition(partition)?;
+        let store = self.settings.store.as_deref();
+        let target = prepare_target(target, store, &self.name, &self.topic, partition)?;
+        self.trim(partition);
+        let log = self.log(partition);
+        let resolve = |start, end| resolve_target(target, log, start, end);
+        let (result, effects) = log.with_retained(resolve, |offset, bounds| {
+            self.cursor(partition).update(|window| match window.is_deleted() {
+                true => Err(Error::Closed),
+                false => operation(window, offset, bounds),
+            })
+        });
+        self.apply(partition, effects);
+        result
+    }
+
+    pub(crate) fn seek(&self, partition: u32, target: StartAt) -> Result<u64, Error> {
+        self.reposition(partition, target, |window, offset, _| {
+            window.seek(offset, false);
+            Ok(offset)
+        })
+    }
+
+    pub(crate) fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
+        self.reposition(partition, StartAt::Offset(new), |window, clamped, (start, end)| {
+            if window.committed() != expected {
+                return Ok(false);
+            }
+            if clamped != new {
+                return Err(Error::OffsetOutOfRange { offset: new, valid: start..=end });
+            }
+            window.seek(new, true);
+            Ok(true)
+        })
+    }
+
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.paused.store(paused, Relaxed);
+        for partition in self.partitions() {
+            // Reading the flag under each lock makes concurrent calls agree on the final state.
+            self.update(partition, |window| window.set_paused(self.paused.load(Relaxed)));
+        }
+    }
+
+    /// Waits until the group has committed everything below `end` in a partition, or is deleted, or
+    /// `give_up` returns `true`. `give_up` is checked again when a member joins or stops.
+    pub(crate) fn wait_committed(
+        &self,
+        partition: u32,
+        end: u64,
+        wait: &Wait<'_>,
+        give_up: impl Fn() -> bool,
+    ) -> Result<(), Interrupted> {
+        let sequence = self.cursor(partition).sequence();
+        self.log(partition).wait_for_commit(wait, |synchronize| {
+            self.trim(partition);
+            let committed = if synchronize { sequence.synchronize() } else { sequence.offset() };
+            (committed >= end || self.deleted.is_cancelled() || give_up()).then_some(())
+        })
+    }
+
+    /// Makes a member acquire no more records. It can still settle those that it has.
+    pub(crate) fn stop_member(&self, member: &Member) {
+        self.membership.stop(member);
+        self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
+    }
+
+    /// Removes a worker and releases the records that it has in flight.
+    pub(crate) fn leave(&self, worker: &Arc<Worker>) {
+        self.stop_member(&worker.member);
+        for partition in self.partitions().filter(|&partition| worker.covers(partition)) {
+            self.update(partition, |window| window.leave(worker.member.id));
+        }
+        worker.set_waker(None);
+        if self.membership.remove(worker) {
+            worker.member.finished.cancel();
+        }
+    }
+
+    /// Tells the members that the partitions end permanently at these offsets.
+    pub(crate) fn seal(&self, ends: &[u64]) {
+        for (partition, &end) in (0..).zip(ends) {
+            self.update(partition, |window| window.seal(end));
+        }
+        self.membership.close(false);
+    }
+
+    /// Fences all deliveries, stops the members and removes the gating sequences. Call it once.
+    pub(crate) fn delete(&self) {
+        for (partition, (_, key)) in (0..).zip(&self.cursors) {
+            let end = self.trim(partition);
+            self.update(partition, |window| window.delete(end));
+            self.log(partition).remove_group(*key);
+        }
+        self.deleted.cancel();
+        self.membership.close(true);
+        self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
+    }
+
+    /// Writes the committed offsets to the group's store, if it has one.
+    pub(crate) fn save_offsets(&self) -> Result<(), Error> {
+        let Some(store) = &self.settings.store else { return Ok(()) };
+        self.partitions().try_for_each(|partition| {
+            let key = OffsetKey::new(&*self.name, &*self.topic.name, partition);
+            let stored =
+                StoredOffset { log_id: self.topic.log_id, offset: self.committed(partition) };
+            call_store(|| store.save(&key, stored))
+        })
+    }
+
+    pub(crate) fn delivery_state(&self, position: Position) -> Result<DeliveryState, Error> {
+        let Position { partition, offset } = position;
+        self.check_partition(partition)?;
+        let end = self.trim(partition);
+        if offset >= end {
+            let valid = self.log(partition).ring().start(end)..=end;
+            return Err(Error::OffsetOutOfRange { offset, valid });
+        }
+        let state = self.cursor(partition).inspect(|window| window.delivery_state(offset));
+        let is_dead = || self.dead_letters.snapshot().iter().any(|d| d.position() == position);
+        Ok(if state == DeliveryState::Acked && is_dead() {
+            DeliveryState::DeadLettered
+        } else {
+            state
+        })
+    }
+
+    pub(crate) fn partition_stats(&self, partition: u32) -> GroupPartitionStats {
+        let (end, now) = (self.trim(partition), self.runtime().clock.now());
+        self.cursor(partition).inspect(|window| window.stats(end, now))
+    }
+
+    pub(crate) fn stats(&self) -> GroupStats {
+        let partitions: Vec<_> = self.partitions().map(|p| self.partition_stats(p)).collect();
+        let mut counters = Counters::default();
+        partitions.iter().for_each(|partition| counters += partition.counters);
+        let (dead_letters, dead_letters_evicted) = self.dead_letters.counts();
+        GroupStats {
+            topic: self.topic.name.to_string(),
+            name: self.name.to_string(),
+            counters,
+            lag: partitions.iter().map(|partition| partition.lag).sum(),
+            unacked: partitions.iter().map(|partition| partition.unacked).sum(),
+            dead_letters,
+            dead_letters_evicted,
+            paused: self.paused.load(Relaxed),
+            members: self.membership.stats(),
+            partitions,
+        }
+    }
+}
+
+fn call_store<R>(call: impl FnOnce() -> Result<R, StoreError>) -> Result<R, Error> {
+    let result = unwind::contain(call).unwrap_or_else(|| Err("the store panicked".into()));
+    result.map_err(|error| Error::Store(error.into()))
+}
+
+/// Validates a start or seek target, and replaces `Committed` with what the store has.
+fn prepare_target(
+    target: StartAt,
+    store: Option<&dyn OffsetStore>,
+    group: &str,
+    topic: &TopicLogs,
+    partition: u32,
+) -> Result<StartAt, Error> {
+    match (target, store) {
+        (StartAt::Time(_), _) if !topic.logs[0].config().timestamps => {
+            Err(Error::invalid("start", "`StartAt::Time` needs a topic with timestamps"))
+        }
+        (StartAt::Committed, None) => {
+            Err(Error::invalid("start", "`StartAt::Committed` needs an offset store"))
+        }
+        (StartAt::Committed, Some(store)) => {
+            let stored =
+                call_store(|| store.load(&OffsetKey::new(group, &*topic.name, partition)))?;
+            let stored = stored.filter(|stored| stored.log_id == topic.log_id);
+            Ok(stored.map_or(StartAt::Earliest, |stored| StartAt::Offset(stored.offset)))
+        }
+        _ => Ok(target),
+    }
+}
+
+/// Returns the offset of a prepared target in a log that retains `start..end`.
+fn resolve_target(target: StartAt, log: &Log, start: u64, end: u64) -> u64 {
+    let offset = match target {
+        StartAt::Earliest | StartAt::Committed => start,
+        StartAt::Latest => end,
+        StartAt::Offset(offset) => offset,
+        StartAt::LastN(count) => end.saturating_sub(count),
+        StartAt::Time(time) => log.ring().find_time(start, time).0,
+    };
+    offset.clamp(start, end)
+}

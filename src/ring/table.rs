@@ -1,157 +1,333 @@
-//! The table: which physical page holds which page of the log.
-#![forbid(unsafe_code)]
+//! The page table, which maps offsets to pages, and the pins that keep a page from being reused.
+//!
+//! The table has one more entry than the capacity needs, and page number `p` goes in entry
+//! `p % entries`. Installing a page retires the one that it replaces. A retired page becomes a
+//! spare, and is installed again once it is unpinned and all of its slots are published. If no
+//! spare is reusable the producer allocates one, so a suspended thread costs one page of memory and
+//! stops no other thread. Pages are freed only with the table.
+//!
+//! # Pinning
+//!
+//! 1. A reader increments the page's pin count, then checks that the page is still in its entry.
+//! 2. A producer pins the page, removes it from its entry, and unpins it. The page is reused only
+//!    after a read-modify-write has found the pin count at zero.
+//!
+//! If the increment precedes that read-modify-write, the page is not reused while the reader has
+//! it. Otherwise the reader acquires the removal from the producer's unpin, and its check fails.
+//!
+//! # Stale producers
+//!
+//! A producer can be suspended for any length of time while it installs a page. It pins the page
+//! that it intends to replace, so that page cannot be reused and return to the entry. This rules
+//! out ABA on the entry. It also means that the replaced page never gets its successor's base,
+//! which lets [`PageTable::find`] trust the base of a page without pinning it.
 
-use crate::sync::atomic::AtomicU64;
-use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use crate::sync::explore;
+use std::collections::TryReserveError;
+use std::ops::Deref;
+use std::ptr::{self, NonNull};
 
-/// A page is an eighth of the capacity at least, rounded down: nine hold it, and one more is being filled.
-const MOST_PLACES: usize = 10;
+use super::RingConfig;
+use super::page::{Page, SlotLayout, UNUSED};
+use crate::sync::atomic::AtomicPtr;
+use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use crate::sync::preemption_point;
 
-/// One entry per place, side by side (there are 2 to 10): one changes with each page.
-///
-/// ```text
-///   63                              16 15          0
-///   ┌─────────────────────────────────┬─────────────┐
-///   │  page number, modulo 2^48       │ physical + 1│      physical + 1 = 0: nothing yet
-///   └─────────────────────────────────┴─────────────┘
-/// ```
-///
-/// Page n lies in place n mod N, and only ever gives way to page n + N. The number never recurs (2^48 pages), so that an
-/// entry that is unchanged was never changed.
-#[derive(Debug)]
-#[repr(C)]
-pub(super) struct Table {
-    places: u64,
-    /// A copy of the newest entry, or of one that was the newest a moment ago: it spares producers the division.
-    newest: AtomicU64,
-    entries: [AtomicU64; MOST_PLACES],
+const MAX_PAGE_SLOTS: usize = 256;
+const MAX_PAGE_BYTES: usize = 64 * 1024;
+
+pub(super) struct PageTable {
+    entries: Box<[AtomicPtr<Page>]>,
+    /// The base-2 logarithm of the number of slots on a page.
+    shift: u32,
+    layout: SlotLayout,
+    timestamps: bool,
+    /// A single producer publishes every slot of a page before it replaces that page.
+    single_producer: bool,
+    /// Whether the old values on a page are dropped before the page is reused.
+    eager_drop: bool,
+    spares: Spares,
 }
 
-/// What the table says about a page.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Found {
-    /// It lies there.
-    Here(u16),
-    /// It has been replaced by a later one.
-    Gone,
-    /// It has not been installed; what its place holds.
-    Missing(u64),
+/// The reason why a page could not be pinned.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Missing {
+    NotInstalled,
+    Replaced,
 }
 
-impl Table {
-    pub(super) fn new(places: usize) -> Self {
-        // Nothing lies there, as page i - N: what comes before the first page of place i.
-        let before = |place: u64| AtomicU64::new(place.wrapping_sub(places as u64) << 16);
-        assert!(places <= MOST_PLACES, "a table of {places} places");
-        Self {
-            places: places as u64,
-            entries: std::array::from_fn(|place| before(place as u64)),
-            newest: before(places as u64 - 1),
+impl PageTable {
+    pub(super) fn new(config: &RingConfig) -> Result<Self, TryReserveError> {
+        let RingConfig { layout, capacity, timestamps, eager_drop, .. } = *config;
+        let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, MAX_PAGE_SLOTS);
+        let shift = capacity.next_power_of_two().min(max_slots).ilog2();
+        let len = capacity.div_ceil(1 << shift) + 1;
+        let mut entries = Vec::new();
+        entries.try_reserve_exact(len)?;
+        entries.resize_with(len, || AtomicPtr::new(ptr::null_mut()));
+        let (entries, single_producer) = (entries.into(), config.single_producer.is_some());
+        let table = Self {
+            entries,
+            shift,
+            layout,
+            timestamps,
+            single_producer,
+            eager_drop,
+            spares: Spares::new(),
+        };
+        if single_producer {
+            // Such a producer often has real-time needs, so its first lap must not allocate.
+            (0..len as u64).for_each(|number| table.install(number << shift));
+            table.spares.put(table.allocate());
         }
+        Ok(table)
     }
 
-    fn entry(&self, page: u64) -> &AtomicU64 {
-        &self.entries[(page % self.places) as usize]
-    }
-
-    /// The word that says page `page` lies at `physical`.
-    fn word(page: u64, physical: u16) -> u64 {
-        page << 16 | (u64::from(physical) + 1)
-    }
-
-    fn judge(word: u64, page: u64) -> Found {
-        match ((word & !0xffff).wrapping_sub(page << 16) as i64, Self::physical(word)) {
-            (0, Some(physical)) => Found::Here(physical),
-            (1.., Some(_)) => Found::Gone,
-            _ => Found::Missing(word),
-        }
-    }
-
-    /// Where page `page` is. Of a `Here` nothing is known but that it was so; see inv. 3 and 4.
-    #[inline]
-    pub(super) fn look(&self, page: u64) -> Found {
-        // ORD(look:A) Acquire: the page's cleared marks, and that all earlier users are done with it. Pairs
-        // with ORD(install:A).
-        Self::judge(self.entry(page).load(Acquire), page)
-    }
-
-    /// For producers, who want the newest page nearly always.
     #[inline(always)]
-    pub(super) fn look_newest(&self, page: u64) -> Found {
-        // ORD(newest:A) Acquire: as in `look`. Pairs with ORD(newest:B).
-        match Self::judge(self.newest.load(Acquire), page) {
-            Found::Here(physical) => Found::Here(physical),
-            _ => self.look(page),
-        }
+    pub(super) fn layout(&self) -> &SlotLayout {
+        &self.layout
     }
 
-    /// True when page `page` still lies at `physical`. Announce, fence, then ask.
-    pub(super) fn still(&self, page: u64, physical: u16) -> bool {
-        explore();
-        // ORD(still:A) Relaxed: equal to what `look` acquired, so the same installation. It comes after the announcement
-        // by the fence between them, which pairs with the one in `scan`.
-        self.entry(page).load(Relaxed) == Self::word(page, physical)
-    }
-
-    /// Puts `physical` in the place of `old`, as page `page`. False when somebody else did so.
-    pub(super) fn install(&self, page: u64, old: u64, physical: u16) -> bool {
-        let new = Self::word(page, physical);
-        explore();
-        // ORD(install:A) AcqRel: Release: the cleared marks, and what `spare` saw of the page's earlier users, before
-        // the entry; pairs with ORD(look:A). Acquire: we retire the page that `old` names, after all
-        // that made it; pairs with itself.
-        // Relaxed on failure: we look again.
-        let won = self.entry(page).compare_exchange(old, new, AcqRel, Relaxed).is_ok();
-        if won {
-            // ORD(newest:B) Release: as in the entry. Pairs with ORD(newest:A). Two of these may pass each other; an
-            // older entry only costs producers the look into the table.
-            self.newest.store(new, Release);
-        }
-        won
-    }
-
-    /// The physical page that the word `old` names.
     #[inline(always)]
-    pub(super) fn physical(old: u64) -> Option<u16> {
-        (old as u16).checked_sub(1)
-    }
-}
-
-#[cfg(all(test, not(ringlog_loom)))]
-mod tests {
-    use super::{Found, Table};
-
-    impl Table {
-        /// As if page `page - 3` had just been there.
-        fn force(&self, page: u64) -> u64 {
-            let word = Self::word(page - 3, 9);
-            self.entry(page).store(word, std::sync::atomic::Ordering::Relaxed);
-            word
-        }
+    pub(super) fn page_len(&self) -> u64 {
+        1 << self.shift
     }
 
-    #[test]
-    fn a_place_tells_what_is_here_gone_and_missing() {
-        for start in [0, 1, 2, 5, (1 << 32) - 2, (1 << 48) - 3, (1 << 48) - 2, (1 << 48) - 1, 1 << 48] {
-            let table = Table::new(3);
-            let Found::Missing(mut old) =
-                (if start < 3 { table.look(start) } else { Found::Missing(table.force(start)) })
-            else {
-                panic!("{start} is there")
-            };
-            for page in [start, start + 3, start + 6] {
-                assert!(table.install(page, old, 7));
-                assert!(!table.install(page, old, 8), "won twice");
-                assert_eq!(table.look(page), Found::Here(7));
-                assert_eq!(table.look_newest(page), Found::Here(7));
-                assert!(table.still(page, 7) && !table.still(page, 6));
-                let Found::Missing(word) = table.look(page + 3) else { panic!("{page} + 3 is not there") };
-                assert_eq!(Table::physical(word), Some(7));
-                old = word;
+    #[inline(always)]
+    pub(super) fn base_of(&self, offset: u64) -> u64 {
+        offset >> self.shift << self.shift
+    }
+
+    #[inline(always)]
+    fn entry(&self, offset: u64) -> &AtomicPtr<Page> {
+        &self.entries[((offset >> self.shift) % self.entries.len() as u64) as usize]
+    }
+
+    #[inline(always)]
+    fn load(&self, entry: &AtomicPtr<Page>) -> Option<&Page> {
+        // Acquire: the page is initialized and its earlier users have finished. Pairs with
+        // `install`.
+        let page = entry.load(Acquire);
+        // SAFETY: Pages are freed only with the table.
+        unsafe { page.as_ref() }
+    }
+
+    /// Returns the page of `offset` without pinning it, if it is installed.
+    ///
+    /// The result is reliable only if the tail is still `offset` afterwards (ring invariant 2).
+    #[inline(always)]
+    pub(super) fn find(&self, offset: u64) -> Option<&Page> {
+        self.load(self.entry(offset)).filter(|page| page.base.load(Relaxed) == self.base_of(offset))
+    }
+
+    /// Pins the page that is in `entry`, if there is one.
+    fn pin_entry(&self, entry: &AtomicPtr<Page>) -> Option<PinnedPage<'_>> {
+        loop {
+            let page = self.load(entry)?;
+            preemption_point();
+            // Acquire: if a producer has removed and unpinned the page, the check below sees that.
+            // Pairs with `PinnedPage::drop`.
+            page.pins.fetch_add(1, Acquire);
+            let pinned = PinnedPage(page);
+            if self.load(entry).is_some_and(|current| ptr::eq(current, page)) {
+                return Some(pinned);
             }
-            assert_eq!(table.look(start), Found::Gone);
         }
-        assert_eq!(Table::physical(0), None);
+    }
+
+    /// Pins the page of `offset`.
+    pub(super) fn pin(&self, offset: u64) -> Result<PinnedPage<'_>, Missing> {
+        let page = self.pin_entry(self.entry(offset)).ok_or(Missing::NotInstalled)?;
+        match page.base.load(Relaxed) {
+            base if base == self.base_of(offset) => Ok(page),
+            base if base < offset => Err(Missing::NotInstalled),
+            _ => Err(Missing::Replaced),
+        }
+    }
+
+    /// Returns `true` if the entry for `offset` still has an older page. A reader that spins on the
+    /// end of the log checks this first, so that it does not keep pinning that page.
+    pub(super) fn has_older_page(&self, offset: u64) -> bool {
+        let page = self.load(self.entry(offset));
+        page.is_some_and(|page| page.base.load(Relaxed) < self.base_of(offset))
+    }
+
+    /// Installs the page of `offset`, unless another producer has done so.
+    ///
+    /// The tail must have reached that page. This may allocate or run destructors, and either may
+    /// publish, so the caller must load the tail again afterwards.
+    #[cold]
+    pub(super) fn install(&self, offset: u64) {
+        let (entry, base) = (self.entry(offset), self.base_of(offset));
+        let old = self.pin_entry(entry);
+        if old.as_ref().is_some_and(|old| old.base.load(Relaxed) >= base) {
+            return;
+        }
+        preemption_point();
+        let new = self.spares.take_if(|page| self.is_reusable(page));
+        if let Some(page) = new.as_ref().filter(|_| self.eager_drop) {
+            // A borrow may have delayed dropping these values, and they cannot be found by their
+            // offsets once the page is reused.
+            // SAFETY: This thread owns a reusable spare page (ring invariant 3).
+            unsafe { page.get().drop_values() };
+        }
+        let new = new.unwrap_or_else(|| self.allocate());
+        new.get().base.store(base, Relaxed);
+        preemption_point();
+        let old = old.as_ref().map_or(ptr::null_mut(), |old| ptr::from_ref(old.0).cast_mut());
+        // Release: the new page is ready before another thread finds it. Pairs with `load`.
+        match entry.compare_exchange(old, new.0.as_ptr(), Release, Relaxed) {
+            Ok(old) => {
+                NonNull::new(old).into_iter().for_each(|old| self.spares.put(SparePage(old)))
+            }
+            Err(_) => {
+                new.get().base.store(UNUSED, Relaxed);
+                self.spares.put(new);
+            }
+        }
+    }
+
+    fn allocate(&self) -> SparePage {
+        let page = Page::new(self.layout, 1 << self.shift, self.timestamps);
+        SparePage(NonNull::from(Box::leak(Box::new(page))))
+    }
+
+    /// Returns `true` if no other thread can still access the values of a spare page.
+    fn is_reusable(&self, page: &Page) -> bool {
+        // Acquire: readers have finished with the values. Pairs with `PinnedPage::drop`.
+        if page.pins.fetch_add(0, Acquire) != 0 {
+            return false;
+        }
+        let base = page.base.load(Relaxed);
+        self.single_producer || base == UNUSED || page.is_complete(base)
+    }
+
+    /// Drops the values on every spare page that is reusable.
+    pub(super) fn drop_spare_values(&self) {
+        for cell in self.spares.cells() {
+            let Some(page) = cell.take() else { continue };
+            if self.is_reusable(page.get()) {
+                // SAFETY: This thread owns a reusable spare page (ring invariant 3).
+                unsafe { page.get().drop_values() };
+            }
+            self.spares.put(page);
+        }
+    }
+}
+
+impl Drop for PageTable {
+    fn drop(&mut self) {
+        let spares = self.spares.cells().map(|cell| &cell.page);
+        for page in self.entries.iter().chain(spares).map(|page| page.load(Relaxed)) {
+            if !page.is_null() {
+                // SAFETY: `allocate` boxed the page. No producer is running, so each page is in
+                // exactly one entry or one spare cell.
+                drop(unsafe { Box::from_raw(page) });
+            }
+        }
+        let mut next = self.spares.next.load(Relaxed);
+        while !next.is_null() {
+            // SAFETY: `Spares::put` boxed the cell and linked it once.
+            next = unsafe { Box::from_raw(next) }.next.load(Relaxed);
+        }
+    }
+}
+
+/// A page that is not reused until this guard is dropped.
+pub(super) struct PinnedPage<'a>(&'a Page);
+
+impl PinnedPage<'_> {
+    /// # Safety
+    ///
+    /// The guard must be dropped before the table.
+    pub(super) unsafe fn extend_lifetime(self) -> PinnedPage<'static> {
+        // SAFETY: Only the lifetime changes, and the caller keeps the page alive.
+        unsafe { std::mem::transmute(self) }
+    }
+}
+
+impl Deref for PinnedPage<'_> {
+    type Target = Page;
+
+    #[inline(always)]
+    fn deref(&self) -> &Page {
+        self.0
+    }
+}
+
+impl Drop for PinnedPage<'_> {
+    fn drop(&mut self) {
+        // Release: this thread has finished with the values, and may have removed the page from its
+        // entry. Pairs with `is_reusable` and `pin_entry`.
+        self.0.pins.fetch_sub(1, Release);
+    }
+}
+
+/// A page that is neither in the table nor in a spare cell. Its holder must put it in one of them.
+struct SparePage(NonNull<Page>);
+
+impl SparePage {
+    fn get(&self) -> &Page {
+        // SAFETY: Pages are freed only with the table.
+        unsafe { self.0.as_ref() }
+    }
+}
+
+/// A list of cells that each hold at most one spare page. The list only grows, and a thread takes a
+/// page by swapping it out of its cell, so there is no ABA problem.
+struct Spares {
+    page: AtomicPtr<Page>,
+    next: AtomicPtr<Spares>,
+}
+
+impl Spares {
+    fn new() -> Self {
+        Self { page: AtomicPtr::new(ptr::null_mut()), next: AtomicPtr::new(ptr::null_mut()) }
+    }
+
+    fn cells(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |cell| {
+            // Acquire: the cell is initialized. Pairs with `put`.
+            let next = cell.next.load(Acquire);
+            // SAFETY: Cells are freed only with the list.
+            unsafe { next.as_ref() }
+        })
+    }
+
+    fn take(&self) -> Option<SparePage> {
+        // Acquire: the page's previous holder has finished with it. Pairs with `try_put`.
+        NonNull::new(self.page.swap(ptr::null_mut(), Acquire)).map(SparePage)
+    }
+
+    fn try_put(&self, page: &SparePage) -> bool {
+        // Release: this thread has finished with the page. Pairs with `take`.
+        self.page.compare_exchange(ptr::null_mut(), page.0.as_ptr(), Release, Relaxed).is_ok()
+    }
+
+    fn take_if(&self, accept: impl Fn(&Page) -> bool) -> Option<SparePage> {
+        self.cells().find_map(|cell| {
+            let page = cell.take()?;
+            if accept(page.get()) {
+                return Some(page);
+            }
+            if !cell.try_put(&page) {
+                self.put(page);
+            }
+            None
+        })
+    }
+
+    fn put(&self, page: SparePage) {
+        if self.cells().any(|cell| cell.try_put(&page)) {
+            return;
+        }
+        let cell = Self { page: AtomicPtr::new(page.0.as_ptr()), ..Self::new() };
+        let cell = Box::into_raw(Box::new(cell));
+        loop {
+            let last = self.cells().last().unwrap_or(self);
+            // Release: the cell is initialized before it is linked. Pairs with `cells`.
+            if last.next.compare_exchange(ptr::null_mut(), cell, Release, Relaxed).is_ok() {
+                return;
+            }
+        }
     }
 }

@@ -1,154 +1,135 @@
-//! The asymmetric barrier: a store, then a load, that the processor must not swap, paid for by the side that can afford it.
+//! An asymmetric memory barrier, which moves the cost of a fence to the side that runs rarely.
+//!
+//! # Protocol
 //!
 //! ```text
-//!        often: a publisher                          rarely: whoever parks, or seals
-//!        ------------------                          -------------------------------
-//!    A   store  "there is a record"             C    store  "I sleep"
-//!        light_barrier()                             heavy_barrier()
-//!    B   load   "does anybody sleep?"           D    load   "is there a record?"
+//! frequent side (a producer)       rare side (a consumer that is about to sleep)
+//! store "published"                store "sleeping"
+//! light()                          heavy()
+//! load "sleeping"                  load "published"
 //! ```
 //!
-//! The pair promises that not both loads miss the other side's store: B sees C, or D sees A. With fences on both sides
-//! that is the textbook store-buffer case. On Linux the light side is a compiler fence only and the heavy side is
-//! `membarrier(PRIVATE_EXPEDITED)`, which makes every running thread of the process pass a full barrier:
-//! wherever the publisher stands, either its store A comes before that barrier, and D sees it, or B comes after it, and
-//! sees C. A thread that is not running passed a barrier when it was switched out.
+//! At least one of the two loads sees the other side's store. Both sides must use copies of the
+//! same `AsymmetricBarrier`. Two calls of `light` guarantee nothing to each other.
 //!
-//! No checker sees `membarrier`; `tests/litmus.rs` tries the pair on the real machine, beside a twin without it that must
-//! be seen to fail. Models, Miri, other systems, kernels that refuse, and `--cfg ringlog_fence_only` use fences on both
-//! sides.
+//! On Linux, `heavy` calls `membarrier(PRIVATE_EXPEDITED)`, which executes a full barrier on every
+//! running thread of the process, and `light` only stops the compiler from reordering. If the
+//! producer's store precedes that barrier, the consumer's load sees it. Otherwise the producer's
+//! load follows the barrier and sees the consumer's store.
 //!
-//! # Which of the two                 `MODE`, one word for the process, read by every light barrier
-//!
-//! | from    | to         | by                                                                                    |
-//! |---------|------------|---------------------------------------------------------------------------------------|
-//! | UNKNOWN | ASYMMETRIC | the first barrier of either kind, where the kernel knows the call and registers us     |
-//! | UNKNOWN | FENCES     | the same, where it does not                                                            |
-//! | ASYMMETRIC | FENCES  | a heavy barrier whose call failed twice in spite of the registration                   |
-//!
-//! A light barrier that still reads UNKNOWN or FENCES executes the full fence, which is right beside either heavy side.
-//! The last row is the only step towards weaker company: a publisher that read ASYMMETRIC just before it has at most one
-//! store in flight. No kernel on record takes it; the heavy side then also gives up the processor once, which drains it.
-//!
-//! # Orderings
-//!
-//! | label   | operation          | order   | why this much, and why no more                                            |
-//! |---------|--------------------|---------|---------------------------------------------------------------------------|
-//! | light:A | `fence`            | SeqCst  | a store before a load; pairs with heavy:A                                 |
-//! | heavy:A | `fence`            | SeqCst  | the same on the other side; pairs with light:A                            |
-//! | mode:A  | `MODE.load`        | Relaxed | the word says which instruction to use and carries nothing; see above     |
-//! | mode:B  | `MODE.store`       | Relaxed | the same                                                                  |
-//! | light:B | `compiler_fence`   | SeqCst  | keeps the compiler from swapping the two; the processor is kept by membarrier |
-#![forbid(unsafe_code)]
+//! In the fallback both sides execute a `SeqCst` fence. Loom and Miri always use the fallback,
+//! because they cannot model the system call.
+
+use std::sync::atomic::compiler_fence;
 
 use crate::sync::atomic::{Ordering, fence};
 
-/// The publisher's side: between the store that publishes and the load that looks for sleepers.
-#[inline(always)]
-pub fn light_barrier() {
-    #[cfg(all(target_os = "linux", not(any(ringlog_loom, miri, ringlog_fence_only))))]
-    if kernel::is_known_asymmetric() {
-        // ORD(light:B) SeqCst: the compiler only; see the table.
-        std::sync::atomic::compiler_fence(Ordering::SeqCst);
-        return;
+/// A pair of barriers that orders a store before a later load. See the module documentation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AsymmetricBarrier {
+    uses_membarrier: bool,
+}
+
+impl AsymmetricBarrier {
+    /// Creates a barrier that uses `membarrier` if it is requested and available.
+    ///
+    /// The first request in a process registers with the kernel, which can take tens of
+    /// milliseconds. If `use_membarrier` is false, the barrier never makes the system call.
+    pub(crate) fn new(use_membarrier: bool) -> Self {
+        Self { uses_membarrier: use_membarrier && membarrier::register() }
     }
-    light_fence();
-}
 
-/// Where fences serve, or nobody knows yet.
-#[cfg_attr(all(target_os = "linux", not(any(ringlog_loom, miri, ringlog_fence_only))), cold, inline(never))]
-fn light_fence() {
-    let _ = barrier_is_asymmetric();
-    // ORD(light:A) SeqCst: the caller's store before its load. Pairs with ORD(heavy:A).
-    fence(Ordering::SeqCst);
-}
-
-/// The sleeper's (or sealer's) side: between the store that announces it and the second look.
-pub fn heavy_barrier() {
-    #[cfg(all(target_os = "linux", not(any(ringlog_loom, miri, ringlog_fence_only))))]
-    if kernel::barrier_everywhere() {
-        return;
-    }
-    // ORD(heavy:A) SeqCst: the caller's store before its load. Pairs with ORD(light:A).
-    fence(Ordering::SeqCst);
-}
-
-/// Whether the light side costs no fence here. Asks the kernel on the first call.
-pub fn barrier_is_asymmetric() -> bool {
-    #[cfg(all(target_os = "linux", not(any(ringlog_loom, miri, ringlog_fence_only))))]
-    return kernel::is_asymmetric();
-    #[cfg(not(all(target_os = "linux", not(any(ringlog_loom, miri, ringlog_fence_only)))))]
-    return false;
-}
-
-#[cfg(all(target_os = "linux", not(any(ringlog_loom, miri, ringlog_fence_only))))]
-mod kernel {
-    use crate::sync::atomic::{AtomicU8, Ordering};
-    use rustix::thread::{MembarrierCommand, membarrier, membarrier_query};
-
-    const UNKNOWN: u8 = 0;
-    const ASYMMETRIC: u8 = 1;
-    const FENCES: u8 = 2;
-    static MODE: AtomicU8 = AtomicU8::new(UNKNOWN);
-
+    /// Executes the barrier of the frequent side.
     #[inline(always)]
-    fn mode() -> u8 {
-        // ORD(mode:A) Relaxed: says which instruction to use, carries nothing.
-        MODE.load(Ordering::Relaxed)
-    }
-
-    #[inline(always)]
-    pub(super) fn is_known_asymmetric() -> bool {
-        mode() == ASYMMETRIC
-    }
-
-    pub(super) fn is_asymmetric() -> bool {
-        match mode() {
-            ASYMMETRIC => true,
-            FENCES => false,
-            _ => probe(),
+    pub(crate) fn light(self) {
+        if self.uses_membarrier {
+            // Pairs with the system call in `heavy`.
+            compiler_fence(Ordering::SeqCst);
+        } else {
+            // Pairs with the fence in `heavy`.
+            fence(Ordering::SeqCst);
         }
     }
 
-    /// Asks the kernel and registers the process. Racing callers ask twice and hear the same.
-    #[cold]
-    #[inline(never)]
-    fn probe() -> bool {
-        let known = membarrier_query();
-        let able = known.contains_command(MembarrierCommand::PrivateExpedited)
-            && known.contains_command(MembarrierCommand::RegisterPrivateExpedited)
-            && membarrier(MembarrierCommand::RegisterPrivateExpedited).is_ok()
-            && membarrier(MembarrierCommand::PrivateExpedited).is_ok();
-        // ORD(mode:B) Relaxed: as above.
-        MODE.store(if able { ASYMMETRIC } else { FENCES }, Ordering::Relaxed);
-        able
-    }
-
-    /// A full barrier on every running thread of the process, this one included; false where fences serve instead.
-    pub(super) fn barrier_everywhere() -> bool {
-        is_asymmetric() && (membarrier(MembarrierCommand::PrivateExpedited).is_ok() || insist())
-    }
-
-    #[cold]
-    #[inline(never)]
-    fn insist() -> bool {
-        if probe() {
-            return true;
+    /// Executes the barrier of the rare side.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the kernel denies `membarrier` after the registration succeeded, which a seccomp
+    /// filter that is installed later can cause. A fence cannot replace the call at that point,
+    /// because the other side does not execute one.
+    pub(crate) fn heavy(self) {
+        if self.uses_membarrier {
+            // Pairs with the compiler fence in `light`.
+            membarrier::execute();
+        } else {
+            // Pairs with the fence in `light`.
+            fence(Ordering::SeqCst);
         }
-        std::thread::yield_now(); // the header's last row
+    }
+}
+
+#[cfg(all(target_os = "linux", not(any(ringlog_loom, miri))))]
+mod membarrier {
+    use std::sync::OnceLock;
+
+    use rustix::io::Errno;
+    use rustix::thread::{MembarrierCommand, membarrier};
+
+    /// Registers the process on the first call. Returns whether `execute` can be used.
+    pub(super) fn register() -> bool {
+        static REGISTERED: OnceLock<bool> = OnceLock::new();
+        *REGISTERED.get_or_init(|| {
+            // A sandbox can allow the registration and still deny the barrier, so try both.
+            membarrier(MembarrierCommand::RegisterPrivateExpedited).is_ok()
+                && membarrier(MembarrierCommand::PrivateExpedited).is_ok()
+        })
+    }
+
+    pub(super) fn execute() {
+        loop {
+            match membarrier(MembarrierCommand::PrivateExpedited) {
+                Ok(()) => return,
+                // The kernel allocates a CPU mask for the call, which can fail temporarily.
+                Err(Errno::NOMEM) => std::thread::yield_now(),
+                Err(error) => panic!("membarrier failed after it was registered: {error}"),
+            }
+        }
+    }
+}
+
+#[cfg(not(all(target_os = "linux", not(any(ringlog_loom, miri)))))]
+mod membarrier {
+    pub(super) fn register() -> bool {
         false
+    }
+
+    pub(super) fn execute() {
+        unreachable!("membarrier is never registered on this target");
     }
 }
 
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests {
-    use super::{barrier_is_asymmetric, heavy_barrier, light_barrier};
+    use super::AsymmetricBarrier;
 
     #[test]
-    fn both_sides_can_be_called_in_any_order() {
-        light_barrier();
-        heavy_barrier();
-        light_barrier();
-        assert_eq!(barrier_is_asymmetric(), barrier_is_asymmetric());
+    fn disabled_membarrier_stays_unused_after_registration() {
+        AsymmetricBarrier::new(true);
+        assert!(!AsymmetricBarrier::new(false).uses_membarrier);
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", not(miri)))]
+    fn new_registers_membarrier_if_available() {
+        use rustix::thread::{MembarrierCommand, membarrier_query};
+
+        let barrier = AsymmetricBarrier::new(true);
+        assert_eq!(
+            barrier.uses_membarrier,
+            membarrier_query().contains_command(MembarrierCommand::PrivateExpedited)
+        );
+        // This panics if the process is not registered.
+        barrier.heavy();
     }
 }

@@ -1,82 +1,75 @@
-//! Cancelling waits from outside.
-//!
-//! `cancel` sets the flag, then takes the lock and rings every bell registered. A waiter registers its bell under the same
-//! lock and looks at the flag after that: either its registration came first, and it is rung, or the lock shows it the
-//! flag. Nothing here is on a hot path.
-//!
-//! # Orderings
-//!
-//! | label          | operation         | order   | why this much, and why no more                                              |
-//! |----------------|-------------------|---------|-----------------------------------------------------------------------------|
-//! | cancel:A       | `cancelled.store` | Release | what was done before the cancel is seen by who is cancelled; pairs with is_cancelled:A |
-//! | is_cancelled:A | `cancelled.load`  | Acquire | the other half                                                              |
-#![forbid(unsafe_code)]
+//! Cancellation of blocking calls.
 
-use super::sleeper::Bell;
-use crate::sync::{
-    Arc, Mutex,
-    atomic::{AtomicBool, Ordering},
-    lock,
-};
+use std::fmt;
+use std::sync::Arc;
+use std::task::Waker;
 
-/// Ends blocking calls early: those that were given it, now and later. Clones cancel the same calls.
-#[derive(Clone, Debug)]
-pub struct Canceller(Arc<Shared>);
+use super::list::{Registration, WaitList};
+use crate::sync::atomic::AtomicBool;
+use crate::sync::atomic::Ordering::{Acquire, Release};
 
-#[derive(Debug)]
-struct Shared {
+/// Interrupts blocking calls from another thread.
+///
+/// Attach a token to a handle with [`Topic::with_cancellation`](crate::Topic::with_cancellation) or
+/// [`Consumer::with_cancellation`](crate::Consumer::with_cancellation). Once the token is
+/// cancelled, calls on that handle return a `Cancelled` error instead of waiting. Calls that do not
+/// need to wait still succeed. Clones share one state, and cancellation is permanent.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, CancellationToken, GroupConfig, RecvError, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// let token = CancellationToken::new();
+/// let group = jobs.group("workers", GroupConfig::earliest())?;
+/// let mut consumer = group.consumer("worker")?.with_cancellation(token.clone());
+///
+/// std::thread::spawn(move || token.cancel());
+/// assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Cancelled);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone, Default)]
+pub struct CancellationToken(Arc<State>);
+
+#[derive(Default)]
+struct State {
     cancelled: AtomicBool,
-    bells: Mutex<Vec<Bell>>,
+    waiters: Arc<WaitList>,
 }
 
-impl Canceller {
-    /// One that has not cancelled anything.
+impl CancellationToken {
+    /// Creates a token that is not cancelled.
     pub fn new() -> Self {
-        Self(Arc::new(Shared { cancelled: AtomicBool::new(false), bells: Mutex::new(Vec::new()) }))
+        Self::default()
     }
 
-    /// Ends the calls that wait with it, and lets no later one wait. What such a call held it gives back.
+    /// Cancels the token and wakes the calls that are waiting with it.
     pub fn cancel(&self) {
-        // ORD(cancel:A) Release: what was done before. Pairs with ORD(is_cancelled:A).
-        self.0.cancelled.store(true, Ordering::Release);
-        let bells = lock(&self.0.bells).clone();
-        bells.iter().for_each(Bell::ring);
+        // Release: a thread that sees the flag also sees what preceded it. Pairs with
+        // `is_cancelled`.
+        self.0.cancelled.store(true, Release);
+        self.0.waiters.fence_and_wake();
     }
 
-    /// Whether it has been used.
+    /// Returns `true` if [`cancel`](Self::cancel) has been called.
+    #[inline]
     pub fn is_cancelled(&self) -> bool {
-        // ORD(is_cancelled:A) Acquire: pairs with ORD(cancel:A).
-        self.0.cancelled.load(Ordering::Acquire)
+        // Acquire: the caller sees what preceded the cancellation. Pairs with `cancel`.
+        self.0.cancelled.load(Acquire)
     }
 
-    #[doc(hidden)]
-    /// Rings `bell` on [`cancel`](Canceller::cancel) for as long as the registration lives. Look at
-    /// [`is_cancelled`](Canceller::is_cancelled) after registering.
-    pub fn register(&self, bell: &Bell) -> Cancellable<'_> {
-        lock(&self.0.bells).push(bell.clone());
-        Cancellable { canceller: self, bell: bell.clone() }
-    }
-}
-
-impl Default for Canceller {
-    fn default() -> Self {
-        Self::new()
+    /// Arranges for `cancel` to wake `waker`. The caller must then check `is_cancelled`.
+    pub(super) fn register(&self, waker: &Waker) -> Registration {
+        let mut registration = self.0.waiters.register(waker.clone());
+        registration.arm_and_fence();
+        registration
     }
 }
 
-/// A bell's registration with a [`Canceller`]. Dropping it ends it; a ring that is on its way may still come.
-#[derive(Debug)]
-#[must_use = "dropping it unregisters the bell"]
-pub struct Cancellable<'a> {
-    canceller: &'a Canceller,
-    bell: Bell,
-}
-
-impl Drop for Cancellable<'_> {
-    fn drop(&mut self) {
-        let mut bells = lock(&self.canceller.0.bells);
-        if let Some(at) = bells.iter().position(|bell| bell.is_same(&self.bell)) {
-            bells.swap_remove(at);
-        }
+impl fmt::Debug for CancellationToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CancellationToken").field("is_cancelled", &self.is_cancelled()).finish()
     }
 }

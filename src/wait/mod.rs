@@ -1,16 +1,160 @@
-//! Waiting without data: an event count for threads and task wakers, the sleeper that waits on any set of them, and the
-//! policies that say how long to look before sleeping. It knows no ring; the log joins the two.
-#![forbid(unsafe_code)]
+//! Blocking a thread until a condition holds.
+//!
+//! Every blocking call and every handler thread runs the loop in [`Wait::block_on`]: check the
+//! condition, spin as the [`WaitStrategy`] says, register a waker, check again, and park.
 
 mod cancel;
-mod event;
-mod policy;
-mod sleeper;
+mod list;
+mod parker;
 
-pub use cancel::{Cancellable, Canceller};
-pub use event::{Event, Registration, Wake};
-pub use policy::{Spin, WaitPolicy};
-pub use sleeper::{Bell, Look, Sleeper, Wait, rescues};
+use std::task::Waker;
+use std::time::Duration;
 
-#[cfg(all(test, not(ringlog_loom)))]
-mod tests;
+pub use cancel::CancellationToken;
+pub(crate) use list::{Registration, WaitList};
+pub(crate) use parker::Parker;
+
+use crate::sync::{spin_loop, yield_now};
+use crate::time::{Clock, Timestamp};
+
+/// How a thread waits when it has nothing to do.
+///
+/// The strategies are those of the LMAX Disruptor. They trade CPU time for latency.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WaitStrategy {
+    /// Spins and never yields. This has the lowest latency and needs a core for each waiting
+    /// thread. Publishers never have to wake such a thread.
+    BusySpin,
+    /// Spins briefly, then yields to the scheduler between checks. The thread never parks, so
+    /// publishers never have to wake it.
+    Yield,
+    /// Spins and yields for some microseconds, then parks.
+    #[default]
+    Adaptive,
+    /// Parks at once. This uses the least CPU time, but each wake-up costs a system call.
+    Park,
+}
+
+impl WaitStrategy {
+    const SPINS: u32 = 128;
+    const YIELDS: u32 = 8;
+
+    /// Returns `true` if a thread should park after this many unsuccessful checks.
+    fn parks_after(self, checks: u32) -> bool {
+        match self {
+            Self::BusySpin | Self::Yield => false,
+            Self::Adaptive => checks >= Self::SPINS + Self::YIELDS,
+            Self::Park => true,
+        }
+    }
+
+    fn pause(self, checks: u32) {
+        if self == Self::BusySpin || checks < Self::SPINS { spin_loop() } else { yield_now() }
+    }
+}
+
+/// When a waiter must check its condition again even if nothing wakes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Sleep {
+    /// A time on the broker's clock, or [`Timestamp::MAX`] if there is none.
+    pub until: Timestamp,
+    /// Whether to check again after [`Sleep::RECHECK_INTERVAL`] of real time. This is set while a
+    /// publish is in progress that began too early to notice the waiter.
+    pub recheck: bool,
+}
+
+impl Sleep {
+    /// The longest sleep while [`recheck`](Self::recheck) is set.
+    pub const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
+
+    pub(crate) const UNTIL_WOKEN: Self = Self::until(Timestamp::MAX);
+
+    pub(crate) const fn until(until: Timestamp) -> Self {
+        Self { until, recheck: false }
+    }
+}
+
+/// The reason why a wait ended before its condition held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Interrupted {
+    TimedOut,
+    Cancelled,
+}
+
+/// The settings of one wait.
+#[derive(Clone, Copy)]
+pub(crate) struct Wait<'a> {
+    pub(crate) clock: &'a dyn Clock,
+    pub(crate) strategy: WaitStrategy,
+    pub(crate) deadline: Timestamp,
+    /// Cancelling any of these tokens ends the wait.
+    pub(crate) tokens: [Option<&'a CancellationToken>; 3],
+}
+
+impl<'a> Wait<'a> {
+    /// Returns a wait that ends after `timeout`, or never if that is [`Duration::MAX`].
+    pub(crate) fn new(clock: &'a dyn Clock, strategy: WaitStrategy, timeout: Duration) -> Self {
+        let deadline = match timeout {
+            Duration::MAX => Timestamp::MAX,
+            _ => clock.now().saturating_add(timeout),
+        };
+        Self { clock, strategy, deadline, tokens: [None; 3] }
+    }
+
+    /// Waits for `token` to be cancelled. Returns `false` if the deadline passes first.
+    pub(crate) fn until_cancelled(self, token: &'a CancellationToken) -> bool {
+        let wait = Self { tokens: [Some(token), None, None], ..self };
+        let result = wait.block_on(&mut Parker::default(), |_| Err::<(), _>(Sleep::UNTIL_WOKEN));
+        result == Err(Interrupted::Cancelled)
+    }
+
+    /// Calls `check` until it succeeds.
+    ///
+    /// When `check` receives a waker and fails, it must have arranged for the waker to be woken
+    /// when the condition may have changed.
+    pub(crate) fn block_on<R>(
+        &self,
+        parker: &mut Parker,
+        mut check: impl FnMut(Option<&Waker>) -> Result<R, Sleep>,
+    ) -> Result<R, Interrupted> {
+        let mut registrations = [const { None }; 3];
+        let (mut checks, mut simulated_steps) = (0, 0);
+        loop {
+            let waker = self.strategy.parks_after(checks).then(|| parker.waker());
+            let sleep = match check(waker) {
+                Ok(result) => return Ok(result),
+                Err(sleep) => sleep,
+            };
+            for (token, registration) in self.tokens.iter().zip(&mut registrations) {
+                let Some(token) = token else { continue };
+                if let Some(waker) = waker {
+                    registration.get_or_insert_with(|| token.register(waker));
+                }
+                if token.is_cancelled() {
+                    return Err(Interrupted::Cancelled);
+                }
+            }
+            if self.deadline != Timestamp::MAX && self.clock.now() >= self.deadline {
+                return Err(Interrupted::TimedOut);
+            }
+            let until = sleep.until.min(self.deadline);
+            if self.clock.simulate_wait(until, &mut simulated_steps) {
+                continue;
+            }
+            let Some(waker) = waker else {
+                self.strategy.pause(checks);
+                checks = checks.saturating_add(1);
+                continue;
+            };
+            let timeout = (until != Timestamp::MAX).then(|| self.clock.wake_at(until, waker));
+            let recheck = sleep.recheck.then_some(Sleep::RECHECK_INTERVAL);
+            // Spin again after a wake-up, so that this thread competes on equal terms with threads
+            // that have not parked yet.
+            if parker.park(timeout.flatten().into_iter().chain(recheck).min()) {
+                checks = 0;
+            }
+        }
+    }
+}
