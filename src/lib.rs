@@ -51,11 +51,13 @@
 
 mod broker;
 mod cursor;
+pub mod dedup;
 mod driver;
 pub mod executor;
 mod group;
 mod log;
 mod ring;
+pub mod select;
 mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;

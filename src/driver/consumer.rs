@@ -2,12 +2,13 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::batch::Batch;
 use super::fetch::{Fetcher, NoRecords};
-use crate::time::Timestamp;
+use crate::time::{Clock, Timestamp};
 use crate::types::Position;
 use crate::types::error::{RecvError, SettleError};
 use crate::wait::{CancellationToken, Interrupted, Parker, Wait, WaitStrategy};
@@ -159,14 +160,20 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// }
     /// ```
     pub fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let Err(NoRecords::Empty(sleep)) = self.fetcher.fetch(0, Some(cx.waker())) else {
-            return Poll::Ready(());
+        self.poll_has_records(cx.waker()).map(drop)
+    }
+
+    /// Implements [`poll_ready`](Self::poll_ready). `Ready(false)` means closed.
+    pub(crate) fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool> {
+        let sleep = match self.fetcher.fetch(0, Some(waker)) {
+            Err(NoRecords::Empty(sleep)) => sleep,
+            result => return Poll::Ready(result != Err(NoRecords::Closed)),
         };
         let runtime = self.fetcher.group.runtime();
         let needs_alarm = sleep.until != Timestamp::MAX && sleep.until != self.alarm;
         if (needs_alarm || sleep.recheck) && runtime.start_timer().is_err() {
             // Without a timer, polling repeatedly is the only way not to miss the time.
-            cx.waker().wake_by_ref();
+            waker.wake_by_ref();
             return Poll::Pending;
         }
         if needs_alarm {
@@ -177,6 +184,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             runtime.timer.wake_for_recheck(self.fetcher.forwarding_waker());
         }
         Poll::Pending
+    }
+
+    pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
+        &self.fetcher.group.runtime().clock
     }
 
     /// Acknowledges the record at `position` and all earlier records of its partition that this

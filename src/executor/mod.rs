@@ -5,19 +5,19 @@
 //!
 //! # Examples
 //!
-//! An executor that prepares each thread, for example to pin it to a core:
+//! An executor that prepares each thread, for example to raise its priority:
 //!
 //! ```
 //! use ringlog::config::MemberConfig;
 //! use ringlog::executor::{Executor, Task};
 //! use ringlog::{Broker, GroupConfig, TopicConfig};
 //!
-//! struct Pinned;
+//! struct HighPriority;
 //!
-//! impl Executor for Pinned {
+//! impl Executor for HighPriority {
 //!     fn spawn(&self, task: Task) -> std::io::Result<()> {
 //!         task.thread_builder().spawn(|| {
-//!             // Set the thread's affinity or priority here.
+//!             // Set the thread's priority here.
 //!             task.run();
 //!         })?;
 //!         Ok(())
@@ -27,10 +27,11 @@
 //! let broker = Broker::new();
 //! let ticks = broker.create_topic("ticks", TopicConfig::<u64>::new())?;
 //! let risk = ticks.group("risk", GroupConfig::latest())?;
-//! risk.subscribe(MemberConfig::new("worker").executor(Pinned), |_| Ok(()))?;
+//! risk.subscribe(MemberConfig::new("worker").executor(HighPriority), |_| Ok(()))?;
 //! # Ok::<(), ringlog::Error>(())
 //! ```
 
+mod pinned;
 mod timer;
 
 use std::sync::{Arc, mpsc};
@@ -39,6 +40,7 @@ use std::time::Duration;
 use std::{fmt, io, thread};
 
 pub use crate::wait::Sleep;
+pub use pinned::PinnedThreads;
 
 use crate::time::Clock;
 use crate::types::error::Error;

@@ -1,4 +1,4 @@
-//! Handlers that record what they receive, or fail on purpose.
+//! Handlers that record what they receive, or fail or block on purpose.
 
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -244,6 +244,100 @@ impl<T> fmt::Debug for FlakyHandler<T> {
             .field("fail_times", &self.fail_times)
             .field("attempted", &self.attempted.len())
             .field("succeeded", &self.succeeded.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Creates handlers that block until they are released, to test what a slow member causes.
+///
+/// Dropping the `BlockingHandler` releases its handlers, so a failing test leaves no thread
+/// blocked. The handlers block their threads, so they cannot run in a
+/// [`Simulator`](super::Simulator).
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::testing::BlockingHandler;
+/// use ringlog::{Broker, PublishError, TopicConfig};
+/// use std::time::Duration;
+///
+/// let broker = Broker::new();
+/// let numbers = broker.create_topic("numbers", TopicConfig::<u32>::new().capacity(1))?;
+/// let blocker = BlockingHandler::new();
+/// numbers.subscribe(blocker.handler())?;
+///
+/// numbers.publish(1)?;
+/// assert!(blocker.wait_for(1, Duration::from_secs(60)));
+/// assert!(matches!(numbers.try_publish(2), Err(PublishError::Full { .. })));
+/// blocker.release();
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct BlockingHandler<T> {
+    started: RecordingHandler<T>,
+    is_released: Arc<(Mutex<bool>, Condvar)>,
+}
+
+impl<T> BlockingHandler<T> {
+    /// Creates a `BlockingHandler` that has not been released.
+    pub fn new() -> Self {
+        Self { started: RecordingHandler::new(), is_released: Arc::default() }
+    }
+
+    /// Blocks until at least `count` handler calls have started. Returns `false` on timeout.
+    ///
+    /// The timeout is in real time, regardless of the broker's clock.
+    #[must_use = "the result is false if the wait timed out"]
+    pub fn wait_for(&self, count: usize, timeout: Duration) -> bool {
+        self.started.wait_for(count, timeout)
+    }
+
+    /// Lets the blocked calls return. Later calls do not block.
+    pub fn release(&self) {
+        let (is_released, changed) = &*self.is_released;
+        *is_released.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        changed.notify_all();
+    }
+}
+
+impl<T: Clone> BlockingHandler<T> {
+    /// Returns a handler that records its payload, blocks until the release, and then acknowledges
+    /// the record.
+    pub fn handler(&self) -> impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + use<T>
+    where
+        T: Send + Sync + 'static,
+    {
+        let (mut record_start, is_released) = (self.started.handler(), self.is_released.clone());
+        move |record| {
+            record_start(record)?;
+            let (is_released, changed) = &*is_released;
+            let guard = is_released.lock().unwrap_or_else(PoisonError::into_inner);
+            drop(changed.wait_while(guard, |is_released| !*is_released));
+            Ok(())
+        }
+    }
+
+    /// Returns the payloads of the calls that have started, in the order in which they started.
+    pub fn payloads(&self) -> Vec<T> {
+        self.started.payloads()
+    }
+}
+
+impl<T> Default for BlockingHandler<T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl<T> Drop for BlockingHandler<T> {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+impl<T> fmt::Debug for BlockingHandler<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BlockingHandler")
+            .field("started", &self.started.len())
             .finish_non_exhaustive()
     }
 }

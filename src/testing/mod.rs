@@ -1,10 +1,11 @@
 //! Tools for testing code that uses a broker. This module needs the `testing` feature.
 //!
 //! [`Simulator`] runs a broker on one thread with a manual clock, so that a test of retries or
-//! leases needs no sleeps. [`RecordingHandler`] and [`FlakyHandler`] are ready-made handlers.
+//! leases needs no sleeps. [`RecordingHandler`], [`FlakyHandler`] and [`BlockingHandler`] are
+//! ready-made handlers.
 
 mod handlers;
 mod simulator;
 
-pub use handlers::{FlakyHandler, RecordingHandler};
+pub use handlers::{BlockingHandler, FlakyHandler, RecordingHandler};
 pub use simulator::Simulator;

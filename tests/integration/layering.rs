@@ -7,7 +7,7 @@ use std::path::Path;
 const BASE: [&str; 3] = ["sync", "time", "types"];
 
 /// Each module and its other imports. A module imports only earlier ones, which rules out cycles.
-const LAYERS: [(&str, &[&str]); 13] = [
+const LAYERS: [(&str, &[&str]); 15] = [
     ("sync", &[]),
     ("time", &[]),
     ("types", &[]),
@@ -20,6 +20,8 @@ const LAYERS: [(&str, &[&str]); 13] = [
     ("group", &["ring", "wait", "log", "window", "cursor", "executor"]),
     ("driver", &["ring", "wait", "log", "window", "cursor", "executor", "group"]),
     ("broker", &["ring", "wait", "log", "cursor", "executor", "group", "driver"]),
+    ("select", &["wait", "driver"]),
+    ("dedup", &[]),
     ("testing", &[]),
 ];
 

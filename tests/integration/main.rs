@@ -1,6 +1,8 @@
 //! Tests of the public API, organized by topic.
 
+mod affinity;
 mod close;
+mod dedup;
 mod delivery;
 mod fairness;
 mod fixtures;
@@ -17,8 +19,10 @@ mod retention;
 mod retry;
 mod routing;
 mod seek;
+mod select;
 mod stages;
 mod stress;
 mod support;
+mod test_handlers;
 mod threads;
 mod user_code;

@@ -1,0 +1,199 @@
+//! Skipping records that have already been processed.
+//!
+//! Delivery is at least once. A [`Deduplicator`] makes a handler idempotent by remembering the keys
+//! of the records that it has processed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::hash::{BuildHasher, Hash, RandomState};
+use std::sync::Arc;
+use std::{fmt, mem};
+
+use crate::sync::{Mutex, unwind};
+use crate::types::failure::Failure;
+
+/// Runs an operation successfully at most once for each idempotency key, within a bounded history.
+///
+/// The choice of key decides what counts as a duplicate:
+///
+/// - [`Record::position`](crate::Record::position) detects redelivery after an expired lease, a
+///   later failure in the handler, or a seek. Positions are unique only within one topic.
+/// - An id in the payload, such as [`Message::id`](crate::message::Message::id), also detects a
+///   value that was published twice.
+///
+/// Clones share one history. Give a clone to each member of a group, because a record can be
+/// redelivered to another member, and use a separate deduplicator for each group.
+///
+/// The history is in memory, and is not updated atomically with the operation's effect. An
+/// operation that fails or panics after its effect will repeat the effect. If that is unacceptable,
+/// store the key in the same transaction as the effect.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::dedup::Deduplicator;
+/// use ringlog::{Broker, TopicConfig};
+///
+/// #[derive(Clone)]
+/// struct Payment {
+///     id: u64,
+///     cents: u64,
+/// }
+///
+/// let broker = Broker::new();
+/// let payments = broker.create_topic("payments", TopicConfig::<Payment>::new())?;
+/// let (ledger, entries) = std::sync::mpsc::channel();
+/// let deduplicator = Deduplicator::new(10_000);
+/// payments.subscribe(move |payment| {
+///     deduplicator.run(payment.id, || Ok(ledger.send(payment.cents)?))?;
+///     Ok(())
+/// })?;
+///
+/// for (id, cents) in [(1, 250), (2, 100), (1, 250)] {
+///     payments.publish(Payment { id, cents })?;
+/// }
+/// broker.close();
+/// assert_eq!(entries.iter().sum::<u64>(), 350);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Deduplicator<K> {
+    capacity: usize,
+    hasher: RandomState,
+    history: Arc<Mutex<History<K>>>,
+}
+
+/// The hash of an entry's key, and a sequence number that grows with each new entry.
+///
+/// A `HashMap<K, _>` would call the key's `Hash` and `Eq` under the lock. With this id, a thread
+/// can visit the entries that have its hash one at a time, and compare each key after unlocking.
+type EntryId = (u64, u64);
+
+struct History<K> {
+    entries: BTreeMap<EntryId, Entry<K>>,
+    /// The completed entries, oldest first.
+    completed: VecDeque<EntryId>,
+    next_sequence: u64,
+}
+
+struct Entry<K> {
+    key: Arc<K>,
+    is_completed: bool,
+}
+
+impl<K: Hash + Eq> Deduplicator<K> {
+    /// Creates a deduplicator that remembers the `capacity` most recently completed keys, in
+    /// addition to those in progress. An older key counts as new again.
+    pub fn new(capacity: usize) -> Self {
+        let history =
+            History { entries: BTreeMap::new(), completed: VecDeque::new(), next_sequence: 0 };
+        Self { capacity, hasher: RandomState::new(), history: Arc::new(Mutex::new(history)) }
+    }
+
+    /// Calls `operation` and returns its value, or returns `None` if it has already succeeded for
+    /// `key`.
+    ///
+    /// This never waits for another operation. It holds no lock while it calls `operation`, or
+    /// while it hashes, compares or drops a key.
+    ///
+    /// # Errors
+    ///
+    /// Returns the failure of `operation`. The key is then not remembered, so a retry runs again.
+    ///
+    /// Returns a retryable failure of the kind `InProgress` if another call is running an operation
+    /// for `key`. This happens when a lease expires and the record is redelivered while the fenced
+    /// handler is still running. The record must not be acknowledged yet, because that handler can
+    /// still fail. The failure uses an attempt, so give the group a
+    /// [`RetryPolicy`](crate::RetryPolicy) whose backoff outlasts a slow handler.
+    ///
+    /// # Panics
+    ///
+    /// If `operation` panics, the key is not remembered and the panic continues.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::dedup::Deduplicator;
+    ///
+    /// let deduplicator = Deduplicator::new(100);
+    /// assert!(deduplicator.run::<()>("order-7", || Err("timeout".into())).is_err());
+    /// assert_eq!(deduplicator.run("order-7", || Ok("shipped")).unwrap(), Some("shipped"));
+    /// assert_eq!(deduplicator.run("order-7", || Ok("shipped")).unwrap(), None);
+    /// ```
+    pub fn run<R>(
+        &self,
+        key: K,
+        operation: impl FnOnce() -> Result<R, Failure>,
+    ) -> Result<Option<R>, Failure> {
+        let Some(attempt) = self.begin(key)? else { return Ok(None) };
+        let value = operation()?;
+        attempt.complete();
+        Ok(Some(value))
+    }
+
+    /// Adds an entry for `key`, or returns `None` if it has a completed one.
+    fn begin(&self, key: K) -> Result<Option<Attempt<'_, K>>, Failure> {
+        let (hash, key) = (self.hasher.hash_one(&key), Arc::new(key));
+        // An entry that is added during a comparison has a higher sequence number, so the loop
+        // still visits it.
+        let mut unvisited = 0;
+        loop {
+            let mut history = self.history.lock();
+            let candidate = history.entries.range((hash, unvisited)..=(hash, u64::MAX)).next();
+            let Some((&(_, sequence), entry)) = candidate else {
+                let id = (hash, history.next_sequence);
+                history.next_sequence += 1;
+                history.entries.insert(id, Entry { key, is_completed: false });
+                return Ok(Some(Attempt { deduplicator: self, id }));
+            };
+            let (other, is_completed) = (entry.key.clone(), entry.is_completed);
+            drop(history);
+            match (*other == *key, is_completed) {
+                (false, _) => unvisited = sequence + 1,
+                (true, true) => return Ok(None),
+                (true, false) => {
+                    let message = "another handler is processing the same idempotency key";
+                    return Err(Failure::internal("InProgress", message));
+                }
+            }
+        }
+    }
+}
+
+/// An operation in progress. Dropping it removes its entry.
+struct Attempt<'a, K> {
+    deduplicator: &'a Deduplicator<K>,
+    id: EntryId,
+}
+
+impl<K> Attempt<'_, K> {
+    fn complete(self) {
+        let Self { deduplicator, id } = self;
+        mem::forget(self);
+        let mut history = deduplicator.history.lock();
+        history.entries.entry(id).and_modify(|entry| entry.is_completed = true);
+        history.completed.push_back(id);
+        if history.completed.len() > deduplicator.capacity {
+            let evicted = history.completed.pop_front().and_then(|id| history.entries.remove(&id));
+            drop(history);
+            unwind::drop_contained(evicted);
+        }
+    }
+}
+
+impl<K> Drop for Attempt<'_, K> {
+    fn drop(&mut self) {
+        let entry = self.deduplicator.history.lock().entries.remove(&self.id);
+        unwind::drop_contained(entry);
+    }
+}
+
+impl<K> Clone for Deduplicator<K> {
+    fn clone(&self) -> Self {
+        Self { capacity: self.capacity, hasher: self.hasher.clone(), history: self.history.clone() }
+    }
+}
+
+impl<K> fmt::Debug for Deduplicator<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Deduplicator").field("capacity", &self.capacity).finish_non_exhaustive()
+    }
+}

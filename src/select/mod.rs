@@ -1,0 +1,203 @@
+//! Waiting for several consumers, or for consumers and sockets, on one thread.
+//!
+//! [`Select`] blocks until one of several consumers has records. On Linux, `EventFd` turns a
+//! consumer's wake-ups into a readable file descriptor for `poll` or `epoll`. Async code needs
+//! neither, because it can await [`Consumer::poll_ready`].
+
+#[cfg(target_os = "linux")]
+mod eventfd;
+
+use std::fmt;
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+#[cfg(target_os = "linux")]
+pub use eventfd::EventFd;
+
+use crate::driver::consumer::Consumer;
+use crate::time::Clock;
+use crate::types::error::RecvError;
+use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrategy};
+
+/// Waits until one of several consumers has records.
+///
+/// The consumers can have different payload types and belong to different brokers. Each method
+/// returns the index of a ready consumer and acquires no records. Call
+/// [`try_recv`](Consumer::try_recv) on that consumer, and allow for an error, because another
+/// thread can take the records or pause the group in between.
+///
+/// Ready consumers are returned in turn, so a busy one cannot starve the others. For that, reuse
+/// one `Select` and pass the consumers in the same order. Closed consumers are skipped.
+///
+/// A blocked `Select` parks its thread at once. It ignores the wait strategies and cancellation
+/// tokens of the consumers.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::select::Select;
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let order_topic = broker.create_topic("orders", TopicConfig::<String>::new())?;
+/// let price_topic = broker.create_topic("prices", TopicConfig::<f64>::new())?;
+/// let mut orders = order_topic.group("desk", GroupConfig::earliest())?.consumer("trader")?;
+/// let mut prices = price_topic.group("desk", GroupConfig::earliest())?.consumer("trader")?;
+///
+/// let trader = std::thread::spawn(move || {
+///     let (mut select, mut received) = (Select::new(), 0);
+///     // The loop ends when both consumers are closed.
+///     while let Ok(index) = select.ready(&mut [&mut orders, &mut prices]) {
+///         if index == 0 {
+///             let Ok(batch) = orders.try_recv(64) else { continue };
+///             received += batch.iter().inspect(|order| println!("order {order}")).count();
+///             batch.ack().unwrap();
+///         } else {
+///             let Ok(batch) = prices.try_recv(64) else { continue };
+///             received += batch.iter().inspect(|price| println!("price {price}")).count();
+///             batch.ack().unwrap();
+///         }
+///     }
+///     received
+/// });
+/// order_topic.publish("buy".into())?;
+/// price_topic.publish(9.75)?;
+/// broker.close();
+/// assert_eq!(trader.join().unwrap(), 2);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Default)]
+pub struct Select {
+    parker: Parker,
+    token: Option<CancellationToken>,
+    /// The index of the consumer to check first.
+    next: usize,
+}
+
+impl Select {
+    /// Creates a `Select` that checks the first consumer first.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Makes calls fail with [`RecvError::Cancelled`] instead of waiting, once `token` is
+    /// cancelled. A consumer that is ready is still returned.
+    #[must_use]
+    pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
+        self.token = Some(token);
+        self
+    }
+
+    /// Blocks until a consumer has records, and returns its index.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RecvError::Closed`] if all consumers are closed or there are none, or
+    /// [`RecvError::Cancelled`].
+    pub fn ready(&mut self, consumers: &mut [&mut dyn Selectable]) -> Result<usize, RecvError> {
+        self.ready_timeout(consumers, Duration::MAX)
+    }
+
+    /// Returns the index of a consumer that has records, without blocking.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RecvError::Empty`], or [`RecvError::Closed`] as [`ready`](Self::ready) does.
+    pub fn try_ready(&mut self, consumers: &mut [&mut dyn Selectable]) -> Result<usize, RecvError> {
+        poll_in_turn(consumers, &mut self.next, self.parker.waker())
+    }
+
+    /// Blocks for at most `timeout`, on the clock of the first consumer's broker; see
+    /// [`ready`](Self::ready).
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RecvError::TimedOut`], [`RecvError::Closed`] or [`RecvError::Cancelled`].
+    pub fn ready_timeout(
+        &mut self,
+        consumers: &mut [&mut dyn Selectable],
+        timeout: Duration,
+    ) -> Result<usize, RecvError> {
+        let clock = consumers.first().ok_or(RecvError::Closed)?.clock();
+        let wait = Wait::new(&*clock, WaitStrategy::Park, timeout);
+        let wait = Wait { tokens: [self.token.as_ref(), None, None], ..wait };
+        let waker = self.parker.waker().clone();
+        let mut poll = || match poll_in_turn(consumers, &mut self.next, &waker) {
+            // Each consumer's own broker wakes the waker when a backoff or a lease ends.
+            Err(RecvError::Empty) => Err(Sleep::UNTIL_WOKEN),
+            result => Ok(result),
+        };
+        match wait.block_on(&mut self.parker, |_| poll()) {
+            Ok(result) => result,
+            Err(Interrupted::TimedOut) => Err(RecvError::TimedOut),
+            // A record can have been published after the last check and before the cancellation.
+            Err(Interrupted::Cancelled) => poll().unwrap_or(Err(RecvError::Cancelled)),
+        }
+    }
+}
+
+/// Returns the first ready consumer from `next` on. If the result is `Empty`, all consumers that
+/// are not closed will wake `waker`.
+fn poll_in_turn(
+    consumers: &mut [&mut dyn Selectable],
+    next: &mut usize,
+    waker: &Waker,
+) -> Result<usize, RecvError> {
+    let (len, mut error) = (consumers.len(), RecvError::Closed);
+    for index in (*next..*next + len).map(|index| index % len) {
+        match consumers[index].poll_has_records(waker) {
+            Poll::Ready(true) => {
+                *next = index + 1;
+                return Ok(index);
+            }
+            Poll::Ready(false) => {}
+            Poll::Pending => error = RecvError::Empty,
+        }
+    }
+    Err(error)
+}
+
+impl fmt::Debug for Select {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Select").field("token", &self.token).finish_non_exhaustive()
+    }
+}
+
+/// A [`Consumer`] of any payload type. This trait cannot be implemented outside this crate.
+///
+/// # Examples
+///
+/// Selecting over a `Vec` of consumers:
+///
+/// ```
+/// use ringlog::select::{Select, Selectable};
+/// use ringlog::{Consumer, RecvError};
+///
+/// fn ready(select: &mut Select, consumers: &mut [Consumer<u64>]) -> Result<usize, RecvError> {
+///     let mut all: Vec<_> = consumers.iter_mut().map(|c| c as &mut dyn Selectable).collect();
+///     select.ready(&mut all)
+/// }
+/// ```
+pub trait Selectable: sealed::Sealed {}
+
+impl<T: Send + Sync + 'static> Selectable for Consumer<T> {}
+
+mod sealed {
+    use super::{Arc, Clock, Consumer, Poll, Waker};
+
+    pub trait Sealed {
+        fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool>;
+        fn clock(&self) -> Arc<dyn Clock>;
+    }
+
+    impl<T: Send + Sync + 'static> Sealed for Consumer<T> {
+        fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool> {
+            Consumer::poll_has_records(self, waker)
+        }
+
+        fn clock(&self) -> Arc<dyn Clock> {
+            Consumer::clock(self).clone()
+        }
+    }
+}

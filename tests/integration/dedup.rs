@@ -1,0 +1,190 @@
+//! Effectively-once processing with a `Deduplicator`.
+
+use std::hash::{Hash, Hasher};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::{Barrier, mpsc};
+use std::thread;
+
+use ringlog::dedup::Deduplicator;
+use ringlog::testing::Simulator;
+use ringlog::{GroupConfig, RetryPolicy, StartAt, TopicConfig};
+
+use crate::support::{TestResult, each_driver, millis, secs};
+
+/// Returns whether the operation ran.
+fn runs<K: Hash + Eq>(deduplicator: &Deduplicator<K>, key: K) -> bool {
+    deduplicator.run(key, || Ok(())).unwrap().is_some()
+}
+
+// A-E2
+#[test]
+fn retry_and_replay_to_another_member_repeat_no_effect() {
+    each_driver(|fixture| {
+        let topic = fixture.topic(TopicConfig::new().partitions(2));
+        let retry = RetryPolicy::fixed(3, millis(1));
+        let group = topic.group("ledger", GroupConfig::earliest().retry(retry))?;
+        let (deduplicator, (ledger, entries)) = (Deduplicator::new(100), mpsc::channel());
+        let handler = move |record: ringlog::Record<'_, u64>| {
+            // The first attempt fails before its effect, and the second one after it.
+            deduplicator.run(record.position(), || match record.attempt() {
+                1 => Err("before the effect".into()),
+                _ => Ok(ledger.send(*record)?),
+            })?;
+            if record.attempt() == 2 { Err("after the effect".into()) } else { Ok(()) }
+        };
+        let first = fixture.join_with(&group, "first", handler.clone());
+        fixture.publish(&topic, 0..4);
+        fixture.advance(20);
+        assert_eq!(first.calls().len(), 12);
+
+        first.leave();
+        let second = fixture.join_with(&group, "second", handler);
+        group.replay(StartAt::Earliest)?;
+        fixture.advance(20);
+        assert_eq!((second.calls().len(), group.stats().counters.acked), (4, 8));
+        let mut entries = Vec::from_iter(entries.try_iter());
+        entries.sort();
+        assert_eq!(entries, [0, 1, 2, 3]);
+        Ok(())
+    });
+}
+
+// A-E2
+#[test]
+fn redelivery_during_a_fenced_attempt_waits_for_its_outcome() -> TestResult {
+    for fenced_attempt_succeeds in [true, false] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("payments", TopicConfig::<u64>::new())?;
+        let config = GroupConfig::earliest().lease(secs(10)).retry(RetryPolicy::fixed(9, secs(4)));
+        let group = topic.group("ledger", config)?;
+        let (deduplicator, (sender, outcomes)) = (Deduplicator::new(100), mpsc::channel());
+        let mut slow = group.consumer("slow")?;
+        topic.publish(7)?;
+        let batch = slow.try_recv(1)?;
+        let clone = deduplicator.clone();
+        group.subscribe("standby", move |record| {
+            let result = clone.run(*record, || Ok(()));
+            sender.send(result.as_ref().map(Option::is_some).map_err(ToString::to_string))?;
+            result.map(drop)
+        })?;
+
+        let _ = deduplicator.run(7, || {
+            simulator.advance(secs(20));
+            if fenced_attempt_succeeds { Ok(()) } else { Err("failed".into()) }
+        });
+        let message = "another handler is processing the same idempotency key";
+        let during = Vec::from_iter(outcomes.try_iter());
+        assert!(
+            !during.is_empty() && during.iter().all(|o| *o == Err(message.into())),
+            "{during:?}"
+        );
+        assert!(batch.ack().is_err());
+        assert_eq!(group.lag(), 1);
+
+        simulator.advance(secs(20));
+        assert_eq!(Vec::from_iter(outcomes.try_iter()), [Ok(!fenced_attempt_succeeds)]);
+        assert_eq!((group.lag(), group.stats().counters.acked), (0, 1));
+    }
+    Ok(())
+}
+
+// A-E2
+#[test]
+fn panicking_operation_is_not_remembered() {
+    let deduplicator = Deduplicator::new(1);
+    let run = || deduplicator.run::<()>(1, || panic!("injected"));
+    assert!(catch_unwind(AssertUnwindSafe(run)).is_err());
+    assert_eq!([1, 1].map(|key| runs(&deduplicator, key)), [true, false]);
+}
+
+// A-E2
+#[test]
+fn only_the_most_recently_completed_keys_are_kept() {
+    for capacity in [0, 1, 3] {
+        let deduplicator = Deduplicator::new(capacity);
+        let keys: Vec<_> = (0..10).map(Rc::new).collect();
+        let in_progress = Rc::new(-1);
+        let result = deduplicator.run(in_progress.clone(), || {
+            assert!(keys.iter().all(|key| runs(&deduplicator, key.clone())));
+            // Eviction does not remove a key that is in progress.
+            deduplicator.run(in_progress.clone(), || Ok(()))
+        });
+        assert!(result.is_err());
+        assert_eq!(Rc::strong_count(&in_progress), 1);
+
+        let (evicted, kept) = keys.split_at(10 - capacity);
+        assert!(evicted.iter().all(|key| Rc::strong_count(key) == 1));
+        assert!(kept.iter().all(|key| !runs(&deduplicator, key.clone())));
+        assert!(evicted.iter().all(|key| runs(&deduplicator, key.clone())));
+    }
+}
+
+/// A key whose values all have the same hash. It calls its hook from `Hash`, `Eq` and `Drop`.
+struct CollidingKey<F: Fn()>(usize, F);
+
+impl<F: Fn()> Hash for CollidingKey<F> {
+    fn hash<H: Hasher>(&self, _: &mut H) {
+        self.1();
+    }
+}
+
+impl<F: Fn()> PartialEq for CollidingKey<F> {
+    fn eq(&self, other: &Self) -> bool {
+        self.1();
+        self.0 == other.0
+    }
+}
+
+impl<F: Fn()> Eq for CollidingKey<F> {}
+
+impl<F: Fn()> Drop for CollidingKey<F> {
+    fn drop(&mut self) {
+        self.1();
+    }
+}
+
+#[test]
+fn key_methods_may_reenter_the_deduplicator() {
+    thread_local! {
+        static DEDUPLICATOR: Deduplicator<CollidingKey<fn()>> = Deduplicator::new(2);
+        static IS_ARMED: std::cell::Cell<bool> = const { std::cell::Cell::new(true) };
+    }
+    fn key(n: usize) -> CollidingKey<fn()> {
+        CollidingKey(n, || {
+            if IS_ARMED.replace(false) {
+                // This would deadlock if the lock were held.
+                let nested = DEDUPLICATOR.with(|d| d.run::<()>(key(99), || Err("nested".into())));
+                assert_eq!(nested.unwrap_err().to_string(), "nested");
+                IS_ARMED.set(true);
+            }
+        })
+    }
+    DEDUPLICATOR.with(|deduplicator| {
+        assert!(deduplicator.run::<()>(key(1), || Err("failed".into())).is_err());
+        let results = [1, 2, 1, 3, 2, 1].map(|n| runs(deduplicator, key(n)));
+        assert_eq!(results, [true, true, false, true, false, true]);
+    });
+    IS_ARMED.set(false);
+}
+
+// A-E2
+#[test]
+fn concurrent_threads_run_each_key_once() {
+    let counts = [const { AtomicU32::new(0) }; 16];
+    let (deduplicator, barrier) = (Deduplicator::new(counts.len()), Barrier::new(4));
+    // Yielding in each comparison lets other threads add entries in the middle of a lookup.
+    let key = |n| CollidingKey(n, thread::yield_now);
+    thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(|| {
+                barrier.wait();
+                for (n, count) in counts.iter().enumerate() {
+                    while deduplicator.run(key(n), || Ok(count.fetch_add(1, SeqCst))).is_err() {}
+                }
+            });
+        }
+    });
+    assert!(counts.iter().all(|count| count.load(SeqCst) == 1), "{counts:?}");
+}
