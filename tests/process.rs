@@ -16,8 +16,9 @@ use std::{env, fs, thread};
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::executor::Step;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
+use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
-use ringlog::{Broker, GroupConfig, PublishError, StartAt, Topic, TopicConfig};
+use ringlog::{Broker, Failure, GroupConfig, PublishError, StartAt, Topic, TopicConfig};
 
 /// Runs the calling test again in a child process, which calls `body` and has 60 seconds to do so.
 fn run_in_child(body: impl FnOnce()) -> Output {
@@ -48,6 +49,8 @@ static ALLOCATOR: Allocator = Allocator;
 
 thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
+    /// The bytes that this thread has allocated, minus those that it has freed.
+    static LIVE_BYTES: Cell<isize> = const { Cell::new(0) };
     static HOOK: Cell<Option<fn(Layout)>> = const { Cell::new(None) };
     static IN_SYSTEM_ALLOCATOR: AtomicBool = const { AtomicBool::new(false) };
 }
@@ -63,6 +66,7 @@ fn in_system_allocator<R>(call: impl FnOnce() -> R) -> R {
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.set(ALLOCATIONS.get() + 1);
+        LIVE_BYTES.set(LIVE_BYTES.get() + layout.size() as isize);
         if let Some(hook) = HOOK.take() {
             hook(layout);
             HOOK.set(Some(hook));
@@ -72,6 +76,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        LIVE_BYTES.set(LIVE_BYTES.get() - layout.size() as isize);
         // SAFETY: The caller upholds the same contract.
         in_system_allocator(|| unsafe { System.dealloc(pointer, layout) });
     }
@@ -117,6 +122,57 @@ mod allocation {
         for stats in groups.map(|group| group.stats()) {
             assert!(stats.lag == 0 && stats.counters.acked >= 26 * CAPACITY);
         }
+    }
+
+    /// Repeats `cycle`, and checks that the least memory in use does not grow. The least is
+    /// compared because crossbeam-epoch frees memory in batches.
+    #[track_caller]
+    fn assert_leaks_nothing(mut cycle: impl FnMut()) {
+        const CYCLES: isize = 200;
+        let mut least_in_use = || {
+            let in_use = |_| {
+                cycle();
+                LIVE_BYTES.get()
+            };
+            (0..CYCLES).map(in_use).min().unwrap()
+        };
+        let [_warm_up, early, _, late] = [(); 4].map(|()| least_in_use());
+        // This allows 4 bytes for each cycle, and a leaked `Arc` has at least 16.
+        assert!(late - early <= 4 * 2 * CYCLES, "{early} bytes grew to {late}");
+    }
+
+    #[test]
+    fn brokers_topics_groups_and_members_leave_no_memory_behind() {
+        isolated(|| {
+            let create = |simulator: &Simulator, name| {
+                let config = TopicConfig::new().partitions(2).capacity(4);
+                simulator.broker().create_topic(name, config).unwrap()
+            };
+            // Partition 1 stays empty, so only leaving removes the members from its wait list.
+            let join_and_leave = |simulator: &Simulator, topic: &Topic<u64>| {
+                let config = GroupConfig::latest().lease(Duration::from_secs(1));
+                let group = topic.group("g", config.dead_letter_capacity(1)).unwrap();
+                let member = group.subscribe("m", |_| Err(Failure::reject("failed"))).unwrap();
+                topic.publish_to(0, 7).unwrap();
+                simulator.advance(Duration::from_secs(2));
+                member.stop();
+                let mut consumer = group.consumer("m").unwrap();
+                assert!(consumer.recv_timeout(1, Duration::from_secs(2)).is_err());
+                group
+            };
+            assert_leaks_nothing(|| {
+                let simulator = Simulator::new(0);
+                join_and_leave(&simulator, &create(&simulator, "t"));
+            });
+            let simulator = Simulator::new(0);
+            assert_leaks_nothing(|| {
+                join_and_leave(&simulator, &create(&simulator, "t"));
+                simulator.broker().delete_topic("t").unwrap();
+            });
+            let topic = create(&simulator, "lasting");
+            assert_leaks_nothing(|| _ = join_and_leave(&simulator, &topic).delete());
+            assert_leaks_nothing(|| _ = join_and_leave(&simulator, &topic));
+        });
     }
 
     #[test]

@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use ringlog::config::handbook;
+use ringlog::config::{BrokerConfig, handbook};
 use ringlog::stats::BrokerState;
 use ringlog::testing::{FlakyHandler, RecordingHandler, Simulator};
-use ringlog::{Error, GroupConfig, Output, PublishError, RecvError, RetryPolicy, TopicConfig};
+use ringlog::{
+    Broker, Error, GroupConfig, Output, PublishError, RecvError, RetryPolicy, TopicConfig,
+};
 
+use crate::fixtures::{JoinableThreads, with_watchdog};
 use crate::support::*;
 
 //
@@ -182,4 +185,70 @@ fn finished_partition_does_not_stop_its_member_during_close() -> TestResult {
     assert!(sink.stats().partitions[1].end > 0);
     assert!(report.is_drained(), "{report:?}");
     Ok(())
+}
+
+// X17
+#[test]
+fn drain_and_close_follow_a_record_that_handlers_pass_between_topics() -> TestResult {
+    for (seed, close) in (0..8).zip([false, true].into_iter().cycle()) {
+        let simulator = Simulator::new(seed);
+        let broker = simulator.broker();
+        let [a, b] =
+            ["a", "b"].map(|name| broker.create_topic(name, TopicConfig::<u8>::new()).unwrap());
+        for (from, to) in [(&a, b.clone()), (&b, a.clone())] {
+            from.subscribe(move |hops| match *hops {
+                0 => Ok(()),
+                hops => Ok(to.publish(hops - 1).map(drop)?),
+            })?;
+        }
+        a.publish(20)?;
+        assert!(if close { broker.close().is_drained() } else { broker.drain(secs(1)) });
+        assert_eq!([a, b].map(|topic| topic.stats().partitions[0].end), [11, 10]);
+    }
+    Ok(())
+}
+
+// X28
+#[test]
+fn dropping_the_broker_does_not_wait_for_a_consumer() {
+    with_watchdog(WATCHDOG, || {
+        let broker = Broker::with_config(BrokerConfig::new().close_timeout(Duration::MAX));
+        let topic = broker.create_topic("t", TopicConfig::new())?;
+        let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+        topic.publish_batch(&mut vec![0, 1])?;
+        let receipt = consumer.recv(1)?.detach();
+        drop((broker, topic));
+        assert_eq!(consume(&mut consumer), [1]);
+        // The receipt can still be nacked, so the consumer is not finished.
+        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+        receipt.ack()?;
+        assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+        Ok(())
+    });
+}
+
+//
+#[test]
+fn members_that_join_during_a_close_or_a_deletion_are_refused_or_stopped() {
+    with_watchdog(WATCHDOG, || {
+        for round in 0..20 {
+            let (broker, threads) = (threaded_broker(), JoinableThreads::default());
+            let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+            let join = |name: u32| {
+                let group = topic.group(&name.to_string(), GroupConfig::earliest())?;
+                group.subscribe(threads.member("m"), |_| Ok(()))
+            };
+            std::thread::scope(|scope| {
+                let joiner = scope.spawn(|| (0..50).find_map(|name| join(name).err()));
+                wait_until(|| topic.group_names().len() > round / 2);
+                match round % 2 {
+                    0 => assert_eq!(broker.close().running_members, [""; 0]),
+                    _ => broker.delete_topic("t").unwrap(),
+                }
+                assert!(matches!(joiner.join().unwrap(), None | Some(Error::Closed)));
+            });
+            threads.join();
+        }
+        Ok(())
+    });
 }

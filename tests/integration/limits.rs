@@ -183,3 +183,39 @@ fn public_types_are_send_and_sync() {
     shared::<(time::ManualClock, time::SystemClock, RetryPolicy, StartAt)>();
     movable::<executor::Task>();
 }
+
+#[test]
+fn handles_are_debug_in_every_state_whatever_the_payload_type() -> TestResult {
+    struct Opaque;
+
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let (topic, mut producer) = broker.create_single_producer("orders", TopicConfig::new())?;
+    let config = GroupConfig::with_payload_copy(StartAt::Earliest, |_| None);
+    let group = topic.group("billing", config)?;
+    let (mut consumer, subscription) = (group.consumer("m")?, group.subscribe("n", |_| Ok(()))?);
+    producer.publish_batch(&mut vec![Opaque, Opaque])?;
+    let receipt = consumer.try_recv(1)?.detach();
+    let batch = consumer.try_recv(1)?;
+    let error: Box<dyn std::error::Error + Send + Sync> = topic.publish(Opaque).unwrap_err().into();
+
+    let changes: [&dyn Fn(); 3] =
+        [&|| (), &|| _ = broker.close(), &|| broker.delete_topic("orders").unwrap()];
+    for change in changes {
+        change();
+        let handles: [(&dyn Debug, &str); 8] = [
+            (broker, "state"),
+            (&topic, "orders"),
+            (&producer, "orders"),
+            (&group, "billing"),
+            (&subscription, "billing"),
+            (&receipt, "0..1"),
+            (&batch, "1..2"),
+            (&error, "Producer"),
+        ];
+        for (handle, expected) in handles {
+            assert!(format!("{handle:?}").contains(expected), "{handle:?}");
+        }
+    }
+    Ok(())
+}

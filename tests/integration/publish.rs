@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use ringlog::config::{handbook, lease};
 use ringlog::testing::{RecordingHandler, Simulator};
-use ringlog::{CancellationToken, GroupConfig, PublishError, TopicConfig};
+use ringlog::time::Timestamp;
+use ringlog::{Broker, CancellationToken, Failure, GroupConfig, PublishError, Record, TopicConfig};
 
 use crate::support::*;
 
@@ -133,5 +134,71 @@ fn cancelled_token_fails_only_a_publish_that_would_wait() -> TestResult {
     assert_eq!(cancellable.publish(1), Err(PublishError::Cancelled { value: 1 }));
     assert_eq!(producer.publish(1), Err(PublishError::Cancelled { value: 1 }));
     assert!(matches!(topic.publish(1), Err(PublishError::Full { .. })));
+    Ok(())
+}
+
+// A-46, B-9, X13
+#[test]
+fn capacity_is_exact_around_page_boundaries_and_belongs_to_one_topic() -> TestResult {
+    for capacity in [1, 2, 7, 8, 9, 255, 256, 257, 513] {
+        let (broker, config) = (Broker::new(), TopicConfig::new().capacity(capacity));
+        let multi = broker.create_topic("multi", config.clone())?;
+        let (single, mut producer) = broker.create_single_producer("single", config)?;
+        let mut consumers = [&multi, &single]
+            .map(|topic| topic.group("g", GroupConfig::earliest()).unwrap().consumer("m").unwrap());
+        let (mut ends, mut committed) = ([0; 2], [0; 2]);
+        // The topics take turns on one thread, so a claim limit that they shared would show.
+        for (index, max) in [0, 1].into_iter().cycle().zip([1, 3, 200].repeat(8)) {
+            let mut publish = |value| match index {
+                0 => multi.try_publish(value),
+                _ => producer.try_publish(value),
+            };
+            while publish(ends[index]).is_ok() {
+                ends[index] += 1;
+            }
+            assert_eq!(ends[index] - committed[index], capacity);
+            let batch = consumers[index].try_recv(max)?;
+            assert!(batch.iter().map(|r| *r).eq(committed[index]..committed[index] + batch.len()));
+            committed[index] += batch.len();
+            batch.ack()?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestResult {
+    for timestamps in [false, true] {
+        let simulator = Simulator::new(0);
+        let config = TopicConfig::<u64>::new();
+        let config = if timestamps { config.timestamps() } else { config };
+        let multi = simulator.broker().create_topic("multi", config.clone())?;
+        let (single, mut producer) = simulator.broker().create_single_producer("single", config)?;
+        // Each value is the time at which it is published.
+        let tick = || {
+            simulator.advance(secs(3600));
+            simulator.now().as_nanos()
+        };
+        multi.publish(tick())?;
+        multi.publish_to(0, tick())?;
+        multi.publish_batch(&mut vec![tick(); 2])?;
+        producer.publish(tick())?;
+        let now = tick();
+        producer.publish_in_place(0, |slot| *slot = now)?;
+        producer.publish_batch(&mut vec![tick(); 2])?;
+
+        let check = |record: Record<'_, u64>| {
+            assert_eq!(record.timestamp(), timestamps.then_some(Timestamp::from_nanos(*record)));
+            Ok(())
+        };
+        for topic in [multi, single] {
+            let group = topic.group("g", GroupConfig::earliest())?;
+            let mut consumer = group.consumer("m")?;
+            let batch = consumer.try_recv(9)?;
+            batch.iter().try_for_each(check).unwrap();
+            batch.nack(Failure::reject("malformed"))?;
+            assert_eq!(group.redrive(check), 4);
+        }
+    }
     Ok(())
 }

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use ringlog::config::{BrokerConfig, lease};
+use ringlog::config::{BrokerConfig, RetentionPolicy, lease};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
     Broker, Consumer, Group, GroupConfig, RecvError, RetryPolicy, SettleError, Topic, TopicConfig,
 };
 
+use crate::fixtures::{LiveCounts, Tracked};
 use crate::support::*;
 
 /// Creates a group `billing` with one consumer, and publishes the values from 0 to `count`.
@@ -252,5 +253,26 @@ fn pending_alarm_does_not_keep_a_dropped_broker_alive() -> TestResult {
     drop((consumer, topic, broker));
     // The timer thread is the last owner of the clock.
     wait_until(|| Arc::strong_count(&time) == 1);
+    Ok(())
+}
+
+#[test]
+fn forgotten_batch_stays_in_flight_and_keeps_no_payload_alive() -> TestResult {
+    for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
+        let (broker, counts) = (Broker::new(), LiveCounts::new(3));
+        let topic = broker.create_topic("t", TopicConfig::new().retention(retention))?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let mut consumer = group.consumer("m")?;
+        topic.publish_batch(&mut (0..3).map(|id| counts.track(id)).collect())?;
+        std::mem::forget(consumer.try_recv(1)?);
+        consumer.try_recv(1)?.ack()?;
+        std::mem::forget(consumer.try_recv(1)?);
+        assert_eq!(group.stats().partitions[0].in_flight, 2);
+
+        drop(consumer);
+        assert!(consume(&mut group.consumer("m")?).iter().map(Tracked::id).eq([0, 2]));
+        drop((broker, topic, group));
+        counts.assert_all_dropped_once();
+    }
     Ok(())
 }

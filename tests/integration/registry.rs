@@ -7,7 +7,9 @@ use ringlog::message::IdGenerator;
 use ringlog::stats::BrokerState;
 use ringlog::testing::Simulator;
 use ringlog::time::Timestamp;
-use ringlog::{Broker, Error, GroupConfig, PublishError, RetryPolicy, StartAt, TopicConfig};
+use ringlog::{
+    Broker, Error, GroupConfig, PublishError, RetryPolicy, SettleError, StartAt, TopicConfig,
+};
 
 use crate::support::*;
 
@@ -142,5 +144,33 @@ fn global_broker_is_shared_until_it_is_reset() -> TestResult {
     assert_eq!(first.state(), BrokerState::Stopped);
     assert!(Broker::reset_global().is_none());
     assert!(Broker::global().topic::<u64>("t").is_err());
+    Ok(())
+}
+
+// X36
+#[test]
+fn handles_of_a_deleted_group_do_not_affect_its_successor() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::new().capacity(2))?;
+    let old = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::immediate(1)))?;
+    let mut old_consumer = old.consumer("m")?;
+    topic.publish_batch(&mut vec![0, 1])?;
+    let receipt = old_consumer.try_recv(1)?.detach();
+    let batch = old_consumer.try_recv(1)?;
+    old.delete();
+
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+    let in_flight = consumer.try_recv(2)?;
+    assert_eq!(receipt.ack(), Err(SettleError::Fenced));
+    drop(batch);
+    old.pause();
+    assert!(matches!(old.seek(0, StartAt::Latest), Err(Error::Closed)));
+    assert_eq!((old.delete().unacked, old.dead_letters().len()), (2, 0));
+    drop(old_consumer);
+
+    assert!(topic.try_publish(2).is_err(), "the new group still applies backpressure");
+    in_flight.ack()?;
+    topic.try_publish(2)?;
+    assert_eq!(consume(&mut consumer), [2]);
     Ok(())
 }

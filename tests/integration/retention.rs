@@ -1,13 +1,14 @@
 //! Which records a partition keeps, by size, by age and by retention policy.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ringlog::config::{RetentionPolicy, handbook, lease};
+use ringlog::config::{BrokerConfig, RetentionPolicy, handbook, lease};
 use ringlog::testing::Simulator;
-use ringlog::time::Timestamp;
-use ringlog::{GroupConfig, PublishError, RetryPolicy, Topic, TopicConfig};
+use ringlog::time::{Clock, Timestamp};
+use ringlog::{Broker, Failure, GroupConfig, PublishError, RetryPolicy, Topic, TopicConfig};
 
+use crate::fixtures::LiveCounts;
 use crate::support::*;
 
 fn bounds<T: Send + Sync + 'static>(topic: &Topic<T>) -> (u64, u64) {
@@ -256,5 +257,98 @@ fn backoff_ends_when_its_record_leaves_the_log() -> TestResult {
         }
         assert_eq!(received.try_recv(), Ok(1));
     }
+    Ok(())
+}
+
+// A-14, X27
+#[test]
+fn borrowed_records_stay_intact_for_any_number_of_laps() -> TestResult {
+    for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
+        for capacity in [1, 2, 3, 300] {
+            let (broker, counts) = (Broker::new(), LiveCounts::new(2_000));
+            let config = TopicConfig::new().capacity(capacity).drop_oldest().retention(retention);
+            let topic = broker.create_topic("t", config)?;
+            let groups =
+                ["a", "b", "c", "d"].map(|name| topic.group(name, GroupConfig::latest()).unwrap());
+            let mut consumers = groups.each_ref().map(|group| group.consumer("m").unwrap());
+            // Each consumer borrows a record of a different lap.
+            let mut batches = Vec::new();
+            for (consumer, first) in consumers.iter_mut().zip((0..).step_by(500)) {
+                topic.publish(counts.track(first))?;
+                batches.push(consumer.try_recv(2)?);
+                topic.publish_batch(
+                    &mut (first + 1..first + 500).map(|id| counts.track(id)).collect(),
+                )?;
+            }
+            for batch in batches {
+                assert!(batch.iter().map(|record| record.id() as u64).eq(batch.offsets()));
+                batch.ack()?;
+            }
+            assert!(groups.iter().all(|group| group.stats().is_consistent()));
+            drop((broker, topic, groups, consumers));
+            counts.assert_all_dropped_once();
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn dead_letter_of_an_overwritten_record_never_has_the_payload_of_another() -> TestResult {
+    for capacity in [1, 2, 3] {
+        for published in 1..20 {
+            let broker = Broker::new();
+            let topic =
+                broker.create_topic("t", TopicConfig::new().capacity(capacity).drop_oldest())?;
+            let group = topic.group("g", GroupConfig::earliest())?;
+            let mut consumer = group.consumer("m")?;
+            topic.publish(0)?;
+            let receipt = consumer.try_recv(1)?.detach();
+            topic.publish_batch(&mut (1..published).collect())?;
+            receipt.nack(Failure::reject("malformed"))?;
+
+            let payload = group.dead_letters()[0].payload().copied();
+            assert!(payload == Some(0) || (payload.is_none() && published > capacity));
+            let retained = published.saturating_sub(capacity).max(1)..published;
+            assert_eq!(consume(&mut consumer), Vec::from_iter(retained));
+        }
+    }
+    Ok(())
+}
+
+//
+#[test]
+fn clock_that_steps_back_restores_no_record_and_expires_nothing_early() -> TestResult {
+    #[derive(Clone, Default)]
+    struct SettableClock(Arc<Mutex<Timestamp>>);
+
+    impl Clock for SettableClock {
+        fn now(&self) -> Timestamp {
+            *self.0.lock().unwrap()
+        }
+    }
+
+    let clock = SettableClock::default();
+    let set = |time| *clock.0.lock().unwrap() = Timestamp::ZERO.saturating_add(secs(time));
+    let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+    let topic = broker.create_topic("t", TopicConfig::new().max_age(secs(10)))?;
+    let group = topic.group("g", GroupConfig::earliest().lease(secs(3600)))?;
+    let mut consumer = group.consumer("m")?;
+    topic.publish(0)?;
+    set(100);
+    topic.publish(1)?;
+    let receipt = consumer.try_recv(9)?.detach();
+
+    set(0);
+    topic.publish(2)?;
+    assert_eq!((bounds(&topic), consume(&mut consumer)), ((1, 3), vec![2]));
+    assert_eq!(group.stats().partitions[0].oldest_unacked_age, Some(Duration::ZERO));
+    receipt.ack()?;
+    // Record 2 is too old by now, but only the front of the log is examined.
+    set(110);
+    assert_eq!(bounds(&topic), (1, 3));
+    set(u64::MAX);
+    assert_eq!(bounds(&topic), (3, 3));
+    assert_eq!(topic.publish(3)?, at(0, 3));
+    assert_eq!(consume(&mut consumer), [3]);
     Ok(())
 }

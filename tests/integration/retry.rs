@@ -1,13 +1,14 @@
 //! Retries, backoff, dead letters and redrives.
 
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
 use ringlog::config::handbook;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Error, Failure, Group, GroupConfig, PublishError, RetryPolicy, StartAt, Subscription, Topic,
-    TopicConfig,
+    Broker, Error, Failure, Group, GroupConfig, PublishError, RetryPolicy, StartAt, Subscription,
+    Topic, TopicConfig,
 };
 
 use crate::support::*;
@@ -241,4 +242,38 @@ fn simulator_reports_endless_immediate_retries() {
     group.subscribe("m", |_| Err("always".into())).unwrap();
     topic.publish(7).unwrap();
     simulator.broker().close();
+}
+
+#[test]
+fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> TestResult {
+    let broker = Broker::new();
+    let group = rejecting_group(&broker.create_topic("t", TopicConfig::new())?)?;
+    let mut dead_letters = group.take_dead_letters();
+    let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
+    assert_eq!(single.redrive(&mut dead_letters), Err(PublishError::SingleProducer { value: () }));
+
+    let key = |&value: &u64| if value == 2 { panic!("the key is missing") } else { value };
+    let keyed = broker.create_topic("keyed", TopicConfig::new().partitions(2).key_with(key))?;
+    assert!(catch_unwind(AssertUnwindSafe(|| keyed.redrive(&mut dead_letters))).is_err());
+    assert!(dead_letters.iter().map(|d| d.payload()).eq([None, Some(&2), Some(&3)]));
+    Ok(())
+}
+
+#[test]
+fn redrive_ends_although_its_handler_adds_and_takes_dead_letters() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let group = rejecting_group(&topic)?;
+    let succeeded = group.redrive(|record| {
+        topic.publish(*record + 10)?;
+        Ok(group.consumer("m")?.try_recv(1)?.nack(Failure::reject("malformed"))?)
+    });
+    assert_eq!((succeeded, dead_payloads(&group)), (3, vec![11, 12, 13]));
+
+    let succeeded = group.redrive(|_| {
+        group.take_dead_letters();
+        Err("unavailable".into())
+    });
+    assert_eq!((succeeded, dead_payloads(&group)), (0, vec![11]));
+    Ok(())
 }

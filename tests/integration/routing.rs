@@ -1,7 +1,9 @@
 //! Choosing the partition of a record.
 
-use ringlog::config::{Crc32, JavaString, Partitioner, RoundRobin, Sticky, handbook, lease};
-use ringlog::{Broker, PublishError, Topic, TopicConfig};
+use ringlog::config::{
+    Crc32, JavaString, MemberConfig, Partitioner, RoundRobin, Sticky, handbook, lease,
+};
+use ringlog::{Broker, GroupConfig, PublishError, Topic, TopicConfig};
 
 use crate::support::*;
 
@@ -82,4 +84,21 @@ fn unknown_partition_returns_the_value() {
     let error = topic.publish_to(2, Some("alice")).unwrap_err();
     assert!(matches!(error, PublishError::PartitionNotFound { partition: 2, .. }));
     assert_eq!(error.into_value(), Some("alice"));
+}
+
+//
+#[test]
+fn batch_routes_each_record_as_a_single_publish_does() -> TestResult {
+    let keys = [Some("alice"), None, Some("bob"), None, None, Some("carol"), None].repeat(3);
+    let expected = route(handbook::topic(), 3, &keys);
+    let (_broker, topic) = keyed_topic(handbook::topic(), 3);
+    topic.publish_batch(&mut keys.clone())?;
+    topic.publish_batch(&mut Vec::new())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    for partition in 0..3 {
+        let mut consumer = group.consumer(MemberConfig::new("m").partitions([partition]))?;
+        let routed = keys.iter().zip(&expected).filter(|&(_, &p)| p == partition);
+        assert_eq!(consume(&mut consumer), Vec::from_iter(routed.map(|(&key, _)| key)));
+    }
+    Ok(())
 }

@@ -364,3 +364,56 @@ fn unsubscribe_returns_when_a_new_member_takes_its_partitions() -> TestResult {
     wait_until(|| leaving.is_finished());
     leaving.join().unwrap()
 }
+
+// A-59, A-70, X28, X32
+#[test]
+fn stuck_handler_delays_only_its_partition_and_every_close_reports_it() -> TestResult {
+    let (broker, clock) = parking_broker();
+    let topic = broker.create_topic("t", TopicConfig::new().partitions(2))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let (stuck, started, release) = blocking_handler();
+    let mut handlers = [stuck, Box::new(|_| Ok(()))].into_iter();
+    group.subscribe_with("m", |_| handlers.next().unwrap())?;
+    topic.publish_batch(&mut (0..6).collect())?;
+    assert_eq!(started.recv_timeout(WATCHDOG), Ok(0));
+    wait_until(|| group.lag() == 3);
+
+    thread::scope(|scope| {
+        let first = scope.spawn(|| broker.close_timeout(secs(1)));
+        clock.wait_for_sleepers(1);
+        let second = scope.spawn(|| broker.close_timeout(secs(3600)));
+        clock.wait_for_sleepers(2);
+        // A call that cannot wait for the first one returns the current stats.
+        assert_eq!(broker.close_timeout(secs(0)).unacked(), 3);
+        clock.advance(secs(1));
+        wait_until(|| second.is_finished());
+        for report in [first, second].map(|closer| closer.join().unwrap()) {
+            let expected = "closed with 3 unacknowledged records\n\
+                            t/g: 3 acked, 3 unacked\n\
+                            t/g/m is still running";
+            assert_eq!(report.to_string(), expected);
+        }
+    });
+    drop(release);
+    assert_eq!(started.recv_timeout(WATCHDOG), Err(mpsc::RecvTimeoutError::Disconnected));
+    Ok(())
+}
+
+// B-13, X11, X36
+#[test]
+fn partition_moves_after_the_current_call_of_its_handler() -> TestResult {
+    let broker = threaded_broker();
+    let topic = broker.create_topic("t", TopicConfig::new().partitions(2))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    (0..3).try_for_each(|value| topic.publish_to(1, value).map(drop))?;
+    let (handler, started, release) = blocking_handler();
+    group.subscribe("old", handler)?;
+    assert_eq!(started.recv_timeout(WATCHDOG), Ok(0));
+
+    let mut new = group.consumer("new")?;
+    assert_eq!(new.try_recv(9).unwrap_err(), RecvError::Empty);
+    drop(release);
+    let batch = new.recv_timeout(9, WATCHDOG)?;
+    assert_eq!(Vec::from_iter(batch.iter().map(|r| (*r, r.attempt()))), [(1, 1), (2, 1)]);
+    Ok(batch.ack()?)
+}

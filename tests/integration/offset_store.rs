@@ -1,0 +1,136 @@
+//! Offset stores that fail, block, or contain unusual offsets.
+
+use std::sync::{Arc, Barrier, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use ringlog::config::BrokerConfig;
+use ringlog::store::{MemoryOffsetStore, OffsetKey, OffsetStore, StoreError, StoredOffset};
+use ringlog::time::ManualClock;
+use ringlog::{Broker, Error, Group, GroupConfig, StartAt, Topic, TopicConfig};
+
+use crate::fixtures::with_watchdog;
+use crate::support::*;
+
+type Fault = Box<dyn FnOnce() -> Result<(), StoreError> + Send>;
+
+/// A store that runs a function at the start of its next call.
+#[derive(Clone, Default)]
+struct FaultyStore {
+    inner: MemoryOffsetStore,
+    fault: Arc<Mutex<Option<Fault>>>,
+}
+
+impl FaultyStore {
+    fn fail_next_call(&self) {
+        *self.fault.lock().unwrap() = Some(Box::new(|| Err("disk full".into())));
+    }
+
+    /// The next call waits at the barrier twice: when it has started, and before it continues.
+    fn block_next_call(&self) -> Arc<Barrier> {
+        let barrier = Arc::new(Barrier::new(2));
+        let own = barrier.clone();
+        let block = move || {
+            own.wait();
+            own.wait();
+            Ok(())
+        };
+        *self.fault.lock().unwrap() = Some(Box::new(block));
+        barrier
+    }
+
+    fn inject(&self) -> Result<(), StoreError> {
+        let fault = self.fault.lock().unwrap().take();
+        fault.map_or(Ok(()), |fault| fault())
+    }
+
+    fn group(&self, topic: &Topic<u64>, name: &str) -> Result<Group<u64>, Error> {
+        topic.group(name, GroupConfig::new(StartAt::Committed).offset_store(self.clone()))
+    }
+
+    fn offset(&self, group: &str) -> u64 {
+        self.inner.offset(&OffsetKey::new(group, "t", 0))
+    }
+}
+
+impl OffsetStore for FaultyStore {
+    fn load(&self, key: &OffsetKey) -> Result<Option<StoredOffset>, StoreError> {
+        self.inject().and_then(|()| self.inner.load(key))
+    }
+
+    fn save(&self, key: &OffsetKey, offset: StoredOffset) -> Result<(), StoreError> {
+        self.inject().and_then(|()| self.inner.save(key, offset))
+    }
+}
+
+// A-7, X1, X33
+#[test]
+fn stored_offsets_are_clamped_and_a_missing_one_means_the_earliest() -> TestResult {
+    let (broker, store) = (Broker::new(), FaultyStore::default());
+    let topic = broker.create_topic("t", TopicConfig::new().partitions(4).capacity(3))?;
+    topic.publish_batch(&mut vec![0; 4 * 5])?;
+    for (partition, offset) in [(1, 1), (2, 4), (3, u64::MAX)] {
+        let stored = StoredOffset { log_id: topic.log_id(), offset };
+        store.save(&OffsetKey::new("g", "t", partition), stored).unwrap();
+    }
+    let group = store.group(&topic, "g")?;
+    let committed = || Vec::from_iter(group.stats().partitions.iter().map(|p| p.committed));
+    assert_eq!(committed(), [2, 2, 4, 5]);
+    group.replay(StartAt::Latest)?;
+    group.replay(StartAt::Committed)?;
+    assert_eq!(committed(), [2, 2, 4, 5]);
+    Ok(())
+}
+
+//
+#[test]
+fn store_error_is_reported_and_affects_nothing_else() -> TestResult {
+    let (broker, store) = (threaded_broker(), FaultyStore::default());
+    let topic = broker.create_topic("t", TopicConfig::new().capacity(2))?;
+    store.fail_next_call();
+    let error = store.group(&topic, "a").unwrap_err();
+    assert_eq!(error.to_string(), "the offset store failed: disk full");
+    // The group that was not created applies no backpressure.
+    (0..3).try_for_each(|value| topic.try_publish(value).map(drop))?;
+
+    let groups = [store.group(&topic, "a")?, store.group(&topic, "b")?];
+    store.fail_next_call();
+    assert!(matches!(groups[0].seek(0, StartAt::Committed), Err(Error::Store(_))));
+    for group in groups {
+        assert_eq!(consume(&mut group.consumer("m")?), [1, 2]);
+    }
+    store.fail_next_call();
+    assert!(matches!(broker.close().store_errors[..], [Error::Store(_)]));
+    assert_eq!((store.offset("a"), store.offset("b")), (0, 3));
+    Ok(())
+}
+
+#[test]
+fn dropping_the_broker_saves_offsets() -> TestResult {
+    let (broker, store) = (threaded_broker(), FaultyStore::default());
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    store.group(&topic, "g")?.subscribe("m", |_| Ok(()))?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+    drop(broker);
+    assert_eq!(store.offset("g"), 3);
+    Ok(())
+}
+
+// X28
+#[test]
+fn blocked_store_does_not_keep_close_from_returning() {
+    with_watchdog(WATCHDOG, || {
+        let (clock, store) = (ManualClock::new(), FaultyStore::default());
+        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+        store.group(&broker.create_topic("t", TopicConfig::new())?, "g")?;
+        let barrier = store.block_next_call();
+        let closer = thread::spawn(move || broker.close_timeout(Duration::ZERO));
+        barrier.wait();
+        clock.wait_for_sleepers(1);
+        clock.advance(millis(100));
+        let report = closer.join().unwrap().to_string();
+        assert!(report.ends_with("the offset store failed: the operation timed out"), "{report}");
+        barrier.wait();
+        Ok(())
+    });
+}
