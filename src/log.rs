@@ -9,7 +9,6 @@
 //! it reports stats.
 
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::Duration;
 
 use crate::ring::{
@@ -23,7 +22,7 @@ use crate::types::LogStart;
 use crate::types::error::Error;
 use crate::types::policy::{RetentionPolicy, WhenFull};
 use crate::types::stats::PartitionStats;
-use crate::wait::{Interrupted, Parker, Registration, Sleep, Wait, WaitList};
+use crate::wait::{Interrupted, Parker, Sleep, Wait, WaitList};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogConfig {
@@ -220,10 +219,10 @@ impl Log {
         self.commit_waiters.fence_and_wake();
     }
 
-    /// Adds a consumer that waits for records. Before it sleeps, the consumer arms the registration
-    /// and calls [`Ring::synchronize`].
-    pub(crate) fn register_consumer(&self, waker: Waker) -> Registration {
-        self.record_waiters.register(waker)
+    /// Returns the list of consumers that wait for records. Before it sleeps, a consumer arms its
+    /// registration and calls [`Ring::synchronize`].
+    pub(crate) fn record_waiters(&self) -> &Arc<WaitList> {
+        &self.record_waiters
     }
 
     /// Under `Unacked` retention, removes the records that every group has committed.

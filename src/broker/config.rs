@@ -46,8 +46,9 @@ pub(super) fn validate_name(field: &'static str, name: &str) -> Result<(), Error
 #[must_use]
 pub struct BrokerConfig {
     pub(crate) clock: Arc<dyn Clock>,
-    /// Runs the timer and the members that choose no executor. Only the simulator replaces it.
     pub(crate) executor: Arc<dyn Executor>,
+    /// Runs the timer and saves offsets. Only the simulator and the loom models replace it.
+    pub(crate) system_executor: Arc<dyn Executor>,
     /// The seed for retry jitter and log ids, or `None` for a random one.
     pub(crate) seed: Option<u64>,
     pub(super) ids: Arc<dyn IdGenerator>,
@@ -61,6 +62,7 @@ impl BrokerConfig {
         Self {
             clock: Arc::new(SystemClock::new()),
             executor: Arc::new(Threads),
+            system_executor: Arc::new(Threads),
             seed: None,
             ids: Arc::new(SequentialIds::new()),
             strategy: WaitStrategy::default(),
@@ -90,10 +92,19 @@ impl BrokerConfig {
         Self { close_timeout, ..self }
     }
 
-    /// Replaces the executor of the timer and of push members, so that a loom model can run them.
-    #[cfg(ringlog_loom)]
+    /// Sets the executor of the push members that [choose none](MemberConfig::executor). The
+    /// default is [`Threads`]; see [`Pool`](crate::executor::Pool) for an example.
+    ///
+    /// The broker's timer and the saving of offsets during close always have their own threads, so
+    /// a handler cannot delay them.
     pub fn executor(self, executor: impl Executor) -> Self {
         Self { executor: Arc::new(executor), ..self }
+    }
+
+    /// Replaces the executor of the broker's own jobs, so that a loom model can run them.
+    #[cfg(ringlog_loom)]
+    pub fn system_executor(self, executor: impl Executor) -> Self {
+        Self { system_executor: Arc::new(executor), ..self }
     }
 }
 

@@ -93,9 +93,11 @@ impl Broker {
 
     /// Creates a broker with the given settings.
     pub fn with_config(config: BrokerConfig) -> Self {
-        let BrokerConfig { clock, executor, seed, ids, strategy, close_timeout } = config;
+        let BrokerConfig { clock, executor, system_executor, seed, ids, strategy, close_timeout } =
+            config;
         let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
-        let runtime = Arc::new(Runtime::new(clock, executor, strategy, rng.u64(..)));
+        let runtime =
+            Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
         let (closing, stages) = (CancellationToken::new(), StageGraph::default());
         Self(Arc::new(Inner {
             context: Arc::new(Context { runtime, ids, closing, stages }),

@@ -5,13 +5,14 @@ use std::task::{Wake, Waker};
 
 use super::delivery::Delivery;
 use crate::cursor::{Cursor, MemberState};
+use crate::executor::{Scheduler, Waiter};
 use crate::group::{Group, Member, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::time::{Clock, Timestamp};
 use crate::types::LogStart;
 use crate::types::failure::Failure;
-use crate::wait::{Registration, Sleep};
+use crate::wait::Sleep;
 use crate::window::Acquired;
 
 /// The default prefetch of a per-record handler that has several partitions. It bounds the number
@@ -38,6 +39,8 @@ pub(crate) struct Fetcher {
     pub(super) prefetch: Option<u64>,
     /// The waker that the worker forwards to.
     waker: Option<Waker>,
+    /// The pool that runs the worker, if any.
+    pub(super) scheduler: Option<Arc<Scheduler>>,
     worker: Arc<Worker>,
     pub(super) group: Arc<Group>,
 }
@@ -45,7 +48,16 @@ pub(crate) struct Fetcher {
 impl Fetcher {
     pub(crate) fn new(group: Arc<Group>, worker: Arc<Worker>) -> Self {
         let (partitions, prefetch) = (Vec::new(), Some(u64::MAX));
-        Self { partitions, next: 0, is_final: false, prefetch, waker: None, worker, group }
+        Self {
+            partitions,
+            next: 0,
+            is_final: false,
+            prefetch,
+            waker: None,
+            scheduler: None,
+            worker,
+            group,
+        }
     }
 
     pub(crate) fn member(&self) -> &Arc<Member> {
@@ -154,7 +166,7 @@ impl Fetcher {
             .retain(|reader| assignment.partitions.binary_search(&reader.partition).is_ok());
         for (index, partition) in assignment.partitions.into_iter().enumerate() {
             if self.partitions.get(index).is_none_or(|reader| reader.partition != partition) {
-                let reader = PartitionReader::new(self.group.clone(), partition, &self.worker);
+                let reader = PartitionReader::new(self, partition);
                 self.partitions.insert(index, reader);
             }
         }
@@ -185,13 +197,14 @@ pub(super) struct PartitionReader {
     max_batch: u64,
     /// The broker's clock, if the group has a lease.
     lease_clock: Option<Arc<dyn Clock>>,
-    registration: Registration,
+    registration: Waiter,
     /// The unpublished offset that the last empty acquire was waiting for.
     awaiting: Option<u64>,
 }
 
 impl PartitionReader {
-    fn new(group: Arc<Group>, partition: u32, worker: &Arc<Worker>) -> Self {
+    fn new(fetcher: &Fetcher, partition: u32) -> Self {
+        let (group, worker) = (fetcher.group.clone(), &fetcher.worker);
         let (log, window) = (group.log(partition).clone(), &group.settings.window);
         Self {
             reader: Reader::new(log.ring().clone()),
@@ -201,7 +214,11 @@ impl PartitionReader {
             on_fast_path: false,
             max_batch: 1,
             lease_clock: window.lease.map(|_| group.runtime().clock.clone()),
-            registration: log.register_consumer(worker.clone().into()),
+            registration: Waiter::new(
+                log.record_waiters(),
+                worker.clone().into(),
+                fetcher.scheduler.as_ref(),
+            ),
             awaiting: None,
             log,
             group,

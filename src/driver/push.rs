@@ -10,7 +10,7 @@ use std::task::Waker;
 use super::batch::Batch;
 use super::fetch::{Fetcher, NoRecords};
 use super::record::Record;
-use crate::executor::{Job, Runtime, Step};
+use crate::executor::{Job, Runtime, Scheduler, Step};
 use crate::group::{Action, Group, Member};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
@@ -163,6 +163,14 @@ impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
         let batch = Batch::new(&mut self.fetcher.partitions[index]);
         handler.handle(batch, |failure| action_for(failure, &self.group, &self.member));
         Step::Progress
+    }
+
+    fn runtime(&self) -> Option<&Runtime> {
+        Some(&self.member.runtime)
+    }
+
+    fn set_scheduler(&mut self, scheduler: &Arc<Scheduler>) {
+        self.fetcher.scheduler = Some(scheduler.clone());
     }
 }
 

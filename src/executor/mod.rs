@@ -1,7 +1,8 @@
 //! Where push handlers run.
 //!
 //! The broker turns each push member into a [`Task`] and gives it to an [`Executor`]. The default
-//! executor, [`Threads`], starts one thread for each task.
+//! executor, [`Threads`], starts one thread for each task. A [`Pool`] runs many tasks on a few
+//! threads.
 //!
 //! # Examples
 //!
@@ -32,6 +33,8 @@
 //! ```
 
 mod pinned;
+mod pool;
+mod relay;
 mod timer;
 
 use std::sync::{Arc, mpsc};
@@ -41,6 +44,9 @@ use std::{fmt, io, thread};
 
 pub use crate::wait::Sleep;
 pub use pinned::PinnedThreads;
+pub use pool::Pool;
+pub(crate) use pool::Scheduler;
+pub(crate) use relay::Waiter;
 
 use crate::time::Clock;
 use crate::types::error::Error;
@@ -98,6 +104,14 @@ pub enum Step {
 /// The work of a task.
 pub(crate) trait Job: Send {
     fn poll(&mut self, waker: Option<&Waker>) -> Step;
+
+    /// Returns the runtime whose timer ends the job's sleeps on a pool.
+    fn runtime(&self) -> Option<&Runtime> {
+        None
+    }
+
+    /// Tells the job which pool will run it, so that it can share that pool's relays.
+    fn set_scheduler(&mut self, _: &Arc<Scheduler>) {}
 }
 
 /// A push member, or one partition of it, that an [`Executor`] must run.
@@ -118,12 +132,7 @@ impl Task {
 
     /// Returns a thread builder with the task's name and enough stack for its payload type.
     pub fn thread_builder(&self) -> thread::Builder {
-        let builder = thread::Builder::new().name(self.name.clone());
-        match self.payload_size {
-            // An unoptimized build makes several copies of a value that it moves.
-            size if size > 16 * 1024 => builder.stack_size(2 * 1024 * 1024 + 16 * size),
-            _ => builder,
-        }
+        thread_builder(self.name.clone(), self.payload_size)
     }
 
     /// Runs the task on the calling thread until it finishes, waiting as its
@@ -147,16 +156,45 @@ impl Task {
     }
 }
 
+fn thread_builder(name: String, payload_size: usize) -> thread::Builder {
+    let builder = thread::Builder::new().name(name);
+    match payload_size {
+        // An unoptimized build makes several copies of a value that it moves.
+        size if size > 16 * 1024 => builder.stack_size(2 * 1024 * 1024 + 16 * size),
+        _ => builder,
+    }
+}
+
+#[cfg(ringlog_loom)]
+impl Task {
+    /// Returns a task for a loom model. It is idle until `poll` returns `true`, and then finishes.
+    pub fn from_fn(poll: impl FnMut(&Waker) -> bool + Send + 'static) -> Self {
+        struct FnJob<F>(F);
+
+        impl<F: FnMut(&Waker) -> bool + Send> Job for FnJob<F> {
+            fn poll(&mut self, waker: Option<&Waker>) -> Step {
+                if (self.0)(waker.unwrap()) { Step::Done } else { Step::Idle(Sleep::UNTIL_WOKEN) }
+            }
+        }
+
+        let (clock, job) = (Arc::new(crate::time::ManualClock::new()), Box::new(FnJob(poll)));
+        Self { name: String::new(), payload_size: 0, clock, strategy: WaitStrategy::Park, job }
+    }
+}
+
 impl fmt::Debug for Task {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Task").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// The clock, the default executor and the timer of one broker.
+/// The clock, the executors and the timer of one broker.
 pub(crate) struct Runtime {
     pub(crate) clock: Arc<dyn Clock>,
+    /// Runs the push members that choose no executor.
     pub(crate) executor: Arc<dyn Executor>,
+    /// Runs the broker's own jobs, which handlers must not be able to delay.
+    system_executor: Arc<dyn Executor>,
     pub(crate) strategy: WaitStrategy,
     /// The seed for retry jitter.
     pub(crate) seed: u64,
@@ -167,10 +205,11 @@ impl Runtime {
     pub(crate) fn new(
         clock: Arc<dyn Clock>,
         executor: Arc<dyn Executor>,
+        system_executor: Arc<dyn Executor>,
         strategy: WaitStrategy,
         seed: u64,
     ) -> Self {
-        Self { timer: Timer::new(clock.clone()), clock, executor, strategy, seed }
+        Self { timer: Timer::new(clock.clone()), clock, executor, system_executor, strategy, seed }
     }
 
     /// Returns the settings for a wait with the broker's clock and strategy.
@@ -187,7 +226,7 @@ impl Runtime {
             strategy: WaitStrategy::Park,
             job: Box::new(job),
         };
-        self.executor.spawn(task).map_err(|error| Error::Spawn(error.into()))
+        self.system_executor.spawn(task).map_err(|error| Error::Spawn(error.into()))
     }
 
     /// Starts the timer unless it is running.

@@ -1,6 +1,6 @@
 //! A task that wakes wakers at given times.
 //!
-//! The timer checks leases, and wakes consumers that are polled without a thread of their own. It
+//! The timer checks leases, and wakes consumers and tasks that have no thread of their own. It
 //! starts when it is first needed, and sleeps without a timeout while nothing is scheduled.
 
 use std::collections::BTreeMap;
@@ -19,10 +19,17 @@ pub(crate) struct Timer {
     state: Arc<Mutex<State>>,
 }
 
+/// A scheduled wake-up: its time on the broker's clock, then the order of scheduling.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Alarm(Timestamp, u64);
+
+impl Alarm {
+    pub(super) const UNSET: Self = Self(Timestamp::MAX, 0);
+}
+
 #[derive(Default)]
 struct State {
-    /// Wakers by their time on the broker's clock, then by the order of scheduling.
-    alarms: BTreeMap<(Timestamp, u64), Waker>,
+    alarms: BTreeMap<Alarm, Waker>,
     scheduled: u64,
     /// Wakers for [`Sleep::recheck`], and the real time at which they are due.
     rechecks: Option<(Instant, Vec<Waker>)>,
@@ -30,6 +37,16 @@ struct State {
     task: Option<Waker>,
     started: bool,
     stopped: bool,
+}
+
+impl State {
+    /// Returns the new alarm, and `true` if it is the earliest.
+    fn schedule(&mut self, time: Timestamp, waker: Waker) -> (Alarm, bool) {
+        self.scheduled += 1;
+        let alarm = Alarm(time, self.scheduled);
+        self.alarms.insert(alarm, waker);
+        (alarm, self.alarms.keys().next() == Some(&alarm))
+    }
 }
 
 impl Timer {
@@ -50,11 +67,26 @@ impl Timer {
 
     /// Wakes `waker` when the clock reaches `time`.
     pub(crate) fn wake_at(&self, time: Timestamp, waker: Waker) {
+        self.change(|state| state.schedule(time, waker).1);
+    }
+
+    /// Cancels `alarm` and replaces it with one at `time`, or with none if that is
+    /// [`Timestamp::MAX`]. The waker is cloned and dropped under a lock, so it must not be a user's.
+    pub(super) fn reset(&self, alarm: &mut Alarm, time: Timestamp, waker: &Waker) {
+        if *alarm == Alarm::UNSET && time == Timestamp::MAX {
+            return;
+        }
         self.change(|state| {
-            state.scheduled += 1;
-            let key = (time, state.scheduled);
-            state.alarms.insert(key, waker);
-            state.alarms.keys().next() == Some(&key)
+            if alarm.0 == time && state.alarms.contains_key(alarm) {
+                return false;
+            }
+            state.alarms.remove(alarm);
+            let is_earliest;
+            (*alarm, is_earliest) = match time {
+                Timestamp::MAX => (Alarm::UNSET, false),
+                _ => state.schedule(time, waker.clone()),
+            };
+            is_earliest
         });
     }
 
@@ -102,7 +134,7 @@ impl Job for TimerJob {
         }
         if due.is_empty() {
             state.task = waker.cloned();
-            let until = state.alarms.keys().next().map_or(Timestamp::MAX, |&(time, _)| time);
+            let until = state.alarms.keys().next().map_or(Timestamp::MAX, |alarm| alarm.0);
             return Step::Idle(Sleep { until, recheck: state.rechecks.is_some() });
         }
         drop(state);
@@ -110,5 +142,23 @@ impl Job for TimerJob {
             unwind::contain(|| waker.wake());
         }
         Step::Progress
+    }
+}
+
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests {
+    use super::*;
+    use crate::time::ManualClock;
+
+    #[test]
+    fn reset_keeps_at_most_one_alarm() {
+        let (timer, mut alarm) = (Timer::new(Arc::new(ManualClock::new())), Alarm::UNSET);
+        let times = || Vec::from_iter(timer.state.lock().alarms.keys().map(|alarm| alarm.0));
+        for time in [5, 5, 9, 2].map(Timestamp::from_nanos) {
+            timer.reset(&mut alarm, time, Waker::noop());
+            assert_eq!(times(), [time]);
+        }
+        timer.reset(&mut alarm, Timestamp::MAX, Waker::noop());
+        assert_eq!(times(), []);
     }
 }

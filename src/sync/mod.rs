@@ -5,6 +5,7 @@
 
 mod barrier;
 mod futex;
+mod queue;
 mod slab;
 mod snapshot;
 pub(crate) mod unwind;
@@ -12,6 +13,7 @@ pub(crate) mod unwind;
 pub(crate) use barrier::AsymmetricBarrier;
 pub(crate) use crossbeam_utils::CachePadded;
 pub(crate) use futex::Futex;
+pub(crate) use queue::BlockingQueue;
 pub(crate) use slab::Slab;
 pub(crate) use snapshot::{ArcCell, EpochCell};
 
@@ -21,12 +23,12 @@ use loom as imp;
 use std as imp;
 
 pub(crate) use imp::hint::spin_loop;
-pub(crate) use imp::sync::MutexGuard;
+pub(crate) use imp::sync::{Condvar, MutexGuard};
 pub(crate) use imp::thread::yield_now;
 
 pub(crate) mod atomic {
     pub(crate) use super::imp::sync::atomic::{
-        AtomicBool, AtomicPtr, AtomicUsize, Ordering, fence,
+        AtomicBool, AtomicIsize, AtomicPtr, AtomicUsize, Ordering, fence,
     };
     #[cfg(ringlog_loom)]
     pub(crate) use loom::sync::atomic::AtomicU64;
@@ -60,6 +62,11 @@ thread_local! {
 /// for data races. It has no size and does nothing in other builds.
 #[derive(Debug, Default)]
 pub(crate) struct RaceDetector(#[cfg(ringlog_loom)] loom::cell::UnsafeCell<()>);
+
+// SAFETY: The cell contains no data.
+#[cfg(ringlog_loom)]
+#[allow(unsafe_code)]
+unsafe impl Sync for RaceDetector {}
 
 impl RaceDetector {
     #[inline(always)]

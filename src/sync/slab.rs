@@ -39,6 +39,10 @@ impl<T> Slab<T> {
         Self { entries, vacant }
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len() - self.vacant.size()
+    }
+
     fn replace(&self, key: usize, entry: Option<T>) -> VectorSync<Option<T>> {
         self.entries.set(key, entry).expect("the key came from `insert`")
     }

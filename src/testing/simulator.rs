@@ -64,13 +64,14 @@ impl Simulator {
         Self::with_config(seed, BrokerConfig::new())
     }
 
-    /// Creates a simulator whose broker has these settings, apart from the clock.
+    /// Creates a simulator whose broker has these settings, apart from the clock and the executor.
     pub fn with_config(seed: u64, mut config: BrokerConfig) -> Self {
         let state =
             State { tasks: Vec::new(), rng: fastrand::Rng::with_seed(seed), stopped: false };
         let scheduler = Scheduler { clock: ManualClock::new(), state: Arc::new(Mutex::new(state)) };
         config.clock = Arc::new(scheduler.clone());
         config.executor = Arc::new(scheduler.clone());
+        config.system_executor = config.executor.clone();
         config.seed = Some(seed);
         Self { broker: Broker::with_config(config), scheduler }
     }

@@ -49,6 +49,11 @@ impl WaitList {
         Registration { list: self.clone(), entry, key, generation: DISARMED }
     }
 
+    /// Returns the number of entries, armed or not.
+    pub(crate) fn len(&self) -> usize {
+        self.entries.read(Slab::len)
+    }
+
     /// Wakes all armed entries. The caller has changed the condition with a read-modify-write or
     /// before a light barrier.
     #[inline(always)]

@@ -4,6 +4,7 @@
 //! condition, spin as the [`WaitStrategy`] says, register a waker, check again, and park.
 
 mod cancel;
+pub(crate) mod hook;
 mod list;
 mod parker;
 
@@ -114,6 +115,8 @@ impl<'a> Wait<'a> {
     ///
     /// When `check` receives a waker and fails, it must have arranged for the waker to be woken
     /// when the condition may have changed.
+    ///
+    /// The wait also times out if the thread's [`hook`] does not allow it to block.
     pub(crate) fn block_on<R>(
         &self,
         parker: &mut Parker,
@@ -142,6 +145,12 @@ impl<'a> Wait<'a> {
             let until = sleep.until.min(self.deadline);
             if self.clock.simulate_wait(until, &mut simulated_steps) {
                 continue;
+            }
+            // A strategy that never parks occupies the thread just as parking does.
+            if (waker.is_some() || checks == WaitStrategy::SPINS + WaitStrategy::YIELDS)
+                && !hook::may_block()
+            {
+                return Err(Interrupted::TimedOut);
             }
             let Some(waker) = waker else {
                 self.strategy.pause(checks);

@@ -125,7 +125,8 @@ impl Fixture {
         let broker = Broker::with_config(
             BrokerConfig::new()
                 .clock(clock.clone())
-                .executor(ModelExecutor(sender))
+                .executor(ModelExecutor(sender.clone()))
+                .system_executor(ModelExecutor(sender))
                 .wait_strategy(WaitStrategy::Park)
                 .close_timeout(Duration::ZERO),
         );

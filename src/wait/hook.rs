@@ -1,0 +1,44 @@
+//! Lets a thread pool replace a thread that is about to block in a library call.
+
+use std::cell::Cell;
+use std::mem::ManuallyDrop;
+use std::sync::Arc;
+
+pub(crate) trait BlockingHook {
+    /// Prepares for the calling thread to block. Returns `false` if it must not.
+    fn before_block(self: Arc<Self>) -> bool;
+}
+
+/// A hook, or none. It has no destructor, so a thread can still wait while it is exiting.
+type Slot = Cell<ManuallyDrop<Option<Arc<dyn BlockingHook>>>>;
+
+#[cfg(not(ringlog_loom))]
+thread_local! {
+    static HOOK: Slot = const { Cell::new(ManuallyDrop::new(None)) };
+}
+#[cfg(ringlog_loom)]
+loom::thread_local! {
+    static HOOK: Slot = Cell::default();
+}
+
+/// Replaces the calling thread's hook. The thread must remove its hook before it exits.
+pub(crate) fn replace(hook: Option<Arc<dyn BlockingHook>>) -> Option<Arc<dyn BlockingHook>> {
+    ManuallyDrop::into_inner(HOOK.with(|slot| slot.replace(ManuallyDrop::new(hook))))
+}
+
+/// Returns `true` if the calling thread has a hook that has not allowed it to block yet.
+pub(crate) fn is_set() -> bool {
+    let hook = replace(None);
+    let is_set = hook.is_some();
+    replace(hook);
+    is_set
+}
+
+/// Returns `true` if the calling thread may block. A hook that allows it is removed.
+#[cold]
+pub(super) fn may_block() -> bool {
+    let refusing = replace(None).filter(|hook| !hook.clone().before_block());
+    let may_block = refusing.is_none();
+    replace(refusing);
+    may_block
+}
