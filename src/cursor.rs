@@ -27,15 +27,22 @@
 //! Only the holder returns the permit, in a call that takes its [`MemberState`] by `&mut`. No other
 //! member can enter until then, so a revoked word cannot reappear under a pending compare-and-swap,
 //! even after a seek to the same offset.
+//!
+//! # Overflow policies
+//!
+//! A group with its own capacity does not use the fast path. If its policy blocks, a second gating
+//! sequence follows the end of the window, and publishers may get that capacity ahead of it. If its
+//! policy drops records, the committed offset does not limit publishers at all.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::ring::{GatingSequence, Reader};
+use crate::ring::{GatingRole, GatingSequence, Reader, UNLIMITED};
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use crate::sync::{Mutex, preemption_point};
 use crate::time::Timestamp;
+use crate::types::policy::Overflow;
 use crate::types::{LogStart, MemberId};
 use crate::window::{
     Acquired, Available, DeliveryId, FailedAttempts, Moment, Window, WindowConfig,
@@ -51,7 +58,20 @@ pub(crate) struct Cursor {
     batch_end: AtomicU64,
     /// When that batch was delivered, in nanoseconds. It is stored only if the group has a lease.
     batch_time: AtomicU64,
+    queue: QueueLimit,
     state: Mutex<State>,
+}
+
+/// What publishers know about a group's own queue. It is updated under the lock.
+enum QueueLimit {
+    None,
+    /// The gating sequence of [`Overflow::Block`].
+    Block(Arc<GatingSequence>),
+    /// With [`Overflow::DropNewest`], the group can accept no record from `end + capacity` on.
+    DropNewest {
+        end: AtomicU64,
+        capacity: u64,
+    },
 }
 
 struct State {
@@ -74,11 +94,15 @@ pub(crate) struct MemberState {
     pub(crate) detached: bool,
     /// The earlier attempts of the records in the member's current batch.
     pub(crate) failed: FailedAttempts,
+    /// The number of lost records that the current batch reports.
+    pub(crate) gap: u64,
+    /// In key order, the first offset and the key hashes of the records that were last hashed.
+    pub(crate) keys: Option<Box<(u64, Vec<u64>)>>,
 }
 
 impl MemberState {
     pub(crate) fn new(member: MemberId) -> Self {
-        Self { member, permit: None, detached: false, failed: Vec::new() }
+        Self { member, permit: None, detached: false, failed: Vec::new(), gap: 0, keys: None }
     }
 
     /// Returns the delivery id of batches on the fast path, if this member has the permit.
@@ -114,7 +138,7 @@ impl FastBatch<'_> {
 #[must_use]
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
-    /// The committed offset has changed, so publishers and drains may be able to continue.
+    /// A gating sequence has moved, so publishers and drains may be able to continue.
     pub(crate) committed: bool,
     /// A member that found nothing to acquire should try again.
     pub(crate) wake: bool,
@@ -124,25 +148,68 @@ pub(crate) struct Effects {
     pub(crate) timer: Option<Timestamp>,
 }
 
-impl Available for Reader {
+/// The records and the key hashes that one member can supply to the window.
+struct Source<'a> {
+    reader: &'a mut Reader,
+    keys: Option<&'a (u64, Vec<u64>)>,
+}
+
+impl Available for Source<'_> {
     fn end(&self) -> u64 {
-        self.end()
+        self.reader.end()
     }
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
-        self.fetch(offset, max)
+        self.reader.fetch_or_copy(offset, max)
+    }
+
+    fn key_hash(&self, offset: u64) -> Option<u64> {
+        let (first, hashes) = self.keys?;
+        hashes.get(usize::try_from(offset.checked_sub(*first)?).ok()?).copied()
     }
 }
 
 impl Cursor {
-    pub(crate) fn new(group: Arc<str>, config: WindowConfig, start: u64) -> Self {
+    /// Creates a cursor that lets publishers get `capacity` records ahead of its committed offset.
+    pub(crate) fn new(group: &Arc<str>, config: WindowConfig, start: u64, capacity: u64) -> Self {
+        let sequence = |role, capacity| GatingSequence::new(role, group.clone(), start, capacity);
+        let queue = match config.overflow {
+            Some(Overflow::Block(n)) => QueueLimit::Block(sequence(GatingRole::Queue, n as u64)),
+            Some(Overflow::DropNewest(n)) => {
+                QueueLimit::DropNewest { end: AtomicU64::new(start), capacity: n as u64 }
+            }
+            _ => QueueLimit::None,
+        };
         let window = Window::new(config, start);
         let state = State { window, fast_path: None, permit_taken: false, timer: Timestamp::MAX };
         Self {
-            sequence: GatingSequence::new(start, Some(group)),
+            sequence: sequence(GatingRole::Committed, capacity),
             batch_end: AtomicU64::new(0),
             batch_time: AtomicU64::new(0),
+            queue,
             state: Mutex::new(state),
+        }
+    }
+
+    /// Returns the second gating sequence of a group with a blocking overflow policy.
+    pub(crate) fn queue_sequence(&self) -> Option<&Arc<GatingSequence>> {
+        match &self.queue {
+            QueueLimit::Block(sequence) => Some(sequence),
+            _ => None,
+        }
+    }
+
+    /// Returns at least the records that a drop-newest group needs if the log ends at `end`.
+    ///
+    /// Publishers call this, so it does not wait for the lock. If that is taken, the result is
+    /// every uncommitted record that the group could have accepted.
+    pub(crate) fn needed_records(&self, end: u64) -> Vec<Range<u64>> {
+        match (self.state.try_lock(), &self.queue) {
+            (Some(state), _) => state.window.needed_records(end),
+            (None, QueueLimit::DropNewest { end, capacity }) => {
+                std::iter::once(self.sequence.offset()..end.load(Relaxed) + capacity).collect()
+            }
+            (None, _) => Vec::new(),
         }
     }
 
@@ -201,6 +268,7 @@ impl Cursor {
         moment: Moment,
     ) -> (Option<Acquired>, Effects) {
         caller.failed.clear();
+        caller.gap = 0;
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);
         // A member that has just been forced off the fast path acquires under the lock once. This
@@ -212,9 +280,12 @@ impl Cursor {
             caller.permit = state.window.reserve_fast_path(caller.member);
         }
         let Some(id) = caller.permit else {
+            let mut source = Source { reader, keys: caller.keys.as_deref() };
             let acquired =
-                state.window.acquire(caller.member, reader, max, moment, &mut caller.failed);
-            caller.detached &= !matches!(acquired, Acquired::Records { .. });
+                state.window.acquire(caller.member, &mut source, max, moment, &mut caller.failed);
+            if let Acquired::Records { gap, .. } = acquired {
+                (caller.detached, caller.gap) = (false, gap);
+            }
             let mut effects = self.finish(&mut state, committed);
             // A member that finds its own lease expired is evidently not stalled.
             effects.stalled.take_if(|member| *member == caller.member);
@@ -307,16 +378,29 @@ impl Cursor {
         window.resume_from_fast_path(id, member, batch, since);
     }
 
-    /// Copies the window's committed offset to the word, and collects the effects.
+    /// Copies the window's offsets to the gating sequences, and collects the effects.
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
-        let committed = state.window.committed();
-        if committed != previous {
-            // AcqRel: as in `FastBatch::try_ack`.
-            self.sequence.word.swap(committed << SHIFT, AcqRel);
+        let window = &state.window;
+        let mut moved = window.committed() != previous;
+        if moved {
+            self.sequence.set(window.committed());
+        }
+        self.sequence.set_status(window.status());
+        match &self.queue {
+            QueueLimit::None => {}
+            QueueLimit::Block(sequence) => {
+                let offset = if window.is_sealed() { UNLIMITED } else { window.accepted_end() };
+                if offset != sequence.offset() {
+                    sequence.set(offset);
+                    moved = true;
+                }
+                sequence.set_status(window.status());
+            }
+            QueueLimit::DropNewest { end, .. } => end.store(window.accepted_end(), Relaxed),
         }
         let notifications = state.window.take_notifications();
         Effects {
-            committed: committed != previous,
+            committed: moved,
             wake: notifications.wake,
             stalled: notifications.stalled,
             timer: state.schedule(state.window.next_deadline()),

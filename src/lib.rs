@@ -76,7 +76,7 @@ pub use driver::record::Record;
 pub use types::dead_letter::DeadLetter;
 pub use types::error::{Error, PublishError, RecvError, SettleError};
 pub use types::failure::Failure;
-pub use types::policy::StartAt;
+pub use types::policy::{Order, Overflow, StartAt};
 pub use types::retry::RetryPolicy;
 pub use types::stats::CloseReport;
 pub use types::{Position, message, stats, store};
@@ -91,7 +91,7 @@ pub fn preemption_point() {
 /// Less common settings: brokers, members, partitioners, wait strategies and presets.
 pub mod config {
     pub use crate::broker::config::{BrokerConfig, MemberConfig};
-    pub use crate::broker::presets::{handbook, lease};
+    pub use crate::broker::presets::{handbook, lease, mailbox};
     pub use crate::types::partitioner::{
         Crc32, JavaString, KeyHash, Partitioner, RecordKey, RoundRobin, Sticky,
     };

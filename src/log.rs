@@ -8,11 +8,12 @@
 //! offsets, so a thread updates it before a group skips a gap, joins, seeks or leaves, and before
 //! it reports stats.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::ring::{
-    Capacity, GatingSequence, Ring, RingConfig, SequenceList, SlotLayout, UNLIMITED,
+    Capacity, GatingRole, GatingSequence, Ring, RingConfig, SaveRecords, ScanStart, SequenceList,
+    SlotLayout, UNLIMITED,
 };
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
@@ -21,7 +22,7 @@ use crate::time::{Clock, Timestamp};
 use crate::types::LogStart;
 use crate::types::error::Error;
 use crate::types::policy::{RetentionPolicy, WhenFull};
-use crate::types::stats::PartitionStats;
+use crate::types::stats::{PartitionStats, PartitionStatus};
 use crate::wait::{Interrupted, Parker, Sleep, Wait, WaitList};
 
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +41,15 @@ pub(crate) enum AppendError {
     Full,
     Sealed,
     Cancelled,
+    WouldDeadlock,
+}
+
+/// The group that keeps publishers waiting.
+pub(crate) struct GatingGroup {
+    pub(crate) name: Arc<str>,
+    /// The capacity that the group has used up.
+    pub(crate) capacity: u64,
+    pub(crate) status: PartitionStatus,
 }
 
 pub(crate) struct Log {
@@ -50,6 +60,9 @@ pub(crate) struct Log {
     fast_append: bool,
     clock: Arc<dyn Clock>,
     gating: SequenceList<GatingSequence>,
+    /// Where the scans for the claim limit and for the lowest committed offset start.
+    limit_scan: ScanStart,
+    commit_scan: ScanStart,
     /// Consumers that wait for a record.
     record_waiters: Arc<WaitList>,
     /// Publishers and drains that wait for a group to commit.
@@ -91,6 +104,8 @@ impl Log {
             fast_append: !timestamps && !eager_drop,
             clock,
             gating: SequenceList::default(),
+            limit_scan: ScanStart::default(),
+            commit_scan: ScanStart::default(),
             record_waiters: Arc::default(),
             commit_waiters: Arc::default(),
             counters: CachePadded::default(),
@@ -109,6 +124,14 @@ impl Log {
     #[inline(always)]
     pub(crate) fn is_lossy(&self) -> bool {
         self.lossy
+    }
+
+    /// Returns how far publishers may get ahead of a group that has no overflow policy.
+    pub(crate) fn gating_capacity(&self) -> u64 {
+        match self.config.when_full {
+            WhenFull::Block(_) => self.ring.capacity(),
+            WhenFull::DropOldest => UNLIMITED,
+        }
     }
 
     /// Returns the timestamp for a record that is about to be appended, and removes old records.
@@ -131,59 +154,100 @@ impl Log {
     }
 
     /// Calls `push` until it succeeds, raising the claim limit as far as the gating sequences
-    /// allow. If that is not enough and `wait` returns settings, it waits for capacity.
+    /// allow. If that is not enough and `wait` returns settings, it waits for capacity, unless
+    /// `would_deadlock` returns `true`.
     #[cold]
     pub(crate) fn append_slow<'a>(
         &self,
         push: &mut dyn FnMut() -> Option<u64>,
         wait: impl FnOnce() -> Option<Wait<'a>>,
+        would_deadlock: impl Fn() -> bool,
     ) -> Result<u64, AppendError> {
-        let mut attempt = |synchronize| loop {
-            match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize)) {
-                Capacity::Available => {}
-                Capacity::Full => return Err(AppendError::Full),
-                Capacity::Sealed => return Err(AppendError::Sealed),
-            }
-            if let Some(offset) = push() {
-                return Ok(offset);
-            }
-        };
-        let mut result = attempt(false);
+        let mut result = self.try_append(push, false).unwrap_or(Err(AppendError::Full));
         if let Some(wait) = (result == Err(AppendError::Full)).then(wait).flatten() {
             self.counters.blocked.fetch_add(1, Relaxed);
-            let waited = self.wait_for_commit(&wait, |synchronize| match attempt(synchronize) {
-                Err(AppendError::Full) => None,
-                result => Some(result),
+            let waited = self.wait_for_commit(&wait, |synchronize| {
+                let result = self.try_append(push, synchronize);
+                result.or_else(|sleep| {
+                    would_deadlock().then_some(Err(AppendError::WouldDeadlock)).ok_or(sleep)
+                })
             });
             result = waited.unwrap_or_else(|interrupted| match interrupted {
                 Interrupted::TimedOut => Err(AppendError::Full),
                 Interrupted::Cancelled => Err(AppendError::Cancelled),
             });
         }
-        if result == Err(AppendError::Full) {
+        if matches!(result, Err(AppendError::Full | AppendError::WouldDeadlock)) {
             self.counters.rejected.fetch_add(1, Relaxed);
         }
         result
     }
 
-    /// Returns the first offset that producers may not claim.
-    fn claim_limit(&self, end: u64, synchronize: bool) -> u64 {
-        if self.config.when_full == WhenFull::DropOldest {
-            return UNLIMITED;
+    /// Returns the result of an append, or how to sleep if the log is full.
+    fn try_append(
+        &self,
+        push: &mut dyn FnMut() -> Option<u64>,
+        synchronize: bool,
+    ) -> Result<Result<u64, AppendError>, Sleep> {
+        loop {
+            let mut to_save = None;
+            match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_save)) {
+                Capacity::Available => match push() {
+                    Some(offset) => return Ok(Ok(offset)),
+                    None => continue,
+                },
+                Capacity::Sealed => return Ok(Err(AppendError::Sealed)),
+                Capacity::Full => {}
+            }
+            let (owner, end) = to_save.ok_or(Sleep::UNTIL_WOKEN)?;
+            let is_saved = owner.upgrade().is_none_or(|owner| owner.save_records(end));
+            // The borrow for copying may have kept acknowledged records alive.
+            self.reclaim();
+            if !is_saved {
+                return Err(Sleep { recheck: true, ..Sleep::UNTIL_WOKEN });
+            }
         }
-        let capacity = self.ring.capacity();
-        let slowest = self.gating.min(|sequence| match sequence.offset() {
-            offset if synchronize && offset + capacity <= end => Some(sequence.synchronize()),
-            offset => Some(offset),
+    }
+
+    /// Returns the first offset that producers may not claim. If the caller can raise it by copying
+    /// records, this sets `to_save` to the owner of those records and the end of the log.
+    fn claim_limit(
+        &self,
+        end: u64,
+        synchronize: bool,
+        to_save: &mut Option<(Weak<dyn SaveRecords>, u64)>,
+    ) -> u64 {
+        let (start, mut oldest) = (self.ring.retention_start(), end);
+        let limit = self.gating.min_or_floor(end, &self.limit_scan, |sequence| {
+            let mut offset = sequence.offset().max(start);
+            if synchronize && offset + sequence.capacity <= end {
+                offset = sequence.synchronize().max(start);
+            }
+            let limit = offset + sequence.capacity;
+            match &sequence.role {
+                GatingRole::Committed => oldest = oldest.min(offset),
+                GatingRole::Copies(owner) if limit <= end => *to_save = Some((owner.clone(), end)),
+                _ => {}
+            }
+            Some(limit)
         });
-        // A temporary sequence does not release the backlog that is kept for the next group.
-        let keeps_backlog = self.config.retention == RetentionPolicy::Backlog
-            && (slowest.is_none() || self.min_committed().is_none());
-        let backlog = keeps_backlog.then(|| self.counters.consumed_end.load(Relaxed));
-        let Some(oldest) = slowest.into_iter().chain(backlog).min() else { return UNLIMITED };
-        let oldest = oldest.max(self.ring.retention_start());
+        let mut limit = limit.unwrap_or(UNLIMITED).min(UNLIMITED);
+        if self.config.retention == RetentionPolicy::Backlog && !self.has_groups() {
+            oldest = self.counters.consumed_end.load(Relaxed).max(start);
+            limit = limit.min(oldest + self.gating_capacity()).min(UNLIMITED);
+        }
         self.record_backlog(end.saturating_sub(oldest));
-        oldest + capacity
+        limit
+    }
+
+    /// Returns `true` if `sequence` allows no more claims.
+    pub(crate) fn is_limited_by(&self, sequence: &GatingSequence) -> bool {
+        let end = self.ring.end();
+        self.limit_of(sequence) <= end
+    }
+
+    fn limit_of(&self, sequence: &GatingSequence) -> u64 {
+        sequence.offset().max(self.ring.retention_start()) + sequence.capacity
     }
 
     /// Blocks until `check` succeeds. It runs again when a group commits, joins or leaves, when a
@@ -194,7 +258,7 @@ impl Log {
     pub(crate) fn wait_for_commit<R>(
         &self,
         wait: &Wait<'_>,
-        mut check: impl FnMut(bool) -> Option<R>,
+        mut check: impl FnMut(bool) -> Result<R, Sleep>,
     ) -> Result<R, Interrupted> {
         let mut registration = None;
         wait.block_on(&mut Parker::default(), |waker| {
@@ -202,8 +266,11 @@ impl Log {
                 let register = || self.commit_waiters.register(waker.clone());
                 registration.get_or_insert_with(register).arm_and_fence();
             }
-            let sleep = self.expire_now();
-            check(waker.is_some()).ok_or(sleep)
+            let expiry = self.expire_now();
+            check(waker.is_some()).map_err(|sleep| Sleep {
+                until: sleep.until.min(expiry.until),
+                recheck: sleep.recheck || expiry.recheck,
+            })
         })
     }
 
@@ -241,9 +308,14 @@ impl Log {
         let end = self.ring.end();
         // On a single-producer ring, this pairs with the barrier in `Ring::synchronized_tail`.
         fence(SeqCst);
-        let oldest = self.gating.min(|sequence| Some(sequence.offset())).unwrap_or(end);
+        let start = self.ring.start(end);
+        let oldest = self.gating.min_or_floor(start, &self.commit_scan, |sequence| {
+            let retains = matches!(sequence.role, GatingRole::Committed | GatingRole::Target);
+            retains.then(|| sequence.offset())
+        });
+        let oldest = oldest.unwrap_or(end).max(start);
         self.record_backlog(end.saturating_sub(oldest));
-        self.ring.advance_retention_start(oldest.max(self.ring.start(end)));
+        self.ring.advance_retention_start(oldest);
         self.ring.drop_removed_records();
     }
 
@@ -298,10 +370,11 @@ impl Log {
     /// Counts the records below `start` that left the log before all groups had committed them. A
     /// group must call this before it skips to `start`.
     pub(crate) fn count_dropped(&self, start: u64) {
-        if start <= self.counters.counted_end.load(Relaxed) {
+        let counted = self.counters.counted_end.load(Relaxed);
+        if start <= counted {
             return;
         }
-        let consumed = match self.min_committed() {
+        let consumed = match self.min_committed(if self.lossy { counted } else { u64::MAX }) {
             Some(committed) if self.lossy => committed,
             Some(_) => start,
             None => self.counters.consumed_end.load(Relaxed),
@@ -310,30 +383,49 @@ impl Log {
         self.counters.dropped.fetch_add(start.saturating_sub(counted.max(consumed)), Relaxed);
     }
 
-    fn min_committed(&self) -> Option<u64> {
-        self.gating.min(|sequence| sequence.group.is_some().then(|| sequence.offset()))
+    /// Returns the lowest committed offset, or any that is at most `floor`.
+    fn min_committed(&self, floor: u64) -> Option<u64> {
+        self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
+            matches!(sequence.role, GatingRole::Committed).then(|| sequence.offset())
+        })
     }
 
-    /// Returns the name of the group with the lowest committed offset.
-    pub(crate) fn gating_group(&self) -> Option<Arc<str>> {
-        let slowest =
-            self.gating.min(|sequence| Some((sequence.offset(), sequence.group.clone()?)));
-        slowest.map(|(_, group)| group)
+    fn has_groups(&self) -> bool {
+        self.min_committed(u64::MAX).is_some()
     }
 
-    /// Keeps publishers from overwriting the records from an offset on while `f` runs, so that `f`
-    /// can add a gating sequence at that offset or move one back to it.
+    /// Returns the group that allows the fewest claims.
+    pub(crate) fn gating_group(&self) -> Option<GatingGroup> {
+        let slowest = self.gating.min(|sequence| {
+            let is_last_resort = matches!(sequence.role, GatingRole::Copies(_));
+            let rank = (is_last_resort, self.limit_of(sequence), sequence.group.clone());
+            Some((rank, sequence.capacity, sequence.status() as u8))
+                .filter(|_| sequence.capacity != UNLIMITED)
+        });
+        slowest.map(|((.., name), capacity, status)| GatingGroup {
+            name,
+            capacity,
+            status: PartitionStatus::from_index(status),
+        })
+    }
+
+    /// Keeps publishers within `capacity` records of an offset while `f` runs, so that `f` can add
+    /// a gating sequence of `group` at that offset or move one back to it.
     ///
     /// `target` computes the offset from the start and the end of the log. It is called twice, and
     /// its result must not decrease as they grow. `f` receives the offset, the start and the end.
     pub(crate) fn with_retained<R>(
         &self,
+        (group, capacity): (&Arc<str>, u64),
         target: impl Fn(u64, u64) -> u64,
         f: impl FnOnce(u64, (u64, u64)) -> R,
     ) -> R {
         // Protecting older records too would make the log appear full to publishers.
         let (start, end) = self.bounds();
-        let key = self.gating.insert(&GatingSequence::new(target(start.offset, end), None));
+        let offset = target(start.offset, end);
+        let sequence = GatingSequence::new(GatingRole::Target, group.clone(), offset, capacity);
+        sequence.set_status(PartitionStatus::Pending);
+        let key = self.gating.insert(&sequence);
         let end = self.ring.invalidate_limit();
         let start = self.ring.start(end);
         self.count_dropped(start);
@@ -344,17 +436,27 @@ impl Log {
         result
     }
 
-    /// Adds a group's gating sequence and returns its key. Call it inside
+    /// Adds one of a group's gating sequences and returns its key. Call it inside
     /// [`with_retained`](Self::with_retained).
-    pub(crate) fn add_group(&self, sequence: &Arc<GatingSequence>) -> usize {
-        self.gating.insert(sequence)
+    pub(crate) fn add_sequence(&self, sequence: &Arc<GatingSequence>) -> usize {
+        let key = self.gating.insert(sequence);
+        if matches!(sequence.role, GatingRole::Copies(_)) {
+            // Such a group does not limit publishers while it joins.
+            self.ring.invalidate_limit();
+        }
+        key
     }
 
-    pub(crate) fn remove_group(&self, key: usize) {
+    /// Removes the gating sequences of a group.
+    pub(crate) fn remove_group(&self, keys: impl Iterator<Item = usize>) {
         self.count_dropped(self.bounds().0.offset);
-        let consumed = self.min_committed().unwrap_or(0);
+        let consumed = self.min_committed(self.counters.consumed_end.load(Relaxed)).unwrap_or(0);
         self.counters.consumed_end.fetch_max(consumed, Relaxed);
-        self.gating.remove(key);
+        keys.for_each(|key| self.gating.remove(key));
+        if self.config.retention == RetentionPolicy::Backlog && !self.has_groups() {
+            // The group may have allowed more claims than the backlog does.
+            self.ring.invalidate_limit();
+        }
         self.reclaim();
         self.wake_commit_waiters();
     }
@@ -369,7 +471,7 @@ impl Log {
     pub(crate) fn stats(&self) -> PartitionStats {
         let (LogStart { offset: start, .. }, end) = self.bounds();
         self.count_dropped(start);
-        let min_committed = self.min_committed().map(|committed| committed.min(end));
+        let min_committed = self.min_committed(0).map(|committed| committed.min(end));
         let oldest = match min_committed {
             Some(committed) => committed,
             None if self.config.retention != RetentionPolicy::Backlog => end,

@@ -63,9 +63,9 @@ pub(super) fn close(
     let caller = current_member(&context.runtime);
     let is_caller = |member: &Arc<Member>| caller.as_ref().is_some_and(|c| Arc::ptr_eq(c, member));
     let skip = |group: &Group, partition| {
-        group.membership.owner(partition).is_none_or(|owner| {
-            is_caller(&owner) || (owner.kind == MemberKind::Pull && !wait_for_consumers)
-        })
+        let readers = group.membership.readers(partition);
+        readers.iter().any(|reader| is_caller(&reader.member))
+            || readers.iter().all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
     };
     drain(&topics, &wait, skip);
 

@@ -10,22 +10,42 @@ use super::publish::{RouteByKey, run_hook};
 use crate::executor::{Executor, Threads};
 use crate::group::{DeadLetterConfig, GroupSettings};
 use crate::log::LogConfig;
-use crate::ring::Reader;
+use crate::ring::{CopiedRecords, Reader};
 use crate::time::{Clock, SystemClock};
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
 use crate::types::message::{IdGenerator, Message, SequentialIds};
 use crate::types::partitioner::{KeyHash, Partitioner, RecordKey};
-use crate::types::policy::{Assignor, RetentionPolicy, StartAt, WhenFull};
+use crate::types::policy::{Assignor, Order, Overflow, RetentionPolicy, StartAt, WhenFull};
 use crate::types::retry::RetryPolicy;
 use crate::types::store::OffsetStore;
 use crate::wait::WaitStrategy;
-use crate::window::{Order, WindowConfig};
+use crate::window::WindowConfig;
 
 /// Checks a topic, group or member name. Names become thread names and appear in messages.
 pub(super) fn validate_name(field: &'static str, name: &str) -> Result<(), Error> {
     Error::require(!name.is_empty(), field, "must not be empty")?;
     Error::require(!name.contains(char::is_control), field, "must not contain control characters")
+}
+
+/// Checks that a topic can hold a group's queue and the records that a member has prefetched.
+pub(super) fn validate_capacity(
+    overflow: Option<Overflow>,
+    prefetch: usize,
+    log: &LogConfig,
+) -> Result<(), Error> {
+    match overflow.map(Overflow::capacity) {
+        Some(0) => Err(Error::invalid("overflow", "the capacity must be at least 1")),
+        Some(capacity) if capacity.saturating_add(prefetch as u64) > log.capacity as u64 => {
+            let reason = format!(
+                "a capacity of {capacity} and a prefetch of {prefetch} exceed the topic's \
+                 capacity of {}",
+                log.capacity
+            );
+            Err(Error::invalid("overflow", reason))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The settings of a [`Broker`](crate::Broker).
@@ -54,6 +74,7 @@ pub struct BrokerConfig {
     pub(super) ids: Arc<dyn IdGenerator>,
     pub(super) strategy: WaitStrategy,
     pub(super) close_timeout: Duration,
+    pub(super) auto_create: Option<TopicConfig<()>>,
 }
 
 impl BrokerConfig {
@@ -67,6 +88,7 @@ impl BrokerConfig {
             ids: Arc::new(SequentialIds::new()),
             strategy: WaitStrategy::default(),
             close_timeout: Duration::from_secs(2),
+            auto_create: None,
         }
     }
 
@@ -84,6 +106,23 @@ impl BrokerConfig {
     /// [`WaitStrategy::Adaptive`], and a member can choose its own.
     pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {
         Self { strategy, ..self }
+    }
+
+    /// Makes [`Broker::topic`](crate::Broker::topic) create a missing topic with these settings.
+    /// Such a topic has no key function.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::config::BrokerConfig;
+    /// use ringlog::{Broker, TopicConfig};
+    ///
+    /// let broker = Broker::with_config(BrokerConfig::new().auto_create(TopicConfig::new()));
+    /// broker.topic::<u32>("created on first use")?.publish(1)?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn auto_create(self, config: TopicConfig<()>) -> Self {
+        Self { auto_create: Some(config), ..self }
     }
 
     /// Sets how long [`close`](crate::Broker::close) and dropping the broker wait for delivery. The
@@ -183,8 +222,9 @@ impl<T> TopicConfig<T> {
     /// Routes each record by a key that it contains. Equal keys go to the same partition.
     ///
     /// Records of a topic without a key function, and those whose key is `None`, go where the
-    /// partitioner chooses, which by default is each partition in turn. The function is not called
-    /// if the topic has one partition.
+    /// partitioner chooses, which by default is each partition in turn. Publishers do not call
+    /// the function if the topic has one partition. Groups in [key order](Order::Key) call it
+    /// again.
     pub fn key<K: RecordKey + ?Sized>(
         self,
         key: impl Fn(&T) -> &K + Send + Sync + 'static,
@@ -262,6 +302,18 @@ impl<T> TopicConfig<T> {
         Error::require(self.log.max_age != Some(Duration::ZERO), "max_age", "must not be zero")
     }
 
+    /// Returns these settings for another payload type, without the key function.
+    pub(super) fn without_key<U>(&self) -> TopicConfig<U> {
+        let Self { partitions, log, membarrier, .. } = *self;
+        TopicConfig {
+            partitions,
+            log,
+            key: None,
+            partitioner: self.partitioner.clone(),
+            membarrier,
+        }
+    }
+
     pub(super) fn partitioner_or_default(&self) -> Arc<dyn Partitioner> {
         self.partitioner.clone().unwrap_or_else(|| Arc::new(KeyHash::new()))
     }
@@ -324,7 +376,9 @@ pub struct GroupConfig<T> {
 impl<T: Clone + Send + Sync + 'static> GroupConfig<T> {
     /// Returns the default settings for a group that starts at `start`.
     pub fn new(start: StartAt) -> Self {
-        Self::with_payload_copy(start, |value| Some(value.clone()))
+        let mut config = Self::with_payload_copy(start, |value| Some(value.clone()));
+        config.settings.copy_records = Some(|reader| reader.records::<T>().map(CopiedRecords::new));
+        config
     }
 
     /// Returns the default settings for a group that starts at the oldest retained record.
@@ -352,15 +406,23 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         });
         let window = WindowConfig {
             order: Order::Partition,
-            max_backlog: None,
+            overflow: None,
             lease: None,
             retry: RetryPolicy::default(),
             max_in_flight: 1024,
         };
         let dead_letters = DeadLetterConfig { capacity: 1024, copy_payload, hook: None };
-        let assignor = Assignor::default();
-        let settings =
-            GroupSettings { start, window, assignor, dead_letters, store: None, prefetch: None };
+        let settings = GroupSettings {
+            start,
+            window,
+            assignor: Assignor::default(),
+            dead_letters,
+            store: None,
+            prefetch: None,
+            ephemeral: false,
+            copy_records: None,
+            hash_keys: None,
+        };
         Self { settings, payload: PhantomData }
     }
 
@@ -370,42 +432,61 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         self
     }
 
+    /// Sets how the members share the records. The default is [`Order::Partition`].
+    pub fn order(mut self, order: Order) -> Self {
+        self.settings.window.order = order;
+        self
+    }
+
+    /// Gives the group a capacity and an overflow policy of its own. By default the topic's apply.
+    pub fn overflow(mut self, overflow: Overflow) -> Self {
+        self.settings.window.overflow = Some(overflow);
+        self
+    }
+
+    /// Makes the group [delete](crate::Group::delete) itself when its last member leaves.
+    pub fn ephemeral(mut self) -> Self {
+        self.settings.ephemeral = true;
+        self
+    }
+
     /// Sets how failed records are retried. The default is 5 attempts with an exponential backoff
     /// from 100 ms.
     ///
-    /// Later records of the partition wait for a retry, by default for up to 1.5 seconds. If the
+    /// A record that waits for a retry holds its slot, by default for up to 1.5 seconds. If the
     /// partition can fill in that time, give publishers a longer [wait](TopicConfig::block).
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         self.settings.window.retry = retry;
         self
     }
 
-    /// Limits how long a member may hold records without receiving from their partition again. By
-    /// default there is no limit.
+    /// Limits how long a member may hold records. By default there is no limit.
     ///
-    /// When a lease expires, the records use an attempt and are redelivered, and the member's
-    /// partitions go to other members until it asks for records again. Its late ack fails with
-    /// [`SettleError::Fenced`](crate::SettleError::Fenced).
+    /// When a lease expires, the records use an attempt and are redelivered. The member's late ack
+    /// fails with [`SettleError::Fenced`](crate::SettleError::Fenced). A per-record handler cannot
+    /// extend its lease, so choose one that is longer than the slowest call.
     ///
-    /// A partition has one deadline, which each successful receive renews, so a consumer that keeps
-    /// receiving keeps its older receipts too. Watch
+    /// In shared and key order each batch has its own deadline. In partition order an expiry also
+    /// moves the member's partitions to other members until it asks for records again, and a
+    /// partition has one deadline, which each successful receive renews. A consumer that keeps
+    /// receiving therefore keeps its older receipts too. Watch
     /// [`oldest_unacked_age`](crate::stats::GroupPartitionStats::oldest_unacked_age) to find a
-    /// receipt that is never settled. A per-record handler cannot extend its lease, so choose one
-    /// that is longer than the slowest call.
+    /// receipt that is never settled.
     #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
     pub fn lease(mut self, lease: Duration) -> Self {
         self.settings.window.lease = Some(lease);
         self
     }
 
-    /// Sets how many records of a partition may be delivered and not yet settled. The default is
-    /// 1,024, and the minimum is 1.
+    /// Sets how many records of a partition may be in flight, waiting for a retry, or waiting for
+    /// their key. The default is 1,024, and the minimum is 1.
     pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
         self.settings.window.max_in_flight = max_in_flight as u64;
         self
     }
 
-    /// Sets how partitions are divided among the members. The default is [`Assignor::RoundRobin`].
+    /// Sets how partitions are divided among the members in partition order. The default is
+    /// [`Assignor::RoundRobin`].
     pub fn assignor(mut self, assignor: Assignor) -> Self {
         self.settings.assignor = assignor;
         self
@@ -436,8 +517,22 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         self
     }
 
-    pub(super) fn validate(&self) -> Result<(), Error> {
-        let window = &self.settings.window;
+    pub(super) fn validate(&self, log: &LogConfig) -> Result<(), Error> {
+        let GroupSettings { window, start, copy_records, .. } = &self.settings;
+        validate_capacity(window.overflow, 1, log)?;
+        match window.overflow {
+            Some(Overflow::Block(_)) => {
+                let reason = "a group cannot block a topic that drops its oldest records";
+                Error::require(log.when_full != WhenFull::DropOldest, "overflow", reason)?;
+            }
+            Some(Overflow::DropNewest(_)) => {
+                let reason = "a drop-newest group must start at `StartAt::Latest`";
+                Error::require(*start == StartAt::Latest, "start", reason)?;
+                let reason = "drop-newest clones records, so it cannot use `with_payload_copy`";
+                Error::require(copy_records.is_some(), "overflow", reason)?;
+            }
+            _ => {}
+        }
         window.retry.validate().map_err(|(field, reason)| Error::invalid(field, reason))?;
         Error::require(window.lease != Some(Duration::ZERO), "lease", "must not be zero")?;
         Error::require(window.max_in_flight > 0, "max_in_flight", "must be at least 1")
@@ -454,6 +549,8 @@ impl<T> fmt::Debug for GroupConfig<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GroupConfig")
             .field("start", &self.settings.start)
+            .field("order", &self.settings.window.order)
+            .field("overflow", &self.settings.window.overflow)
             .field("retry", &self.settings.window.retry)
             .field("lease", &self.settings.window.lease)
             .finish_non_exhaustive()
@@ -493,8 +590,8 @@ impl MemberConfig {
         Self { name: name.into(), partitions: None, executor: None, strategy: None, prefetch: None }
     }
 
-    /// Gives the member exactly these partitions. The group's assignor divides the others among the
-    /// members without fixed partitions.
+    /// Gives the member exactly these partitions. In partition order no other member can have
+    /// them, and the group's assignor divides the rest among the members without fixed partitions.
     pub fn partitions(self, partitions: impl IntoIterator<Item = u32>) -> Self {
         let partitions: std::collections::BTreeSet<_> = partitions.into_iter().collect();
         Self { partitions: Some(partitions.into_iter().collect()), ..self }
@@ -512,9 +609,9 @@ impl MemberConfig {
 
     /// Sets how many records a push member acquires at once, at least 1. Consumers ignore this.
     ///
-    /// For a per-record handler the default is 1 in a group with a lease, 8 while the member has
-    /// several partitions, and otherwise a page of up to 256 records. For a batch handler it is a
-    /// page.
+    /// For a per-record handler the default is 1 in a group with a lease, an overflow policy, or
+    /// shared or key order. Otherwise it is 8 while the member has several partitions, and a page
+    /// of up to 256 records while it has one. For a batch handler it is a page.
     pub fn prefetch(self, prefetch: usize) -> Self {
         Self { prefetch: Some(prefetch), ..self }
     }

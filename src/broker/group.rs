@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config::{GroupConfig, MemberConfig, validate_name};
+use super::config::{GroupConfig, MemberConfig, validate_capacity, validate_name};
 use super::context::Stage;
 use super::topic::{Output, Topic};
 use super::topic_state::TopicState;
@@ -16,13 +16,13 @@ use crate::driver::consumer::Consumer;
 use crate::driver::push::{self, Handler, PerBatch, PerRecord, PushJob, current_member};
 use crate::driver::record::Record;
 use crate::executor::Task;
-use crate::group::{self, Member, MemberKind};
+use crate::group::{self, GroupList, Member, MemberKind};
 use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
-use crate::types::policy::{StartAt, WhenFull};
-use crate::types::stats::{DeliveryState, GroupStats};
+use crate::types::policy::{Order, StartAt, WhenFull};
+use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 use crate::wait::Wait;
 
 impl<T: Send + Sync + 'static> Topic<T> {
@@ -36,8 +36,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// and [`Error::Spawn`] if the timer for a lease cannot start.
     pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
         validate_name("group name", name)?;
-        config.validate()?;
-        let (inner, _) = self.state().find_or_create_group(name, config.settings)?;
+        let (inner, _) = self.state().find_or_create_group(name, self.settings_for(config)?)?;
         Ok(self.handle(inner))
     }
 
@@ -57,35 +56,68 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self.state().groups().iter().map(|group| group.name.to_string()).collect()
     }
 
-    /// Calls `handler` on a new thread for each record that is published from now on.
+    /// Calls `handler` for each record that is published from now on, by default on a new thread.
     ///
-    /// The subscription gets a group of its own, with the default settings and a generated name
-    /// such as `s1`. That group is deleted when the subscription ends. See [`Group::subscribe`] for
-    /// the handler's contract and the errors. `T` must be `Clone` so that
-    /// [dead letters](Subscription::dead_letters) can keep their payloads; otherwise create a group
-    /// with [`GroupConfig::with_payload_copy`].
+    /// This is [`subscribe_with_config`](Self::subscribe_with_config) with
+    /// [`GroupConfig::latest`].
     pub fn subscribe(
         &self,
-        mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
+        handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
     ) -> Result<Subscription, Error>
     where
         T: Clone,
     {
-        let state = self.state();
+        self.subscribe_with_config(GroupConfig::latest(), handler)
+    }
+
+    /// Calls `handler` for each record, as the only member of a new group.
+    ///
+    /// The group gets a generated name such as `s1`, and is deleted when the subscription ends. See
+    /// [`Group::subscribe`] for the handler's contract.
+    ///
+    /// # Errors
+    ///
+    /// See [`group`](Self::group) and [`Group::subscribe`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, Overflow, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let prices = broker.create_topic("prices", TopicConfig::<f64>::new())?;
+    /// let latest_only = GroupConfig::latest().overflow(Overflow::DropOldest(1));
+    /// prices.subscribe_with_config(latest_only, |price| Ok(println!("{}", price.value())))?;
+    /// prices.publish(101.5)?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn subscribe_with_config(
+        &self,
+        config: GroupConfig<T>,
+        handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
+    ) -> Result<Subscription, Error> {
+        let (state, settings) = (self.state(), self.settings_for(config.ephemeral())?);
         let mut name = state.context.ids.next_id("s");
         validate_name("subscription name", &name)?;
         let group = loop {
-            match state.find_or_create_group(&name, GroupConfig::<T>::latest().settings)? {
+            match state.find_or_create_group(&name, settings.clone())? {
                 (inner, true) => break self.handle(inner),
                 // The user has given this name to another group.
                 (_, false) => name.push('\''),
             }
         };
-        let guard = DeleteOnDrop(group.clone());
-        group.subscribe(name, move |record| {
-            let _owned_by_handler = &guard;
-            handler(record)
-        })
+        group.subscribe(name, handler).inspect_err(|_| state.delete_group(&group.inner))
+    }
+
+    /// Checks a group's settings against the topic's, and completes them.
+    fn settings_for(&self, config: GroupConfig<T>) -> Result<group::GroupSettings, Error> {
+        config.validate(self.state().topic.logs[0].config())?;
+        let mut settings = config.settings;
+        if settings.window.order == Order::Key {
+            let no_key = || Error::invalid("order", "key order needs a topic with a key function");
+            settings.hash_keys = Some(self.router().hash_keys().ok_or_else(no_key)?);
+        }
+        Ok(settings)
     }
 
     fn handle(&self, inner: Arc<group::Group>) -> Group<T> {
@@ -93,18 +125,11 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 }
 
-struct DeleteOnDrop<T>(Group<T>);
-
-impl<T> Drop for DeleteOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.topic.delete_group(&self.0.inner);
-    }
-}
-
 /// A consumer group: a set of members that share one offset in each partition of a topic.
 ///
-/// Every group receives every record. Within a group each partition is assigned to one member,
-/// which receives its records in order and at least once. Members can join and leave at any time.
+/// Every group receives every record. By default each partition is assigned to one member,
+/// which receives its records in order and at least once; see [`Order`] for the alternatives.
+/// Members can join and leave at any time.
 ///
 /// A group lives until it is [deleted](Self::delete), even if it has no members and all handles
 /// are dropped. Until then it makes publishers wait when it is a full partition behind.
@@ -230,10 +255,13 @@ impl<T: Send + Sync + 'static> Group<T> {
         mut new_handler: impl FnMut(Option<u32>) -> H,
     ) -> Result<Subscription, Error> {
         let (group, runtime) = (&self.inner, self.inner.runtime());
+        if let Some(prefetch) = config.prefetch {
+            validate_capacity(group.settings.window.overflow, prefetch, group.log(0).config())?;
+        }
         let fetchers = self.join(&config, kind)?;
         let member = fetchers[0].member().clone();
         for fetcher in fetchers {
-            let partition = fetcher.partition();
+            let partition = fetcher.worker().partition;
             let suffix = partition.map_or_else(|| config.name.clone(), |p| p.to_string());
             let task = Task {
                 name: format!("{}-{}-{suffix}", group.name, group.topic.name),
@@ -270,7 +298,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         let stage = from.context.stages.add(Stage {
             from: from.topic.log_id,
             to: to.topic.log_id,
-            blocks: to.topic.logs[0].config().when_full != WhenFull::DropOldest,
+            blocks: to.topic.logs[0].config().when_full != WhenFull::DropOldest
+                && !self.inner.settings.window.drops_records(),
             group_deleted: self.inner.deleted.clone(),
         });
         let cycle =
@@ -287,7 +316,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Errors
     ///
     /// Returns [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the topic or the group
-    /// lacks what `to` needs, [`Error::Store`], or [`Error::Closed`] if the group is deleted.
+    /// lacks what `to` needs or the group drops its newest records, [`Error::Store`], or
+    /// [`Error::Closed`] if the group is deleted.
     ///
     /// # Examples
     ///
@@ -379,7 +409,8 @@ impl<T: Send + Sync + 'static> Group<T> {
             if let Some(value) = payload.as_deref().and_then(|payload| payload.downcast_ref()) {
                 let attempt = details.attempts.saturating_add(1);
                 let (position, timestamp) = (details.position, details.timestamp);
-                let record = Record { value, topic: &details.topic, position, attempt, timestamp };
+                let topic = &details.topic;
+                let record = Record { value, topic, position, attempt, gap: 0, timestamp };
                 let Err(failure) = push::call(|| handler(record)) else {
                     succeeded += 1;
                     continue;
@@ -411,6 +442,32 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// published at `position`.
     pub fn delivery_state(&self, position: Position) -> Result<DeliveryState, Error> {
         self.inner.delivery_state(position)
+    }
+
+    /// Explains what the group is waiting for in one partition.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::PartitionNotFound`] if there is no such partition.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let orders = broker.create_topic("orders", TopicConfig::<u32>::new())?;
+    /// let billing = orders.group("billing", GroupConfig::earliest())?;
+    /// orders.publish_batch(&mut vec![1, 2])?;
+    /// let mut consumer = billing.consumer("worker")?;
+    /// let batch = consumer.recv(1)?;
+    ///
+    /// let diagnosis = billing.diagnose(0)?.to_string();
+    /// assert_eq!(diagnosis, "offset 0, lag 2, member `worker`: the oldest record is in flight");
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {
+        self.inner.diagnose(partition)
     }
 
     /// Returns the number of records after the committed offsets, summed over all partitions.
@@ -493,8 +550,11 @@ impl Subscription {
         self.group.dead_letters.snapshot().into()
     }
 
-    /// Waits until the member has settled the records published to its partitions so far, and then
+    /// Waits until the records published to the member's partitions so far are settled, and then
     /// [stops](Self::stop) it. Called from the member's own handler, it only stops it.
+    ///
+    /// The last member of an [ephemeral](crate::GroupConfig::ephemeral) group receives no records
+    /// that are published during the wait.
     ///
     /// # Errors
     ///
@@ -503,10 +563,11 @@ impl Subscription {
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
         let (group, wait) = (&self.group, self.group.runtime().wait(timeout));
         let ends: Vec<_> = group.topic.logs.iter().map(|log| log.ring().end()).collect();
+        group.seal_for_last_member(&self.member, &ends);
         let drained = self.is_current()
             || (0..).zip(ends).all(|(partition, end)| {
-                let owner = || group.membership.owner(partition);
-                let moved = || owner().is_none_or(|owner| owner.id != self.member.id);
+                let readers = || group.membership.readers(partition);
+                let moved = || readers().iter().all(|reader| reader.member.id != self.member.id);
                 group.wait_committed(partition, end, &wait, moved).is_ok()
             });
         if self.stop_and_wait(wait) && drained { Ok(()) } else { Err(Error::TimedOut) }

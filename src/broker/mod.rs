@@ -20,7 +20,7 @@ use rpds::RedBlackTreeMapSync;
 
 use crate::driver::push::current_member;
 use crate::executor::Runtime;
-use crate::group::TopicLogs;
+use crate::group::{GroupList, TopicLogs};
 use crate::log::Log;
 use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
@@ -65,6 +65,7 @@ struct Inner {
     topics: ArcCell<Registry>,
     log_ids: Mutex<fastrand::Rng>,
     close_timeout: Duration,
+    auto_create: Option<TopicConfig<()>>,
     report: OnceLock<CloseReport>,
     /// Cancelled when `report` is set.
     stopped: CancellationToken,
@@ -93,8 +94,16 @@ impl Broker {
 
     /// Creates a broker with the given settings.
     pub fn with_config(config: BrokerConfig) -> Self {
-        let BrokerConfig { clock, executor, system_executor, seed, ids, strategy, close_timeout } =
-            config;
+        let BrokerConfig {
+            clock,
+            executor,
+            system_executor,
+            seed,
+            ids,
+            strategy,
+            close_timeout,
+            auto_create,
+        } = config;
         let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
         let runtime =
             Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
@@ -104,6 +113,7 @@ impl Broker {
             topics: ArcCell::default(),
             log_ids: Mutex::new(rng),
             close_timeout,
+            auto_create,
             report: OnceLock::new(),
             stopped: CancellationToken::new(),
         }))
@@ -197,12 +207,30 @@ impl Broker {
         Ok(topic)
     }
 
-    /// Returns an existing topic. This takes no lock, and also works after the broker has closed.
+    /// Returns a topic. Finding one takes no lock, and also works after the broker has closed.
+    ///
+    /// With [`BrokerConfig::auto_create`], this creates a missing topic.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::TopicNotFound`], or [`Error::WrongType`] if its payload type is not `T`.
+    /// Returns [`Error::TopicNotFound`], [`Error::WrongType`] if the topic's payload type is not
+    /// `T`, or an error of [`create_topic`](Self::create_topic).
     pub fn topic<T: Send + Sync + 'static>(&self, name: &str) -> Result<Topic<T>, Error> {
+        loop {
+            let result = match (self.find_topic(name), &self.0.auto_create) {
+                (Err(Error::TopicNotFound(_)), Some(config)) => {
+                    self.create_topic(name, config.without_key())
+                }
+                (found, _) => found,
+            };
+            // Another thread may have created the topic in the meantime.
+            if !matches!(result, Err(Error::TopicExists(_))) {
+                return result;
+            }
+        }
+    }
+
+    fn find_topic<T: Send + Sync + 'static>(&self, name: &str) -> Result<Topic<T>, Error> {
         self.0.topics.read(|registry| {
             let entry =
                 registry.by_name.get(name).ok_or_else(|| Error::TopicNotFound(name.into()))?;

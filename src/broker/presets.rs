@@ -88,3 +88,46 @@ pub mod lease {
             .dead_letter_capacity(0)
     }
 }
+
+/// An event bus with one total order for each topic, and a bounded queue for each subscriber.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::config::mailbox;
+/// use ringlog::{Broker, Overflow};
+///
+/// let broker = Broker::with_config(mailbox::broker());
+/// let orders = broker.topic::<String>("orders")?;
+/// let config = mailbox::group(Overflow::Block(100));
+/// orders.subscribe_with_config(config, |order| Ok(println!("{order}")))?;
+/// orders.publish("o-1".into())?;
+/// assert!(broker.close().is_drained());
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub mod mailbox {
+    use std::time::Duration;
+
+    use crate::broker::config::{BrokerConfig, GroupConfig, TopicConfig};
+    use crate::types::policy::{Overflow, RetentionPolicy};
+    use crate::types::retry::RetryPolicy;
+
+    /// Returns a broker that creates each [`topic`] on first use, and whose close waits without a
+    /// time limit.
+    pub fn broker() -> BrokerConfig {
+        BrokerConfig::new().auto_create(topic()).close_timeout(Duration::MAX)
+    }
+
+    /// Returns a topic with one partition of 8,192 records and [`RetentionPolicy::Unacked`]. Only
+    /// the caller's timeout limits how long a publish waits.
+    pub fn topic<T>() -> TopicConfig<T> {
+        TopicConfig::new().block(Duration::MAX).retention(RetentionPolicy::Unacked)
+    }
+
+    /// Returns an ephemeral group that starts at the end and makes 3 attempts, after 100 ms and
+    /// another 200 ms.
+    pub fn group<T: Clone + Send + Sync + 'static>(overflow: Overflow) -> GroupConfig<T> {
+        let retry = RetryPolicy::linear(3, Duration::from_millis(100));
+        GroupConfig::latest().overflow(overflow).retry(retry).ephemeral()
+    }
+}

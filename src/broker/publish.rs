@@ -1,20 +1,21 @@
 //! The publish path that topics, outputs and producers share.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::Stage;
 use super::topic_state::TopicState;
-use crate::driver::push::current_member;
+use crate::driver::push::{current_member, current_worker};
+use crate::group::{Group, HashKeys};
 use crate::log::{AppendError, Log};
-use crate::ring::{ValueBatch, Values};
+use crate::ring::{Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::error::PublishError;
-use crate::types::partitioner::Partitioner;
+use crate::types::partitioner::{KeyHash, Partitioner};
 use crate::types::policy::WhenFull;
 use crate::wait::{CancellationToken, Wait};
 
@@ -67,6 +68,24 @@ impl<T> Router<T> {
     }
 }
 
+impl<T: 'static> Router<T> {
+    /// Returns the function that key order needs, if the topic has keys.
+    pub(super) fn hash_keys(&self) -> Option<Arc<HashKeys>> {
+        let (key, hasher) = (self.key.clone()?, KeyHash::new());
+        Some(Arc::new(move |reader: &Reader| {
+            let records = reader.records::<T>().expect("the window has fetched records");
+            let hash = |offset| {
+                let (value, _) = records.get(offset).expect("the record is borrowed");
+                // All records whose key function panics share one key, which keeps them in order.
+                let hash = unwind::contain(|| key(value, &hasher, u32::MAX)).unwrap_or(Some(0));
+                // A record without a key gets a hash that no other record has.
+                hash.map_or((1 << 32) + offset, u64::from)
+            };
+            (records.offsets().start, records.offsets().map(hash).collect())
+        }))
+    }
+}
+
 impl<T> Clone for Router<T> {
     fn clone(&self) -> Self {
         Self { key: self.key.clone(), partitioner: self.partitioner.clone(), ..*self }
@@ -111,6 +130,7 @@ pub(super) enum PublishErrorKind {
     Full,
     Closed,
     Cancelled,
+    WouldDeadlock,
     PartitionNotFound,
     SingleProducer,
 }
@@ -226,7 +246,7 @@ impl Publisher {
         let timestamp = log.before_append();
         let offset = match push(log, timestamp) {
             Some(offset) => offset,
-            None => self.append_slow(log, timeout, &mut || push(log, timestamp))?,
+            None => self.append_slow(partition, timeout, &mut || push(log, timestamp))?,
         };
         log.wake_consumers();
         log.reclaim();
@@ -251,22 +271,39 @@ impl Publisher {
     #[cold]
     fn append_slow(
         &self,
-        log: &Log,
+        partition: u32,
         timeout: Duration,
         push: &mut dyn FnMut() -> Option<u64>,
     ) -> Result<u64, PublishErrorKind> {
-        let runtime = &self.state.context.runtime;
-        let member = current_member(runtime);
+        let (log, runtime) = (&self.logs[partition as usize], &self.state.context.runtime);
+        let worker = current_worker(runtime);
+        let member = worker.as_ref().map(|worker| &worker.member);
         let stop = match &self.stage {
             Some(stage) => Some(&stage.group_deleted),
             None => (!self.may_publish_while_closing()).then_some(&self.closing),
         };
-        let tokens = [self.token.as_ref(), stop, member.as_ref().map(|member| &member.stopping)];
+        let tokens = [self.token.as_ref(), stop, member.map(|member| &member.stopping)];
         let wait = || {
             let max_wait = Some(self.max_wait(log, timeout)).filter(|wait| !wait.is_zero())?;
             Some(Wait { tokens, ..runtime.wait(max_wait) })
         };
-        let kind = match log.append_slow(push, wait) {
+        // The calling handler's group, if it reads this topic. It is looked up only for a wait.
+        let own_group = OnceCell::new();
+        let would_deadlock = || {
+            let Some(worker) = &worker else { return false };
+            let is_own = |group: &Arc<Group>| group.membership.contains(&worker.member);
+            let find = || self.state.find_group(&worker.member.group).filter(is_own);
+            own_group
+                .get_or_init(find)
+                .as_ref()
+                .is_some_and(|g| g.would_deadlock(partition, worker))
+        };
+        let result = log.append_slow(push, wait, would_deadlock);
+        if let Some((group, worker)) = own_group.into_inner().flatten().zip(worker.as_ref()) {
+            group.end_publish(partition, worker);
+        }
+        let kind = match result {
+            Err(AppendError::WouldDeadlock) => return Err(PublishErrorKind::WouldDeadlock),
             Ok(offset) => return Ok(offset),
             Err(AppendError::Full) => return Err(PublishErrorKind::Full),
             Err(AppendError::Cancelled)
@@ -294,14 +331,22 @@ impl Publisher {
         match kind {
             PublishErrorKind::Full => {
                 let log = &self.logs[partition as usize];
+                let gating = log.gating_group();
                 PublishError::Full {
                     value: (),
                     topic: self.state.topic.name.clone(),
                     partition,
-                    capacity: log.ring().capacity(),
+                    capacity: gating.as_ref().map_or(log.ring().capacity(), |g| g.capacity),
                     timeout: self.max_wait(log, timeout),
-                    gating_group: log.gating_group(),
+                    reason: gating.as_ref().map(|group| group.status),
+                    gating_group: gating.map(|group| group.name),
                 }
+            }
+            PublishErrorKind::WouldDeadlock => {
+                let member = current_member(&self.state.context.runtime);
+                let group = member.expect("only a handler can deadlock").group.clone();
+                let topic = self.state.topic.name.clone();
+                PublishError::WouldDeadlock { value: (), topic, partition, group }
             }
             PublishErrorKind::Closed => PublishError::Closed { value: () },
             PublishErrorKind::Cancelled => PublishError::Cancelled { value: () },

@@ -54,6 +54,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
         &self.publisher.state
     }
 
+    pub(super) fn router(&self) -> &Router<T> {
+        &self.router
+    }
+
     /// Returns the topic's name.
     pub fn name(&self) -> &str {
         &self.state().topic.name
@@ -87,8 +91,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// Returns [`PublishError::Full`] if the partition stays full, and [`PublishError::Closed`] if
     /// the broker is closing or the topic is deleted. The other [`PublishError`]s arise only with a
-    /// cancellation token, a custom partitioner or a single-producer topic. Every error contains
-    /// the value.
+    /// cancellation token, a custom partitioner or a single-producer topic, or when a handler
+    /// publishes to its own topic. Every error contains the value.
     ///
     /// # Panics
     ///

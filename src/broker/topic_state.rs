@@ -5,7 +5,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use super::context::Context;
-use crate::group::{Group, GroupSettings, TopicLogs};
+use crate::group::{Group, GroupList, GroupSettings, TopicLogs};
 use crate::sync::Mutex;
 use crate::types::error::Error;
 use crate::types::stats::{PartitionStats, TopicStats};
@@ -39,7 +39,7 @@ impl TopicState {
 
     /// Returns the group with this name, and `true` if this call created it.
     pub(super) fn find_or_create_group(
-        &self,
+        self: &Arc<Self>,
         name: &str,
         settings: GroupSettings,
     ) -> Result<(Arc<Group>, bool), Error> {
@@ -48,8 +48,8 @@ impl TopicState {
             return Ok((existing, false));
         }
         // Creating a group calls the offset store and may drop payloads, so it holds no lock.
-        let runtime = self.context.runtime.clone();
-        let new = Arc::new(Group::new(name.into(), self.topic.clone(), settings, runtime)?);
+        let (runtime, list) = (self.context.runtime.clone(), Arc::downgrade(self));
+        let new = Arc::new(Group::new(name.into(), self.topic.clone(), settings, runtime, list)?);
         let mut groups = self.groups.lock();
         let winner = (!groups.sealed)
             .then(|| groups.by_name.entry(new.name.clone()).or_insert_with(|| new.clone()).clone());
@@ -59,16 +59,6 @@ impl TopicState {
             new.delete();
         }
         Ok((winner.ok_or(Error::Closed)?, created))
-    }
-
-    /// Deletes a group, unless it is already deleted.
-    pub(super) fn delete_group(&self, group: &Arc<Group>) {
-        let mut groups = self.groups.lock();
-        if groups.by_name.get(&group.name).is_some_and(|found| Arc::ptr_eq(found, group)) {
-            groups.by_name.remove(&group.name);
-            drop(groups);
-            group.delete();
-        }
     }
 
     /// Makes all later publishes fail, and refuses new groups and members.
@@ -106,5 +96,16 @@ impl TopicState {
                 write!(line, ", {} committed {} next {}", group.name, stats.committed, stats.next);
         }
         Ok(line)
+    }
+}
+
+impl GroupList for TopicState {
+    fn delete_group(&self, group: &Arc<Group>) {
+        let mut groups = self.groups.lock();
+        if groups.by_name.get(&group.name).is_some_and(|found| Arc::ptr_eq(found, group)) {
+            groups.by_name.remove(&group.name);
+            drop(groups);
+            group.delete();
+        }
     }
 }

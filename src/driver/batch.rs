@@ -66,8 +66,8 @@ impl<'a, T: 'static> Batch<'a, T> {
 
     /// Returns the records in offset order.
     ///
-    /// A nack releases all later records, so the iterator ends after a record that
-    /// [`settle`](Self::settle) has nacked.
+    /// In partition order a nack releases all later records, so the iterator ends after a record
+    /// that [`settle`](Self::settle) has nacked.
     #[inline(always)]
     pub fn iter(&self) -> BatchIter<'_, T> {
         BatchIter { records: self.records(), source: self.source, next: self.offsets().start }
@@ -81,6 +81,11 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Returns the offsets of the records.
     pub fn offsets(&self) -> Range<u64> {
         self.source.delivery.offsets.clone()
+    }
+
+    /// Returns the [gap](Record::gap) before the first record. There is none within a batch.
+    pub fn gap(&self) -> u64 {
+        self.source.member.gap
     }
 
     /// Returns the number of records, which is at least 1.
@@ -127,8 +132,8 @@ impl<'a, T: 'static> Batch<'a, T> {
         self.source.delivery.settle(&self.source.group, Some(&self.source.reader), offsets, action)
     }
 
-    /// Settles each record with the action that `handler` returns for it. After a nack, or when the
-    /// group wants the records back, this releases the rest.
+    /// Settles each record with the action that `handler` returns for it. When the group wants the
+    /// records back, or the member is stopping, this releases the rest.
     #[inline(always)]
     pub(super) fn settle_each(self, mut handler: impl FnMut(Record<'_, T>) -> Action) {
         let source = &*self.source;
@@ -142,7 +147,9 @@ impl<'a, T: 'static> Batch<'a, T> {
             let try_ack = |batch: FastBatch<'_>| batch.try_ack(offset..offset + 1);
             if matches!(action, Action::Ack) && fast_path.is_some_and(try_ack) {
                 log.after_commit();
-            } else if !self.settle_locked(offset..offset + 1, action).unwrap_or(false) {
+            } else if !self.settle_locked(offset..offset + 1, action).unwrap_or(false)
+                || source.worker.member.stopping.is_cancelled()
+            {
                 let _ = self.settle_rest(Action::Release);
                 break;
             }
@@ -181,8 +188,8 @@ impl<'a, T: 'static> Batch<'a, T> {
 
     /// Acknowledges one record if `result` is `Ok`, and otherwise nacks or rejects it.
     ///
-    /// A nack also releases every later record of the partition that is in flight, so that the
-    /// retry keeps its place in the order. A [rejection](Failure::reject) does not.
+    /// In partition order a nack also releases every later record of the partition that is in
+    /// flight, so that the retry keeps its place. A [rejection](Failure::reject) does not.
     ///
     /// # Errors
     ///
@@ -291,6 +298,7 @@ fn record_at<'a, T>(
         topic: &source.group.topic.name,
         position: Position { partition: source.partition, offset },
         attempt: failed.map_or(1, |(_, attempts)| attempts.saturating_add(1)),
+        gap: if offset == source.delivery.offsets.start { source.member.gap } else { 0 },
         timestamp,
     })
 }
@@ -307,9 +315,9 @@ impl<T> fmt::Debug for BatchIter<'_, T> {
 /// receipts can be settled in any order. **Dropping a receipt nacks the records that are not
 /// settled.** Dropping the consumer releases them, which fences the receipt.
 ///
-/// A nack or a release fences every later receipt of the partition, and their unsettled records are
-/// redelivered. So [`SettleError::Fenced`] is routine when receipts are processed concurrently. A
-/// later record that was already acknowledged is not redelivered.
+/// In partition order, a nack or a release fences every later receipt of the partition, and their
+/// unsettled records are redelivered. To process receipts concurrently without that, choose another
+/// [`Order`](crate::Order).
 ///
 /// # Examples
 ///
@@ -372,8 +380,8 @@ impl Receipt {
         self.delivery.settle_rest(&self.group, None, Action::Fail(failure.into()))
     }
 
-    /// Releases the unsettled records without using an attempt, together with every later record
-    /// of the partition that is in flight.
+    /// Releases the unsettled records without using an attempt. In partition order this also
+    /// releases every later record that is in flight.
     pub fn release(self) -> Result<(), SettleError> {
         self.delivery.settle_rest(&self.group, None, Action::Release)
     }

@@ -64,9 +64,8 @@ impl Fetcher {
         &self.worker.member
     }
 
-    /// Returns the worker's only partition, if its member has a worker for each.
-    pub(crate) fn partition(&self) -> Option<u32> {
-        self.worker.partition
+    pub(crate) fn worker(&self) -> &Arc<Worker> {
+        &self.worker
     }
 
     /// Returns a waker that forwards to the one last given to [`fetch`](Self::fetch). The worker
@@ -97,7 +96,7 @@ impl Fetcher {
     fn try_fetch(&mut self, max: u64) -> Result<usize, NoRecords> {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
         if let [only] = &mut self.partitions[..] {
-            if !self.worker.has_changed() && !only.log.is_lossy() {
+            if !self.worker.has_changed() && !only.is_lossy {
                 if let Some(result) = only.acquire_fast(max, 0) {
                     return result.map(|()| 0);
                 }
@@ -190,10 +189,13 @@ pub(super) struct PartitionReader {
     pub(super) cursor: Arc<Cursor>,
     pub(super) log: Arc<Log>,
     pub(super) group: Arc<Group>,
+    pub(super) worker: Arc<Worker>,
     pub(super) partition: u32,
     /// The last batch that was acquired.
     pub(super) delivery: Delivery,
     pub(super) on_fast_path: bool,
+    /// Whether records can leave the log before the group has committed them.
+    is_lossy: bool,
     max_batch: u64,
     /// The broker's clock, if the group has a lease.
     lease_clock: Option<Arc<dyn Clock>>,
@@ -212,6 +214,7 @@ impl PartitionReader {
             cursor: group.cursor(partition).clone(),
             delivery: Delivery::new(partition),
             on_fast_path: false,
+            is_lossy: group.is_lossy(),
             max_batch: 1,
             lease_clock: window.lease.map(|_| group.runtime().clock.clone()),
             registration: Waiter::new(
@@ -220,6 +223,7 @@ impl PartitionReader {
                 fetcher.scheduler.as_ref(),
             ),
             awaiting: None,
+            worker: worker.clone(),
             log,
             group,
             partition,
@@ -228,7 +232,7 @@ impl PartitionReader {
 
     #[inline(always)]
     fn acquire(&mut self, max: u64) -> Result<(), NoRecords> {
-        let start = match self.log.is_lossy() {
+        let start = match self.is_lossy {
             true => self.group.log_bounds(self.partition).0,
             false => LogStart::default(),
         };
@@ -266,18 +270,25 @@ impl PartitionReader {
                     Some(Err(reason)) => break reason,
                     None => {}
                 },
-                Some(Acquired::Records { id, offsets }) => {
+                Some(Acquired::Records { id, offsets, .. }) => {
                     self.delivery.open(id, offsets);
                     self.on_fast_path = false;
                     return Ok(());
                 }
                 Some(Acquired::Exhausted(record)) => {
                     let failure = Failure::internal("LeaseExpired", "the lease expired");
-                    self.group.dead_letter(self.partition, &[record], failure, Some(&self.reader));
+                    self.group.dead_letter(self.partition, &[record], failure, None);
                 }
-                Some(Acquired::Lost) => start = self.group.log_bounds(self.partition).0,
+                Some(Acquired::NeedsKeys) => {
+                    let hash_keys = self.group.settings.hash_keys.as_ref();
+                    let hash_keys = hash_keys.expect("a group in key order has a key function");
+                    self.member.keys = Some(hash_keys(&self.reader).into());
+                }
+                Some(Acquired::Lost(offset)) => {
+                    start = self.group.recover(self.partition, offset, &mut self.reader);
+                }
                 Some(Acquired::Empty { awaiting: None, until })
-                    if until != Timestamp::MAX && self.log.is_lossy() =>
+                    if until != Timestamp::MAX && self.is_lossy =>
                 {
                     // A backoff also ends if a publish or the clock removes the record from the
                     // log.
@@ -299,6 +310,7 @@ impl PartitionReader {
                 Some(Acquired::Closed) => break NoRecords::Closed,
             }
         };
+        self.reader.set_copies(None);
         self.release();
         Err(reason)
     }

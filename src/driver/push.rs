@@ -11,17 +11,17 @@ use super::batch::Batch;
 use super::fetch::{Fetcher, NoRecords};
 use super::record::Record;
 use crate::executor::{Job, Runtime, Scheduler, Step};
-use crate::group::{Action, Group, Member};
+use crate::group::{Action, Group, Member, Worker};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::types::failure::Failure;
 
-/// A member, or none. It has no destructor, so using it in a thread-local variable needs no checks.
-type Slot = Cell<ManuallyDrop<Option<Arc<Member>>>>;
+/// A worker, or none. It has no destructor, so using it in a thread-local variable needs no checks.
+type Slot = Cell<ManuallyDrop<Option<Arc<Worker>>>>;
 
 #[cfg(not(ringlog_loom))]
 thread_local! {
-    /// The member whose handler is running on this thread.
+    /// The worker whose handler is running on this thread.
     static CURRENT: Slot = const { Cell::new(ManuallyDrop::new(None)) };
 }
 #[cfg(ringlog_loom)]
@@ -30,25 +30,30 @@ loom::thread_local! {
 }
 
 #[inline(always)]
-fn replace_current(member: Option<Arc<Member>>) -> Option<Arc<Member>> {
-    ManuallyDrop::into_inner(CURRENT.with(|current| current.replace(ManuallyDrop::new(member))))
+fn replace_current(worker: Option<Arc<Worker>>) -> Option<Arc<Worker>> {
+    ManuallyDrop::into_inner(CURRENT.with(|current| current.replace(ManuallyDrop::new(worker))))
 }
 
-/// Returns the member of this broker whose handler is running on the calling thread, if any.
+/// Returns the worker of this broker whose handler is running on the calling thread, if any.
+pub(crate) fn current_worker(runtime: &Arc<Runtime>) -> Option<Arc<Worker>> {
+    let worker = replace_current(None);
+    replace_current(worker.clone());
+    worker.filter(|worker| Arc::ptr_eq(&worker.member.runtime, runtime))
+}
+
+/// Returns the member of the [current worker](current_worker).
 pub(crate) fn current_member(runtime: &Arc<Runtime>) -> Option<Arc<Member>> {
-    let member = replace_current(None);
-    replace_current(member.clone());
-    member.filter(|member| Arc::ptr_eq(&member.runtime, runtime))
+    current_worker(runtime).map(|worker| worker.member.clone())
 }
 
-/// Makes a member the current one for as long as it lives.
-struct Scope<'a>(&'a mut Option<Arc<Member>>);
+/// Makes a worker the current one for as long as it lives.
+struct Scope<'a>(&'a mut Option<Arc<Worker>>);
 
 impl<'a> Scope<'a> {
     #[inline(always)]
-    fn enter(member: &'a mut Option<Arc<Member>>) -> Self {
-        *member = replace_current(member.take());
-        Self(member)
+    fn enter(worker: &'a mut Option<Arc<Worker>>) -> Self {
+        *worker = replace_current(worker.take());
+        Self(worker)
     }
 }
 
@@ -130,8 +135,8 @@ pub(crate) struct PushJob<T, H> {
     fetcher: Fetcher,
     group: Arc<Group>,
     member: Arc<Member>,
-    /// The member again, to be swapped with the current one without changing a reference count.
-    scope: Option<Arc<Member>>,
+    /// The worker, to be swapped with the current one without changing a reference count.
+    scope: Option<Arc<Worker>>,
     payload: PhantomData<fn(&T)>,
 }
 
@@ -141,11 +146,12 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
         fetcher.prefetch = match prefetch.or(settings.prefetch) {
             Some(prefetch) => Some(prefetch as u64),
             None if !H::PER_RECORD => Some(u64::MAX),
-            // The lease of a prefetched record would run while it waits for its turn.
-            None => settings.window.lease.map(|_| 1),
+            // A prefetched record would use up its lease, escape the overflow policy, or wait while
+            // another member is idle.
+            None => (settings.window.lease.is_some() || !settings.window.is_plain()).then_some(1),
         };
         let (group, member) = (fetcher.group.clone(), fetcher.member().clone());
-        let scope = Some(member.clone());
+        let scope = Some(fetcher.worker().clone());
         Self { handler: Some(handler), fetcher, group, member, scope, payload: PhantomData }
     }
 }

@@ -30,6 +30,7 @@ pub struct Record<'a, T> {
     pub(crate) topic: &'a str,
     pub(crate) position: Position,
     pub(crate) attempt: u32,
+    pub(crate) gap: u64,
     pub(crate) timestamp: Option<Timestamp>,
 }
 
@@ -63,6 +64,19 @@ impl<'a, T> Record<'a, T> {
     /// Returns the number of this attempt, starting at 1. A seek starts the count again.
     pub fn attempt(&self) -> u32 {
         self.attempt
+    }
+
+    /// Returns the number of earlier records of this partition that the group has lost since it
+    /// last reported a gap.
+    ///
+    /// Records are lost only to an [overflow policy](crate::Overflow), to
+    /// [`drop_oldest`](crate::TopicConfig::drop_oldest) or to
+    /// [`max_age`](crate::TopicConfig::max_age). A gap is reported once, by the first delivery
+    /// after it, and not again if that record is retried. The [counters](crate::stats::Counters)
+    /// also include a gap that no record has followed yet.
+    #[doc(alias = "lagged")]
+    pub fn gap(&self) -> u64 {
+        self.gap
     }
 
     /// Returns the time at which the publish began, if the topic has

@@ -1,5 +1,8 @@
 //! The members of a group, and the assignment of partitions to them.
 //!
+//! In shared and key order every member reads every partition, or its fixed ones. In partition
+//! order each partition has one owner.
+//!
 //! A rebalance is cooperative. It only changes which member may acquire from a partition; the
 //! window then holds the new member back until the old one has settled what it has. Partitions that
 //! do not move are not interrupted.
@@ -8,6 +11,7 @@
 //! here refers to a log, so the timer can use this type without ever dropping a payload.
 
 use std::mem;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::task::{Wake, Waker};
 
@@ -16,7 +20,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::cursor::{Cursor, Effects};
 use crate::executor::Runtime;
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
-use crate::sync::atomic::{AtomicBool, fence};
+use crate::sync::atomic::{AtomicBool, AtomicUsize, fence};
 use crate::sync::{ArcCell, Mutex, unwind};
 use crate::types::MemberId;
 use crate::types::error::Error;
@@ -24,6 +28,9 @@ use crate::types::policy::Assignor;
 use crate::types::stats::MemberStats;
 use crate::wait::CancellationToken;
 use crate::window::Moment;
+
+/// The value of `Worker::blocked_on` while the worker is not blocked.
+const NOT_BLOCKED: usize = usize::MAX;
 
 /// How a member receives records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,6 +45,7 @@ pub(crate) enum MemberKind {
 pub(crate) struct Member {
     pub(crate) id: MemberId,
     pub(crate) name: String,
+    pub(crate) group: Arc<str>,
     pub(crate) kind: MemberKind,
     /// The partitions that the member has asked for, if it does not leave that to the assignor.
     fixed: Option<Vec<u32>>,
@@ -60,6 +68,9 @@ pub(crate) struct Worker {
     changed: AtomicBool,
     /// Set from a lease expiry until the worker next asks for records. Used under the lock.
     stalled: AtomicBool,
+    /// The partition of its own topic on which the worker's handler waits to publish. Used under
+    /// the lock.
+    blocked_on: AtomicUsize,
     waker: ArcCell<Option<Waker>>,
 }
 
@@ -71,6 +82,13 @@ impl Worker {
 
     pub(crate) fn covers(&self, partition: u32) -> bool {
         self.partition.is_none_or(|own| own == partition)
+    }
+
+    /// Returns `true` if the worker reads `partition` in shared or key order.
+    fn shares(&self, partition: u32) -> bool {
+        let Member { fixed, stopping, .. } = &*self.member;
+        let is_wanted = fixed.as_ref().is_none_or(|fixed| fixed.binary_search(&partition).is_ok());
+        is_wanted && self.covers(partition) && !stopping.is_cancelled()
     }
 
     /// Sets the waker to which wake-ups are forwarded. The caller must then check for work.
@@ -107,7 +125,8 @@ pub(crate) struct Assignment {
 pub(crate) struct Membership {
     group: Arc<str>,
     cursors: Box<[Arc<Cursor>]>,
-    assignor: Assignor,
+    /// `None` in shared and key order.
+    assignor: Option<Assignor>,
     pub(crate) runtime: Arc<Runtime>,
     jitter_seed: u64,
     state: Mutex<State>,
@@ -116,7 +135,8 @@ pub(crate) struct Membership {
 struct State {
     /// The members in the order they joined. Each has at least one worker.
     members: Vec<(Arc<Member>, Vec<Arc<Worker>>)>,
-    /// The worker that each partition is assigned to.
+    /// The worker that each partition is assigned to. In shared and key order it is one of the
+    /// workers that read the partition.
     owners: Box<[Option<Arc<Worker>>]>,
     next_id: u64,
     /// Set when the topic is sealed or the group is deleted. On a sealed topic a partition moves
@@ -128,11 +148,6 @@ struct State {
 impl State {
     fn workers(&self) -> impl Iterator<Item = &Arc<Worker>> {
         self.members.iter().flat_map(|(_, workers)| workers)
-    }
-
-    fn partitions_of(&self, owns: impl Fn(&Arc<Worker>) -> bool) -> Vec<u32> {
-        let owners = (0..).zip(&self.owners);
-        owners.filter(|(_, owner)| owner.as_ref().is_some_and(&owns)).map(|(p, _)| p).collect()
     }
 
     /// Returns the worker that each partition should be assigned to.
@@ -175,7 +190,7 @@ impl Membership {
     pub(super) fn new(
         group: Arc<str>,
         cursors: Box<[Arc<Cursor>]>,
-        assignor: Assignor,
+        assignor: Option<Assignor>,
         runtime: Arc<Runtime>,
     ) -> Arc<Self> {
         let owners = vec![None; cursors.len()].into();
@@ -184,6 +199,41 @@ impl Membership {
         let state = Mutex::new(state);
         let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
         Arc::new(Self { group, cursors, assignor, runtime, jitter_seed, state })
+    }
+
+    fn partitions(&self) -> Range<u32> {
+        0..self.cursors.len() as u32
+    }
+
+    fn reads(&self, state: &State, worker: &Arc<Worker>, partition: u32) -> bool {
+        let owner = &state.owners[partition as usize];
+        match self.assignor {
+            Some(_) => owner.as_ref().is_some_and(|owner| Arc::ptr_eq(owner, worker)),
+            None => worker.shares(partition),
+        }
+    }
+
+    fn readers_in(&self, state: &State, partition: u32) -> Vec<Arc<Worker>> {
+        match self.assignor {
+            Some(_) => state.owners[partition as usize].iter().cloned().collect(),
+            None => state.workers().filter(|worker| worker.shares(partition)).cloned().collect(),
+        }
+    }
+
+    /// Returns the workers that may acquire from a partition.
+    pub(crate) fn readers(&self, partition: u32) -> Vec<Arc<Worker>> {
+        self.readers_in(&self.state.lock(), partition)
+    }
+
+    /// Notes whether the handler of `worker` waits to publish to a partition of its own topic.
+    /// Returns `true` if the handlers of all of that partition's readers then do.
+    pub(crate) fn set_blocked(&self, worker: &Worker, partition: u32, is_blocked: bool) -> bool {
+        let state = self.state.lock();
+        worker.blocked_on.store(if is_blocked { partition as usize } else { NOT_BLOCKED }, Relaxed);
+        let readers = self.readers_in(&state, partition);
+        let is_blocked =
+            |reader: &Arc<Worker>| reader.blocked_on.load(Relaxed) == partition as usize;
+        !readers.is_empty() && readers.iter().all(is_blocked)
     }
 
     /// Reads the clock for a window operation, and derives the jitter from the time.
@@ -202,7 +252,9 @@ impl Membership {
         let (mut changed, mut effects) = (Vec::new(), Vec::new());
         let mut state = self.state.lock();
         let result = change(&mut state, &mut changed);
-        for (partition, new) in state.plan(self.assignor).into_iter().enumerate() {
+        for (partition, new) in
+            state.plan(self.assignor.unwrap_or_default()).into_iter().enumerate()
+        {
             let is_sealed = state.closed && !state.deleted;
             let old = &mut state.owners[partition];
             // Another consumer may have received `Closed` already, and would not ask again.
@@ -238,8 +290,7 @@ impl Membership {
             });
         }
         if effects.wake {
-            let owner = self.state.lock().owners[partition as usize].clone();
-            owner.iter().for_each(Worker::notify);
+            self.readers(partition).iter().for_each(Worker::notify);
         }
     }
 
@@ -250,7 +301,7 @@ impl Membership {
         kind: MemberKind,
         fixed: Option<Vec<u32>>,
     ) -> Result<Vec<Arc<Worker>>, Error> {
-        let all = 0..self.cursors.len() as u32;
+        let all = self.partitions();
         if let Some(&partition) = fixed.iter().flatten().find(|p| !all.contains(p)) {
             return Err(Error::PartitionNotFound(partition));
         }
@@ -273,7 +324,7 @@ impl Membership {
                     });
                 }
                 let is_taken = |p: &&u32| other.fixed.as_ref().is_some_and(|f| f.contains(p));
-                if let Some(partition) = fixed.iter().flatten().find(is_taken) {
+                if let Some(partition) = self.assignor.and(fixed.iter().flatten().find(is_taken)) {
                     let reason = format!("member `{}` has partition {partition}", other.name);
                     return Err(Error::invalid("partitions", reason));
                 }
@@ -282,6 +333,7 @@ impl Membership {
             let member = Arc::new(Member {
                 id: MemberId(state.next_id),
                 name,
+                group: self.group.clone(),
                 kind,
                 fixed,
                 runtime: self.runtime.clone(),
@@ -291,8 +343,9 @@ impl Membership {
             });
             let new_worker = |partition| {
                 let (changed, stalled) = (AtomicBool::new(true), AtomicBool::new(false));
-                let waker = ArcCell::default();
-                Arc::new(Worker { member: member.clone(), partition, changed, stalled, waker })
+                let (blocked_on, waker) = (AtomicUsize::new(NOT_BLOCKED), ArcCell::default());
+                let member = member.clone();
+                Arc::new(Worker { member, partition, changed, stalled, blocked_on, waker })
             };
             let workers: Vec<_> = partitions.into_iter().map(new_worker).collect();
             state.members.push((member, workers.clone()));
@@ -318,6 +371,14 @@ impl Membership {
         state.members.iter().all(|(member, _)| member.id != worker.member.id)
     }
 
+    /// Refuses new members and returns `true`, unless the group has any member other than `except`.
+    pub(super) fn close_if_empty(&self, except: Option<MemberId>) -> bool {
+        let mut state = self.state.lock();
+        let is_empty = state.members.iter().all(|(member, _)| Some(member.id) == except);
+        state.closed |= is_empty;
+        is_empty
+    }
+
     /// Refuses new members, and tells the consumers that their assignment is final. If the group is
     /// `deleted`, it also tells the push members.
     pub(super) fn close(self: &Arc<Self>, deleted: bool) {
@@ -341,14 +402,13 @@ impl Membership {
         // a sealed topic, tasks therefore run until `close` stops them.
         let is_closed = state.deleted || (state.closed && worker.member.kind == MemberKind::Pull);
         Assignment {
-            partitions: state.partitions_of(|owner| Arc::ptr_eq(owner, worker)),
+            partitions: self.partitions().filter(|&p| self.reads(&state, worker, p)).collect(),
             is_final: is_closed || worker.member.stopping.is_cancelled(),
         }
     }
 
-    /// Returns the member that a partition is assigned to.
-    pub(crate) fn owner(&self, partition: u32) -> Option<Arc<Member>> {
-        self.state.lock().owners[partition as usize].as_ref().map(|worker| worker.member.clone())
+    pub(crate) fn contains(&self, member: &Arc<Member>) -> bool {
+        self.state.lock().members.iter().any(|(other, _)| Arc::ptr_eq(other, member))
     }
 
     pub(crate) fn members(&self) -> Vec<Arc<Member>> {
@@ -359,7 +419,10 @@ impl Membership {
         let state = self.state.lock();
         let stats = state.members.iter().map(|(member, workers)| MemberStats {
             name: member.name.clone(),
-            partitions: state.partitions_of(|owner| owner.member.id == member.id),
+            partitions: self
+                .partitions()
+                .filter(|&p| workers.iter().any(|worker| self.reads(&state, worker, p)))
+                .collect(),
             stalled: workers.iter().any(|worker| worker.stalled.load(Relaxed)),
         });
         stats.collect()

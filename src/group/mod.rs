@@ -3,35 +3,47 @@
 //! This layer runs window operations and then carries out their effects, with no lock held. It does
 //! not know the payload type.
 
+mod copies;
 mod dead_letters;
 mod membership;
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+pub(crate) use copies::CopyRecords;
 pub(crate) use dead_letters::DeadLetterConfig;
 pub(crate) use membership::{Member, MemberKind, Worker};
 
 use crate::cursor::{Cursor, Effects};
 use crate::executor::Runtime;
 use crate::log::Log;
-use crate::ring::Reader;
+use crate::ring::{Reader, UNLIMITED};
 use crate::sync::atomic::AtomicBool;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::types::dead_letter::Details;
 use crate::types::error::{Error, SettleError};
 use crate::types::failure::{Disposition, Failure};
-use crate::types::policy::{Assignor, StartAt};
-use crate::types::stats::{Counters, DeliveryState, GroupPartitionStats, GroupStats};
+use crate::types::policy::{Assignor, Overflow, StartAt};
+use crate::types::stats::{Counters, DeliveryState, Diagnosis, GroupPartitionStats, GroupStats};
 use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
-use crate::wait::{CancellationToken, Interrupted, Wait};
+use crate::wait::{CancellationToken, Interrupted, Sleep, Wait};
 use crate::window::{
     DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig,
 };
+use copies::Copies;
 use dead_letters::DeadLetterQueue;
 use membership::Membership;
+
+/// Returns the first offset and the key hashes of the records that a reader has borrowed.
+pub(crate) type HashKeys = dyn Fn(&Reader) -> (u64, Vec<u64>) + Send + Sync;
+
+/// The topic's list of groups, from which an ephemeral group removes itself.
+pub(crate) trait GroupList: Send + Sync {
+    /// Deletes a group, unless it is already deleted.
+    fn delete_group(&self, group: &Arc<Group>);
+}
 
 #[derive(Clone)]
 pub(crate) struct GroupSettings {
@@ -42,6 +54,56 @@ pub(crate) struct GroupSettings {
     pub(crate) store: Option<Arc<dyn OffsetStore>>,
     /// The prefetch of push members that set none. Only presets set it.
     pub(crate) prefetch: Option<usize>,
+    /// Whether the group is deleted when its last member leaves.
+    pub(crate) ephemeral: bool,
+    /// Present if the payload type is `Clone`.
+    pub(crate) copy_records: Option<CopyRecords>,
+    /// Present in key order.
+    pub(crate) hash_keys: Option<Arc<HashKeys>>,
+}
+
+impl GroupSettings {
+    /// Returns how far publishers may get ahead of the group's committed offset in `log`.
+    fn gating_capacity(&self, log: &Log) -> u64 {
+        if self.window.drops_records() { UNLIMITED } else { log.gating_capacity() }
+    }
+
+    /// Returns how far publishers may get ahead of the target of a join or a seek.
+    fn target_capacity(&self, log: &Log) -> u64 {
+        match self.window.overflow {
+            Some(Overflow::Block(capacity)) => capacity as u64,
+            _ => self.gating_capacity(log),
+        }
+    }
+
+    fn drops_newest(&self) -> bool {
+        matches!(self.window.overflow, Some(Overflow::DropNewest(_)))
+    }
+}
+
+/// A group's state for one partition.
+struct GroupPartition {
+    cursor: Arc<Cursor>,
+    /// Present with the drop-newest policy.
+    copies: Option<Arc<Copies>>,
+    /// The keys of the group's gating sequences in the log.
+    keys: (usize, Option<usize>),
+}
+
+impl GroupPartition {
+    /// Adds a group's gating sequences to a log, at `target`.
+    fn new(name: &Arc<str>, settings: &GroupSettings, log: &Log, target: StartAt) -> Self {
+        let resolve = |start, end| resolve_target(target, log, start, end);
+        log.with_retained((name, settings.target_capacity(log)), resolve, |offset, _| {
+            let capacity = settings.gating_capacity(log);
+            let cursor = Arc::new(Cursor::new(name, settings.window, offset, capacity));
+            let copy = settings.copy_records.filter(|_| settings.drops_newest());
+            let copies = copy.map(|copy| Copies::new(cursor.clone(), log.ring().clone(), copy));
+            let second = cursor.queue_sequence().or(copies.as_ref().map(|copies| &copies.sequence));
+            let keys = (log.add_sequence(cursor.sequence()), second.map(|s| log.add_sequence(s)));
+            Self { cursor, copies, keys }
+        })
+    }
 }
 
 /// The name and the logs of a topic.
@@ -68,8 +130,8 @@ pub(crate) struct Group {
     pub(crate) dead_letters: DeadLetterQueue,
     /// Cancelled when the group is deleted.
     pub(crate) deleted: CancellationToken,
-    /// Each partition's cursor, and the key of its gating sequence in the log.
-    cursors: Box<[(Arc<Cursor>, usize)]>,
+    partitions: Box<[GroupPartition]>,
+    list: Weak<dyn GroupList>,
     paused: AtomicBool,
 }
 
@@ -80,6 +142,7 @@ impl Group {
         topic: TopicLogs,
         settings: GroupSettings,
         runtime: Arc<Runtime>,
+        list: Weak<dyn GroupList>,
     ) -> Result<Self, Error> {
         if settings.window.lease.is_some() {
             runtime.start_timer()?;
@@ -88,25 +151,21 @@ impl Group {
         let starts = (0..topic.logs.len() as u32)
             .map(|partition| prepare_target(settings.start, store, &name, &topic, partition))
             .collect::<Result<Vec<_>, _>>()?;
-        let cursors = topic.logs.iter().zip(starts).map(|(log, target)| {
-            let resolve = |start, end| resolve_target(target, log, start, end);
-            log.with_retained(resolve, |offset, _| {
-                let cursor = Cursor::new(name.clone(), settings.window, offset);
-                let key = log.add_group(cursor.sequence());
-                (Arc::new(cursor), key)
-            })
-        });
-        let cursors: Box<[_]> = cursors.collect();
-        let shared_cursors = cursors.iter().map(|(cursor, _)| cursor.clone()).collect();
+        let partitions: Box<[_]> = (topic.logs.iter().zip(starts))
+            .map(|(log, target)| GroupPartition::new(&name, &settings, log, target))
+            .collect();
+        let cursors = partitions.iter().map(|partition| partition.cursor.clone()).collect();
+        let assignor = settings.window.is_ordered().then_some(settings.assignor);
         Ok(Self {
-            membership: Membership::new(name.clone(), shared_cursors, settings.assignor, runtime),
+            membership: Membership::new(name.clone(), cursors, assignor, runtime),
             dead_letters: DeadLetterQueue::new(settings.dead_letters.clone()),
             deleted: CancellationToken::new(),
             paused: AtomicBool::new(false),
             name,
             topic,
             settings,
-            cursors,
+            partitions,
+            list,
         })
     }
 
@@ -115,7 +174,7 @@ impl Group {
     }
 
     pub(crate) fn partitions(&self) -> Range<u32> {
-        0..self.cursors.len() as u32
+        0..self.partitions.len() as u32
     }
 
     pub(crate) fn check_partition(&self, partition: u32) -> Result<(), Error> {
@@ -130,12 +189,35 @@ impl Group {
     }
 
     pub(crate) fn cursor(&self, partition: u32) -> &Arc<Cursor> {
-        &self.cursors[partition as usize].0
+        &self.partitions[partition as usize].cursor
+    }
+
+    /// Returns `true` if records can leave the log before the group has committed them.
+    pub(crate) fn is_lossy(&self) -> bool {
+        self.log(0).is_lossy() || self.settings.window.drops_records()
+    }
+
+    /// Gives `reader` the group's copy of an overwritten record. Returns `false` if there is none.
+    pub(crate) fn load_copy(&self, partition: u32, offset: u64, reader: &mut Reader) -> bool {
+        let copies = self.partitions[partition as usize].copies.as_ref();
+        let copy = copies.and_then(|copies| copies.find(offset));
+        copy.map(|copy| reader.set_copies(Some(copy))).is_some()
+    }
+
+    /// Handles a record that `reader` could not fetch, and returns the new start of the log.
+    pub(crate) fn recover(&self, partition: u32, offset: u64, reader: &mut Reader) -> LogStart {
+        let (start, _) = self.log_bounds(partition);
+        let needs_copy = self.settings.drops_newest() && offset >= start.expired_end;
+        if needs_copy && !self.load_copy(partition, offset, reader) {
+            self.update(partition, |window| window.drop_record(offset));
+        }
+        start
     }
 
     /// Carries out the effects of a window operation.
     pub(crate) fn apply(&self, partition: u32, effects: Effects) {
         if effects.committed {
+            self.partitions[partition as usize].copies.iter().for_each(|c| c.after_commit());
             self.log(partition).after_commit();
         }
         self.membership.apply(partition, effects);
@@ -196,8 +278,8 @@ impl Group {
     }
 
     pub(crate) fn not_in_flight(&self, Position { partition, offset }: Position) -> SettleError {
-        let cursor = self.cursors.get(partition as usize);
-        let in_flight = cursor.and_then(|(cursor, _)| cursor.inspect(Window::in_flight_bounds));
+        let state = self.partitions.get(partition as usize);
+        let in_flight = state.and_then(|state| state.cursor.inspect(Window::in_flight_bounds));
         SettleError::NotInFlight { offset, group: self.name.clone(), in_flight }
     }
 
@@ -215,7 +297,12 @@ impl Group {
         for &record in records {
             let reader = reader.unwrap_or_else(|| {
                 let reader = own_reader.get_or_insert_with(|| Reader::new(log.ring().clone()));
-                reader.fetch(record.offset, 1);
+                // If the record is gone, its dead letter has no payload.
+                if reader.fetch(record.offset, 1).is_none()
+                    && self.load_copy(partition, record.offset, reader)
+                {
+                    reader.fetch_or_copy(record.offset, 1);
+                }
                 reader
             });
             let details = Details {
@@ -258,11 +345,16 @@ impl Group {
         self.cursor(partition).sequence().offset()
     }
 
-    /// Skips the records that a partition's log has lost, and returns the end of that log.
+    /// Skips the records that a partition's log has lost or that the overflow policy drops, and
+    /// returns the end of that log.
     fn trim(&self, partition: u32) -> u64 {
         let (start, end) = self.log_bounds(partition);
-        if self.log(partition).is_lossy() && self.committed(partition) < start.offset {
-            self.update(partition, |window| window.trim(start));
+        let horizon = if self.settings.window.drops_records() { end } else { start.offset };
+        if self.is_lossy() && self.committed(partition) < horizon {
+            self.update(partition, |window| {
+                window.trim(start);
+                window.drop_overflow(end);
+            });
         }
         end
     }
@@ -276,12 +368,14 @@ impl Group {
         operation: impl FnOnce(&mut Window, u64, (u64, u64)) -> Result<R, Error>,
     ) -> Result<R, Error> {
         self.check_partition(partition)?;
+        Error::require(!self.settings.drops_newest(), "seek", "a drop-newest group cannot seek")?;
         let store = self.settings.store.as_deref();
         let target = prepare_target(target, store, &self.name, &self.topic, partition)?;
         self.trim(partition);
         let log = self.log(partition);
         let resolve = |start, end| resolve_target(target, log, start, end);
-        let (result, effects) = log.with_retained(resolve, |offset, bounds| {
+        let limit = (&self.name, self.settings.target_capacity(log));
+        let (result, effects) = log.with_retained(limit, resolve, |offset, bounds| {
             self.cursor(partition).update(|window| match window.is_deleted() {
                 true => Err(Error::Closed),
                 false => operation(window, offset, bounds),
@@ -332,8 +426,36 @@ impl Group {
         self.log(partition).wait_for_commit(wait, |synchronize| {
             self.trim(partition);
             let committed = if synchronize { sequence.synchronize() } else { sequence.offset() };
-            (committed >= end || self.deleted.is_cancelled() || give_up()).then_some(())
+            let is_done = committed >= end || self.deleted.is_cancelled() || give_up();
+            is_done.then_some(()).ok_or(Sleep::UNTIL_WOKEN)
         })
+    }
+
+    /// Returns `true` if a partition stays full until the handler of `worker` returns. That handler
+    /// is waiting to publish to it, and must call [`end_publish`](Self::end_publish) afterwards.
+    pub(crate) fn would_deadlock(&self, partition: u32, worker: &Worker) -> bool {
+        let (log, cursor) = (self.log(partition), self.cursor(partition));
+        let all_wait = self.membership.set_blocked(worker, partition, true);
+        let waits_for_worker = |new_records| {
+            let holds = |window: &Window| window.waits_for(worker.member.id, new_records);
+            all_wait || (worker.covers(partition) && cursor.inspect(holds))
+        };
+        // Age frees capacity without the help of any handler.
+        log.config().max_age.is_none()
+            && ((log.is_limited_by(cursor.sequence()) && waits_for_worker(false))
+                || (cursor.queue_sequence().is_some_and(|queue| log.is_limited_by(queue))
+                    && waits_for_worker(true)))
+    }
+
+    pub(crate) fn end_publish(&self, partition: u32, worker: &Worker) {
+        self.membership.set_blocked(worker, partition, false);
+    }
+
+    /// If the group will be deleted when `member` leaves, makes it receive nothing from `ends` on.
+    pub(crate) fn seal_for_last_member(&self, member: &Member, ends: &[u64]) {
+        if self.settings.ephemeral && self.membership.close_if_empty(Some(member.id)) {
+            self.seal(ends);
+        }
     }
 
     /// Makes a member acquire no more records. It can still settle those that it has.
@@ -343,13 +465,16 @@ impl Group {
     }
 
     /// Removes a worker and releases the records that it has in flight.
-    pub(crate) fn leave(&self, worker: &Arc<Worker>) {
+    pub(crate) fn leave(self: &Arc<Self>, worker: &Arc<Worker>) {
         self.stop_member(&worker.member);
         for partition in self.partitions().filter(|&partition| worker.covers(partition)) {
             self.update(partition, |window| window.leave(worker.member.id));
         }
         worker.set_waker(None);
         if self.membership.remove(worker) {
+            if self.settings.ephemeral && self.membership.close_if_empty(None) {
+                self.list.upgrade().inspect(|list| list.delete_group(self));
+            }
             worker.member.finished.cancel();
         }
     }
@@ -364,10 +489,10 @@ impl Group {
 
     /// Fences all deliveries, stops the members and removes the gating sequences. Call it once.
     pub(crate) fn delete(&self) {
-        for (partition, (_, key)) in (0..).zip(&self.cursors) {
+        for (partition, GroupPartition { keys, .. }) in (0..).zip(&self.partitions) {
             let end = self.trim(partition);
             self.update(partition, |window| window.delete(end));
-            self.log(partition).remove_group(*key);
+            self.log(partition).remove_group([keys.0].into_iter().chain(keys.1));
         }
         self.deleted.cancel();
         self.membership.close(true);
@@ -402,6 +527,14 @@ impl Group {
         })
     }
 
+    pub(crate) fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {
+        self.check_partition(partition)?;
+        let end = self.trim(partition);
+        let (diagnosis, id) = self.cursor(partition).inspect(|window| window.diagnose(end));
+        let member = self.membership.members().into_iter().find(|member| Some(member.id) == id);
+        Ok(Diagnosis { member: member.map(|member| member.name.clone()), ..diagnosis })
+    }
+
     pub(crate) fn partition_stats(&self, partition: u32) -> GroupPartitionStats {
         let (end, now) = (self.trim(partition), self.runtime().clock.now());
         self.cursor(partition).inspect(|window| window.stats(end, now))
@@ -418,6 +551,7 @@ impl Group {
             counters,
             lag: partitions.iter().map(|partition| partition.lag).sum(),
             unacked: partitions.iter().map(|partition| partition.unacked).sum(),
+            queued: partitions.iter().map(|p| p.unacked - p.in_flight).sum(),
             dead_letters,
             dead_letters_evicted,
             paused: self.paused.load(Relaxed),

@@ -1,6 +1,6 @@
 //! Gating sequences, and the claim limit that caches their minimum.
 //!
-//! A producer may claim offsets below the slowest gating sequence plus the capacity. Scanning the
+//! A producer may claim offsets below every gating sequence plus its capacity. Scanning the
 //! sequences on each publish would be slow, so producers cache the result in a [`ClaimLimit`].
 //!
 //! # Invalidating the limit
@@ -15,32 +15,84 @@
 //! If the producer read the new token, its scan includes the new sequence. Otherwise its
 //! compare-and-swap fails or is overwritten. Tokens are never reused, so there is no ABA problem.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicUsize};
+use std::sync::{Arc, Weak};
 
 use crate::sync::atomic::AtomicU64;
-use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use crate::sync::{CachePadded, EpochCell, Slab, preemption_point};
+use crate::types::stats::PartitionStatus;
 
-/// An offset that producers must not overwrite, stored with two flag bits for its owner's use.
+/// An offset that limits producers, stored with two flag bits for its owner's use.
 ///
 /// Every write must be a read-modify-write; see [`GatingSequence::synchronize`].
 pub(crate) struct GatingSequence {
     pub(crate) word: CachePadded<AtomicU64>,
-    /// The group whose committed offset this is, or `None` for a temporary sequence.
-    pub(crate) group: Option<Arc<str>>,
+    pub(crate) role: GatingRole,
+    pub(crate) group: Arc<str>,
+    /// How far producers may get ahead of the offset, or [`UNLIMITED`](super::UNLIMITED).
+    pub(crate) capacity: u64,
+    /// A [`PartitionStatus`] for error messages, which publishers read without a lock.
+    status: AtomicU8,
+}
+
+/// What the offset of a gating sequence means.
+pub(crate) enum GatingRole {
+    /// The group's committed offset.
+    Committed,
+    /// The target of a join or a seek that is in progress.
+    Target,
+    /// The oldest record in the queue of a group that has its own blocking capacity.
+    Queue,
+    /// The oldest record that a drop-newest group may need and has no copy of.
+    Copies(Weak<dyn SaveRecords>),
+}
+
+/// The owner of a gating sequence that a producer can advance.
+pub(crate) trait SaveRecords: Send + Sync {
+    /// Copies the records below `end` that the owner needs, and advances the sequence. Returns
+    /// `false` if it must first wait for another producer to publish a claimed record.
+    fn save_records(&self, end: u64) -> bool;
 }
 
 impl GatingSequence {
     pub(crate) const FLAG_BITS: u32 = 2;
 
-    pub(crate) fn new(offset: u64, group: Option<Arc<str>>) -> Arc<Self> {
-        Arc::new(Self { word: CachePadded::new(AtomicU64::new(offset << Self::FLAG_BITS)), group })
+    pub(crate) fn new(role: GatingRole, group: Arc<str>, offset: u64, capacity: u64) -> Arc<Self> {
+        let word = CachePadded::new(AtomicU64::new(offset << Self::FLAG_BITS));
+        let status = AtomicU8::new(PartitionStatus::NoMember as u8);
+        Arc::new(Self { word, role, group, capacity, status })
+    }
+
+    pub(crate) fn set_status(&self, status: PartitionStatus) {
+        self.status.store(status as u8, Relaxed);
+    }
+
+    /// Returns the status that was last set, unless both flags say that a batch is in flight.
+    pub(crate) fn status(&self) -> PartitionStatus {
+        match self.word.load(Relaxed).trailing_ones() >= Self::FLAG_BITS {
+            true => PartitionStatus::InFlight,
+            false => PartitionStatus::from_index(self.status.load(Relaxed)),
+        }
+    }
+
+    /// Sets the offset and clears the flags.
+    pub(crate) fn set(&self, offset: u64) {
+        // AcqRel: as in `FastBatch::try_ack`.
+        self.word.swap(offset << Self::FLAG_BITS, AcqRel);
+    }
+
+    /// Raises the offset of a sequence that uses no flags.
+    pub(crate) fn advance_to(&self, offset: u64) {
+        // Release: a thread that sees the offset also sees the copies of the records below it.
+        // Pairs with `synchronize`.
+        self.word.fetch_max(offset << Self::FLAG_BITS, Release);
     }
 
     #[inline]
     pub(crate) fn offset(&self) -> u64 {
         // Acquire: a drain that sees the offset also sees what the handlers did. Pairs with
-        // `FastBatch::try_ack` and `Cursor::finish`.
+        // `FastBatch::try_ack` and `set`.
         self.word.load(Acquire) >> Self::FLAG_BITS
     }
 
@@ -48,7 +100,7 @@ impl GatingSequence {
     /// before its last fence, so a waiter that has called `arm_and_fence` cannot miss a commit.
     pub(crate) fn synchronize(&self) -> u64 {
         // Acquire: as in `offset`. The caller's fence makes this write a release, which pairs with
-        // `FastBatch::try_ack` and `Cursor::finish`.
+        // `FastBatch::try_ack` and `set`.
         self.word.fetch_or(0, Acquire) >> Self::FLAG_BITS
     }
 }
@@ -76,7 +128,37 @@ impl<S: Send + Sync + 'static> SequenceList<S> {
     pub(crate) fn min<V: Ord>(&self, mut f: impl FnMut(&S) -> Option<V>) -> Option<V> {
         self.0.read(|list| list.iter().filter_map(|sequence| f(sequence)).min())
     }
+
+    /// As [`min`](Self::min), but returns the first value that is at most `floor`.
+    ///
+    /// The next scan starts at the sequence that gave that value. While many groups advance past
+    /// the floor one after another, all scans together therefore visit each of them about once.
+    pub(crate) fn min_or_floor(
+        &self,
+        floor: u64,
+        start: &ScanStart,
+        mut f: impl FnMut(&S) -> Option<u64>,
+    ) -> Option<u64> {
+        self.0.read(|list| {
+            let (first, mut min) = (start.0.load(Relaxed), None);
+            for (key, sequence) in list.iter_from(first) {
+                let Some(value) = f(sequence) else { continue };
+                if value <= floor {
+                    if key != first {
+                        start.0.store(key, Relaxed);
+                    }
+                    return Some(value);
+                }
+                min = Some(value.min(min.unwrap_or(value)));
+            }
+            min
+        })
+    }
 }
+
+/// The key at which a scan of a [`SequenceList`] starts. It affects only the speed of the scan.
+#[derive(Default)]
+pub(crate) struct ScanStart(AtomicUsize);
 
 /// The first offset that producers may not claim, or a token while that offset is unknown.
 pub(super) struct ClaimLimit {

@@ -36,6 +36,7 @@
 //! barrier.
 #![allow(unsafe_code)]
 
+mod copy;
 mod gating;
 mod page;
 mod reader;
@@ -47,7 +48,8 @@ use std::marker::PhantomData;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-pub(crate) use gating::{GatingSequence, SequenceList};
+pub(crate) use copy::CopiedRecords;
+pub(crate) use gating::{GatingRole, GatingSequence, SaveRecords, ScanStart, SequenceList};
 pub(crate) use page::SlotLayout;
 pub(crate) use reader::{Reader, Records};
 pub(crate) use values::{ValueBatch, Values};
@@ -105,6 +107,7 @@ struct EagerDrop {
     dropped_end: AtomicU64,
     /// The first offset that each reader is borrowing.
     hazards: SequenceList<AtomicU64>,
+    scan_start: ScanStart,
 }
 
 impl Ring {
@@ -281,12 +284,17 @@ impl Ring {
     pub(crate) fn drop_removed_records(&self) {
         let Some(eager) = &self.eager_drop else { return };
         let retention_start = self.retention_start();
+        let dropped_end = eager.dropped_end.load(Relaxed);
+        if dropped_end >= retention_start {
+            return;
+        }
         // Either this thread sees a reader's hazard offset, or the reader sees this retention
         // start. Pairs with the fence in `Reader::protect`.
         fence(SeqCst);
         // Acquire: the reader has finished with the records below its hazard offset. Pairs with
         // `Reader::protect` and `Reader::release`.
-        let hazard = eager.hazards.min(|hazard| Some(hazard.load(Acquire)));
+        let load = |hazard: &AtomicU64| Some(hazard.load(Acquire));
+        let hazard = eager.hazards.min_or_floor(dropped_end, &eager.scan_start, load);
         let end = retention_start.min(hazard.unwrap_or(u64::MAX));
         loop {
             let from = eager.dropped_end.load(Relaxed);

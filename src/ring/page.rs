@@ -129,6 +129,10 @@ impl Page {
         }
     }
 
+    pub(super) fn has_layout(&self, layout: &SlotLayout) -> bool {
+        self.layout.type_id == layout.type_id
+    }
+
     /// The number of slots is a power of two.
     #[inline(always)]
     fn index(&self, offset: u64) -> usize {

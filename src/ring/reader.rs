@@ -8,9 +8,9 @@ use std::marker::PhantomData;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::Ring;
 use super::page::{SlotPtr, Timestamps, UNUSED};
 use super::table::{Missing, PinnedPage};
+use super::{CopiedRecords, Ring};
 use crate::sync::atomic::Ordering::{Release, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
 use crate::sync::preemption_point;
@@ -20,7 +20,7 @@ use crate::time::Timestamp;
 const NO_HAZARD: u64 = u64::MAX;
 
 pub(crate) struct Reader {
-    /// Declared before `ring`, so that it is dropped first.
+    /// Declared before `copies` and `ring`, so that it is dropped first.
     page: Option<PinnedPage<'static>>,
     /// The first offset of `page`, or `UNUSED`.
     base: u64,
@@ -28,6 +28,8 @@ pub(crate) struct Reader {
     borrowed: Range<u64>,
     /// The reader's hazard offset and its key in the ring's list.
     hazard: Option<(Arc<AtomicU64>, usize)>,
+    /// Records that can be borrowed after the ring has lost them.
+    copies: Option<Arc<CopiedRecords>>,
     ring: Arc<Ring>,
 }
 
@@ -38,7 +40,7 @@ impl Reader {
             let key = eager.hazards.insert(&hazard);
             (hazard, key)
         });
-        Self { page: None, base: UNUSED, borrowed: 0..0, hazard, ring }
+        Self { page: None, base: UNUSED, borrowed: 0..0, hazard, copies: None, ring }
     }
 
     /// Returns the offset after the last claimed record.
@@ -62,6 +64,31 @@ impl Reader {
         }
         self.borrowed = offset..offset + count;
         Some(count)
+    }
+
+    /// Does what [`fetch`](Self::fetch) does, but falls back to the reader's copies.
+    pub(crate) fn fetch_or_copy(&mut self, offset: u64, max: u64) -> Option<u64> {
+        self.fetch(offset, max).or_else(|| {
+            let page = &self.copies.as_ref().filter(|copies| copies.contains(offset))?.page;
+            let count = page.count_readable(offset, max);
+            // SAFETY: The reader drops the guard before it drops or replaces its copies.
+            self.page = Some(unsafe { PinnedPage::detached(page).extend_lifetime() });
+            (self.base, self.borrowed) = (UNUSED, offset..offset + count);
+            Some(count)
+        })
+    }
+
+    /// Replaces the reader's copies, which may run the destructors of the old ones.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the copies have another payload type than the ring.
+    pub(crate) fn set_copies(&mut self, copies: Option<Arc<CopiedRecords>>) {
+        if self.copies.is_some() {
+            (self.page, self.base, self.borrowed) = (None, UNUSED, 0..0);
+        }
+        assert!(copies.iter().all(|copies| copies.page.has_layout(self.ring.pages.layout())));
+        self.copies = copies;
     }
 
     #[cold]
@@ -165,7 +192,8 @@ impl<'a, T> Records<'a, T> {
             return None;
         }
         // SAFETY: `fetch` saw this record published on this page. The reader's pin and hazard
-        // offset protect it (ring invariants 3 and 4), and changing either needs `&mut Reader`.
+        // offset protect it (ring invariants 3 and 4), or the page is one of its copies. Changing
+        // any of these needs `&mut Reader`.
         let value = unsafe { self.slots.add(index).get() };
         Some((value, self.timestamps.get(index)))
     }

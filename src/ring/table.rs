@@ -235,10 +235,16 @@ impl Drop for PageTable {
 /// A page that is not reused until this guard is dropped.
 pub(super) struct PinnedPage<'a>(&'a Page);
 
-impl PinnedPage<'_> {
+impl<'a> PinnedPage<'a> {
+    /// Pins a page that is in no table, and so is never reused.
+    pub(super) fn detached(page: &'a Page) -> Self {
+        page.pins.fetch_add(1, Relaxed);
+        Self(page)
+    }
+
     /// # Safety
     ///
-    /// The guard must be dropped before the table.
+    /// The guard must be dropped before the page.
     pub(super) unsafe fn extend_lifetime(self) -> PinnedPage<'static> {
         // SAFETY: Only the lifetime changes, and the caller keeps the page alive.
         unsafe { std::mem::transmute(self) }

@@ -50,6 +50,10 @@ impl<T> Mutex<T> {
         LOCKS_TAKEN.set(LOCKS_TAKEN.get() + 1);
         self.0.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
+
+    pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
+        self.0.try_lock().ok()
+    }
 }
 
 #[cfg(test)]

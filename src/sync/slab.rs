@@ -48,15 +48,16 @@ impl<T> Slab<T> {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.iter_from(0)
+        self.iter_from(0).map(|(_, value)| value)
     }
 
-    /// Visits every value once, starting at key `first` modulo the length and wrapping around.
-    pub(crate) fn iter_from(&self, first: usize) -> impl Iterator<Item = &T> {
+    /// Visits every key and value once, starting at key `first` modulo the length and wrapping
+    /// around.
+    pub(crate) fn iter_from(&self, first: usize) -> impl Iterator<Item = (usize, &T)> {
         // Indexing is slower than the vector's own iterator, but that iterator allocates.
         let len = self.entries.len();
         let first = if first < len { first } else { first % len.max(1) };
-        (first..len).chain(0..first).filter_map(|key| self.entries[key].as_ref())
+        (first..len).chain(0..first).filter_map(|key| Some((key, self.entries[key].as_ref()?)))
     }
 }
 

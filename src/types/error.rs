@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{error, fmt, io};
 
+use super::stats::PartitionStatus;
+
 /// An error from setting up or controlling a broker, topic or group.
 ///
 /// The other error types convert into this one, so `?` works on all calls in one function.
@@ -156,12 +158,32 @@ pub enum PublishError<T> {
         topic: Arc<str>,
         /// The partition that is full.
         partition: u32,
-        /// The partition's capacity in records.
+        /// What the gating group is waiting for. [`Group::diagnose`](crate::Group::diagnose) has
+        /// the details.
+        reason: Option<PartitionStatus>,
+        /// The capacity that is used up: the partition's, or the gating group's
+        /// [own](crate::Overflow::Block).
         capacity: u64,
         /// How long the call was allowed to wait.
         timeout: Duration,
         /// The group that is furthest behind, or `None` if the topic has no groups.
         gating_group: Option<Arc<str>>,
+    },
+    /// A push handler published to the topic that it reads, and only its own return could free the
+    /// capacity that it would wait for.
+    ///
+    /// Publish to another topic, or give the handler's group an [overflow policy](crate::Overflow)
+    /// that drops records.
+    #[non_exhaustive]
+    WouldDeadlock {
+        /// The value that was not published.
+        value: T,
+        /// The topic's name.
+        topic: Arc<str>,
+        /// The partition that is full.
+        partition: u32,
+        /// The handler's group.
+        group: Arc<str>,
     },
     /// The broker is closing or closed, or the topic has been deleted. An
     /// [`Output`](crate::Output) also returns this when its stage stops while it waits.
@@ -195,10 +217,13 @@ impl<T> PublishError<T> {
     }
 
     pub(crate) fn replace_value<U>(self, value: U) -> (PublishError<U>, T) {
-        use PublishError::{Cancelled, Closed, Full, PartitionNotFound, SingleProducer};
+        use PublishError::*;
         match self {
-            Full { value: old, topic, partition, capacity, timeout, gating_group } => {
-                (Full { value, topic, partition, capacity, timeout, gating_group }, old)
+            Full { value: old, topic, partition, capacity, timeout, gating_group, reason } => {
+                (Full { value, topic, partition, capacity, timeout, gating_group, reason }, old)
+            }
+            WouldDeadlock { value: old, topic, partition, group } => {
+                (WouldDeadlock { value, topic, partition, group }, old)
             }
             Closed { value: old } => (Closed { value }, old),
             Cancelled { value: old } => (Cancelled { value }, old),
@@ -213,17 +238,19 @@ impl<T> PublishError<T> {
 impl<T> fmt::Display for PublishError<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Full { topic, partition, capacity, timeout, gating_group, .. } => {
+            Self::Full { topic, partition, capacity, timeout, gating_group, reason, .. } => {
                 write!(f, "{topic}/{partition} is full (capacity {capacity})")?;
                 if !timeout.is_zero() {
                     write!(f, " after {timeout:?}")?;
                 }
-                match gating_group {
-                    Some(group) => {
-                        write!(f, ": group `{group}` has not acknowledged the oldest record")
-                    }
+                match gating_group.as_ref().zip(*reason) {
+                    Some((group, reason)) => write!(f, " because of group `{group}`: {reason}"),
                     None => f.write_str(": the topic keeps its backlog and has no groups"),
                 }
+            }
+            Self::WouldDeadlock { topic, partition, group, .. } => {
+                write!(f, "publish would deadlock: {topic}/{partition} is full, ")?;
+                write!(f, "and only the calling handler of group `{group}` can free capacity")
             }
             Self::Closed { .. } => f.write_str(
                 "publish failed: the broker is closed or dropped, or the topic is deleted",

@@ -26,6 +26,98 @@ pub enum StartAt {
     Committed,
 }
 
+/// How the members of a group share the records of a partition.
+///
+/// # Examples
+///
+/// A work queue, in which a record that is slow or fails delays no other record:
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, Order, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let jobs = broker.create_topic("jobs", TopicConfig::<&str>::new())?;
+/// let workers = jobs.group("workers", GroupConfig::earliest().order(Order::Shared))?;
+/// let (mut first, mut second) = (workers.consumer("first")?, workers.consumer("second")?);
+/// jobs.publish_batch(&mut vec!["slow", "quick"])?;
+///
+/// let slow = first.recv(1)?;
+/// second.recv(1)?.ack()?;
+/// slow.ack()?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Order {
+    /// Each partition is assigned to one member, which receives its records in order. A retry
+    /// delays the rest of the partition.
+    #[default]
+    Partition,
+    /// Any member can receive any record, oldest first. A retry delays no other record.
+    ///
+    /// The oldest unsettled record still holds its slot, so publishers wait once they are a full
+    /// partition ahead of it.
+    #[doc(alias = "work_queue")]
+    Shared,
+    /// As [`Shared`](Self::Shared), but a record is delivered only when all earlier records of its
+    /// [key](crate::TopicConfig::key) are settled. A batch therefore has at most one record of each
+    /// key. Records whose key is `None` are not ordered.
+    ///
+    /// A retry delays only its own key, until the records that wait for a key fill
+    /// [`max_in_flight`](crate::GroupConfig::max_in_flight) or the partition is full.
+    #[doc(alias = "key_shared")]
+    Key,
+}
+
+/// A group's own limit on the records that wait for it in each partition, and what happens to a
+/// record that exceeds it.
+///
+/// The limit is exact, and must be from 1 to one less than the topic's capacity. It counts records
+/// that have never been delivered, except for those that [wait for their key](Order::Key). Dropped
+/// records are counted in [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
+/// [`Record::gap`](crate::Record::gap). They remain available to other groups.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, Overflow, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let prices = broker.create_topic("prices", TopicConfig::<u32>::new())?;
+/// let screen = prices.group("screen", GroupConfig::latest().overflow(Overflow::DropOldest(2)))?;
+/// prices.publish_batch(&mut vec![101, 102, 103, 104, 105])?;
+///
+/// let mut consumer = screen.consumer("window")?;
+/// let batch = consumer.recv(10)?;
+/// assert_eq!(batch.iter().map(|price| *price).collect::<Vec<_>>(), [104, 105]);
+/// assert_eq!(batch.gap(), 3);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Overflow {
+    /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block). The topic
+    /// must not [drop its oldest records](crate::TopicConfig::drop_oldest).
+    Block(usize),
+    /// The oldest waiting record is dropped, and publishers never wait for this group. A record
+    /// that waits for a retry or for its key is also dropped if the topic overwrites it.
+    DropOldest(usize),
+    /// The new record is dropped, and publishers never wait for this group.
+    ///
+    /// If the group falls a whole partition behind, a publisher clones the records that it still
+    /// needs before overwriting them, so the payload must be `Clone`. The group must start at
+    /// [`StartAt::Latest`], and cannot seek.
+    DropNewest(usize),
+}
+
+impl Overflow {
+    pub(crate) fn capacity(self) -> u64 {
+        let (Self::Block(capacity) | Self::DropOldest(capacity) | Self::DropNewest(capacity)) =
+            self;
+        capacity as u64
+    }
+}
+
 /// Which records a topic keeps besides those that a group has yet to acknowledge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

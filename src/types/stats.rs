@@ -8,6 +8,7 @@ use std::ops::AddAssign;
 use std::time::Duration;
 
 use super::error::Error;
+use crate::time::Timestamp;
 
 /// A broker's lifecycle state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +37,81 @@ pub enum DeliveryState {
     Acked,
     /// The record is in the group's dead-letter queue, or is being moved there.
     DeadLettered,
+}
+
+/// What a group's oldest unsettled record in a partition is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PartitionStatus {
+    /// There is no unsettled record.
+    CaughtUp,
+    /// The record can be delivered, but no member has asked for it. The members may be busy with
+    /// other partitions, or their executor may be.
+    Pending,
+    /// A member has the record and has not settled it.
+    InFlight,
+    /// The record has failed and is waiting for a retry.
+    RetryScheduled,
+    /// The group is paused.
+    Paused,
+    /// No member reads the partition.
+    NoMember,
+}
+
+impl PartitionStatus {
+    /// Converts the result of `status as u8` back.
+    pub(crate) fn from_index(index: u8) -> Self {
+        use PartitionStatus::{CaughtUp, InFlight, NoMember, Paused, Pending, RetryScheduled};
+        [CaughtUp, Pending, InFlight, RetryScheduled, Paused, NoMember][usize::from(index)]
+    }
+}
+
+impl fmt::Display for PartitionStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::CaughtUp => "every record is settled",
+            Self::Pending => "no member has asked for the oldest record",
+            Self::InFlight => "the oldest record is in flight",
+            Self::RetryScheduled => "the oldest record is waiting for a retry",
+            Self::Paused => "the group is paused",
+            Self::NoMember => "no member reads the partition",
+        })
+    }
+}
+
+/// Where a group is in one partition and why, as returned by
+/// [`Group::diagnose`](crate::Group::diagnose). It displays as one line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Diagnosis {
+    /// The committed offset, which is that of the oldest unsettled record if there is one.
+    pub offset: u64,
+    /// The number of records from that offset to the end of the log.
+    pub lag: u64,
+    /// What that record is waiting for.
+    pub status: PartitionStatus,
+    /// The member that has the record in flight, or else, in partition order, the member that the
+    /// partition is assigned to.
+    pub member: Option<String>,
+    /// The number of the record's attempts that have failed.
+    pub failed_attempts: u32,
+    /// When the record's retry is due, if it is waiting for one.
+    pub retry_at: Option<Timestamp>,
+}
+
+impl fmt::Display for Diagnosis {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "offset {}, lag {}", self.offset, self.lag)?;
+        if let Some(member) = &self.member {
+            write!(f, ", member `{member}`")?;
+        }
+        write!(f, ": {}", self.status)?;
+        match self.failed_attempts {
+            0 => Ok(()),
+            1 => f.write_str(" after 1 failed attempt"),
+            attempts => write!(f, " after {attempts} failed attempts"),
+        }
+    }
 }
 
 /// The stats of a broker.
@@ -109,7 +185,7 @@ pub struct Counters {
     pub skipped: u64,
     /// Records that were removed by age before the group got to them.
     pub expired: u64,
-    /// Always zero, because groups have no overflow policy of their own yet.
+    /// Records that the group's own [overflow policy](crate::Overflow) dropped.
     pub dropped: u64,
     /// Settled records that a backward seek made unacknowledged again.
     pub replayed: u64,
@@ -143,6 +219,9 @@ pub struct GroupStats {
     pub lag: u64,
     /// The sum of the partitions' unacknowledged records.
     pub unacked: u64,
+    /// The unacknowledged records that are not in flight.
+    #[doc(alias = "depth")]
+    pub queued: u64,
     /// The number of dead letters in the group's queue.
     pub dead_letters: u64,
     /// The number of dead letters that a full queue has discarded.
@@ -174,7 +253,7 @@ impl GroupStats {
 pub struct MemberStats {
     /// The member's name.
     pub name: String,
-    /// The partitions assigned to the member. An idle member has none.
+    /// The partitions that the member reads. An idle member has none.
     pub partitions: Vec<u32>,
     /// Whether a lease of the member has expired and it has not asked for records since.
     pub stalled: bool,
@@ -194,9 +273,10 @@ pub struct GroupPartitionStats {
     pub end: u64,
     /// `end - committed`.
     ///
-    /// This is at most the capacity, with two exceptions. A record may stay in flight or wait for
-    /// its dead letter after the topic has dropped it. One publish call that races with a join or a
-    /// backward seek may still use the capacity that was free before.
+    /// This is at most the capacity, with exceptions. A drop-newest group keeps older records. A
+    /// record may stay in flight or wait for its dead letter after the topic has dropped it. One
+    /// publish call that races with a join or a backward seek may still use the capacity that was
+    /// free before.
     pub lag: u64,
     /// The records from `committed` to `end` that are not settled.
     pub unacked: u64,
@@ -251,6 +331,7 @@ impl fmt::Display for CloseReport {
                 (*dead_letters_evicted, "evicted from the dead-letter queue"),
                 (counters.skipped, "skipped"),
                 (counters.expired, "expired"),
+                (counters.dropped, "dropped"),
                 (*unacked, "unacked"),
             ];
             for (count, label) in counts.into_iter().filter(|&(count, _)| count > 0) {

@@ -76,7 +76,7 @@ impl WaitList {
         let first = self.first.load(Relaxed);
         self.first.store(first.wrapping_add(1), Relaxed);
         self.entries.read(|entries| {
-            for entry in entries.iter_from(first) {
+            for (_, entry) in entries.iter_from(first) {
                 // Acquire: the waker sees what the waiter did before this arming, even if the
                 // caller has not synchronized with it, and the decrement below follows the waiter's
                 // increment. Pairs with `Registration::replace_generation`.

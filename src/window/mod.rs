@@ -13,7 +13,9 @@
 //!                               Retry
 //! ```
 //!
-//! An expired lease is a nack. Records that the log has lost go from Pending or Retry to Done.
+//! An expired lease is a nack. In key order, a record whose key is busy enters the window as
+//! Blocked, and becomes Pending when the key's earlier records are Done. Records that the log has
+//! lost, or that the overflow policy drops, go from any waiting state to Done.
 //!
 //! # Invariants
 //!
@@ -28,46 +30,57 @@
 //! 6. Every record that becomes Done is counted once, so the equation given for
 //!    [`Counters`] holds.
 
+mod keys;
+mod queue;
 mod spans;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashSet;
 use std::mem;
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use crate::time::Timestamp;
+use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
-use crate::types::stats::{Counters, DeliveryState, GroupPartitionStats};
+use crate::types::stats::{
+    Counters, DeliveryState, Diagnosis, GroupPartitionStats, PartitionStatus,
+};
 use crate::types::{LogStart, MemberId};
+use keys::Keys;
+use queue::Queue;
 use spans::{InFlight, Spans, State};
+
+/// The fewest keys to ask for at once, because each request costs the caller another lock.
+const MIN_KEYS: u64 = 32;
 
 /// The fencing token of one delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DeliveryId(u64);
 
-/// Which records are eligible for delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(test), expect(dead_code, reason = "groups offer only partition order so far"))]
-pub(crate) enum Order {
-    /// The assigned member gets the records in order, never past one that waits for a retry.
-    Partition,
-    /// Any member gets any record.
-    Shared,
-    /// Any member gets the oldest unsettled record of any key.
-    Key,
-}
-
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WindowConfig {
     pub(crate) order: Order,
-    /// The group's own drop-oldest capacity: new records start at most this far before the end of
-    /// the log. The blocking and drop-newest policies limit publishers, not the window.
-    pub(crate) max_backlog: Option<u64>,
+    pub(crate) overflow: Option<Overflow>,
     pub(crate) lease: Option<Duration>,
     pub(crate) retry: RetryPolicy,
     pub(crate) max_in_flight: u64,
+}
+
+impl WindowConfig {
+    pub(crate) fn is_ordered(&self) -> bool {
+        self.order == Order::Partition
+    }
+
+    /// Returns `true` if the group drops records instead of making publishers wait.
+    pub(crate) fn drops_records(&self) -> bool {
+        matches!(self.overflow, Some(Overflow::DropOldest(_) | Overflow::DropNewest(_)))
+    }
+
+    /// Returns `true` if the next records to deliver follow from the committed offset alone.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.is_ordered() && self.overflow.is_none()
+    }
 }
 
 /// The records that the log can supply.
@@ -79,10 +92,8 @@ pub(crate) trait Available {
     /// or `None` if the record at `offset` no longer exists.
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64>;
 
-    /// Returns the key hash of a published record. Only key order calls this.
-    fn key_hash(&mut self, _offset: u64) -> Option<u64> {
-        None
-    }
+    /// Returns the key hash of a record, if the caller has computed it. Only key order calls this.
+    fn key_hash(&self, offset: u64) -> Option<u64>;
 }
 
 /// The result of [`Window::acquire`].
@@ -91,7 +102,11 @@ pub(crate) enum Acquired {
     Records {
         id: DeliveryId,
         offsets: Range<u64>,
+        /// The number of earlier records that were lost and that no delivery has reported.
+        gap: u64,
     },
+    /// The caller must compute the key hashes of the records that were fetched, and try again.
+    NeedsKeys,
     /// The caller asked for no records, and at least one could be delivered.
     Ready,
     /// The caller must build the dead letter of a record whose last lease expired.
@@ -102,8 +117,9 @@ pub(crate) enum Acquired {
         /// When the next retry is due, or `Timestamp::MAX`.
         until: Timestamp,
     },
-    /// The next record no longer exists. The caller must `trim` the window and try again.
-    Lost,
+    /// This record no longer exists. The caller must `trim` the window, supply a copy of the record
+    /// or `drop_record`, and try again.
+    Lost(u64),
     /// The group is deleted, or the log is sealed and every record is settled.
     Closed,
 }
@@ -167,17 +183,41 @@ pub(crate) struct Notifications {
     pub(crate) stalled: Option<MemberId>,
 }
 
+/// Lost records that no delivery has reported yet.
+#[derive(Clone, Copy, Debug, Default)]
+struct Gap {
+    count: u64,
+    /// The offset after the last of them.
+    end: u64,
+}
+
+/// The lowest consecutive records in the window that may be delivered.
+struct Eligible {
+    /// An empty range if there are none.
+    offsets: Range<u64>,
+    /// Whether new records may join the delivery. If so, `offsets` ends where the window does.
+    is_open: bool,
+    /// When the next retry is due, or `Timestamp::MAX`.
+    until: Timestamp,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
     config: WindowConfig,
     /// The offset at which the group was created.
     start: u64,
     spans: Spans,
+    /// Present in key order.
+    keys: Option<Box<Keys>>,
+    /// Present with the drop-newest policy.
+    queue: Option<Box<Queue>>,
+    gap: Gap,
     next_id: u64,
-    /// The member that may acquire in partition order, once no other has records in flight.
+    /// The member that may acquire in partition order, once no other has records in flight. In the
+    /// other orders it is any member that reads the partition.
     assigned: Option<MemberId>,
     paused: bool,
-    /// The final end of the log, once it is sealed or the group is deleted.
+    /// The end of the records that the group will ever receive, once that is known.
     final_end: Option<u64>,
     deleted: bool,
     /// Whether an `acquire` has been refused for a reason that an ack could remove.
@@ -188,10 +228,17 @@ pub(crate) struct Window {
 
 impl Window {
     pub(crate) fn new(config: WindowConfig, start: u64) -> Self {
+        let queue = match config.overflow {
+            Some(Overflow::DropNewest(capacity)) => Some(Queue::new(capacity as u64, start).into()),
+            _ => None,
+        };
         Self {
             config,
             start,
             spans: Spans::new(start),
+            keys: (config.order == Order::Key).then(Box::default),
+            queue,
+            gap: Gap::default(),
             next_id: 0,
             assigned: None,
             paused: false,
@@ -217,8 +264,12 @@ impl Window {
         self.awaiting_ack = false;
     }
 
-    /// Commits the spans that are Done, and wakes a member that may have been waiting for that.
-    fn commit(&mut self) {
+    /// Commits the spans that are Done after a change among `offsets`, and wakes a member that may
+    /// have been waiting for that.
+    fn commit(&mut self, offsets: Range<u64>) {
+        if let Some(keys) = &mut self.keys {
+            keys.remove_done(offsets, &mut self.spans);
+        }
         self.spans.normalize();
         if self.awaiting_ack || self.final_end.is_some() {
             self.wake();
@@ -231,7 +282,7 @@ impl Window {
     }
 
     fn is_ordered(&self) -> bool {
-        self.config.order == Order::Partition
+        self.config.is_ordered()
     }
 
     fn may_deliver_to(&self, member: MemberId) -> bool {
@@ -252,7 +303,9 @@ impl Window {
             return Acquired::Closed;
         }
         self.expire(moment);
-        self.drop_overflow(available.end());
+        if self.config.drops_records() {
+            self.drop_overflow(available.end());
+        }
         if self.final_end.is_some_and(|end| self.committed() >= end) {
             return Acquired::Closed;
         }
@@ -264,32 +317,41 @@ impl Window {
             self.awaiting_ack = true;
             return nothing;
         }
-        if let Some(exhausted) = self.claim_exhausted(available) {
+        if let Some(exhausted) = self.claim_exhausted() {
             return Acquired::Exhausted(exhausted);
         }
-        if self.config.order == Order::Key {
-            self.admit_keys(available);
+        let Eligible { mut offsets, is_open, until } = self.eligible(moment.now);
+        let mut room = if is_open { self.free_capacity() } else { 0 };
+        if offsets.is_empty() && self.keys.is_some() {
+            room -= self.admit_blocked(available, room);
+            offsets = self.spans.next()..self.spans.next();
         }
-        let (eligible, until) = self.eligible(max.max(1), moment.now);
-        let Some(eligible) = eligible else {
-            self.awaiting_ack = true;
-            let admits = self.config.order == Order::Key && self.free_capacity() > 0;
-            if admits && available.fetch(self.spans.next(), 1).is_none() {
-                return Acquired::Lost;
+        let wanted = offsets.end - offsets.start + room.min(self.admissible());
+        let first = offsets.start;
+        let needs_keys =
+            offsets.is_empty() && self.keys.is_some() && available.key_hash(first).is_none();
+        let wanted = wanted.min(max.max(if needs_keys { MIN_KEYS } else { 1 }));
+        match if wanted == 0 { Some(0) } else { available.fetch(first, wanted) } {
+            None => Acquired::Lost(first),
+            Some(0) => {
+                let awaits_record = wanted > 0 || (room > 0 && self.final_end.is_none());
+                let has_blocked = self.keys.as_ref().is_some_and(|keys| keys.has_blocked_records());
+                self.awaiting_ack |= !awaits_record || has_blocked;
+                Acquired::Empty { awaiting: awaits_record.then_some(first), until }
             }
-            return Acquired::Empty { awaiting: admits.then(|| self.spans.next()), until };
-        };
-        match available.fetch(eligible.start, eligible.end - eligible.start) {
-            None => Acquired::Lost,
-            Some(0) => Acquired::Empty { awaiting: Some(eligible.start), until },
+            Some(_) if needs_keys => Acquired::NeedsKeys,
             Some(_) if max == 0 => Acquired::Ready,
             Some(count) => {
-                let offsets = eligible.start..eligible.start + count;
+                let end = self.admit_free_keys(available, first + count);
+                if end < first + count {
+                    available.fetch(first, end - first);
+                }
+                let gap = if first >= self.gap.end { mem::take(&mut self.gap.count) } else { 0 };
                 let id = self.new_id();
                 let deadline = self.deadline(moment.now);
                 let delivery = InFlight { id, member, since: moment.now, deadline };
-                self.deliver(offsets.clone(), delivery, failed);
-                Acquired::Records { id, offsets }
+                self.deliver(first..end, delivery, failed);
+                Acquired::Records { id, offsets: first..end, gap }
             }
         }
     }
@@ -303,79 +365,143 @@ impl Window {
         self.config.max_in_flight.saturating_sub(self.spans.unsettled())
     }
 
-    /// Applies the group's drop-oldest policy to the records that are not in the window yet.
-    fn drop_overflow(&mut self, end: u64) {
-        if let Some(max_backlog) = self.config.max_backlog {
-            self.counters.dropped +=
-                self.spans.extend_to(end.saturating_sub(max_backlog), State::Done);
-            self.spans.normalize();
+    /// Returns how many consecutive new records may enter the window, published or not.
+    fn admissible(&self) -> u64 {
+        let end = self.queue.as_ref().map_or(u64::MAX, |queue| queue.front().end);
+        end.min(self.final_end.unwrap_or(u64::MAX)).saturating_sub(self.spans.next())
+    }
+
+    /// Adds the new records below `end` to the window, and then any that drop-newest has dropped.
+    fn admit(&mut self, end: u64, state: State) {
+        self.spans.extend_to(end, state);
+        if let Some(queue) = &mut self.queue {
+            queue.remove_below(end);
+            self.skip_dropped();
         }
     }
 
-    fn claim_exhausted(&mut self, available: &mut impl Available) -> Option<Exhausted> {
+    /// In key order, admits up to `max` new records whose keys are busy, and returns their number.
+    fn admit_blocked(&mut self, available: &impl Available, max: u64) -> u64 {
+        let mut count = 0;
+        while count < max && self.admissible() > 0 {
+            let next = self.spans.next();
+            match (&mut self.keys, available.key_hash(next)) {
+                (Some(keys), Some(key)) if keys.is_busy(key) => keys.push(next, key),
+                _ => break,
+            }
+            self.admit(next + 1, State::Blocked);
+            count += 1;
+        }
+        if count > 0 {
+            self.spans.normalize();
+        }
+        count
+    }
+
+    /// In key order, takes the keys of the new records below `end`, up to the first one that is
+    /// busy or unknown. Returns the end of the records that may be delivered.
+    fn admit_free_keys(&mut self, available: &impl Available, end: u64) -> u64 {
+        let Some(keys) = &mut self.keys else { return end };
+        for offset in self.spans.next()..end {
+            match available.key_hash(offset).filter(|&key| !keys.is_busy(key)) {
+                Some(key) => keys.push(offset, key),
+                None => return offset,
+            }
+        }
+        end
+    }
+
+    /// Applies the overflow policy to the new records below `end`.
+    pub(crate) fn drop_overflow(&mut self, end: u64) {
+        let end = end.min(self.final_end.unwrap_or(u64::MAX));
+        match (self.config.overflow, &mut self.queue) {
+            _ if self.deleted => {}
+            (Some(Overflow::DropOldest(capacity)), _) => {
+                let oldest = end.saturating_sub(capacity as u64);
+                self.counters.dropped += self.discard(self.spans.next()..oldest);
+            }
+            (_, Some(queue)) => {
+                self.counters.dropped += queue.offer(end);
+                self.skip_dropped();
+            }
+            _ => {}
+        }
+    }
+
+    /// Moves the window past the records that the drop-newest queue has already counted as dropped.
+    fn skip_dropped(&mut self) {
+        if let Some(queue) = &self.queue {
+            self.discard(self.spans.next()..queue.front().start);
+        }
+    }
+
+    /// Marks the waiting and the new records among `offsets` as Done, and returns the number of
+    /// them that the caller must count. `offsets` must not start after the window's end.
+    fn discard(&mut self, offsets: Range<u64>) -> u64 {
+        let offsets = offsets.start..offsets.end.min(self.final_end.unwrap_or(u64::MAX));
+        if offsets.is_empty() {
+            return 0;
+        }
+        let new = self.spans.next()..offsets.end;
+        let passed = self.spans.extend_to(new.end, State::Pending);
+        let uncounted = self.queue.as_mut().map_or(passed, |queue| queue.remove_below(new.end));
+        let mut count = 0;
+        for span in self.spans.isolate(offsets.clone()).filter(|span| span.state.is_waiting()) {
+            span.state = State::Done;
+            count += span.len();
+            self.gap.end = self.gap.end.max(span.offsets.end);
+        }
+        if count == 0 {
+            self.spans.normalize();
+            return 0;
+        }
+        self.gap.count += count;
+        self.commit(offsets);
+        count - passed + uncounted
+    }
+
+    fn claim_exhausted(&mut self) -> Option<Exhausted> {
         let span = self.spans.iter().find(|span| span.state == State::Exhausted(None))?;
         let (offset, attempts) = (span.offsets.start, span.attempts);
         let id = self.new_id();
         for span in self.spans.isolate(offset..offset + 1) {
             span.state = State::Exhausted(Some(id));
         }
-        // If the record is gone, its dead letter has no payload.
-        available.fetch(offset, 1);
         Some(Exhausted { id, offset, attempts })
     }
 
-    /// Adds new records to the window with their keys, so that they can wait for those keys.
-    fn admit_keys(&mut self, available: &mut impl Available) {
-        for _ in 0..self.free_capacity() {
-            let Some(key) = available.key_hash(self.spans.next()) else { break };
-            self.spans.push_keyed(key);
-        }
-    }
-
-    /// Returns the lowest run of at most `max` offsets that may be delivered, which can include
-    /// unpublished ones, and the time at which the next retry is due.
-    fn eligible(&self, max: u64, now: Timestamp) -> (Option<Range<u64>>, Timestamp) {
+    fn eligible(&self, now: Timestamp) -> Eligible {
         // A record that has failed and could be exhausted is delivered alone, so that its failure
         // is not blamed on the records beside it.
         let isolates_failures = self.config.retry.max_attempts().is_some();
-        let mut busy_keys = HashSet::new();
-        let mut until = Timestamp::MAX;
-        let mut run: Option<Range<u64>> = None;
-        let limit = |run: Range<u64>| run.start..run.end.min(run.start.saturating_add(max));
-        for span in self.spans.iter() {
-            let key_is_free =
-                span.state == State::Done || span.key.is_none_or(|key| busy_keys.insert(key));
+        let (mut run, mut until) = (None::<Range<u64>>, Timestamp::MAX);
+        let is_open = self.spans.iter().all(|span| {
             let is_ready = match span.state {
-                State::Pending => true,
                 State::Retry(due) if due > now => {
                     until = until.min(due);
-                    if self.is_ordered() {
-                        return (run.map(limit), until);
-                    }
-                    false
+                    return run.is_none() && !self.is_ordered();
                 }
-                State::Retry(_) => true,
+                State::Pending | State::Retry(_) => true,
                 _ => false,
             };
             let is_alone = isolates_failures && span.attempts > 0;
             match &mut run {
-                Some(run) if is_ready && key_is_free && !is_alone => run.end = span.offsets.end,
-                Some(_) => return (run.map(limit), until),
-                None if !(is_ready && key_is_free) => {}
+                Some(run) if is_ready && !is_alone => run.end = span.offsets.end,
+                Some(_) => return false,
+                None if !is_ready => {}
                 None if is_alone => {
-                    return (Some(span.offsets.start..span.offsets.start + 1), until);
+                    run = Some(span.offsets.start..span.offsets.start + 1);
+                    return false;
                 }
                 None => run = Some(span.offsets.clone()),
             }
-        }
-        let next = self.spans.next();
-        let new_records = if self.config.order == Order::Key { 0 } else { self.free_capacity() };
-        let run = run.map_or(next, |run| run.start)..next.saturating_add(new_records);
-        (Some(limit(run)).filter(|run| !run.is_empty()), until)
+            true
+        });
+        Eligible { offsets: run.unwrap_or(self.spans.next()..self.spans.next()), is_open, until }
     }
 
     fn deliver(&mut self, offsets: Range<u64>, delivery: InFlight, failed: &mut FailedAttempts) {
-        self.spans.extend_to(offsets.end, State::Pending);
+        self.admit(offsets.end, State::Pending);
         for span in self.spans.isolate(offsets) {
             span.state = State::InFlight(delivery);
             if span.attempts > 0 {
@@ -436,7 +562,7 @@ impl Window {
         let retry = self.config.retry;
         let mut exhausted = Vec::new();
         let mut first = u64::MAX;
-        for span in self.spans.isolate(offsets) {
+        for span in self.spans.isolate(offsets.clone()) {
             let delivery = match span.state {
                 State::InFlight(delivery) if delivery.id == id => delivery,
                 _ => continue,
@@ -479,7 +605,7 @@ impl Window {
             Outcome::Extend(_) => self.extend_common_deadline(now),
             Outcome::Ack | Outcome::Reject => {}
         }
-        self.commit();
+        self.commit(offsets);
         exhausted
     }
 
@@ -516,7 +642,7 @@ impl Window {
         }
         self.spans.isolate(offset..offset + 1).for_each(|span| span.state = State::Done);
         self.counters.dead_lettered += 1;
-        self.commit();
+        self.commit(offset..offset + 1);
         true
     }
 
@@ -570,13 +696,40 @@ impl Window {
         if self.deleted || start.offset <= self.committed() {
             return;
         }
-        let expired = self.spans.discard_waiting(start.expired_end);
-        let skipped = self.spans.discard_waiting(start.offset);
-        self.counters.expired += expired;
-        self.counters.skipped += skipped;
-        if expired + skipped > 0 {
-            self.commit();
+        self.counters.expired += self.discard(0..start.expired_end);
+        match self.config.overflow {
+            // The group has copies of the overwritten records that it needs.
+            Some(Overflow::DropNewest(_)) => self.skip_dropped(),
+            Some(Overflow::DropOldest(_)) => self.counters.dropped += self.discard(0..start.offset),
+            _ => self.counters.skipped += self.discard(0..start.offset),
         }
+    }
+
+    /// Drops a record of a drop-newest group that was overwritten and has no copy.
+    pub(crate) fn drop_record(&mut self, offset: u64) {
+        if !self.deleted {
+            self.counters.dropped += self.discard(offset..offset + 1);
+            self.skip_dropped();
+        }
+    }
+
+    /// Returns the records that a drop-newest group needs if the log ends at `end`, in order.
+    pub(crate) fn needed_records(&self, end: u64) -> Vec<Range<u64>> {
+        let end = end.min(self.final_end.unwrap_or(u64::MAX));
+        let unsettled = self.spans.iter().filter(|span| span.state != State::Done);
+        let queued = self.queue.iter().flat_map(|queue| queue.ranges_until(end));
+        unsettled.map(|span| span.offsets.clone()).chain(queued).collect()
+    }
+
+    /// Returns the first offset that the overflow policy has neither accepted nor dropped. A queue
+    /// of the group's own capacity from here covers every new record that the group could accept.
+    pub(crate) fn accepted_end(&self) -> u64 {
+        self.queue.as_ref().map_or(self.spans.next(), |queue| queue.end())
+    }
+
+    /// Returns `true` if the group will receive no records that are published from now on.
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.final_end.is_some()
     }
 
     /// Restarts delivery at `offset`, which fences every delivery. The unsettled records that this
@@ -593,18 +746,20 @@ impl Window {
         self.counters.replayed +=
             committed.saturating_sub(offset) + self.spans.done_in(offset..u64::MAX);
         self.spans.reset(offset);
+        self.keys = self.keys.as_ref().map(|_| Box::default());
+        self.gap = Gap::default();
         self.wake();
     }
 
-    /// Records that the log ends at `end` permanently.
+    /// Makes the group receive no new records from `end` on.
     pub(crate) fn seal(&mut self, end: u64) {
-        self.final_end.get_or_insert(end);
+        self.final_end = self.final_end.or(Some(end.max(self.accepted_end())));
         self.wake();
     }
 
     /// Ends all delivery and fences every delivery, because the group is deleted.
     pub(crate) fn delete(&mut self, end: u64) {
-        self.seal(end.max(self.spans.next()));
+        self.seal(end);
         self.deleted = true;
         for span in self.spans.iter_mut().filter(|span| span.state != State::Done) {
             span.state = State::Pending;
@@ -618,7 +773,7 @@ impl Window {
     /// Reserves a delivery id for the cursor's fast path, if `member` could be served by it: the
     /// window is empty, and it needs nothing but `committed` to decide what comes next.
     pub(crate) fn reserve_fast_path(&mut self, member: MemberId) -> Option<DeliveryId> {
-        let is_simple = self.is_ordered() && self.config.max_backlog.is_none();
+        let is_simple = self.config.is_plain() && self.gap.count == 0;
         let is_healthy = self.committed() == self.spans.next() && self.final_end.is_none();
         (is_simple && is_healthy && self.may_deliver_to(member)).then(|| self.new_id())
     }
@@ -647,7 +802,10 @@ impl Window {
     pub(crate) fn delivery_state(&self, offset: u64) -> DeliveryState {
         match self.spans.state_of(offset) {
             None if offset < self.committed() => DeliveryState::Acked,
-            None | Some(State::Pending) => DeliveryState::Pending,
+            None if self.queue.as_ref().is_some_and(|queue| queue.has_dropped(offset)) => {
+                DeliveryState::Acked
+            }
+            None | Some(State::Pending | State::Blocked) => DeliveryState::Pending,
             Some(State::InFlight(_)) => DeliveryState::InFlight,
             Some(State::Retry(_)) => DeliveryState::RetryScheduled,
             Some(State::Exhausted(_)) => DeliveryState::DeadLettered,
@@ -655,10 +813,53 @@ impl Window {
         }
     }
 
+    /// Returns `true` if only `member` can let the group commit. If `new_records` is set, returns
+    /// `true` if only it can let the group receive.
+    pub(crate) fn waits_for(&self, member: MemberId, new_records: bool) -> bool {
+        let mut own = self.spans.in_flight().filter(|(_, delivery)| delivery.member == member);
+        own.any(|(span, _)| self.is_ordered() || (!new_records && span.start == self.committed()))
+    }
+
+    /// Returns what the oldest unsettled record is waiting for, assuming that there is one.
+    pub(crate) fn status(&self) -> PartitionStatus {
+        match self.spans.iter().next().map(|span| span.state) {
+            Some(State::InFlight(_) | State::Exhausted(Some(_))) => PartitionStatus::InFlight,
+            _ if self.paused => PartitionStatus::Paused,
+            _ if self.assigned.is_none() || self.deleted => PartitionStatus::NoMember,
+            Some(State::Retry(_)) => PartitionStatus::RetryScheduled,
+            _ => PartitionStatus::Pending,
+        }
+    }
+
+    /// Returns a diagnosis without the member's name, and the id of that member.
+    pub(crate) fn diagnose(&self, end: u64) -> (Diagnosis, Option<MemberId>) {
+        let (oldest, lag) = (self.spans.iter().next(), self.end(end) - self.committed());
+        let (member, retry_at) = match oldest.map(|span| span.state) {
+            Some(State::InFlight(delivery)) => (Some(delivery.member), None),
+            Some(State::Retry(due)) => (None, Some(due)),
+            _ => (None, None),
+        };
+        let diagnosis = Diagnosis {
+            offset: self.committed(),
+            lag,
+            status: if lag == 0 { PartitionStatus::CaughtUp } else { self.status() },
+            member: None,
+            failed_attempts: oldest.map_or(0, |span| span.attempts),
+            retry_at,
+        };
+        (diagnosis, member.or(self.assigned.filter(|_| self.is_ordered())))
+    }
+
+    /// Returns the end of the group's records, given an earlier end of the log.
+    fn end(&self, log_end: u64) -> u64 {
+        self.final_end.unwrap_or(log_end).max(self.accepted_end())
+    }
+
     /// Returns the stats, given an end of the log that was read before the window was locked.
     pub(crate) fn stats(&self, end: u64, now: Timestamp) -> GroupPartitionStats {
         let (committed, next) = (self.committed(), self.spans.next());
-        let end = self.final_end.unwrap_or(end).max(next);
+        let end = self.end(end);
+        let new = self.queue.as_ref().map_or(end - next, |queue| queue.len_until(end));
         let waiting = self.spans.iter().find(|span| span.state.is_waiting());
         let oldest = self.spans.in_flight().map(|(_, delivery)| delivery.since).min();
         GroupPartitionStats {
@@ -667,7 +868,7 @@ impl Window {
             next: waiting.map_or(next, |span| span.offsets.start),
             end,
             lag: end - committed,
-            unacked: end - next + self.spans.unsettled(),
+            unacked: new + self.spans.unsettled(),
             in_flight: self.spans.in_flight().map(|(span, _)| span.end - span.start).sum(),
             oldest_unacked_age: self
                 .config

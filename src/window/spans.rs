@@ -9,6 +9,8 @@ use crate::types::MemberId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Pending,
+    /// Waits for an earlier record of its key.
+    Blocked,
     InFlight(InFlight),
     /// Failed, and due again at this time.
     Retry(Timestamp),
@@ -20,7 +22,7 @@ pub(super) enum State {
 impl State {
     /// Returns `true` if the record is waiting for a delivery.
     pub(super) fn is_waiting(self) -> bool {
-        matches!(self, Self::Pending | Self::Retry(_))
+        matches!(self, Self::Pending | Self::Blocked | Self::Retry(_))
     }
 }
 
@@ -44,8 +46,6 @@ pub(super) struct Span {
     pub(super) offsets: Range<u64>,
     /// The number of attempts that have failed.
     pub(super) attempts: u32,
-    /// The key hash in key order, where each unsettled record has its own span.
-    pub(super) key: Option<u64>,
     pub(super) state: State,
 }
 
@@ -55,8 +55,7 @@ impl Span {
     }
 
     fn can_merge_with(&self, other: &Self) -> bool {
-        let same_details = self.attempts == other.attempts && self.key.or(other.key).is_none();
-        self.state == other.state && (self.state == State::Done || same_details)
+        self.state == other.state && (self.state == State::Done || self.attempts == other.attempts)
     }
 }
 
@@ -128,14 +127,9 @@ impl Spans {
     pub(super) fn extend_to(&mut self, end: u64, state: State) -> u64 {
         let next = self.next();
         if end > next {
-            self.spans.push(Span { offsets: next..end, attempts: 0, key: None, state });
+            self.spans.push(Span { offsets: next..end, attempts: 0, state });
         }
         end.saturating_sub(next)
-    }
-
-    pub(super) fn push_keyed(&mut self, key: u64) {
-        let offsets = self.next()..self.next() + 1;
-        self.spans.push(Span { offsets, attempts: 0, key: Some(key), state: State::Pending });
     }
 
     /// Splits spans at both ends of `offsets`, and returns the spans between them.
@@ -155,18 +149,6 @@ impl Spans {
         span.offsets.end = offset;
         self.spans.insert(index + 1, upper);
         index + 1
-    }
-
-    /// Marks the records below `end` that are waiting, or are not in the window yet, as Done.
-    /// Returns their number.
-    pub(super) fn discard_waiting(&mut self, end: u64) -> u64 {
-        let mut count = self.extend_to(end, State::Done);
-        for span in self.isolate(0..end).filter(|span| span.state.is_waiting()) {
-            count += span.len();
-            span.state = State::Done;
-        }
-        self.normalize();
-        count
     }
 
     /// Merges equal neighbors, and advances `committed` over a first span that is Done.

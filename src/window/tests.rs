@@ -11,10 +11,11 @@ use proptest::{collection, option};
 
 use super::spans::State;
 use super::{
-    Acquired, Available, DeliveryId, Exhausted, Moment, Order, Outcome, SettleErrorKind, Window,
+    Acquired, Available, DeliveryId, Exhausted, Moment, Outcome, SettleErrorKind, Window,
     WindowConfig,
 };
 use crate::time::Timestamp;
+use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
 use crate::types::stats::Counters;
 use crate::types::{LogStart, MemberId};
@@ -45,8 +46,8 @@ impl Available for FakeLog {
         (offset >= self.start.offset).then_some(count)
     }
 
-    fn key_hash(&mut self, offset: u64) -> Option<u64> {
-        self.keys.get(offset as usize).copied().filter(|_| offset >= self.start.offset)
+    fn key_hash(&self, offset: u64) -> Option<u64> {
+        self.keys.get(offset as usize).copied()
     }
 }
 
@@ -74,7 +75,7 @@ impl Fixture {
     #[track_caller]
     fn receive(&mut self, member: MemberId, max: u64, expected: Range<u64>) -> DeliveryId {
         match self.acquire(member, max) {
-            Acquired::Records { id, offsets } if offsets == expected => id,
+            Acquired::Records { id, offsets, .. } if offsets == expected => id,
             other => panic!("expected {expected:?}, got {other:?}"),
         }
     }
@@ -102,14 +103,17 @@ impl Fixture {
         for span in self.window.spans.iter() {
             records.extend(span.offsets.clone().map(|_| (span.state, span.attempts)));
         }
-        records.resize(self.log.keys.len(), (State::Pending, 0));
+        for offset in records.len() as u64..self.log.end() {
+            let is_dropped = self.window.queue.as_ref().is_some_and(|q| q.has_dropped(offset));
+            records.push((if is_dropped { State::Done } else { State::Pending }, 0));
+        }
         records
     }
 }
 
 fn config(order: Order) -> WindowConfig {
     let retry = RetryPolicy::fixed(2, ms(10));
-    WindowConfig { order, max_backlog: None, lease: None, retry, max_in_flight: 100 }
+    WindowConfig { order, overflow: None, lease: None, retry, max_in_flight: 100 }
 }
 
 #[test]
@@ -142,7 +146,7 @@ fn key_order_delivers_other_keys_past_a_busy_key() {
 fn key_order_reports_a_lost_record() {
     let mut fixture = Fixture::new(config(Order::Key), [1, 2]);
     fixture.log.start.offset = 1;
-    assert_eq!(fixture.acquire(A, 10), Acquired::Lost);
+    assert_eq!(fixture.acquire(A, 10), Acquired::Lost(0));
     fixture.window.trim(fixture.log.start);
     fixture.receive(A, 10, 1..2);
 }
@@ -206,8 +210,9 @@ fn lease_ends_when_its_expiry_is_detected() {
 }
 
 #[test]
-fn max_backlog_drops_the_oldest_new_records() {
-    let config = WindowConfig { max_backlog: Some(2), ..config(Order::Partition) };
+fn drop_oldest_drops_the_oldest_new_records() {
+    let config =
+        WindowConfig { overflow: Some(Overflow::DropOldest(2)), ..config(Order::Partition) };
     let mut fixture = Fixture::new(config, 0..5);
     fixture.receive(A, 10, 3..5);
     assert_eq!(fixture.window.counters.dropped, 3);
@@ -261,10 +266,15 @@ fn configs() -> impl Strategy<Value = WindowConfig> {
     ]);
     let order = select(vec![Order::Partition, Order::Shared, Order::Key]);
     let lease = option::of((1..8_u64).prop_map(ms));
-    (order, option::weighted(0.3, 1..8_u64), lease, retry, select(vec![1, 2, 5, 1024])).prop_map(
-        |(order, max_backlog, lease, retry, max_in_flight)| WindowConfig {
+    let overflow = prop_oneof![
+        3 => Just(None),
+        1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropOldest(capacity))),
+        1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropNewest(capacity))),
+    ];
+    (order, overflow, lease, retry, select(vec![1, 2, 5, 1024])).prop_map(
+        |(order, overflow, lease, retry, max_in_flight)| WindowConfig {
             order,
-            max_backlog,
+            overflow,
             lease,
             retry,
             max_in_flight,
@@ -396,6 +406,7 @@ impl Checker {
                 assert!(window.spans.in_flight().all(|(_, d)| d.member != MemberId(member)));
             }
             Operation::SetPaused(paused) => window.set_paused(paused),
+            Operation::Seek { .. } if window.queue.is_some() => {}
             Operation::Seek { to, acknowledge } => {
                 let to =
                     log.start.offset + to.index((log.end() - log.start.offset) as usize + 1) as u64;
@@ -424,7 +435,7 @@ impl Checker {
             self.sleepers.clear();
         }
         match acquired {
-            Acquired::Records { id, offsets } => {
+            Acquired::Records { id, offsets, .. } => {
                 assert!(self.deliveries.iter().all(|(old, _)| *old != id), "an id is reused");
                 assert!((1..=max).contains(&(offsets.end - offsets.start)));
                 assert!(!window.paused && offsets.start >= log.start.offset);
@@ -434,16 +445,18 @@ impl Checker {
                 for offset in offsets.clone() {
                     let (state, attempts) = records[offset as usize];
                     let is_due = matches!(state, State::Retry(due) if due <= moment.now);
-                    assert!(state == State::Pending || is_due, "delivered from {state:?}");
+                    // The acquire may have dropped the record that blocked this one.
+                    let is_new = matches!(state, State::Pending | State::Blocked);
+                    assert!(is_new || is_due, "delivered from {state:?}");
                     let reported = failed.iter().find(|(offsets, _)| offsets.contains(&offset));
                     assert_eq!(reported.map_or(0, |(_, attempts)| *attempts), attempts);
                     if attempts > 0 && self.config.retry.max_attempts().is_some() {
                         assert_eq!(offsets, offset..offset + 1, "a failed record is not alone");
                     }
-                    if let Some(max_backlog) = self.config.max_backlog {
+                    if let Some(Overflow::DropOldest(capacity)) = self.config.overflow {
                         assert!(
                             offset < before.window.spans.next()
-                                || offset + max_backlog >= log.end()
+                                || offset + capacity as u64 >= log.end()
                         );
                     }
                 }
@@ -460,9 +473,13 @@ impl Checker {
                 assert!(awaiting.is_none_or(|offset| offset == log.end()), "the member would spin");
                 self.sleepers.push((member, awaiting, until));
             }
-            Acquired::Lost => {
+            Acquired::NeedsKeys => panic!("the fake log supplies every key"),
+            Acquired::Lost(offset) => {
                 let unacked = window.stats(log.end(), moment.now).unacked;
                 window.trim(log.start);
+                if window.queue.is_some() {
+                    window.drop_record(offset);
+                }
                 assert!(window.stats(log.end(), moment.now).unacked < unacked);
             }
             Acquired::Closed => {
@@ -507,6 +524,7 @@ impl Checker {
                     let is_released = releases_later && offset > chosen[0];
                     assert_eq!(new, if is_released { (State::Pending, old.1) } else { old });
                 }
+                (_, State::Blocked, State::Pending) => {}
                 _ if !chosen.contains(&offset) => assert_eq!(new.0, old.0),
                 (Outcome::Ack, ..) => assert_eq!(new.0, State::Done),
                 (Outcome::Release, ..) => assert_eq!(new, (State::Pending, old.1)),
@@ -540,7 +558,8 @@ impl Checker {
             stats.counters;
         let settled = acked + dead_lettered + skipped + expired + dropped;
         assert_eq!(log.end() + replayed, settled + stats.unacked, "{stats:?}");
-        assert_eq!(stats.unacked, unsettled + log.end() - next);
+        let records = self.fixture.records();
+        assert_eq!(stats.unacked, records.iter().filter(|r| r.0 != State::Done).count() as u64);
         assert!(stats.committed <= stats.next && stats.next <= stats.end);
     }
 
@@ -550,6 +569,7 @@ impl Checker {
         for ((state, _), key) in self.fixture.records().into_iter().zip(&self.fixture.log.keys) {
             let is_oldest_of_key = state != State::Done && keys.insert(key);
             has_waiting |= state.is_waiting();
+            assert!(!(state == State::Blocked && is_oldest_of_key), "a free key is blocked");
             let State::InFlight(delivery) = state else { continue };
             holders.insert((delivery.member.0, delivery.deadline));
             match self.config.order {
@@ -567,7 +587,13 @@ impl Checker {
         assert!(window.committed() >= before.window.committed());
         assert!(window.spans.next() >= before.window.spans.next());
         let may_expire = matches!(operation, Acquire { .. } | Expire);
-        let overflow_end = self.config.max_backlog.map_or(0, |max| log.end().saturating_sub(max));
+        let droppable = match self.config.overflow {
+            Some(Overflow::DropOldest(n)) => {
+                before.window.spans.next()..log.end().saturating_sub(n as u64)
+            }
+            Some(Overflow::DropNewest(_)) => before.window.accepted_end()..log.end(),
+            _ => 0..0,
+        };
         for (offset, (old, new)) in
             (0..).zip(before.records().into_iter().zip(self.fixture.records()))
         {
@@ -581,7 +607,7 @@ impl Checker {
                     Trim | Acquire { .. } => {
                         let is_lost =
                             offset < log.start.offset && (old.0.is_waiting() || is_overdue);
-                        is_lost || (before.window.spans.next()..overflow_end).contains(&offset)
+                        is_lost || droppable.contains(&offset)
                     }
                     _ => false,
                 },

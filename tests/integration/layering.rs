@@ -26,7 +26,7 @@ const LAYERS: [(&str, &[&str]); 15] = [
 ];
 
 /// The items of `window` that `broker` may name.
-const WINDOW_CONFIG: [&str; 2] = ["Order", "WindowConfig"];
+const WINDOW_CONFIG: [&str; 1] = ["WindowConfig"];
 
 struct Source {
     /// The path of the module, which is empty for the crate root.

@@ -30,8 +30,8 @@ fn full_partition_waits_for_the_shorter_of_both_timeouts() -> TestResult {
         let error = topic.publish_timeout(2, timeout).unwrap_err();
         assert_eq!(Duration::from_nanos(simulator.now().as_nanos()), expected);
         let after = if expected.is_zero() { String::new() } else { format!(" after {expected:?}") };
-        let reason = "group `slow` has not acknowledged the oldest record";
-        assert_eq!(error.to_string(), format!("orders/0 is full (capacity 2){after}: {reason}"));
+        let reason = "because of group `slow`: no member reads the partition";
+        assert_eq!(error.to_string(), format!("orders/0 is full (capacity 2){after} {reason}"));
         assert!(matches!(error, PublishError::Full { value: 2, .. }));
         let log = &topic.stats().partitions[0];
         assert_eq!((log.end, log.rejected, log.dropped, log.peak_backlog), (2, 1, 0, 2));

@@ -1,0 +1,137 @@
+//! The copies that keep a drop-newest group's records alive after the ring has moved past them.
+//!
+//! Such a group keeps its oldest records and never makes publishers wait. It reads the ring like
+//! any other group, and has a gating sequence that publishers can advance themselves.
+//!
+//! # Protocol
+//!
+//! 1. A publisher that reaches the limit of that sequence asks the cursor which records the group
+//!    still needs, and clones those that have no copy yet.
+//! 2. It adds the copies by compare-and-swap, unless another publisher was faster, and then
+//!    advances the sequence. No publisher waits for another one or for the window's lock.
+//! 3. A member that finds a record overwritten looks for its copy.
+//!
+//! A group that keeps up advances the sequence as it commits, so nothing is cloned for it.
+//!
+//! # Invariants
+//!
+//! 1. The sequence is at most the committed offset or the end of the copies, whichever is higher.
+//!    Every needed record is therefore in the ring or has a copy. The exceptions, such as a `clone`
+//!    that panics, are counted as dropped.
+//! 2. The copies are sorted and do not overlap.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use crate::cursor::Cursor;
+use crate::ring::{CopiedRecords, GatingRole, GatingSequence, Reader, Ring, SaveRecords};
+use crate::sync::ArcCell;
+
+/// Clones the records that a reader has borrowed.
+pub(crate) type CopyRecords = fn(&Reader) -> Option<CopiedRecords>;
+
+#[cfg(ringlog_loom)]
+use loom::thread_local;
+
+thread_local! {
+    /// Whether this thread is cloning records.
+    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
+    static IS_COPYING: Cell<bool> = Cell::new(false);
+}
+
+pub(super) struct Copies {
+    pub(super) sequence: Arc<GatingSequence>,
+    cursor: Arc<Cursor>,
+    ring: Arc<Ring>,
+    copy: CopyRecords,
+    saved: ArcCell<Saved>,
+}
+
+#[derive(Clone, Default)]
+struct Saved {
+    /// The needed records below this offset have copies.
+    end: u64,
+    copies: Vec<Arc<CopiedRecords>>,
+}
+
+impl Copies {
+    pub(super) fn new(cursor: Arc<Cursor>, ring: Arc<Ring>, copy: CopyRecords) -> Arc<Self> {
+        Arc::new_cyclic(|this: &Weak<Self>| {
+            let (committed, role) = (cursor.sequence(), GatingRole::Copies(this.clone()));
+            let (offset, group) = (committed.offset(), committed.group.clone());
+            let sequence = GatingSequence::new(role, group, offset, ring.capacity());
+            Self { sequence, cursor, ring, copy, saved: ArcCell::default() }
+        })
+    }
+
+    /// Returns the copy of a record that is no longer in the ring.
+    pub(super) fn find(&self, offset: u64) -> Option<Arc<CopiedRecords>> {
+        // The sequence was advanced before the record was overwritten, so this makes the copy
+        // visible.
+        self.sequence.synchronize();
+        self.saved.read(|Saved { copies, .. }| {
+            let index = copies.partition_point(|copy| copy.offsets().end <= offset);
+            copies.get(index).filter(|copy| copy.contains(offset)).cloned()
+        })
+    }
+
+    /// Advances the sequence after a commit, and drops the copies once all of them are committed.
+    pub(super) fn after_commit(&self) {
+        let committed = self.cursor.sequence().offset();
+        self.sequence.advance_to(committed);
+        let is_obsolete =
+            |saved: &Saved| saved.copies.last().is_some_and(|last| last.offsets().end <= committed);
+        if self.saved.read(is_obsolete) {
+            self.saved.update(|saved| match is_obsolete(saved) {
+                true => (Saved { end: saved.end, copies: Vec::new() }, ()),
+                false => (saved.clone(), ()),
+            });
+        }
+    }
+
+    /// Clones the needed records among `offsets`. It stops early at one that is not published yet.
+    fn copy(&self, needed: &[Range<u64>], offsets: Range<u64>) -> Saved {
+        let (mut reader, mut copies) = (Reader::new(self.ring.clone()), Vec::new());
+        for range in needed {
+            let (mut next, end) = (range.start.max(offsets.start), range.end.min(offsets.end));
+            while next < end {
+                match reader.fetch(next, end - next) {
+                    Some(0) => return Saved { end: next, copies },
+                    Some(count) => {
+                        copies.extend((self.copy)(&reader).map(Arc::new));
+                        next += count;
+                    }
+                    // The record has expired, or another publisher has already copied it.
+                    None => next += 1,
+                }
+            }
+        }
+        Saved { end: offsets.end, copies }
+    }
+}
+
+impl SaveRecords for Copies {
+    fn save_records(&self, end: u64) -> bool {
+        let previous_end = self.saved.read(|saved| saved.end);
+        let needed = self.cursor.needed_records(end);
+        // If a `clone` publishes, copying again for that publish would recurse without end.
+        let is_nested = IS_COPYING.with(|is_copying| is_copying.replace(true));
+        let new = self.copy(if is_nested { &[] } else { &needed }, previous_end..end);
+        IS_COPYING.with(|is_copying| is_copying.set(is_nested));
+
+        let is_needed = |copy: &&Arc<CopiedRecords>| {
+            let index = needed.partition_point(|range| range.end <= copy.offsets().start);
+            needed.get(index).is_some_and(|range| range.start < copy.offsets().end)
+        };
+        let saved_end = self.saved.update(|old| {
+            if old.end != previous_end || new.end <= previous_end {
+                return (old.clone(), old.end);
+            }
+            let copies = old.copies.iter().filter(is_needed).chain(&new.copies).cloned().collect();
+            (Saved { end: new.end, copies }, new.end)
+        });
+        self.sequence.advance_to(saved_end);
+        saved_end + self.ring.capacity() > end
+    }
+}

@@ -1,0 +1,44 @@
+//! Copies of records that outlive their slots in the ring.
+
+use std::ops::Range;
+
+use super::page::{Page, SlotLayout};
+use super::reader::Records;
+use crate::sync::unwind;
+
+/// Consecutive records, cloned into a page of their own so that a [`Reader`](super::Reader) can
+/// borrow them as it does any others. The page never changes.
+pub(crate) struct CopiedRecords {
+    pub(super) page: Page,
+    offsets: Range<u64>,
+}
+
+impl CopiedRecords {
+    /// Clones the records, and leaves out any whose `clone` panics.
+    pub(crate) fn new<T: Clone + Send + Sync + 'static>(records: Records<'_, T>) -> Self {
+        let offsets = records.offsets();
+        let len = ((offsets.end - offsets.start) as usize).next_power_of_two();
+        let has_timestamps = records.get(offsets.start).is_some_and(|(_, time)| time.is_some());
+        let page = Page::new(SlotLayout::of::<T>(), len, has_timestamps);
+        for offset in offsets.clone() {
+            let Some((value, timestamp)) = records.get(offset) else { break };
+            page.set_timestamps(offset, 1, timestamp);
+            // SAFETY: The page stores `T` and is not shared yet. It has at least as many slots as
+            // there are offsets, so each slot is written once.
+            unwind::contain(|| unsafe {
+                let slot = page.slots::<T>(offset);
+                slot.replace(value.clone());
+                slot.publish(offset);
+            });
+        }
+        Self { page, offsets }
+    }
+
+    pub(crate) fn offsets(&self) -> &Range<u64> {
+        &self.offsets
+    }
+
+    pub(crate) fn contains(&self, offset: u64) -> bool {
+        self.page.count_readable(offset, 1) > 0
+    }
+}
