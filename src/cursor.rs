@@ -163,6 +163,10 @@ impl Available for Source<'_> {
         self.reader.fetch_or_copy(offset, max)
     }
 
+    fn truncate(&mut self, end: u64) {
+        self.reader.truncate(end);
+    }
+
     fn key_hash(&self, offset: u64) -> Option<u64> {
         let (first, hashes) = self.keys?;
         hashes.get(usize::try_from(offset.checked_sub(*first)?).ok()?).copied()

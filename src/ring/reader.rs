@@ -78,6 +78,11 @@ impl Reader {
         })
     }
 
+    /// Stops borrowing the records from `end` on.
+    pub(crate) fn truncate(&mut self, end: u64) {
+        self.borrowed.end = end.min(self.borrowed.end).max(self.borrowed.start);
+    }
+
     /// Replaces the reader's copies, which may run the destructors of the old ones.
     ///
     /// # Panics

@@ -92,6 +92,10 @@ pub(crate) trait Available {
     /// or `None` if the record at `offset` no longer exists.
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64>;
 
+    /// Keeps only the fetched records below `end`. Fetching them again could fail, because a
+    /// publisher may have overwritten them in the meantime.
+    fn truncate(&mut self, end: u64);
+
     /// Returns the key hash of a record, if the caller has computed it. Only key order calls this.
     fn key_hash(&self, offset: u64) -> Option<u64>;
 }
@@ -343,9 +347,7 @@ impl Window {
             Some(_) if max == 0 => Acquired::Ready,
             Some(count) => {
                 let end = self.admit_free_keys(available, first + count);
-                if end < first + count {
-                    available.fetch(first, end - first);
-                }
+                available.truncate(end);
                 let gap = if first >= self.gap.end { mem::take(&mut self.gap.count) } else { 0 };
                 let id = self.new_id();
                 let deadline = self.deadline(moment.now);

@@ -34,6 +34,10 @@ fn ms(millis: u64) -> Duration {
 struct FakeLog {
     keys: Vec<u64>,
     start: LogStart,
+    /// The records that the member can read.
+    borrowed: Range<u64>,
+    /// Whether a publisher overwrites all records right after the next fetch.
+    overwrite_after_fetch: bool,
 }
 
 impl Available for FakeLog {
@@ -43,7 +47,16 @@ impl Available for FakeLog {
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
         let count = max.min(self.end() - offset).min(PAGE_LEN - offset % PAGE_LEN);
-        (offset >= self.start.offset).then_some(count)
+        let count = (offset >= self.start.offset).then_some(count);
+        self.borrowed = offset..offset + count.unwrap_or(0);
+        if self.overwrite_after_fetch {
+            self.start.offset = self.end();
+        }
+        count
+    }
+
+    fn truncate(&mut self, end: u64) {
+        self.borrowed.end = end;
     }
 
     fn key_hash(&self, offset: u64) -> Option<u64> {
@@ -149,6 +162,14 @@ fn key_order_reports_a_lost_record() {
     assert_eq!(fixture.acquire(A, 10), Acquired::Lost(0));
     fixture.window.trim(fixture.log.start);
     fixture.receive(A, 10, 1..2);
+}
+
+#[test]
+fn key_order_keeps_a_shortened_batch_readable_when_it_is_overwritten() {
+    let mut fixture = Fixture::new(config(Order::Key), [1, 2, 1]);
+    fixture.log.overwrite_after_fetch = true;
+    fixture.receive(A, 10, 0..2);
+    assert_eq!(fixture.log.borrowed, 0..2);
 }
 
 #[test]
