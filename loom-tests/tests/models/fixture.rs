@@ -205,6 +205,11 @@ impl Fixture {
         self.tasks.lock().unwrap().try_recv().unwrap()
     }
 
+    /// Makes the broker fail to spawn any further task, including its timer.
+    pub(crate) fn refuse_tasks(&self) {
+        *self.tasks.lock().unwrap() = mpsc::channel().1;
+    }
+
     /// Returns how many times a thread has decided to sleep.
     pub(crate) fn sleeps(&self) -> usize {
         *self.clock.sleeps.lock().unwrap()

@@ -15,6 +15,7 @@ mod close;
 mod fixture;
 mod harness;
 mod page_reuse;
+mod pool;
 mod publish;
 mod reclaim;
 mod settle;
