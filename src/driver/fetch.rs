@@ -163,6 +163,7 @@ impl Fetcher {
         self.is_final = assignment.is_final;
         self.partitions
             .retain(|reader| assignment.partitions.binary_search(&reader.partition).is_ok());
+        self.partitions.reserve_exact(assignment.partitions.len() - self.partitions.len());
         for (index, partition) in assignment.partitions.into_iter().enumerate() {
             if self.partitions.get(index).is_none_or(|reader| reader.partition != partition) {
                 let reader = PartitionReader::new(self, partition);

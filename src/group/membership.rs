@@ -194,8 +194,9 @@ impl Membership {
         runtime: Arc<Runtime>,
     ) -> Arc<Self> {
         let owners = vec![None; cursors.len()].into();
-        let state =
-            State { members: Vec::new(), owners, next_id: 0, closed: false, deleted: false };
+        // Most groups have one member, and a vector would start with space for four.
+        let members = Vec::with_capacity(1);
+        let state = State { members, owners, next_id: 0, closed: false, deleted: false };
         let state = Mutex::new(state);
         let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
         Arc::new(Self { group, cursors, assignor, runtime, jitter_seed, state })

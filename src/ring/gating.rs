@@ -20,14 +20,16 @@ use std::sync::{Arc, Weak};
 
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use crate::sync::{CachePadded, EpochCell, Slab, preemption_point};
+use crate::sync::{EpochCell, Slab, preemption_point};
 use crate::types::stats::PartitionStatus;
 
 /// An offset that limits producers, stored with two flag bits for its owner's use.
 ///
 /// Every write must be a read-modify-write; see [`GatingSequence::synchronize`].
+// The alignment gives the sequence a cache line of its own.
+#[repr(align(64))]
 pub(crate) struct GatingSequence {
-    pub(crate) word: CachePadded<AtomicU64>,
+    pub(crate) word: AtomicU64,
     pub(crate) role: GatingRole,
     pub(crate) group: Arc<str>,
     /// How far producers may get ahead of the offset, or [`UNLIMITED`](super::UNLIMITED).
@@ -59,7 +61,7 @@ impl GatingSequence {
     pub(crate) const FLAG_BITS: u32 = 2;
 
     pub(crate) fn new(role: GatingRole, group: Arc<str>, offset: u64, capacity: u64) -> Arc<Self> {
-        let word = CachePadded::new(AtomicU64::new(offset << Self::FLAG_BITS));
+        let word = AtomicU64::new(offset << Self::FLAG_BITS);
         let status = AtomicU8::new(PartitionStatus::NoMember as u8);
         Arc::new(Self { word, role, group, capacity, status })
     }

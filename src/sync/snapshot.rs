@@ -11,26 +11,36 @@ mod imp {
     use std::sync::Arc;
     use std::sync::atomic::Ordering;
 
-    use arc_swap::ArcSwap;
+    use arc_swap::ArcSwapOption;
     use crossbeam_epoch::{self as epoch, Atomic, Owned};
 
-    /// A cell whose old value is dropped as soon as its last reader finishes.
+    /// A cell whose old value is dropped as soon as its last reader finishes. It allocates nothing
+    /// for its initial value.
     #[derive(Default)]
-    pub(crate) struct ArcCell<T>(ArcSwap<T>);
+    pub(crate) struct ArcCell<T>(ArcSwapOption<T>);
 
-    impl<T> ArcCell<T> {
+    impl<T: Default> ArcCell<T> {
         pub(crate) fn read<R>(&self, f: impl FnOnce(&T) -> R) -> R {
-            f(&self.0.load())
+            with_value(&self.0.load(), f)
         }
 
         pub(crate) fn update<R>(&self, mut f: impl FnMut(&T) -> (T, R)) -> R {
+            let address = |value: &Option<Arc<T>>| value.as_ref().map(Arc::as_ptr);
             loop {
                 let current = self.0.load();
-                let (new, result) = f(&current);
-                if Arc::ptr_eq(&self.0.compare_and_swap(&current, Arc::new(new)), &current) {
+                let (new, result) = with_value(&current, &mut f);
+                let previous = self.0.compare_and_swap(&current, Some(Arc::new(new)));
+                if address(&previous) == address(&current) {
                     return result;
                 }
             }
+        }
+    }
+
+    fn with_value<T: Default, R>(value: &Option<Arc<T>>, f: impl FnOnce(&T) -> R) -> R {
+        match value {
+            Some(value) => f(value),
+            None => f(&T::default()),
         }
     }
 

@@ -127,6 +127,10 @@ impl Spans {
     pub(super) fn extend_to(&mut self, end: u64, state: State) -> u64 {
         let next = self.next();
         if end > next {
+            // A healthy window has one span, and a vector would start with space for four.
+            if self.spans.capacity() == 0 {
+                self.spans.reserve_exact(1);
+            }
             self.spans.push(Span { offsets: next..end, attempts: 0, state });
         }
         end.saturating_sub(next)
