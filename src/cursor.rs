@@ -175,7 +175,12 @@ impl Available for Source<'_> {
 
 impl Cursor {
     /// Creates a cursor that lets publishers get `capacity` records ahead of its committed offset.
-    pub(crate) fn new(group: &Arc<str>, config: WindowConfig, start: u64, capacity: u64) -> Self {
+    pub(crate) fn new(
+        group: &Arc<str>,
+        config: Arc<WindowConfig>,
+        start: u64,
+        capacity: u64,
+    ) -> Self {
         let sequence = |role, capacity| GatingSequence::new(role, group.clone(), start, capacity);
         let queue = match config.overflow {
             Some(Overflow::Block(n)) => QueueLimit::Block(sequence(GatingRole::Queue, n as u64)),

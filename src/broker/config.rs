@@ -414,7 +414,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         let dead_letters = DeadLetterConfig { capacity: 1024, copy_payload, hook: None };
         let settings = GroupSettings {
             start,
-            window,
+            window: Arc::new(window),
             assignor: Assignor::default(),
             dead_letters,
             store: None,
@@ -434,13 +434,13 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Sets how the members share the records. The default is [`Order::Partition`].
     pub fn order(mut self, order: Order) -> Self {
-        self.settings.window.order = order;
+        Arc::make_mut(&mut self.settings.window).order = order;
         self
     }
 
     /// Gives the group a capacity and an overflow policy of its own. By default the topic's apply.
     pub fn overflow(mut self, overflow: Overflow) -> Self {
-        self.settings.window.overflow = Some(overflow);
+        Arc::make_mut(&mut self.settings.window).overflow = Some(overflow);
         self
     }
 
@@ -456,7 +456,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// A record that waits for a retry holds its slot, by default for up to 1.5 seconds. If the
     /// partition can fill in that time, give publishers a longer [wait](TopicConfig::block).
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
-        self.settings.window.retry = retry;
+        Arc::make_mut(&mut self.settings.window).retry = retry;
         self
     }
 
@@ -474,14 +474,14 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// receipt that is never settled.
     #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
     pub fn lease(mut self, lease: Duration) -> Self {
-        self.settings.window.lease = Some(lease);
+        Arc::make_mut(&mut self.settings.window).lease = Some(lease);
         self
     }
 
     /// Sets how many records of a partition may be in flight, waiting for a retry, or waiting for
     /// their key. The default is 1,024, and the minimum is 1.
     pub fn max_in_flight(mut self, max_in_flight: usize) -> Self {
-        self.settings.window.max_in_flight = max_in_flight as u64;
+        Arc::make_mut(&mut self.settings.window).max_in_flight = max_in_flight as u64;
         self
     }
 

@@ -12,7 +12,7 @@ use crate::types::stats::{PartitionStats, TopicStats};
 
 pub(super) struct TopicState {
     pub(super) context: Arc<Context>,
-    pub(super) topic: TopicLogs,
+    pub(super) topic: Arc<TopicLogs>,
     pub(super) single_producer: bool,
     groups: Mutex<Groups>,
 }
@@ -25,7 +25,7 @@ struct Groups {
 
 impl TopicState {
     pub(super) fn new(context: Arc<Context>, topic: TopicLogs, single_producer: bool) -> Self {
-        Self { context, topic, single_producer, groups: Mutex::default() }
+        Self { context, topic: topic.into(), single_producer, groups: Mutex::default() }
     }
 
     pub(super) fn find_group(&self, name: &str) -> Option<Arc<Group>> {

@@ -21,8 +21,21 @@ pub(crate) struct DeadLetterConfig {
     pub(crate) hook: Option<Arc<Hook>>,
 }
 
+impl DeadLetterConfig {
+    /// Builds a dead letter and passes it to the hook. Both run user code, so hold no lock.
+    pub(super) fn build(&self, reader: &Reader, details: Details) -> AnyDeadLetter {
+        let copy = || (self.copy_payload)(reader, details.position.offset);
+        let payload = unwind::contain(copy).flatten().map(Into::into);
+        let dead_letter = AnyDeadLetter { payload, details };
+        if let Some(hook) = &self.hook {
+            hook(dead_letter.clone());
+        }
+        dead_letter
+    }
+}
+
 pub(crate) struct DeadLetterQueue {
-    config: DeadLetterConfig,
+    capacity: usize,
     state: Mutex<State>,
 }
 
@@ -33,19 +46,8 @@ struct State {
 }
 
 impl DeadLetterQueue {
-    pub(super) fn new(config: DeadLetterConfig) -> Self {
-        Self { config, state: Mutex::default() }
-    }
-
-    /// Builds a dead letter and passes it to the hook. Both run user code, so hold no lock.
-    pub(super) fn build(&self, reader: &Reader, details: Details) -> AnyDeadLetter {
-        let copy = || (self.config.copy_payload)(reader, details.position.offset);
-        let payload = unwind::contain(copy).flatten().map(Into::into);
-        let dead_letter = AnyDeadLetter { payload, details };
-        if let Some(hook) = &self.config.hook {
-            hook(dead_letter.clone());
-        }
-        dead_letter
+    pub(super) fn new(capacity: usize) -> Self {
+        Self { capacity, state: Mutex::default() }
     }
 
     /// Appends a dead letter, and returns the oldest one if the queue was full. The caller must
@@ -54,7 +56,7 @@ impl DeadLetterQueue {
     pub(crate) fn push(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
         state.queue.push_back(dead_letter);
-        let is_over = state.queue.len() > self.config.capacity;
+        let is_over = state.queue.len() > self.capacity;
         state.evicted += u64::from(is_over);
         is_over.then(|| state.queue.pop_front()).flatten()
     }

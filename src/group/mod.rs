@@ -48,7 +48,7 @@ pub(crate) trait GroupList: Send + Sync {
 #[derive(Clone)]
 pub(crate) struct GroupSettings {
     pub(crate) start: StartAt,
-    pub(crate) window: WindowConfig,
+    pub(crate) window: Arc<WindowConfig>,
     pub(crate) assignor: Assignor,
     pub(crate) dead_letters: DeadLetterConfig,
     pub(crate) store: Option<Arc<dyn OffsetStore>>,
@@ -96,7 +96,7 @@ impl GroupPartition {
         let resolve = |start, end| resolve_target(target, log, start, end);
         log.with_retained((name, settings.target_capacity(log)), resolve, |offset, _| {
             let capacity = settings.gating_capacity(log);
-            let cursor = Arc::new(Cursor::new(name, settings.window, offset, capacity));
+            let cursor = Arc::new(Cursor::new(name, settings.window.clone(), offset, capacity));
             let copy = settings.copy_records.filter(|_| settings.drops_newest());
             let copies = copy.map(|copy| Copies::new(cursor.clone(), log.ring().clone(), copy));
             let second = cursor.queue_sequence().or(copies.as_ref().map(|copies| &copies.sequence));
@@ -107,7 +107,6 @@ impl GroupPartition {
 }
 
 /// The name and the logs of a topic.
-#[derive(Clone)]
 pub(crate) struct TopicLogs {
     pub(crate) name: Arc<str>,
     pub(crate) log_id: u64,
@@ -124,7 +123,7 @@ pub(crate) enum Action {
 
 pub(crate) struct Group {
     pub(crate) name: Arc<str>,
-    pub(crate) topic: TopicLogs,
+    pub(crate) topic: Arc<TopicLogs>,
     pub(crate) settings: GroupSettings,
     pub(crate) membership: Arc<Membership>,
     pub(crate) dead_letters: DeadLetterQueue,
@@ -139,7 +138,7 @@ impl Group {
     /// Creates a group, which applies backpressure until it is deleted.
     pub(crate) fn new(
         name: Arc<str>,
-        topic: TopicLogs,
+        topic: Arc<TopicLogs>,
         settings: GroupSettings,
         runtime: Arc<Runtime>,
         list: Weak<dyn GroupList>,
@@ -158,7 +157,7 @@ impl Group {
         let assignor = settings.window.is_ordered().then_some(settings.assignor);
         Ok(Self {
             membership: Membership::new(name.clone(), cursors, assignor, runtime),
-            dead_letters: DeadLetterQueue::new(settings.dead_letters.clone()),
+            dead_letters: DeadLetterQueue::new(settings.dead_letters.capacity),
             deleted: CancellationToken::new(),
             paused: AtomicBool::new(false),
             name,
@@ -315,7 +314,7 @@ impl Group {
                 error: error.clone().into(),
                 failed_at: self.runtime().clock.now(),
             };
-            let dead_letter = self.dead_letters.build(reader, details);
+            let dead_letter = self.settings.dead_letters.build(reader, details);
             // The dead letter is stored in the critical section that commits the record, so a
             // thread that sees the commit also finds the dead letter.
             let discarded = self.update(partition, |window| match window.dead_letter(record) {

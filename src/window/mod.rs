@@ -38,6 +38,7 @@ mod tests;
 
 use std::mem;
 use std::ops::{Range, RangeInclusive};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::time::Timestamp;
@@ -207,7 +208,7 @@ struct Eligible {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
-    config: WindowConfig,
+    config: Arc<WindowConfig>,
     /// The offset at which the group was created.
     start: u64,
     spans: Spans,
@@ -231,13 +232,12 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    pub(crate) fn new(config: WindowConfig, start: u64) -> Self {
+    pub(crate) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
         let queue = match config.overflow {
             Some(Overflow::DropNewest(capacity)) => Some(Queue::new(capacity as u64, start).into()),
             _ => None,
         };
         Self {
-            config,
             start,
             spans: Spans::new(start),
             keys: (config.order == Order::Key).then(Box::default),
@@ -251,6 +251,7 @@ impl Window {
             awaiting_ack: false,
             counters: Counters::default(),
             notifications: Notifications::default(),
+            config,
         }
     }
 

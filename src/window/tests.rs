@@ -74,7 +74,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(config: WindowConfig, keys: impl IntoIterator<Item = u64>) -> Self {
-        let mut window = Window::new(config, 0);
+        let mut window = Window::new(config.into(), 0);
         window.assign(Some(A));
         let log = FakeLog { keys: keys.into_iter().collect(), ..FakeLog::default() };
         Self { window, log, moment: Moment { now: Timestamp::ZERO, jitter: u64::MAX / 3 } }
