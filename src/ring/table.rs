@@ -39,6 +39,8 @@ pub(super) struct PageTable {
     entries: Box<[AtomicPtr<Page>]>,
     /// The base-2 logarithm of the number of slots on a page.
     shift: u32,
+    /// The bits of an offset that identify its page.
+    base_mask: u64,
     layout: SlotLayout,
     timestamps: bool,
     /// A single producer publishes every slot of a page before it replaces that page.
@@ -68,6 +70,7 @@ impl PageTable {
         let table = Self {
             entries,
             shift,
+            base_mask: u64::MAX << shift,
             layout,
             timestamps,
             single_producer,
@@ -94,7 +97,7 @@ impl PageTable {
 
     #[inline(always)]
     pub(super) fn base_of(&self, offset: u64) -> u64 {
-        offset >> self.shift << self.shift
+        offset & self.base_mask
     }
 
     #[inline(always)]
