@@ -34,24 +34,31 @@ fn drain_returns_at_the_last_commit_or_at_its_timeout() -> TestResult {
 
 // A-T17, X17
 #[test]
-fn close_delivers_accepted_records_and_refuses_new_work() -> TestResult {
-    let simulator = Simulator::new(0);
-    let broker = simulator.broker();
-    let topic = broker.create_topic("t", handbook::topic().partitions(2))?;
-    let (group, recorder) = (topic.group("g", handbook::group())?, RecordingHandler::new());
-    group.subscribe_with("m", |_| recorder.handler())?;
-    topic.publish_batch(&mut (0..100).collect())?;
-    assert_eq!(broker.state(), BrokerState::Running);
+fn close_delivers_accepted_records_and_refuses_new_work() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let broker = simulator.broker();
+        let topic = broker
+            .create_topic("t", handbook::topic::<u64>().key_with(|value| *value).partitions(2))?;
+        let (group, recorder) =
+            (topic.group("g", handbook::group().order(order))?, RecordingHandler::new());
+        group.subscribe_with("m", |_| recorder.handler())?;
+        topic.publish_batch(&mut (0..100).collect())?;
+        assert_eq!(broker.state(), BrokerState::Running);
 
-    assert!(broker.close().is_drained());
-    assert_eq!((recorder.len(), broker.state()), (100, BrokerState::Stopped));
-    assert!(group.stats().members.is_empty());
-    assert_eq!(topic.publish(7), Err(PublishError::Closed { value: 7 }));
-    assert!(matches!(broker.create_topic("u", TopicConfig::<u8>::new()), Err(Error::Closed)));
-    assert!(matches!(topic.group("h", handbook::group()), Err(Error::Closed)));
-    assert!(matches!(group.subscribe("n", |_| Ok(())), Err(Error::Closed)));
-    assert!(matches!(broker.topic::<i32>("unknown"), Err(Error::TopicNotFound(_))));
-    Ok(())
+        assert!(broker.close().is_drained());
+        assert_eq!((recorder.len(), broker.state()), (100, BrokerState::Stopped));
+        assert!(group.stats().members.is_empty());
+        assert_eq!(topic.publish(7), Err(PublishError::Closed { value: 7 }));
+        assert!(matches!(
+            broker.create_topic("u", TopicConfig::<u8>::new().key_with(|value| *value)),
+            Err(Error::Closed)
+        ));
+        assert!(matches!(topic.group("h", handbook::group().order(order)), Err(Error::Closed)));
+        assert!(matches!(group.subscribe("n", |_| Ok(())), Err(Error::Closed)));
+        assert!(matches!(broker.topic::<i32>("unknown"), Err(Error::TopicNotFound(_))));
+        Ok(())
+    });
 }
 
 // X28
@@ -76,27 +83,35 @@ fn close_stops_after_two_seconds_and_reports_each_group() -> TestResult {
 
 // X28
 #[test]
-fn close_without_a_limit_waits_for_a_long_backoff() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(3600)));
-    topic.group("g", config)?.subscribe("m", FlakyHandler::new(1).handler())?;
-    topic.publish(0)?;
-    assert!(simulator.broker().close_timeout(Duration::MAX).is_drained());
-    Ok(())
+fn close_without_a_limit_waits_for_a_long_backoff() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let config = GroupConfig::earliest().order(order).retry(RetryPolicy::fixed(2, secs(3600)));
+        topic.group("g", config)?.subscribe("m", FlakyHandler::new(1).handler())?;
+        topic.publish(0)?;
+        assert!(simulator.broker().close_timeout(Duration::MAX).is_drained());
+        Ok(())
+    });
 }
 
 //
 #[test]
-fn consumer_reads_its_backlog_after_close() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
-    topic.publish_batch(&mut vec![0, 1])?;
-    assert_eq!(simulator.broker().close().unacked(), 2);
-    assert_eq!(consume(&mut consumer), [0, 1]);
-    assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
-    Ok(())
+fn consumer_reads_its_backlog_after_close() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let mut consumer = topic.group("g", GroupConfig::earliest().order(order))?.consumer("m")?;
+        topic.publish_batch(&mut vec![0, 1])?;
+        assert_eq!(simulator.broker().close().unacked(), 2);
+        assert_eq!(consume(&mut consumer), [0, 1]);
+        assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+        Ok(())
+    });
 }
 
 // B-E2

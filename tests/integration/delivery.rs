@@ -37,9 +37,9 @@ fn each_group_gets_each_record_once_in_key_order() {
 // B-2, X13
 #[test]
 fn order_holds_while_the_ring_wraps() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
-        let group = topic.group("g", GroupConfig::earliest())?;
+        let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let member = f.join_with(&group, "m", |record| match record.offset() == *record {
             true => Ok(()),
             false => Err("the offset does not match".into()),
@@ -109,10 +109,10 @@ fn handler_receives_the_message_with_its_position() -> TestResult {
 fn delivery_state_and_commit_follow_each_step() {
     use DeliveryState::*;
 
-    each_driver(|f| {
+    each_driver_and_order(|f| {
         let topic = f.topic(TopicConfig::new());
         let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, millis(1)));
-        let group = topic.group("g", config)?;
+        let group = f.group(&topic, "g", config)?;
         let state = {
             let group = group.clone();
             move |offset| {
@@ -145,9 +145,9 @@ fn delivery_state_and_commit_follow_each_step() {
 //
 #[test]
 fn pause_stops_delivery_until_resume() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
-        let group = topic.group("g", GroupConfig::earliest())?;
+        let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let member = f.join(&group, "m");
         f.publish(&topic, [0]);
         f.run();

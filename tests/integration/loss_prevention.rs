@@ -9,7 +9,7 @@ use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{RecordingHandler, Simulator};
 use ringlog::{Broker, Error, GroupConfig, Position, RetryPolicy, StartAt, TopicConfig};
 
-use crate::support::{TestResult, WATCHDOG};
+use crate::support::{TestResult, WATCHDOG, each_order};
 
 #[test]
 fn default_retries_outlast_a_short_outage() -> TestResult {
@@ -44,23 +44,27 @@ fn default_dead_letter_keeps_its_payload() -> TestResult {
 }
 
 #[test]
-fn ack_of_a_later_receipt_does_not_cover_an_earlier_one() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let group = topic.group("g", GroupConfig::earliest())?;
-    let mut consumer = group.consumer("m")?;
-    topic.publish_batch(&mut vec![0, 1])?;
-    let first = consumer.recv(1)?.detach();
-    let second = consumer.recv(1)?.detach();
-    second.ack()?;
-    first.nack("failed")?;
-    assert_eq!(group.stats().counters.acked, 1);
+fn ack_of_a_later_receipt_does_not_cover_an_earlier_one() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
+        let mut consumer = group.consumer("m")?;
+        topic.publish_batch(&mut vec![0, 1])?;
+        let first = consumer.recv(1)?.detach();
+        let second = consumer.recv(1)?.detach();
+        second.ack()?;
+        first.nack("failed")?;
+        assert_eq!(group.stats().counters.acked, 1);
 
-    let batch = consumer.recv(10)?;
-    assert_eq!(Vec::from_iter(batch.iter().map(|r| (r.offset(), r.attempt()))), [(0, 2)]);
-    batch.ack()?;
-    assert_eq!((group.stats().counters.acked, group.lag()), (2, 0));
-    Ok(())
+        let batch = consumer.recv(10)?;
+        assert_eq!(Vec::from_iter(batch.iter().map(|r| (r.offset(), r.attempt()))), [(0, 2)]);
+        batch.ack()?;
+        assert_eq!((group.stats().counters.acked, group.lag()), (2, 0));
+        Ok(())
+    });
 }
 
 #[test]
@@ -118,63 +122,76 @@ fn long_first_backoff_is_not_capped() -> TestResult {
 }
 
 #[test]
-fn unpublished_offset_is_never_reported_as_committed() -> TestResult {
-    let broker = Broker::new();
-    let topic = broker.create_topic("t", TopicConfig::new())?;
-    let group = topic.group("g", GroupConfig::earliest())?;
-    let mut consumer = group.consumer("m")?;
-    topic.publish(1)?;
-    let receipt = consumer.recv(1)?.detach();
-    for offset in [1, 1 << 26, 1 << 62, u64::MAX] {
-        let position = Position { partition: 0, offset };
-        assert!(matches!(group.delivery_state(position), Err(Error::OffsetOutOfRange { .. })));
-        assert!(offset == 1 || group.commit(0, 0, offset).is_err());
-        assert!(consumer.ack_through(position).is_err() && receipt.ack_through(offset).is_err());
-    }
-    assert_eq!(group.lag(), 1);
-    Ok(())
+fn unpublished_offset_is_never_reported_as_committed() {
+    each_order(|order| {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
+        let mut consumer = group.consumer("m")?;
+        topic.publish(1)?;
+        let receipt = consumer.recv(1)?.detach();
+        for offset in [1, 1 << 26, 1 << 62, u64::MAX] {
+            let position = Position { partition: 0, offset };
+            assert!(matches!(group.delivery_state(position), Err(Error::OffsetOutOfRange { .. })));
+            assert!(offset == 1 || group.commit(0, 0, offset).is_err());
+            assert!(
+                consumer.ack_through(position).is_err() && receipt.ack_through(offset).is_err()
+            );
+        }
+        assert_eq!(group.lag(), 1);
+        Ok(())
+    });
 }
 
 #[test]
-fn record_that_crashes_every_consumer_is_dead_lettered() -> TestResult {
-    let broker = Broker::new();
-    let topic = broker.create_topic("t", TopicConfig::new())?;
-    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::immediate(3)))?;
-    topic.publish_batch(&mut vec!["poison", "good"])?;
-    for attempt in 1..=3 {
-        let mut seen = None;
-        let crash = AssertUnwindSafe(|| {
-            let mut consumer = group.consumer("m").unwrap();
-            let batch = consumer.try_recv(10).unwrap();
-            seen = batch.iter().next().map(|record| (*record, record.attempt()));
-            panic!("the consumer crashed");
-        });
-        assert!(catch_unwind(crash).is_err());
-        assert_eq!(seen, Some(("poison", attempt)));
-    }
-    let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
-    assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&"poison"), 3));
-    assert_eq!(group.consumer("m")?.try_recv(10)?.offsets(), 1..2);
-    Ok(())
+fn record_that_crashes_every_consumer_is_dead_lettered() {
+    each_order(|order| {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", TopicConfig::new().key_with(|_| 0_u8))?;
+        let group = topic
+            .group("g", GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(3)))?;
+        topic.publish_batch(&mut vec!["poison", "good"])?;
+        for attempt in 1..=3 {
+            let mut seen = None;
+            let crash = AssertUnwindSafe(|| {
+                let mut consumer = group.consumer("m").unwrap();
+                let batch = consumer.try_recv(10).unwrap();
+                seen = batch.iter().next().map(|record| (*record, record.attempt()));
+                panic!("the consumer crashed");
+            });
+            assert!(catch_unwind(crash).is_err());
+            assert_eq!(seen, Some(("poison", attempt)));
+        }
+        let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
+        assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&"poison"), 3));
+        assert_eq!(group.consumer("m")?.try_recv(10)?.offsets(), 1..2);
+        Ok(())
+    });
 }
 
 #[test]
-fn record_that_outlasts_every_lease_is_dead_lettered() -> TestResult {
-    let (simulator, lease) = (Simulator::new(0), Duration::from_secs(1));
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let config = GroupConfig::earliest().retry(RetryPolicy::immediate(3)).lease(lease);
-    let group = topic.group("g", config)?;
-    let mut consumer = group.consumer("m")?;
-    topic.publish_batch(&mut vec!["slow", "good"])?;
-    for attempt in 1..=3 {
-        let batch = consumer.try_recv(1)?;
-        assert_eq!(Vec::from_iter(batch.iter().map(|r| (*r, r.attempt()))), [("slow", attempt)]);
-        simulator.advance(2 * lease);
-    }
-    assert_eq!(consumer.try_recv(1)?.offsets(), 1..2);
-    let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
-    assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&"slow"), 3));
-    Ok(())
+fn record_that_outlasts_every_lease_is_dead_lettered() {
+    each_order(|order| {
+        let (simulator, lease) = (Simulator::new(0), Duration::from_secs(1));
+        let topic = simulator.broker().create_topic("t", TopicConfig::new().key_with(|_| 0_u8))?;
+        let config =
+            GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(3)).lease(lease);
+        let group = topic.group("g", config)?;
+        let mut consumer = group.consumer("m")?;
+        topic.publish_batch(&mut vec!["slow", "good"])?;
+        for attempt in 1..=3 {
+            let batch = consumer.try_recv(1)?;
+            assert_eq!(
+                Vec::from_iter(batch.iter().map(|r| (*r, r.attempt()))),
+                [("slow", attempt)]
+            );
+            simulator.advance(2 * lease);
+        }
+        assert_eq!(consumer.try_recv(1)?.offsets(), 1..2);
+        let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
+        assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&"slow"), 3));
+        Ok(())
+    });
 }
 
 #[test]

@@ -19,7 +19,8 @@ fn setup(
     count: u64,
 ) -> (Simulator, Topic<u64>, Group<u64>, Consumer<u64>) {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", lease::topic(1, 100)).unwrap();
+    let keyed = lease::topic(1, 100).key_with(|value: &u64| *value);
+    let topic = simulator.broker().create_topic("t", keyed).unwrap();
     let group = topic.group("billing", config).unwrap();
     let consumer = group.consumer("first").unwrap();
     topic.publish_batch(&mut (0..count).collect()).unwrap();
@@ -34,51 +35,57 @@ fn cursor(group: &Group<u64>) -> (u64, u64) {
 
 // A-49, B-5, B-33
 #[test]
-fn recv_waits_only_while_there_is_no_record() -> TestResult {
-    let (simulator, _, _, mut consumer) = setup(lease::group(), 3);
-    for offsets in [0..2, 2..3] {
-        let batch = consumer.recv_timeout(2, secs(1))?;
-        assert_eq!((batch.offsets(), batch.len()), (offsets.clone(), offsets.count()));
-        batch.ack()?;
-    }
-    assert_eq!(consumer.try_recv(2).unwrap_err(), RecvError::Empty);
-    assert_eq!(simulator.now().as_nanos(), 0);
-    assert_eq!(consumer.recv_timeout(2, millis(100)).unwrap_err(), RecvError::TimedOut);
-    assert_eq!(simulator.now().as_nanos(), 100_000_000);
-    Ok(())
+fn recv_waits_only_while_there_is_no_record() {
+    each_order(|order| {
+        let (simulator, _, _, mut consumer) = setup(lease::group().order(order), 3);
+        for offsets in [0..2, 2..3] {
+            let batch = consumer.recv_timeout(2, secs(1))?;
+            assert_eq!((batch.offsets(), batch.len()), (offsets.clone(), offsets.count()));
+            batch.ack()?;
+        }
+        assert_eq!(consumer.try_recv(2).unwrap_err(), RecvError::Empty);
+        assert_eq!(simulator.now().as_nanos(), 0);
+        assert_eq!(consumer.recv_timeout(2, millis(100)).unwrap_err(), RecvError::TimedOut);
+        assert_eq!(simulator.now().as_nanos(), 100_000_000);
+        Ok(())
+    });
 }
 
 // B-3, B-6, B-16, X8
 #[test]
-fn ack_through_is_cumulative_and_range_checked() -> TestResult {
-    let (_simulator, _, group, mut consumer) = setup(lease::group(), 5);
-    let _first = consumer.try_recv(2)?.detach();
-    let _second = consumer.try_recv(2)?.detach();
-    assert_eq!((cursor(&group), group.stats().partitions[0].in_flight), ((0, 4), 4));
-    consumer.ack_through(at(0, 0))?;
-    for offset in [0, 4] {
-        let message = consumer.ack_through(at(0, offset)).unwrap_err().to_string();
-        assert_eq!(message, format!("offset {offset} is not in flight for billing (1..3 are)"));
-    }
-    assert_eq!(cursor(&group), (1, 4));
-    consumer.ack_through(at(0, 2))?;
-    assert_eq!(cursor(&group), (3, 4));
-    Ok(())
+fn ack_through_is_cumulative_and_range_checked() {
+    each_order(|order| {
+        let (_simulator, _, group, mut consumer) = setup(lease::group().order(order), 5);
+        let _first = consumer.try_recv(2)?.detach();
+        let _second = consumer.try_recv(2)?.detach();
+        assert_eq!((cursor(&group), group.stats().partitions[0].in_flight), ((0, 4), 4));
+        consumer.ack_through(at(0, 0))?;
+        for offset in [0, 4] {
+            let message = consumer.ack_through(at(0, offset)).unwrap_err().to_string();
+            assert_eq!(message, format!("offset {offset} is not in flight for billing (1..3 are)"));
+        }
+        assert_eq!(cursor(&group), (1, 4));
+        consumer.ack_through(at(0, 2))?;
+        assert_eq!(cursor(&group), (3, 4));
+        Ok(())
+    });
 }
 
 // A-9, B-31, X8
 #[test]
-fn receipts_settle_on_any_thread_and_in_any_order() -> TestResult {
-    let (_simulator, _, group, mut consumer) = setup(lease::group(), 4);
-    let first = consumer.try_recv(2)?.detach();
-    let second = consumer.try_recv(2)?.detach();
-    std::thread::spawn(move || second.ack()).join().unwrap()?;
-    first.settle(1, Ok(()))?;
-    assert!(matches!(first.settle(1, Ok(())), Err(SettleError::NotInFlight { offset: 1, .. })));
-    assert_eq!((cursor(&group), group.stats().unacked), ((0, 4), 1));
-    first.ack()?;
-    assert_eq!(cursor(&group), (4, 4));
-    Ok(())
+fn receipts_settle_on_any_thread_and_in_any_order() {
+    each_order(|order| {
+        let (_simulator, _, group, mut consumer) = setup(lease::group().order(order), 4);
+        let first = consumer.try_recv(2)?.detach();
+        let second = consumer.try_recv(2)?.detach();
+        std::thread::spawn(move || second.ack()).join().unwrap()?;
+        first.settle(1, Ok(()))?;
+        assert!(matches!(first.settle(1, Ok(())), Err(SettleError::NotInFlight { offset: 1, .. })));
+        assert_eq!((cursor(&group), group.stats().unacked), ((0, 4), 1));
+        first.ack()?;
+        assert_eq!(cursor(&group), (4, 4));
+        Ok(())
+    });
 }
 
 // B-7, X7
@@ -107,27 +114,35 @@ fn nack_rewinds_everything_in_flight_at_once_and_without_limit() -> TestResult {
 
 //
 #[test]
-fn dropping_a_delivery_uses_an_attempt_and_releasing_does_not() -> TestResult {
-    let (_simulator, _, group, mut consumer) =
-        setup(GroupConfig::earliest().retry(RetryPolicy::immediate(2)), 1);
-    consumer.try_recv(1)?.release()?;
-    consumer.try_recv(1)?.detach().release()?;
-    drop(consumer.try_recv(1)?);
-    let batch = consumer.try_recv(1)?;
-    assert_eq!(batch.iter().next().unwrap().attempt(), 2);
-    drop(batch.detach());
-    assert_eq!(group.dead_letters()[0].kind(), "Unsettled");
-    Ok(())
+fn dropping_a_delivery_uses_an_attempt_and_releasing_does_not() {
+    each_order(|order| {
+        let (_simulator, _, group, mut consumer) =
+            setup(GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(2)), 1);
+        consumer.try_recv(1)?.release()?;
+        consumer.try_recv(1)?.detach().release()?;
+        drop(consumer.try_recv(1)?);
+        let batch = consumer.try_recv(1)?;
+        assert_eq!(batch.iter().next().unwrap().attempt(), 2);
+        drop(batch.detach());
+        assert_eq!(group.dead_letters()[0].kind(), "Unsettled");
+        Ok(())
+    });
 }
 
 #[test]
-fn max_in_flight_limits_unsettled_records() -> TestResult {
-    let (_simulator, _, _, mut consumer) = setup(lease::group().max_in_flight(3), 9);
-    let receipt = consumer.try_recv(9)?.detach();
-    assert_eq!((receipt.offsets(), consumer.try_recv(9).unwrap_err()), (0..3, RecvError::Empty));
-    receipt.ack_through(1)?;
-    assert_eq!(consumer.try_recv(9)?.offsets(), 3..5);
-    Ok(())
+fn max_in_flight_limits_unsettled_records() {
+    each_order(|order| {
+        let (_simulator, _, _, mut consumer) =
+            setup(lease::group().order(order).max_in_flight(3), 9);
+        let receipt = consumer.try_recv(9)?.detach();
+        assert_eq!(
+            (receipt.offsets(), consumer.try_recv(9).unwrap_err()),
+            (0..3, RecvError::Empty)
+        );
+        receipt.ack_through(1)?;
+        assert_eq!(consumer.try_recv(9)?.offsets(), 3..5);
+        Ok(())
+    });
 }
 
 // B-24, B-25
@@ -152,28 +167,32 @@ fn publish_wakes_every_group_and_a_commit_wakes_no_consumer() -> TestResult {
 }
 
 #[test]
-fn poll_ready_wakes_when_a_backoff_ends() -> TestResult {
-    let (simulator, _, _, mut consumer) = setup(GroupConfig::earliest(), 1);
-    let waker = Arc::new(CountingWaker::default());
-    consumer.try_recv(1)?.nack("unavailable")?;
-    assert!(waker.poll(&mut consumer).is_pending());
-    simulator.advance(millis(99));
-    assert!(!waker.take());
-    simulator.advance(millis(1));
-    assert!(waker.take() && waker.poll(&mut consumer).is_ready());
-    Ok(())
+fn poll_ready_wakes_when_a_backoff_ends() {
+    each_order(|order| {
+        let (simulator, _, _, mut consumer) = setup(GroupConfig::earliest().order(order), 1);
+        let waker = Arc::new(CountingWaker::default());
+        consumer.try_recv(1)?.nack("unavailable")?;
+        assert!(waker.poll(&mut consumer).is_pending());
+        simulator.advance(millis(99));
+        assert!(!waker.take());
+        simulator.advance(millis(1));
+        assert!(waker.take() && waker.poll(&mut consumer).is_ready());
+        Ok(())
+    });
 }
 
 // B-8, B-29, B-34, X9
 #[test]
-fn blocked_consumer_wakes_at_the_lease_deadline() -> TestResult {
-    let (simulator, _, _, mut consumer) = setup(lease::group(), 2);
-    let receipt = consumer.try_recv(9)?.detach();
-    receipt.ack_through(0)?;
-    let batch = consumer.recv(9)?;
-    assert_eq!((batch.offsets(), simulator.now().as_nanos()), (1..2, 30_000_000_000));
-    assert_eq!(receipt.ack(), Err(SettleError::Fenced));
-    Ok(batch.ack()?)
+fn blocked_consumer_wakes_at_the_lease_deadline() {
+    each_order(|order| {
+        let (simulator, _, _, mut consumer) = setup(lease::group().order(order), 2);
+        let receipt = consumer.try_recv(9)?.detach();
+        receipt.ack_through(0)?;
+        let batch = consumer.recv(9)?;
+        assert_eq!((batch.offsets(), simulator.now().as_nanos()), (1..2, 30_000_000_000));
+        assert_eq!(receipt.ack(), Err(SettleError::Fenced));
+        Ok(batch.ack()?)
+    });
 }
 
 // B-8, X22
@@ -210,12 +229,14 @@ fn expired_lease_moves_the_partition_to_another_member() -> TestResult {
 
 // X9
 #[test]
-fn delivery_without_a_lease_never_expires() -> TestResult {
-    let (simulator, _, _, mut consumer) = setup(GroupConfig::earliest(), 1);
-    let receipt = consumer.try_recv(1)?.detach();
-    assert_eq!(consumer.recv_timeout(1, secs(86_400)).unwrap_err(), RecvError::TimedOut);
-    simulator.run_until_idle();
-    Ok(receipt.ack()?)
+fn delivery_without_a_lease_never_expires() {
+    each_order(|order| {
+        let (simulator, _, _, mut consumer) = setup(GroupConfig::earliest().order(order), 1);
+        let receipt = consumer.try_recv(1)?.detach();
+        assert_eq!(consumer.recv_timeout(1, secs(86_400)).unwrap_err(), RecvError::TimedOut);
+        simulator.run_until_idle();
+        Ok(receipt.ack()?)
+    });
 }
 
 #[test]

@@ -58,9 +58,9 @@ fn range_assignor_divides_the_partitions_that_are_not_fixed() {
 // A-T16
 #[test]
 fn rebalances_neither_lose_nor_repeat_records() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new().partitions(3).key_with(|value| *value));
-        let group = topic.group("g", GroupConfig::earliest())?;
+        let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let mut members = Vec::new();
         for round in 0..6 {
             members.push(f.join(&group, format!("m{round}")));
@@ -83,10 +83,10 @@ fn rebalances_neither_lose_nor_repeat_records() {
 // B-35, X29
 #[test]
 fn leaving_during_a_backoff_commits_nothing() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
         let retry = RetryPolicy::fixed(3, millis(5));
-        let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
+        let group = f.group(&topic, "g", GroupConfig::earliest().retry(retry))?;
         let first = f.join_with(&group, "m", |_| Err("unavailable".into()));
         f.publish(&topic, [7]);
         f.run();
@@ -123,19 +123,23 @@ fn handover_waits_for_records_in_flight_and_keeps_their_acks() -> TestResult {
 
 // A-15, X29
 #[test]
-fn dropping_a_consumer_releases_its_records() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let group = topic.group("g", GroupConfig::earliest())?;
-    let (mut first, mut second) = (group.consumer("first")?, group.consumer("second")?);
-    topic.publish_batch(&mut vec![0, 1, 2])?;
-    let receipt = first.try_recv(3)?.detach();
-    receipt.ack_through(0)?;
-    drop(first);
-    assert_eq!(receipt.ack(), Err(SettleError::Fenced));
-    assert_eq!(consume(&mut second), [1, 2]);
-    assert_eq!(group.stats().counters.retried, 0);
-    Ok(())
+fn dropping_a_consumer_releases_its_records() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
+        let (mut first, mut second) = (group.consumer("first")?, group.consumer("second")?);
+        topic.publish_batch(&mut vec![0, 1, 2])?;
+        let receipt = first.try_recv(3)?.detach();
+        receipt.ack_through(0)?;
+        drop(first);
+        assert_eq!(receipt.ack(), Err(SettleError::Fenced));
+        assert_eq!(consume(&mut second), [1, 2]);
+        assert_eq!(group.stats().counters.retried, 0);
+        Ok(())
+    });
 }
 
 // A-60, A-T10, X15
@@ -156,26 +160,33 @@ fn duplicate_member_name_is_rejected() {
 
 // B-21, B-35, X29
 #[test]
-fn unsubscribe_drains_and_stop_does_not() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(1))?;
-    let group = topic.group("g", GroupConfig::earliest())?;
-    let recorder = RecordingHandler::new();
-    topic.publish(0)?;
-    group.subscribe("m", recorder.handler())?.stop();
-    assert!(recorder.is_empty());
-    assert!(topic.try_publish(1).is_err(), "a group without members still applies backpressure");
+fn unsubscribe_drains_and_stop_does_not() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value).capacity(1))?;
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
+        let recorder = RecordingHandler::new();
+        topic.publish(0)?;
+        group.subscribe("m", recorder.handler())?.stop();
+        assert!(recorder.is_empty());
+        assert!(
+            topic.try_publish(1).is_err(),
+            "a group without members still applies backpressure"
+        );
 
-    group.subscribe("m", recorder.handler())?.unsubscribe(secs(1))?;
-    topic.try_publish(1)?;
-    simulator.run_until_idle();
-    assert_eq!(recorder.payloads(), [0]);
+        group.subscribe("m", recorder.handler())?.unsubscribe(secs(1))?;
+        topic.try_publish(1)?;
+        simulator.run_until_idle();
+        assert_eq!(recorder.payloads(), [0]);
 
-    let failing = group.subscribe("m", |_| Err("unavailable".into()))?;
-    assert!(matches!(failing.unsubscribe(millis(50)), Err(Error::TimedOut)));
-    simulator.run_until_idle();
-    assert_eq!((group.stats().members.len(), group.lag()), (0, 1));
-    Ok(())
+        let failing = group.subscribe("m", |_| Err("unavailable".into()))?;
+        assert!(matches!(failing.unsubscribe(millis(50)), Err(Error::TimedOut)));
+        simulator.run_until_idle();
+        assert_eq!((group.stats().members.len(), group.lag()), (0, 1));
+        Ok(())
+    });
 }
 
 // X15, X29

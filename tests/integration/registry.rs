@@ -84,9 +84,9 @@ fn invalid_settings_name_their_field() -> TestResult {
 // X29
 #[test]
 fn deleting_a_group_frees_its_capacity_and_stops_its_members() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
-        let group = topic.group("g", GroupConfig::earliest())?;
+        let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let member = f.join(&group, "m");
         f.publish(&topic, 0..f.capacity);
         assert!(topic.try_publish(0).is_err());

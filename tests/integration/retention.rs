@@ -19,11 +19,11 @@ fn bounds<T: Send + Sync + 'static>(topic: &Topic<T>) -> (u64, u64) {
 // A-T13, X1, X2
 #[test]
 fn backlog_retention_keeps_everything_for_a_late_group() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(handbook::topic());
         f.publish(&topic, 0..f.capacity);
         assert!(matches!(topic.try_publish(0), Err(PublishError::Full { gating_group: None, .. })));
-        let member = f.join(&topic.group("late", handbook::group())?, "m");
+        let member = f.join(&f.group(&topic, "late", handbook::group())?, "m");
         f.publish(&topic, [f.capacity]);
         f.run();
         assert_eq!(member.values(), Vec::from_iter(0..=f.capacity));
@@ -57,10 +57,10 @@ fn topic_without_groups_does_not_block_unless_it_keeps_its_backlog() {
 // B-9, X3, X4
 #[test]
 fn record_is_overwritten_only_when_needed_and_committed_by_all_groups() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let (topic, capacity) = (f.topic(handbook::topic()), f.capacity);
-        f.join(&topic.group("fast", handbook::group())?, "m");
-        let mut slow = topic.group("slow", handbook::group())?.consumer("m")?;
+        f.join(&f.group(&topic, "fast", handbook::group())?, "m");
+        let mut slow = f.group(&topic, "slow", handbook::group())?.consumer("m")?;
         let min_committed = || topic.stats().partitions[0].min_committed;
         f.publish(&topic, 0..capacity);
         f.run();
@@ -103,9 +103,9 @@ fn unacked_retention_drops_a_payload_at_the_last_ack() -> TestResult {
 // A-T14, X18, X27
 #[test]
 fn drop_oldest_overwrites_one_record_per_publish_and_the_slow_group_skips() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(handbook::topic().drop_oldest());
-        let group = topic.group("slow", handbook::group())?;
+        let group = f.group(&topic, "slow", handbook::group())?;
         f.publish(&topic, 0..f.capacity);
         for shed in 1..=3 {
             topic.try_publish(f.capacity + shed - 1)?;
@@ -123,9 +123,9 @@ fn drop_oldest_overwrites_one_record_per_publish_and_the_slow_group_skips() {
 // A-T15, X18, X21
 #[test]
 fn records_expire_once_they_are_older_than_the_maximum_age() {
-    each_driver(|f| {
+    each_driver_and_order(|f| {
         let topic = f.topic(handbook::topic().max_age(secs(10)));
-        let group = topic.group("slow", handbook::group())?;
+        let group = f.group(&topic, "slow", handbook::group())?;
         f.publish(&topic, [0, 1]);
         f.simulator.advance(secs(10));
         f.publish(&topic, [2]);

@@ -7,19 +7,19 @@ use std::sync::{Arc, OnceLock};
 use ringlog::config::handbook;
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, Error, Failure, Group, GroupConfig, PublishError, RetryPolicy, StartAt, Subscription,
-    Topic, TopicConfig,
+    Broker, Error, Failure, Group, GroupConfig, Order, PublishError, RetryPolicy, StartAt,
+    Subscription, Topic, TopicConfig,
 };
 
 use crate::support::*;
 
 // A-T19, B-11, X7
 #[test]
-fn failures_are_retried_in_place_and_then_dead_lettered() {
-    each_driver_and_capacity(|f| {
+fn failures_are_retried_and_then_dead_lettered() {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
-        let group = topic.group("g", handbook::group())?;
-        let healthy = topic.group("healthy", handbook::group())?;
+        let group = f.group(&topic, "g", handbook::group())?;
+        let healthy = f.group(&topic, "healthy", handbook::group())?;
         f.join(&healthy, "m");
         let member = f.join_with(&group, "m", |record| match (*record, record.attempt()) {
             (1, 1) | (2, _) => Err("unavailable".into()),
@@ -28,7 +28,12 @@ fn failures_are_retried_in_place_and_then_dead_lettered() {
         f.publish(&topic, 0..4);
         f.advance(10);
 
-        assert_eq!(member.calls(), [(0, 1), (1, 1), (1, 2), (2, 1), (2, 2), (2, 3), (3, 1)]);
+        let mut calls = member.calls();
+        // Only partition order holds back the later records during a backoff.
+        if f.order != Order::Partition {
+            calls.sort();
+        }
+        assert_eq!(calls, [(0, 1), (1, 1), (1, 2), (2, 1), (2, 2), (2, 3), (3, 1)]);
         let counters = group.stats().counters;
         assert_eq!((counters.acked, counters.retried, counters.dead_lettered), (3, 3, 1));
         let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
@@ -50,9 +55,9 @@ fn attempts_follow_the_backoff_schedule() {
         (GroupConfig::earliest(), &[0, 100, 300, 700, 1500]),
     ];
     for (config, times) in cases {
-        each_driver(|f| {
+        each_driver_and_order(|f| {
             let topic = f.topic(TopicConfig::new());
-            let group = topic.group("g", config.clone())?;
+            let group = f.group(&topic, "g", config.clone())?;
             let member = f.join_with(&group, "m", |_| Err("unavailable".into()));
             topic.publish(0)?;
             f.run();
@@ -91,9 +96,9 @@ fn failure_can_reject_or_choose_its_delay() {
 // A-27, X16
 #[test]
 fn dead_letter_keeps_the_record_and_the_error() {
-    each_driver(|f| {
+    each_driver_and_order(|f| {
         let topic = f.topic(TopicConfig::new().partitions(2));
-        let group = topic.group("billing", handbook::group())?;
+        let group = f.group(&topic, "billing", handbook::group())?;
         f.join_with(&group, "m", |record| Ok(u8::try_from(*record).map(drop)?));
         topic.publish_to(1, 256)?;
         f.advance(3);
@@ -110,43 +115,52 @@ fn dead_letter_keeps_the_record_and_the_error() {
 }
 
 #[test]
-fn failing_batch_dead_letters_only_the_record_that_causes_it() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
-    let group = topic.group("g", handbook::group())?;
-    group.subscribe_batch("m", |batch| match batch.iter().any(|record| *record == 2) {
-        true => Err(fmt::Error.into()),
-        false => Ok(()),
-    })?;
-    topic.publish_batch(&mut vec![0, 1, 2, 3])?;
-    assert!(simulator.broker().drain(secs(1)));
-    assert_eq!((dead_payloads(&group), group.stats().counters.acked), (vec![2], 3));
-    Ok(())
+fn failing_batch_dead_letters_only_the_record_that_causes_it() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let group = topic.group("g", handbook::group().order(order))?;
+        group.subscribe_batch("m", |batch| match batch.iter().any(|record| *record == 2) {
+            true => Err(fmt::Error.into()),
+            false => Ok(()),
+        })?;
+        topic.publish_batch(&mut vec![0, 1, 2, 3])?;
+        assert!(simulator.broker().drain(secs(1)));
+        assert_eq!((dead_payloads(&group), group.stats().counters.acked), (vec![2], 3));
+        Ok(())
+    });
 }
 
 // X20
 #[test]
-fn dead_lettering_commits_while_the_member_stops() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::immediate(1)))?;
-    let subscription = Arc::new(OnceLock::<Subscription>::new());
-    let own = subscription.clone();
-    let handle = group.subscribe("m", move |_| {
-        own.get().unwrap().stop();
-        Err("poison".into())
-    })?;
-    subscription.set(handle).unwrap();
-    topic.publish_batch(&mut vec![0, 1])?;
-    simulator.run_until_idle();
-    assert_eq!(consume(&mut group.consumer("next")?), [1]);
-    assert_eq!(dead_payloads(&group), [0]);
-    Ok(())
+fn dead_lettering_commits_while_the_member_stops() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let group = topic
+            .group("g", GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(1)))?;
+        let subscription = Arc::new(OnceLock::<Subscription>::new());
+        let own = subscription.clone();
+        let handle = group.subscribe("m", move |_| {
+            own.get().unwrap().stop();
+            Err("poison".into())
+        })?;
+        subscription.set(handle).unwrap();
+        topic.publish_batch(&mut vec![0, 1])?;
+        simulator.run_until_idle();
+        assert_eq!(consume(&mut group.consumer("next")?), [1]);
+        assert_eq!(dead_payloads(&group), [0]);
+        Ok(())
+    });
 }
 
 #[test]
 fn hook_sees_dead_letters_that_a_full_queue_evicts() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
         let failed = f.simulator.broker().create_topic("failed", TopicConfig::new())?;
         let mut operator = failed.group("operator", GroupConfig::earliest())?.consumer("m")?;
@@ -154,7 +168,7 @@ fn hook_sees_dead_letters_that_a_full_queue_evicts() {
         let config = config.on_dead_letter(move |dead_letter| {
             failed.publish(*dead_letter.payload().unwrap()).unwrap();
         });
-        let group = topic.group("g", config)?;
+        let group = f.group(&topic, "g", config)?;
         f.join_with(&group, "m", |_| Err(Failure::reject("malformed")));
         f.publish(&topic, 0..5);
         f.run();

@@ -45,9 +45,9 @@ fn start_and_seek_targets_are_clamped_to_the_log() -> TestResult {
 // A-T12
 #[test]
 fn replay_redelivers_every_partition_to_a_running_member() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new().partitions(2).key_with(|value| *value));
-        let group = topic.group("g", GroupConfig::earliest())?;
+        let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let member = f.join(&group, "m");
         f.publish(&topic, 0..20);
         f.run();
@@ -69,9 +69,9 @@ fn replay_redelivers_every_partition_to_a_running_member() {
 // A-50, X19
 #[test]
 fn publishers_cannot_overwrite_records_that_are_being_replayed() {
-    each_driver_and_capacity(|f| {
+    each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
-        let group = topic.group("g", GroupConfig::earliest())?;
+        let group = f.group(&topic, "g", GroupConfig::earliest())?;
         let member = f.join(&group, "m");
         f.publish(&topic, 0..f.capacity);
         f.run();
@@ -88,43 +88,51 @@ fn publishers_cannot_overwrite_records_that_are_being_replayed() {
 
 // X36
 #[test]
-fn late_ack_does_not_undo_a_seek() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    let group = topic.group("g", GroupConfig::earliest())?;
-    let mut consumer = group.consumer("m")?;
-    topic.publish_batch(&mut vec![0, 1, 2])?;
+fn late_ack_does_not_undo_a_seek() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
+        let mut consumer = group.consumer("m")?;
+        topic.publish_batch(&mut vec![0, 1, 2])?;
 
-    let batch = consumer.try_recv(2)?;
-    group.seek(0, StartAt::Offset(0))?;
-    assert_eq!(batch.ack(), Err(SettleError::Fenced));
-    let receipt = consumer.try_recv(3)?.detach();
-    group.seek(0, StartAt::Offset(1))?;
-    assert_eq!(receipt.ack(), Err(SettleError::Fenced));
-    assert_eq!((consume(&mut consumer), group.stats().counters.skipped), (vec![1, 2], 1));
-    Ok(())
+        let batch = consumer.try_recv(2)?;
+        group.seek(0, StartAt::Offset(0))?;
+        assert_eq!(batch.ack(), Err(SettleError::Fenced));
+        let receipt = consumer.try_recv(3)?.detach();
+        group.seek(0, StartAt::Offset(1))?;
+        assert_eq!(receipt.ack(), Err(SettleError::Fenced));
+        assert_eq!((consume(&mut consumer), group.stats().counters.skipped), (vec![1, 2], 1));
+        Ok(())
+    });
 }
 
 // A-T18
 #[test]
-fn commit_is_a_compare_and_set_within_the_log() -> TestResult {
-    let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(3))?;
-    topic.publish_batch(&mut vec![0, 1, 2, 3, 4])?;
-    let group = topic.group("g", GroupConfig::earliest())?;
+fn commit_is_a_compare_and_set_within_the_log() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value).capacity(3))?;
+        topic.publish_batch(&mut vec![0, 1, 2, 3, 4])?;
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
 
-    assert!(!group.commit(0, 3, 4)?);
-    for outside in [1, 6] {
-        let error = group.commit(0, 2, outside).unwrap_err();
-        assert!(matches!(error, Error::OffsetOutOfRange { .. }));
-        let log = "the log starts at 2 and its next offset is 5";
-        assert_eq!(error.to_string(), format!("offset {outside} is out of range: {log}"));
-    }
-    assert_eq!(group.lag(), 3);
-    assert!(group.commit(0, 2, 4)?);
-    assert_eq!(group.stats().counters.acked, 2);
-    assert_eq!(consume(&mut group.consumer("m")?), [4]);
-    Ok(())
+        assert!(!group.commit(0, 3, 4)?);
+        for outside in [1, 6] {
+            let error = group.commit(0, 2, outside).unwrap_err();
+            assert!(matches!(error, Error::OffsetOutOfRange { .. }));
+            let log = "the log starts at 2 and its next offset is 5";
+            assert_eq!(error.to_string(), format!("offset {outside} is out of range: {log}"));
+        }
+        assert_eq!(group.lag(), 3);
+        assert!(group.commit(0, 2, 4)?);
+        assert_eq!(group.stats().counters.acked, 2);
+        assert_eq!(consume(&mut group.consumer("m")?), [4]);
+        Ok(())
+    });
 }
 
 // X1

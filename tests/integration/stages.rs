@@ -7,19 +7,24 @@ use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::stats::BrokerState;
 use ringlog::testing::{RecordingHandler, Simulator};
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Error, Group, GroupConfig, PublishError, RetryPolicy, Subscription};
+use ringlog::{Broker, Error, Group, GroupConfig, Order, PublishError, RetryPolicy, Subscription};
 use ringlog::{Topic, TopicConfig};
 
 use crate::fixtures::{JoinableThreads, with_watchdog};
-use crate::support::{TestResult, WATCHDOG, wait_until};
+use crate::support::{TestResult, WATCHDOG, each_order, wait_until};
 
 /// Returns a group that dead-letters a record at its first failure.
-fn strict_group(topic: &Topic<u32>) -> Result<Group<u32>, Error> {
-    topic.group("stage", GroupConfig::earliest().retry(RetryPolicy::immediate(1)))
+fn strict_group(topic: &Topic<u32>, order: Order) -> Result<Group<u32>, Error> {
+    topic.group("stage", GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(1)))
+}
+
+/// Returns the settings of a topic whose records all have one key.
+fn one_key() -> TopicConfig<u32> {
+    TopicConfig::new().key_with(|_| 0_u8)
 }
 
 fn small_topic(broker: &Broker, name: &str) -> Result<Topic<u32>, Error> {
-    broker.create_topic(name, TopicConfig::new().capacity(1).retention(RetentionPolicy::Backlog))
+    broker.create_topic(name, one_key().capacity(1).retention(RetentionPolicy::Backlog))
 }
 
 /// A push stage that has forwarded record 0, and waits for capacity to forward record 1.
@@ -33,11 +38,11 @@ struct BlockedStage {
 }
 
 impl BlockedStage {
-    fn new() -> Result<Self, Error> {
+    fn new(order: Order) -> Result<Self, Error> {
         let (clock, threads) = (ManualClock::new(), JoinableThreads::default());
         let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
-        let source = broker.create_topic("source", TopicConfig::new())?;
-        let (group, target) = (strict_group(&source)?, small_topic(&broker, "target")?);
+        let source = broker.create_topic("source", one_key())?;
+        let (group, target) = (strict_group(&source, order)?, small_topic(&broker, "target")?);
         let output = group.output(&target)?;
         let subscription = group.subscribe(threads.member("m"), move |record| {
             Ok(output.publish(*record).map(drop)?)
@@ -56,10 +61,17 @@ impl BlockedStage {
     }
 }
 
+fn each_order_with_watchdog(test: fn(Order) -> TestResult) {
+    each_order(|order| {
+        with_watchdog(WATCHDOG, move || test(order));
+        Ok(())
+    });
+}
+
 #[test]
 fn full_output_uses_no_attempt() {
-    with_watchdog(WATCHDOG, || {
-        let stage = BlockedStage::new()?;
+    each_order_with_watchdog(|order| {
+        let stage = BlockedStage::new(order)?;
         stage.clock.advance(Duration::from_secs(3_600));
         let recorder = RecordingHandler::new();
         stage.target.group("sink", GroupConfig::earliest())?.subscribe("m", recorder.handler())?;
@@ -78,7 +90,7 @@ fn output_outwaits_the_block_limit_of_its_topic() -> TestResult {
     target.group("sink", GroupConfig::earliest().retry(retry))?.subscribe("m", |record| {
         if record.attempt() == 1 { Err("failed".into()) } else { Ok(()) }
     })?;
-    let output = strict_group(&source)?.output(&target)?;
+    let output = strict_group(&source, Order::Partition)?.output(&target)?;
     output.publish(0)?;
     assert!(matches!(output.try_publish(1), Err(PublishError::Full { .. })));
     output.publish(1)?;
@@ -88,8 +100,8 @@ fn output_outwaits_the_block_limit_of_its_topic() -> TestResult {
 
 #[test]
 fn stop_releases_the_record_of_a_blocked_stage() {
-    with_watchdog(WATCHDOG, || {
-        let stage = BlockedStage::new()?;
+    each_order_with_watchdog(|order| {
+        let stage = BlockedStage::new(order)?;
         stage.subscription.stop();
         stage.assert_released();
         let mut successor = stage.group.consumer("successor")?;
@@ -100,8 +112,8 @@ fn stop_releases_the_record_of_a_blocked_stage() {
 
 #[test]
 fn close_timeout_releases_the_record_of_a_blocked_stage() {
-    with_watchdog(WATCHDOG, || {
-        let stage = BlockedStage::new()?;
+    each_order_with_watchdog(|order| {
+        let stage = BlockedStage::new(order)?;
         assert_eq!(stage.broker.close_timeout(Duration::ZERO).unacked(), 1);
         stage.assert_released();
         Ok(())
@@ -110,8 +122,8 @@ fn close_timeout_releases_the_record_of_a_blocked_stage() {
 
 #[test]
 fn deleting_the_group_ends_a_blocked_stage() {
-    with_watchdog(WATCHDOG, || {
-        let stage = BlockedStage::new()?;
+    each_order_with_watchdog(|order| {
+        let stage = BlockedStage::new(order)?;
         stage.group.delete();
         stage.assert_released();
         Ok(())
@@ -120,14 +132,14 @@ fn deleting_the_group_ends_a_blocked_stage() {
 
 #[test]
 fn close_drains_a_push_pipeline_to_its_end() {
-    with_watchdog(WATCHDOG, || {
+    each_order_with_watchdog(|order| {
         let (broker, recorder) = (Broker::new(), RecordingHandler::new());
         // The names sort against the flow, so closing the topics in name order would lose records.
-        let source = broker.create_topic("c", TopicConfig::new())?;
+        let source = broker.create_topic("c", one_key())?;
         let (middle, sink) = (small_topic(&broker, "b")?, small_topic(&broker, "a")?);
         sink.subscribe(recorder.handler())?;
         for (from, to) in [(&source, &middle), (&middle, &sink)] {
-            let (group, broker) = (strict_group(from)?, broker.clone());
+            let (group, broker) = (strict_group(from, order)?, broker.clone());
             let output = group.output(to)?;
             group.subscribe("m", move |record| {
                 wait_until(|| broker.state() == BrokerState::Draining);
@@ -143,10 +155,10 @@ fn close_drains_a_push_pipeline_to_its_end() {
 
 #[test]
 fn close_drains_a_pull_pipeline_to_its_end() {
-    with_watchdog(WATCHDOG, || {
+    each_order_with_watchdog(|order| {
         let (broker, recorder) = (Broker::new(), RecordingHandler::new());
-        let source = broker.create_topic("source", TopicConfig::new())?;
-        let (group, sink) = (strict_group(&source)?, small_topic(&broker, "sink")?);
+        let source = broker.create_topic("source", one_key())?;
+        let (group, sink) = (strict_group(&source, order)?, small_topic(&broker, "sink")?);
         sink.subscribe(recorder.handler())?;
         let (mut consumer, output) = (group.consumer("m")?, group.output(&sink)?);
         source.publish_batch(&mut (0..100).collect())?;
@@ -171,7 +183,7 @@ fn cycle_of_blocking_topics_is_refused() -> TestResult {
     let broker = Broker::new();
     let [a, b, c] = ["a", "b", "c"].map(|name| small_topic(&broker, name).unwrap());
     let lossy = broker.create_topic("lossy", TopicConfig::new().drop_oldest())?;
-    let connect = |from, to| strict_group(from)?.output(to);
+    let connect = |from, to| strict_group(from, Order::Partition)?.output(to);
     let (a_to_b, _b_to_c, _a_to_c) = (connect(&a, &b)?, connect(&b, &c)?, connect(&a, &c)?);
     for (from, to) in [(&a, &a), (&b, &a), (&c, &a), (&c, &b)] {
         assert!(matches!(connect(from, to), Err(Error::OutputCycle { .. })));
@@ -186,7 +198,7 @@ fn cycle_of_blocking_topics_is_refused() -> TestResult {
 #[test]
 fn output_to_another_broker_or_a_single_producer_topic_is_refused() -> TestResult {
     let (broker, other) = (Broker::new(), Broker::new());
-    let group = strict_group(&small_topic(&broker, "source")?)?;
+    let group = strict_group(&small_topic(&broker, "source")?, Order::Partition)?;
     let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
     for target in [single, small_topic(&other, "foreign")?] {
         assert!(matches!(group.output(&target), Err(Error::InvalidConfig { field: "output", .. })));

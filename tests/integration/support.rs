@@ -1,4 +1,4 @@
-//! Runs one test body with every kind of member and with several capacities.
+//! Runs one test body with every kind of member, in every order and with several capacities.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Broker, Consumer, Error, Failure, Group, Position, PublishError, Record, Subscription, Topic,
-    TopicConfig,
+    Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Position, PublishError, Record,
+    Subscription, Topic, TopicConfig,
 };
 
 pub(crate) type TestResult = Result<(), Error>;
@@ -88,23 +88,56 @@ pub(crate) enum Driver {
     PullReceipts,
 }
 
-/// Runs `test` with every driver and with capacities of 1, 2, 3 and 1,000.
+pub(crate) const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+pub(crate) const CAPACITIES: [u64; 4] = [1, 2, 3, 1000];
+
+/// Runs `test` in every order.
+pub(crate) fn each_order(test: impl Fn(Order) -> TestResult) {
+    for order in ORDERS {
+        println!("{order:?} order");
+        test(order).unwrap();
+    }
+}
+
+/// Runs `test` with every driver, in every order and with each of `CAPACITIES`.
+pub(crate) fn each_driver_order_and_capacity(test: impl Fn(&Fixture) -> TestResult) {
+    each_driver_with(&ORDERS, &CAPACITIES, test);
+}
+
+/// Runs `test` with every driver, in every order and with a capacity of 1,000.
+pub(crate) fn each_driver_and_order(test: impl Fn(&Fixture) -> TestResult) {
+    each_driver_with(&ORDERS, &[1000], test);
+}
+
+/// Runs `test` with every driver and with each of `CAPACITIES`.
 pub(crate) fn each_driver_and_capacity(test: impl Fn(&Fixture) -> TestResult) {
-    [1, 2, 3, 1000].into_iter().for_each(|capacity| run_drivers(capacity, &test));
+    each_driver_with(&[Order::Partition], &CAPACITIES, test);
 }
 
 /// Runs `test` with every driver and a capacity of 1,000.
 pub(crate) fn each_driver(test: impl Fn(&Fixture) -> TestResult) {
-    run_drivers(1000, &test);
+    each_driver_with(&[Order::Partition], &[1000], test);
 }
 
-fn run_drivers(capacity: u64, test: &dyn Fn(&Fixture) -> TestResult) {
+/// Runs `test` with every driver and with every combination of `orders` and `capacities`.
+pub(crate) fn each_driver_with(
+    orders: &[Order],
+    capacities: &[u64],
+    test: impl Fn(&Fixture) -> TestResult,
+) {
+    for &order in orders {
+        capacities.iter().for_each(|&capacity| run_drivers(order, capacity, &test));
+    }
+}
+
+fn run_drivers(order: Order, capacity: u64, test: &dyn Fn(&Fixture) -> TestResult) {
     use Driver::*;
     for driver in [Push, PushBatch, PushPerPartition, Pull, PullReceipts] {
         // The test harness shows this line if the case fails.
-        println!("{driver:?} with capacity {capacity}");
+        println!("{driver:?} in {order:?} order with capacity {capacity}");
         let simulator = Simulator::new(capacity);
-        test(&Fixture { simulator, driver, capacity, consumers: RefCell::default() }).unwrap();
+        test(&Fixture { simulator, driver, order, capacity, consumers: RefCell::default() })
+            .unwrap();
     }
 }
 
@@ -115,15 +148,29 @@ type PullLoop = Rc<RefCell<Option<Box<dyn FnMut() -> bool>>>>;
 pub(crate) struct Fixture {
     pub(crate) simulator: Simulator,
     pub(crate) driver: Driver,
+    pub(crate) order: Order,
     pub(crate) capacity: u64,
     consumers: RefCell<Vec<PullLoop>>,
 }
 
 impl Fixture {
-    /// Creates the topic `events` with this case's capacity.
+    /// Creates the topic `events` with this case's capacity. In key order, the key of a value is
+    /// its last decimal digit.
     pub(crate) fn topic(&self, config: TopicConfig<u64>) -> Topic<u64> {
         let config = config.capacity(self.capacity as usize);
+        let config =
+            if self.order == Order::Key { config.key_with(|value| value % 10) } else { config };
         self.simulator.broker().create_topic("events", config).unwrap()
+    }
+
+    /// Creates a group with this case's order.
+    pub(crate) fn group(
+        &self,
+        topic: &Topic<u64>,
+        name: &str,
+        config: GroupConfig<u64>,
+    ) -> Result<Group<u64>, Error> {
+        topic.group(name, config.order(self.order))
     }
 
     /// Adds a member that acknowledges every record.
