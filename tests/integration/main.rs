@@ -10,6 +10,7 @@ mod layering;
 mod limits;
 mod loss_prevention;
 mod offset_store;
+mod orders;
 mod pool;
 mod presets;
 mod publish;
