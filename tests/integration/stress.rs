@@ -14,13 +14,17 @@ use ringlog::config::RetentionPolicy::{self, Backlog, Recent, Unacked};
 use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::stats::TopicStats;
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Failure, Group, GroupConfig, Position, Record, RecvError, RetryPolicy};
+use ringlog::{
+    Broker, Failure, Group, GroupConfig, Order, Position, Record, RecvError, RetryPolicy,
+};
 use ringlog::{SettleError, StartAt, Topic, TopicConfig};
 
 use crate::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
 use crate::support::{TestResult, WATCHDOG};
 
 const PARTITIONS: u32 = 2;
+/// The number of keys in shared and key order. It is small, so that records wait for their keys.
+const KEYS: usize = 7;
 const LEASE: Duration = Duration::from_secs(1);
 
 fn records_per_producer() -> usize {
@@ -56,6 +60,7 @@ enum Disruption {
 
 #[derive(Clone, Copy, Debug)]
 struct Scenario {
+    order: Order,
     producers: Producers,
     retention: RetentionPolicy,
     capacity: usize,
@@ -80,6 +85,8 @@ enum Outcome {
 #[derive(Clone, Copy, Debug)]
 struct Delivery {
     tick: usize,
+    /// The last tick at which the member is known not to have settled the record.
+    held_until: usize,
     id: usize,
     position: Position,
     attempt: u32,
@@ -94,12 +101,19 @@ fn process(record: Record<'_, Tracked>, ticks: &AtomicUsize) -> (Delivery, Resul
         (1, 1) | (2, 1 | 2) => (Outcome::Nack, Err("failed".into())),
         _ => (Outcome::Ack, Ok(())),
     };
-    (Delivery { tick: ticks.fetch_add(1, Relaxed), id, position, attempt, outcome }, result)
+    let tick = ticks.fetch_add(1, Relaxed);
+    (Delivery { tick, held_until: tick, id, position, attempt, outcome }, result)
 }
 
 /// Receives and settles in several ways until the broker closes, and rejoins from time to time.
 /// It sometimes calls `stall` between receiving a batch and settling it.
-fn pull(group: &Group<Tracked>, seed: u64, ticks: &AtomicUsize, stall: impl Fn()) -> Vec<Delivery> {
+fn pull(
+    group: &Group<Tracked>,
+    order: Order,
+    seed: u64,
+    ticks: &AtomicUsize,
+    stall: impl Fn(),
+) -> Vec<Delivery> {
     let (mut rng, mut history) = (fastrand::Rng::with_seed(seed), Vec::new());
     while let Ok(mut consumer) = group.consumer(format!("m{seed}")) {
         for _ in 0..rng.usize(1..100) {
@@ -121,13 +135,15 @@ fn pull(group: &Group<Tracked>, seed: u64, ticks: &AtomicUsize, stall: impl Fn()
             }
             let settle_all = |settle: &dyn Fn(u64, _) -> Result<(), SettleError>| {
                 for (delivery, result) in records {
+                    let held_until = ticks.fetch_add(1, Relaxed);
                     let outcome = match settle(delivery.position.offset, result) {
                         Ok(()) => delivery.outcome,
                         Err(SettleError::Fenced) => Outcome::Fenced,
                         Err(error) => panic!("{error}"),
                     };
-                    history.push(Delivery { outcome, ..delivery });
-                    if matches!(outcome, Outcome::Nack | Outcome::Fenced) {
+                    history.push(Delivery { outcome, held_until, ..delivery });
+                    let releases_rest = outcome == Outcome::Nack && order == Order::Partition;
+                    if releases_rest || outcome == Outcome::Fenced {
                         break;
                     }
                 }
@@ -198,7 +214,7 @@ fn produce(
 }
 
 fn run(scenario: Scenario) -> TestResult {
-    let Scenario { producers, retention, capacity, disruption } = scenario;
+    let Scenario { order, producers, retention, capacity, disruption } = scenario;
     let total = records_per_producer() * if producers == Producers::Multi { 3 } else { 1 };
     let (counts, clock, threads) =
         (LiveCounts::new(total), ManualClock::new(), JoinableThreads::default());
@@ -207,7 +223,9 @@ fn run(scenario: Scenario) -> TestResult {
         Broker::with_config(BrokerConfig::new().clock(clock.clone()).wait_strategy(strategy));
 
     let config = TopicConfig::new().partitions(PARTITIONS).capacity(capacity).retention(retention);
-    let config = config.key_with(|value: &Tracked| value.id() as u64).block(Duration::MAX);
+    let keys = if order == Order::Partition { total } else { KEYS };
+    let config =
+        config.key_with(move |value: &Tracked| (value.id() % keys) as u64).block(Duration::MAX);
     let config = match disruption {
         Disruption::DropOldest => config.drop_oldest(),
         Disruption::AgeExpiry => config.max_age(LEASE),
@@ -221,6 +239,9 @@ fn run(scenario: Scenario) -> TestResult {
     };
     let config =
         GroupConfig::earliest().retry(RetryPolicy::unlimited()).dead_letter_capacity(total);
+    // A small window is often full, and then every member waits for an ack.
+    let config =
+        if order == Order::Partition { config } else { config.order(order).max_in_flight(16) };
     let push_group = topic.group("push", config.clone().retry(RetryPolicy::immediate(3)))?;
     let config = if disruption == Disruption::LeaseExpiry { config.lease(LEASE) } else { config };
     let pull_group = topic.group("pull", config)?;
@@ -231,7 +252,11 @@ fn run(scenario: Scenario) -> TestResult {
         let (sender, ticks) = (sender.clone(), delivery_ticks.clone());
         push_group.subscribe(threads.member(format!("m{number}")), move |record| {
             let (delivery, result) = process(record, &ticks);
-            sender.send(delivery)?;
+            // This lets another member run while the record is in flight.
+            if order != Order::Partition && delivery.tick % 32 == 0 {
+                thread::yield_now();
+            }
+            sender.send(Delivery { held_until: ticks.fetch_add(1, Relaxed), ..delivery })?;
             result
         })
     };
@@ -245,7 +270,7 @@ fn run(scenario: Scenario) -> TestResult {
             thread::yield_now();
         };
         let consumers =
-            [0, 1].map(|seed| scope.spawn(move || pull(group, seed, delivery_ticks, stall)));
+            [0, 1].map(|seed| scope.spawn(move || pull(group, order, seed, delivery_ticks, stall)));
         let publishers = match producer {
             Some(mut producer) => vec![scope.spawn(move || {
                 let publish = |mut values: Vec<_>| match values.len() {
@@ -300,8 +325,14 @@ fn run(scenario: Scenario) -> TestResult {
     assert_eq!(ends.iter().sum::<u64>(), total as u64, "each record takes one offset");
     let ids = check_log(&ends, &publishes, pushed.iter().chain(&pulled));
     let is_lossy = matches!(disruption, Disruption::DropOldest | Disruption::AgeExpiry);
-    check_group(&push_group, pushed, &ids, if is_lossy { disruption } else { Disruption::None });
-    check_group(&pull_group, pulled, &ids, disruption);
+    check_group(
+        &push_group,
+        order,
+        pushed,
+        &ids,
+        if is_lossy { disruption } else { Disruption::None },
+    );
+    check_group(&pull_group, order, pulled, &ids, disruption);
     drop((broker, topic, push_group, pull_group));
     counts.assert_all_dropped_once();
     Ok(())
@@ -338,6 +369,7 @@ fn check_log<'a>(
 /// Checks a drained group's counters and dead letters against what its members saw.
 fn check_group(
     group: &Group<Tracked>,
+    order: Order,
     mut history: Vec<Delivery>,
     ids: &BTreeMap<Position, usize>,
     disruption: Disruption,
@@ -365,11 +397,22 @@ fn check_group(
     assert!(disruption == Disruption::LeaseExpiry || count(Outcome::Fenced) == 0);
 
     history.retain(|delivery| delivery.outcome != Outcome::Fenced);
-    history.sort_by_key(|delivery| (delivery.position.partition, delivery.tick));
+    // Deliveries must be in order if they have the same scope.
+    let scope = |delivery: &Delivery| match order {
+        Order::Partition => delivery.position.partition as usize,
+        Order::Key => delivery.id % KEYS,
+        _ => delivery.id,
+    };
+    history.sort_by_key(|delivery| (scope(delivery), delivery.tick));
     for pair in history.windows(2) {
         let (previous, next) = (pair[0], pair[1]);
+        // In partition order, one batch contains several records of the same scope.
+        if scope(&previous) == scope(&next) {
+            assert!(previous.position <= next.position, "out of order: {pair:?}");
+            let overlaps = order != Order::Partition && next.tick < previous.held_until;
+            assert!(!overlaps, "in flight at the same time: {pair:?}");
+        }
         let is_retry = previous.position == next.position;
-        assert!(previous.position <= next.position, "out of order: {pair:?}");
         assert!(!is_retry || previous.outcome == Outcome::Nack, "settled twice: {pair:?}");
         assert!(is_lossy || is_retry || previous.outcome != Outcome::Nack, "not retried: {pair:?}");
         let attempt = if is_retry { previous.attempt + 1 } else { 1 };
@@ -380,12 +423,17 @@ fn check_group(
 }
 
 fn run_all(disruption: Disruption) {
-    for producers in [Producers::Multi, Producers::Single] {
-        for (retention, capacity) in [(Recent, 1), (Backlog, 4), (Unacked, 3), (Recent, 300)] {
-            let scenario = Scenario { producers, retention, capacity, disruption };
-            println!("{scenario:?}");
-            stress(move || run(scenario));
-        }
+    let run_one = |order, producers, (retention, capacity)| {
+        let scenario = Scenario { order, producers, retention, capacity, disruption };
+        println!("{scenario:?}");
+        stress(move || run(scenario));
+    };
+    let logs = [(Recent, 1), (Backlog, 4), (Unacked, 3), (Recent, 300)];
+    for (log, producers) in logs.into_iter().zip([Producers::Single, Producers::Multi].repeat(2)) {
+        run_one(Order::Partition, Producers::Multi, log);
+        run_one(Order::Partition, Producers::Single, log);
+        run_one(Order::Shared, producers, log);
+        run_one(Order::Key, producers, log);
     }
 }
 
