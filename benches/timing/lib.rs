@@ -1,0 +1,97 @@
+//! The payload of the timing benchmarks, and the check that every run applies to its results.
+
+/// A 32-byte payload: a sequence number, a key, and two words derived from the sequence number.
+pub type Payload = [u64; 4];
+
+/// The number of distinct keys.
+pub const KEYS: u64 = 16;
+
+/// Returns the payload with the sequence number `n`.
+#[inline]
+pub fn payload(n: u64) -> Payload {
+    [n, n % KEYS, n.wrapping_mul(0x9e37_79b9_7f4a_7c15), !n]
+}
+
+/// Returns the payloads that one of several producers sends. Together they send `0..records`.
+#[inline]
+pub fn payloads(producer: u64, producers: u64, records: u64) -> impl Iterator<Item = Payload> {
+    (producer..records).step_by(producers as usize).map(payload)
+}
+
+/// Checks the order and the contents of the records that one consumer receives.
+///
+/// It notes an error instead of panicking, because a panic in a handler is only a nack.
+#[derive(Clone, Debug)]
+pub struct Verifier {
+    stream_mask: u64,
+    /// The lowest sequence number that each stream can still deliver.
+    next: [u64; KEYS as usize],
+    count: u64,
+    sum: u64,
+    has_error: bool,
+}
+
+impl Verifier {
+    /// Creates a verifier that requires increasing sequence numbers among the records with the same
+    /// remainder modulo `streams`, which is the number of producers or keys.
+    pub fn new(streams: u64) -> Self {
+        assert!(streams.is_power_of_two() && streams <= KEYS);
+        let next = [0; KEYS as usize];
+        Self { stream_mask: streams - 1, next, count: 0, sum: 0, has_error: false }
+    }
+
+    /// Checks and counts one record.
+    #[inline]
+    pub fn check(&mut self, record: &Payload) {
+        let (n, expected) = (record[0], payload(record[0]));
+        let next = &mut self.next[((n & self.stream_mask) % KEYS) as usize];
+        // Comparing word by word keeps `expected` in registers.
+        self.has_error |= n < *next || (1..4).any(|word| record[word] != expected[word]);
+        *next = n.wrapping_add(1);
+        self.count += 1;
+        self.sum = self.sum.wrapping_add(n);
+    }
+
+    /// Returns the number of records received.
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+}
+
+/// Panics unless the members of a group together received the records `0..records` intact and in
+/// order, apart from `dropped` of them.
+pub fn verify(members: &[Verifier], records: u64, dropped: u64) {
+    for member in members {
+        assert!(!member.has_error, "a record was corrupt, repeated or out of order");
+        assert!(member.next.iter().all(|&next| next <= records), "a record was never sent");
+    }
+    let received: u64 = members.iter().map(Verifier::count).sum();
+    assert_eq!(received + dropped, records, "the number of records is wrong");
+    if dropped == 0 {
+        let sum = members.iter().map(|member| member.sum).fold(0, u64::wrapping_add);
+        assert_eq!(sum, (0..records).fold(0, u64::wrapping_add), "a record replaced another");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_accepted(members: &[&[Payload]]) -> bool {
+        let mut verifiers = vec![Verifier::new(1); members.len()];
+        for (verifier, records) in verifiers.iter_mut().zip(members) {
+            records.iter().for_each(|record| verifier.check(record));
+        }
+        std::panic::catch_unwind(|| verify(&verifiers, 3, 0)).is_ok()
+    }
+
+    #[test]
+    fn verify_rejects_loss_duplication_reordering_and_corruption() {
+        let [a, b, c] = [0, 1, 2].map(payload);
+        assert!(is_accepted(&[&[a, b, c]]) && is_accepted(&[&[a, c], &[b]]));
+        assert!(!is_accepted(&[&[b, c]]));
+        assert!(!is_accepted(&[&[a, c], &[c]]));
+        assert!(!is_accepted(&[&[a, c, b]]));
+        assert!(!is_accepted(&[&[a, [b[0], b[1], b[2], 0], c]]));
+    }
+}
