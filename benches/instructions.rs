@@ -13,9 +13,10 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
+use ringlog::Order::{Key, Partition, Shared};
 use ringlog::config::MemberConfig;
 use ringlog::executor::Step;
-use ringlog::{Broker, Consumer, GroupConfig, Topic, TopicConfig};
+use ringlog::{Broker, Consumer, GroupConfig, Order, Topic, TopicConfig};
 
 type Payload = [u64; 4];
 
@@ -33,14 +34,26 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "Topic::publish", limit: 100.0, run: |b| publish(b, TopicConfig::new()) },
     Scenario { name: "Topic::publish, u64 key", limit: 150.0, run: |b| publish(b, keyed()) },
     Scenario { name: "publish_batch of 64", limit: 30.0, run: publish_batch },
-    Scenario { name: "try_recv + ack, 1 available", limit: 300.0, run: |b| pull(b, 1) },
-    Scenario { name: "try_recv + ack, 64 available", limit: 30.0, run: |b| pull(b, 64) },
-    Scenario { name: "handler, 1 available", limit: 250.0, run: |b| push(b, 1, None) },
-    Scenario { name: "handler, 64 available", limit: 40.0, run: |b| push(b, 64, None) },
-    Scenario { name: "handler with a lease", limit: 300.0, run: |b| push(b, 1, Some(LEASE)) },
+    Scenario { name: "try_recv + ack, 1 available", limit: 300.0, run: |b| pull(b, 1, Partition) },
+    Scenario { name: "try_recv + ack, 64 available", limit: 30.0, run: |b| pull(b, 64, Partition) },
+    Scenario { name: "handler, 1 available", limit: 250.0, run: |b| push(b, 1, Partition, None) },
+    Scenario { name: "handler, 64 available", limit: 40.0, run: |b| push(b, 64, Partition, None) },
+    Scenario { name: "handler with a lease", limit: 300.0, run: |b| push(b, 1, Partition, LEASE) },
+    Scenario { name: "shared order, batch of 64", limit: 100.0, run: |b| pull(b, 64, Shared) },
+    Scenario {
+        name: "shared order, handler of 64",
+        limit: 100.0,
+        run: |b| push(b, 64, Shared, None),
+    },
+    Scenario { name: "key order, batch of 64", limit: 400.0, run: |b| pull(b, 64, Key) },
+    Scenario { name: "key order, handler of 64", limit: 400.0, run: |b| push(b, 64, Key, None) },
 ];
 
-const LEASE: Duration = Duration::from_secs(3600);
+/// The scenarios that do not meet their limit yet. They are reported but do not fail the run.
+const KNOWN_MISSES: &[&str] =
+    &["shared order, handler of 64", "key order, batch of 64", "key order, handler of 64"];
+
+const LEASE: Option<Duration> = Some(Duration::from_secs(3600));
 
 fn main() -> Result<()> {
     let args: Vec<_> = env::args().skip(1).filter(|arg| arg != "--bench").collect();
@@ -53,8 +66,15 @@ fn main() -> Result<()> {
     for (index, Scenario { name, limit, .. }) in SCENARIOS.iter().enumerate() {
         if args.iter().all(|filter| name.contains(filter)) {
             let per_record = count_instructions(index)? as f64 / RECORDS as f64;
-            println!("{name:<30} {per_record:>12.1} {limit:>6}");
-            exceeded.extend((per_record > *limit).then_some(*name));
+            let (is_over, is_known) = (per_record > *limit, KNOWN_MISSES.contains(name));
+            let note = match (is_over, is_known) {
+                (true, true) => "  KNOWN MISS",
+                (true, false) => "  OVER THE LIMIT",
+                (false, true) => "  met; remove it from KNOWN_MISSES",
+                (false, false) => "",
+            };
+            println!("{name:<30} {per_record:>12.1} {limit:>6}{note}");
+            exceeded.extend((is_over && !is_known).then_some(*name));
         }
     }
     ensure!(exceeded.is_empty(), "over the limit: {exceeded:?}");
@@ -142,15 +162,27 @@ fn publish_batch(broker: &Broker) -> Result<()> {
     })
 }
 
-fn pull(broker: &Broker, available: u64) -> Result<()> {
-    let topic = broker.create_topic("topic", TopicConfig::new())?;
-    let mut consumer = consumer(&topic)?;
+/// Creates a topic with one partition, and with a key function if `order` needs one.
+fn topic_for(broker: &Broker, order: Order) -> Result<Topic<Payload>> {
+    let config = if order == Key { keyed().partitions(1) } else { TopicConfig::new() };
+    Ok(broker.create_topic("topic", config)?)
+}
+
+/// Returns payloads with distinct keys, whose second words add up to `count`.
+fn distinct_payloads(count: u64) -> Vec<Payload> {
+    (0..count).map(|key| [key, 1, 1, 1]).collect()
+}
+
+fn pull(broker: &Broker, available: u64, order: Order) -> Result<()> {
+    let topic = topic_for(broker, order)?;
+    let group = topic.group("group", GroupConfig::earliest().order(order))?;
+    let mut consumer = group.consumer("member")?;
     rounds(available, |measure| {
-        topic.publish_batch(&mut vec![[1; 4]; available as usize])?;
+        topic.publish_batch(&mut distinct_payloads(available))?;
         let mut sum = 0;
         measure(&mut || {
             let batch = consumer.try_recv(64).unwrap();
-            sum = batch.iter().map(|record| record[0]).sum();
+            sum = batch.iter().map(|record| record[1]).sum();
             batch.ack().unwrap();
         });
         ensure!(sum == available, "received {sum} records instead of {available}");
@@ -158,19 +190,21 @@ fn pull(broker: &Broker, available: u64) -> Result<()> {
     })
 }
 
-fn push(broker: &Broker, available: u64, lease: Option<Duration>) -> Result<()> {
-    let topic = broker.create_topic("topic", TopicConfig::<Payload>::new())?;
-    let config = lease.into_iter().fold(GroupConfig::earliest(), GroupConfig::lease);
+fn push(broker: &Broker, available: u64, order: Order, lease: Option<Duration>) -> Result<()> {
+    let topic = topic_for(broker, order)?;
+    let config = lease.into_iter().fold(GroupConfig::earliest().order(order), GroupConfig::lease);
     let group = topic.group("group", config)?;
     let (sender, tasks) = mpsc::channel();
-    group.subscribe(MemberConfig::new("member").executor(sender), |record| {
+    let member = MemberConfig::new("member").executor(sender);
+    let member = if order == Partition { member } else { member.prefetch(available as usize) };
+    group.subscribe(member, |record| {
         black_box(record[0]);
         Ok(())
     })?;
     let mut task = tasks.recv()?;
     task.poll(None);
     rounds(available, |measure| {
-        topic.publish_batch(&mut vec![[1; 4]; available as usize])?;
+        topic.publish_batch(&mut distinct_payloads(available))?;
         measure(&mut || assert!(matches!(task.poll(None), Step::Progress)));
         ensure!(group.lag() == 0, "the handler did not get all records");
         Ok(())

@@ -118,7 +118,7 @@ trait Sender: FnMut(Payload) + Send {}
 impl<F: FnMut(Payload) + Send> Sender for F {}
 
 trait Receiver: Send {
-    /// Waits for payloads and calls `f` with each. Returns `false` if the queue is closed and empty.
+    /// Waits for payloads and calls `f` with each. Returns `false` once the queue has ended.
     fn recv(&mut self, f: impl FnMut(&Payload)) -> bool;
 }
 

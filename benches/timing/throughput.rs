@@ -1,8 +1,8 @@
 //! End-to-end throughput with criterion: records per second from the first publish until every
 //! group has committed the last one.
 //!
-//! Run it with `cargo bench -p ringlog-benches --bench throughput [FILTER]`. Every sample uses a new
-//! broker with the default capacity and wait strategy, and verifies what the members received.
+//! Run it with `cargo bench -p ringlog-benches --bench throughput [FILTER]`. Every sample uses a
+//! new broker with the default capacity and wait strategy, and verifies what the members received.
 
 use std::sync::mpsc;
 use std::thread;
