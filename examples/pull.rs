@@ -1,0 +1,45 @@
+//! Pull consumers: your own threads receive batches and acknowledge them.
+//!
+//! Run it with `cargo run --example pull`.
+
+use std::thread;
+use std::time::Duration;
+
+use ringlog::{Broker, Consumer, Error, GroupConfig, TopicConfig};
+
+/// Adds up the consumer's records until the broker is closed and its backlog is settled.
+fn add_up(mut consumer: Consumer<u64>) -> Result<u64, Error> {
+    let mut sum = 0;
+    while let Ok(batch) = consumer.recv(64) {
+        // The records are borrowed from the topic. Dropping the batch without an ack would nack it.
+        sum += batch.iter().map(|record| *record).sum::<u64>();
+        batch.ack()?;
+    }
+    println!("{} has added up {sum}", consumer.name());
+    Ok(sum)
+}
+
+fn main() -> Result<(), Error> {
+    let broker = Broker::new();
+    // The topic is much smaller than the input, so the publisher waits whenever it gets ahead.
+    let config = TopicConfig::<u64>::new().partitions(2).capacity(128).block(Duration::MAX);
+    let numbers = broker.create_topic("numbers", config)?;
+
+    // Each consumer is assigned one of the two partitions.
+    let adders = numbers.group("adders", GroupConfig::earliest())?;
+    let consumers = [adders.consumer("first")?, adders.consumer("second")?];
+    let threads = consumers.map(|consumer| thread::spawn(|| add_up(consumer)));
+
+    for number in 1..=10_000 {
+        numbers.publish(number)?;
+    }
+    println!("{}", broker.close_timeout(Duration::from_secs(60)));
+
+    let mut total = 0;
+    for thread in threads {
+        total += thread.join().expect("a consumer panicked")?;
+    }
+    println!("the total is {total}");
+    assert_eq!(total, 50_005_000);
+    Ok(())
+}
