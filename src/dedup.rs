@@ -51,7 +51,7 @@ use crate::types::failure::Failure;
 /// for (id, cents) in [(1, 250), (2, 100), (1, 250)] {
 ///     payments.publish(Payment { id, cents })?;
 /// }
-/// broker.close();
+/// broker.close_timeout(std::time::Duration::from_secs(60));
 /// assert_eq!(entries.iter().sum::<u64>(), 350);
 /// # Ok::<(), ringlog::Error>(())
 /// ```

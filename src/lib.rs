@@ -1,5 +1,5 @@
-//! Publish/subscribe inside one process, with the semantics of a message broker and the cost of a
-//! ring buffer.
+//! Publish/subscribe inside one process, with consumer groups, acknowledgements, retry and replay
+//! on lock-free ring buffers.
 //!
 //! ```
 //! use ringlog::{Broker, TopicConfig};
@@ -17,25 +17,47 @@
 //! }
 //! ```
 //!
+//! This is the API reference. The guide, `docs/guide.md` in the source distribution, has recipes
+//! and advice on sizing.
+//!
 //! # Concepts
 //!
 //! - A [`Broker`] holds named topics and closes them together.
 //! - A [`Topic`] is divided into partitions. Each partition is a bounded log in which every record
 //!   has an offset. Records with the same key go to the same partition.
 //! - A [`Group`] has an offset in each partition. Every group receives every record, and the
-//!   group's members share the partitions.
+//!   group's members share the work by partition, by key or record by record; see [`Order`].
 //! - A member is either a handler that the broker calls ([`Group::subscribe`]) or a [`Consumer`]
 //!   that asks for a [`Batch`].
-//! - A member settles each record. An ack finishes it. A nack retries it as the [`RetryPolicy`]
-//!   says, until it becomes a [`DeadLetter`].
+//! - A member settles each record. An ack finishes it. A nack retries it according to the
+//!   [`RetryPolicy`], until it becomes a [`DeadLetter`].
+//! - A group that falls behind makes publishers wait, unless its [`Overflow`] policy or the topic
+//!   drops records instead.
+//!
+//! # Finding the right API
+//!
+//! | Task | API |
+//! |---|---|
+//! | Acknowledge later, or on another thread | [`Receipt`] |
+//! | Take records back from a member that hangs | [`GroupConfig::lease`] |
+//! | Process dead letters again | [`Group::redrive`] |
+//! | Read old records again | [`Group::replay`], [`StartAt`] |
+//! | Skip duplicates | [`dedup`] |
+//! | Connect topics into a pipeline | [`Output`] |
+//! | Shut down gracefully | [`Broker::close_timeout`], [`CloseReport`] |
+//! | Run thousands of handlers on a few threads | [`executor::Pool`] |
+//! | Reduce latency | [`Producer`], [`config::WaitStrategy`], [`executor::PinnedThreads`] |
+//! | Wait for several consumers, or in async code | [`select`], [`Consumer::poll_ready`] |
+//! | Monitor groups, or explain a stall | [`stats`], [`Group::diagnose`] |
 //!
 //! # Guarantees
 //!
 //! - **At least once.** A record can be delivered again after a failure, an expired lease or a
 //!   seek, so handlers should be idempotent. Everything is in memory, so a crash loses all records.
-//! - **Order within a partition**, and therefore for each key. There is none across partitions.
+//! - **Order within a partition**, and therefore for each key, unless a group chooses another
+//!   [`Order`]. There is no order across partitions.
 //! - **No silent loss.** Each group acknowledges a record, dead-letters it, or counts it as lost to
-//!   a rule that you chose, such as [`TopicConfig::drop_oldest`]. See [`stats::Counters`].
+//!   a rule that you chose, such as [`Overflow::DropOldest`]. See [`stats::Counters`].
 //!   Two defaults discard data, and the [`CloseReport`] counts both: a topic without groups keeps
 //!   only its most recent records (see [`config::RetentionPolicy`]), and a group keeps its last
 //!   1,024 dead letters.

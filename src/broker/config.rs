@@ -237,6 +237,18 @@ impl<T> TopicConfig<T> {
 
     /// Routes each record by a key that is computed from it; see [`key`](Self::key). For a key of
     /// several fields, combine them into one integer, byte array or string.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// struct Seat {
+    ///     row: u8,
+    ///     column: u8,
+    /// }
+    ///
+    /// let config = TopicConfig::<Seat>::new().key_with(|seat| [seat.row, seat.column]);
+    /// ```
     pub fn key_with<K: RecordKey>(self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
         let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
             key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
@@ -258,6 +270,18 @@ impl<T> TopicConfig<T> {
 
     /// Makes a publish to a full partition overwrite the oldest record, so that publishers never
     /// wait. A group that had not received that record counts it as skipped.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let samples = broker.create_topic("samples", TopicConfig::new().capacity(2).drop_oldest())?;
+    /// let chart = samples.group("chart", GroupConfig::earliest())?;
+    /// samples.publish_batch(&mut vec![1, 2, 3])?;
+    /// assert_eq!(chart.stats().counters.skipped, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn drop_oldest(mut self) -> Self {
         self.log.when_full = WhenFull::DropOldest;
         self
@@ -396,6 +420,17 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Returns the default settings for a payload type that need not be `Clone`.
     ///
     /// `copy` makes the payload of a dead letter, and returns `None` to omit it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let files = broker.create_topic("files", TopicConfig::<std::fs::File>::new())?;
+    /// let copy = |file: &std::fs::File| file.try_clone().ok();
+    /// files.group("indexer", GroupConfig::with_payload_copy(StartAt::Earliest, copy))?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn with_payload_copy(
         start: StartAt,
         copy: impl Fn(&T) -> Option<T> + Send + Sync + 'static,
@@ -504,6 +539,22 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// The hook runs on the thread that settles the record, before the record is committed, so a
     /// drain waits for it and it can publish while the broker closes. The dead letter is queued
     /// afterwards, even if the hook panics.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let failures = broker.create_topic("failures", TopicConfig::<DeadLetter<u32>>::new())?;
+    /// let config = GroupConfig::earliest().on_dead_letter(move |dead_letter| {
+    ///     if let Err(error) = failures.publish(dead_letter) {
+    ///         eprintln!("{error}");
+    ///     }
+    /// });
+    /// jobs.group("workers", config)?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn on_dead_letter(mut self, hook: impl Fn(DeadLetter<T>) + Send + Sync + 'static) -> Self {
         let hook = move |dead_letter: AnyDeadLetter| run_hook(|| hook(dead_letter.downcast()));
         self.settings.dead_letters.hook = Some(Arc::new(hook));
@@ -512,6 +563,25 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Sets the store that [`StartAt::Committed`] reads, and that
     /// [`Group::save_offsets`](crate::Group::save_offsets) and closing the broker write.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// use ringlog::store::MemoryOffsetStore;
+    ///
+    /// let config = GroupConfig::new(StartAt::Committed).offset_store(MemoryOffsetStore::new());
+    /// let workers = jobs.group("workers", config.clone())?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// workers.consumer("worker")?.recv(2)?.ack()?;
+    /// workers.save_offsets()?;
+    /// workers.delete();
+    ///
+    /// assert_eq!(jobs.group("workers", config)?.lag(), 1);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn offset_store(mut self, store: impl OffsetStore) -> Self {
         self.settings.store = Some(Arc::new(store));
         self

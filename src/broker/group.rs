@@ -34,6 +34,18 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns [`Error::InvalidConfig`] for an empty name or a bad setting, [`Error::Closed`] if
     /// the broker is closing or the topic is deleted, [`Error::Store`] if the offset store fails,
     /// and [`Error::Spawn`] if the timer for a lease cannot start.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// jobs.publish(1)?;
+    /// assert_eq!(jobs.group("history", GroupConfig::earliest())?.lag(), 1);
+    /// assert_eq!(jobs.group("live", GroupConfig::latest())?.lag(), 0);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
         validate_name("group name", name)?;
         let (inner, _) = self.state().find_or_create_group(name, self.settings_for(config)?)?;
@@ -60,6 +72,23 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// This is [`subscribe_with_config`](Self::subscribe_with_config) with
     /// [`GroupConfig::latest`].
+    ///
+    /// # Errors
+    ///
+    /// See [`group`](Self::group) and [`Group::subscribe`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let (sender, received) = std::sync::mpsc::channel();
+    /// jobs.subscribe(move |job| Ok(sender.send(*job)?))?;
+    /// jobs.publish(7)?;
+    /// assert_eq!(received.recv(), Ok(7));
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn subscribe(
         &self,
         handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
@@ -146,7 +175,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
 ///     billing.subscribe(name, move |order| Ok(println!("{name} bills {order}")))?;
 /// }
 /// orders.publish_batch(&mut (0..100).collect())?;
-/// broker.close();
+/// broker.close_timeout(std::time::Duration::from_secs(60));
 /// assert_eq!(billing.stats().counters.acked, 100);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
@@ -172,6 +201,23 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Returns [`Error::MemberExists`] if the name is taken, [`Error::InvalidConfig`] or
     /// [`Error::PartitionNotFound`] for a bad setting, [`Error::Closed`] if the broker is closing
     /// or the group is deleted, and [`Error::Spawn`] if the thread cannot start.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// let mut total = 0;
+    /// workers.subscribe("worker", move |job| {
+    ///     total += *job;
+    ///     println!("the total is {total}");
+    ///     Ok(())
+    /// })?;
+    /// jobs.publish(7)?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn subscribe(
         &self,
         member: impl Into<MemberConfig>,
@@ -186,6 +232,22 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// The handler can settle single records with [`Batch::settle`]. Its result then
     /// [acknowledges](Batch::ack) or [nacks](Batch::nack) the others. A failure of several records
     /// exhausts none of them, so each gets at least one more attempt on its own.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// workers.subscribe_batch("writer", |batch| {
+    ///     let rows: Vec<u32> = batch.iter().map(|job| *job).collect();
+    ///     println!("inserting {rows:?} in one transaction");
+    ///     Ok(())
+    /// })?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn subscribe_batch(
         &self,
         member: impl Into<MemberConfig>,
@@ -203,6 +265,24 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Panics
     ///
     /// If `factory` panics, the member leaves the group and the panic continues.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// workers.subscribe_with("counter", |partition| {
+    ///     let mut count = 0;
+    ///     move |_| {
+    ///         count += 1;
+    ///         Ok(println!("partition {partition} has had {count} jobs"))
+    ///     }
+    /// })?;
+    /// jobs.publish(7)?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn subscribe_with<H>(
         &self,
         member: impl Into<MemberConfig>,
@@ -221,6 +301,19 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Errors
     ///
     /// See [`subscribe`](Self::subscribe).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// consumer.recv(10)?.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn consumer(&self, member: impl Into<MemberConfig>) -> Result<Consumer<T>, Error> {
         let config = member.into();
         let fetcher = self.join(&config, MemberKind::Pull)?.remove(0);
@@ -276,7 +369,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         Ok(Subscription { group: group.clone(), member })
     }
 
-    /// Declares that this group publishes to `topic`, and returns the handle to do so with.
+    /// Declares that this group publishes to `topic`, and returns the handle to do so with. See
+    /// [`Output`] for an example.
     ///
     /// # Errors
     ///
@@ -341,6 +435,22 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Errors
     ///
     /// Stops at the first error. Earlier partitions stay at their new offsets.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// consumer.recv(1)?.ack()?;
+    ///
+    /// workers.replay(StartAt::Earliest)?;
+    /// assert_eq!(consumer.recv(1)?.offsets(), 0..1);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn replay(&self, from: StartAt) -> Result<(), Error> {
         self.inner.partitions().try_for_each(|partition| self.seek(partition, from).map(drop))
     }
@@ -354,13 +464,44 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Errors
     ///
     /// Returns [`Error::OffsetOutOfRange`] if `new` is not in the log,
-    /// [`Error::PartitionNotFound`], or [`Error::Closed`] if the group is deleted.
+    /// [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the group drops its newest
+    /// records, or [`Error::Closed`] if the group is deleted.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// assert!(workers.commit(0, 0, 2)?);
+    /// assert!(!workers.commit(0, 0, 3)?);
+    /// assert_eq!(workers.lag(), 1);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
         self.inner.commit(partition, expected, new)
     }
 
     /// Stops delivering records. Members can still settle what they have, and a push handler
     /// finishes its current call.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// workers.pause();
+    /// assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+    /// workers.resume();
+    /// consumer.try_recv(1)?.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn pause(&self) {
         self.inner.set_paused(true);
     }
@@ -371,6 +512,20 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Returns a copy of the dead-letter queue, oldest first.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
+    /// assert_eq!(workers.dead_letters()[0].payload(), Some(&7));
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn dead_letters(&self) -> Vec<DeadLetter<T>> {
         self.inner.dead_letters.snapshot().into_iter().map(AnyDeadLetter::downcast).collect()
     }
@@ -440,6 +595,23 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Returns [`Error::PartitionNotFound`], or [`Error::OffsetOutOfRange`] if nothing has been
     /// published at `position`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// use ringlog::stats::DeliveryState;
+    ///
+    /// let position = jobs.publish(7)?;
+    /// assert_eq!(workers.delivery_state(position)?, DeliveryState::Pending);
+    /// consumer.recv(1)?.ack()?;
+    /// assert_eq!(workers.delivery_state(position)?, DeliveryState::Acked);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn delivery_state(&self, position: Position) -> Result<DeliveryState, Error> {
         self.inner.delivery_state(position)
     }
@@ -476,6 +648,21 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Returns the group's counters, members and progress in each partition.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// consumer.recv(2)?.ack()?;
+    /// let stats = workers.stats();
+    /// assert_eq!((stats.counters.acked, stats.lag), (2, 1));
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn stats(&self) -> GroupStats {
         self.inner.stats()
     }
@@ -486,6 +673,20 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// [`RecvError::Closed`](crate::RecvError::Closed), and push members stop after their current
     /// call. This does not wait for them. The stats and the dead letters stay readable through
     /// existing handles.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// assert_eq!(workers.delete().unacked, 1);
+    /// assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn delete(&self) -> GroupStats {
         self.topic.delete_group(&self.inner);
         self.stats()
@@ -577,6 +778,19 @@ impl Subscription {
     /// dropped. Called from a handler of the same broker, it does not block.
     ///
     /// Records that the member has not settled stay in the group for other members.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// workers.subscribe("worker", |_| Ok(()))?.stop();
+    /// jobs.publish(7)?;
+    /// assert_eq!(workers.lag(), 1);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn stop(&self) {
         // Two handlers that stop each other would wait forever.
         let in_handler = current_member(self.group.runtime()).is_some();

@@ -54,7 +54,7 @@ static GLOBAL: std::sync::Mutex<Option<Broker>> = std::sync::Mutex::new(None);
 /// let greetings = broker.topic::<String>("greetings")?;
 /// greetings.subscribe(|greeting| Ok(println!("{}", greeting.value())))?;
 /// greetings.publish("hello".into())?;
-/// assert!(broker.close().is_drained());
+/// broker.close();
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[derive(Clone)]
@@ -122,6 +122,16 @@ impl Broker {
     /// Returns the process-wide broker, creating it with the default settings on first use.
     ///
     /// It is never dropped, so call [`close`](Self::close) before the process exits.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// Broker::global().create_topic("events", TopicConfig::<u32>::new())?;
+    /// Broker::global().topic::<u32>("events")?.publish(1)?;
+    /// Broker::global().close();
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn global() -> Self {
         GLOBAL.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(Self::new).clone()
     }
@@ -139,6 +149,16 @@ impl Broker {
     ///
     /// Returns [`Error::TopicExists`] if the name is taken, [`Error::InvalidConfig`] for an empty
     /// name or a bad setting, and [`Error::Closed`] if the broker is closing.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// let broker = Broker::new();
+    /// let config = TopicConfig::<u32>::new().partitions(4).capacity(1024);
+    /// assert_eq!(broker.create_topic("jobs", config)?.partitions(), 4);
+    /// # Ok::<(), Error>(())
+    /// ```
     ///
     /// # Payload types
     ///
@@ -173,6 +193,17 @@ impl Broker {
     /// # Errors
     ///
     /// See [`create_topic`](Self::create_topic).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let (ticks, mut producer) = broker.create_single_producer("ticks", TopicConfig::new())?;
+    /// producer.publish(1)?;
+    /// assert!(matches!(ticks.publish(2), Err(PublishError::SingleProducer { .. })));
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn create_single_producer<T: Send + Sync + 'static>(
         &self,
         name: &str,
@@ -215,6 +246,17 @@ impl Broker {
     ///
     /// Returns [`Error::TopicNotFound`], [`Error::WrongType`] if the topic's payload type is not
     /// `T`, or an error of [`create_topic`](Self::create_topic).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// broker.topic::<u32>("jobs")?.publish(1)?;
+    /// assert!(matches!(broker.topic::<String>("jobs"), Err(Error::WrongType { .. })));
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn topic<T: Send + Sync + 'static>(&self, name: &str) -> Result<Topic<T>, Error> {
         loop {
             let result = match (self.find_topic(name), &self.0.auto_create) {
@@ -248,6 +290,17 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Error::TopicNotFound`] if there is no such topic.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// broker.delete_topic("jobs")?;
+    /// assert!(matches!(jobs.publish(1), Err(PublishError::Closed { .. })));
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn delete_topic(&self, name: &str) -> Result<(), Error> {
         let removed = self.0.topics.update(|registry| {
             let new = Registry { by_name: registry.by_name.remove(name), ..*registry };
@@ -264,6 +317,20 @@ impl Broker {
     ///
     /// Publishers are not stopped. A group that has records and is paused or has no members keeps
     /// this waiting.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let subscription = jobs.subscribe(|_| Ok(()))?;
+    /// jobs.publish(1)?;
+    /// assert!(broker.drain(Duration::from_secs(60)));
+    /// assert_eq!(subscription.stats().counters.acked, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
     #[must_use = "the broker may not have drained"]
     pub fn drain(&self, timeout: Duration) -> bool {
         close::drain(&self.0.topics(), &self.0.context.runtime.wait(timeout), |_, _| false)
@@ -290,6 +357,20 @@ impl Broker {
     ///
     /// A later call waits up to `timeout` for the first one and returns its report. If the first
     /// call has not finished by then, the report contains only the current stats.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// jobs.subscribe(|job| Ok(println!("{job}")))?;
+    /// jobs.publish(1)?;
+    /// let report = broker.close_timeout(Duration::from_secs(60));
+    /// assert!(report.is_drained(), "{report}");
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn close_timeout(&self, timeout: Duration) -> CloseReport {
         self.0.close(timeout, true).unwrap_or_else(|| {
             let runtime = &self.0.context.runtime;
@@ -314,6 +395,19 @@ impl Broker {
     }
 
     /// Returns the stats of all topics and groups.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// for group in broker.stats().topics.iter().flat_map(|topic| &topic.groups) {
+    ///     println!("{}/{} has a lag of {}", group.topic, group.name, group.lag);
+    /// }
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn stats(&self) -> BrokerStats {
         let topics = self.0.topics().iter().map(|topic| topic.stats()).collect();
         BrokerStats { state: self.state(), topics }

@@ -98,6 +98,17 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// Panics if the key function or the partitioner panics.
     ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// assert_eq!(jobs.publish(7)?, Position { partition: 0, offset: 0 });
+    /// assert_eq!(jobs.publish(8)?.offset, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    ///
     /// [`TopicConfig::block`]: crate::TopicConfig::block
     #[inline]
     pub fn publish(&self, value: T) -> Result<Position, PublishError<T>> {
@@ -125,6 +136,21 @@ impl<T: Send + Sync + 'static> Topic<T> {
 
     /// Publishes a record, waiting for at most `timeout` on the broker's clock and no longer than
     /// the topic allows; see [`publish`](Self::publish).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::new().capacity(1))?;
+    /// jobs.group("idle", GroupConfig::earliest())?;
+    /// jobs.publish("first")?;
+    ///
+    /// let error = jobs.publish_timeout("second", Duration::from_millis(1)).unwrap_err();
+    /// assert_eq!(error.into_value(), "second");
+    /// # Ok::<(), Error>(())
+    /// ```
     #[inline(always)]
     pub fn publish_timeout(
         &self,
@@ -136,6 +162,20 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).
+    ///
+    /// # Errors
+    ///
+    /// Also returns [`PublishError::PartitionNotFound`] if there is no such partition.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let jobs = broker.create_topic("jobs", TopicConfig::new().partitions(4))?;
+    /// assert_eq!(jobs.publish_to(3, "resize")?.partition, 3);
+    /// # Ok::<(), Error>(())
+    /// ```
     #[inline]
     pub fn publish_to(&self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
         self.publisher.publish(&mut MultiWriter, partition, value, Duration::MAX)
@@ -150,7 +190,20 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// # Errors
     ///
-    /// After an error or a panic, the values that were not published are still in the vector.
+    /// Stops at the first error of [`publish`](Self::publish). After an error or a panic, the
+    /// values that were not published are still in the vector.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let mut buffer = vec![1, 2, 3];
+    /// jobs.publish_batch(&mut buffer)?;
+    /// assert!(buffer.is_empty());
+    /// # Ok::<(), Error>(())
+    /// ```
     #[inline]
     pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
         self.publisher.publish_batch(&mut MultiWriter, &self.router, values)
@@ -158,6 +211,17 @@ impl<T: Send + Sync + 'static> Topic<T> {
 
     /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic
     /// has several and the value is not routed by a key.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<u64>::new().partitions(4).key(|user| user);
+    /// let logins = broker.create_topic("logins", config)?;
+    /// assert_eq!(logins.partition_for(&7), Some(logins.publish(7)?.partition));
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn partition_for(&self, value: &T) -> Option<u32> {
         self.router.by_key(value)
     }
@@ -172,6 +236,22 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// Stops at the first error of [`publish`](Self::publish), and leaves the rest in the vector.
     /// A single-producer topic refuses the first record.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
+    ///
+    /// jobs.redrive(&mut workers.take_dead_letters())?;
+    /// assert_eq!(consumer.recv(1)?.offsets(), 1..2);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn redrive(&self, dead_letters: &mut Vec<DeadLetter<T>>) -> Result<(), PublishError<()>>
     where
         T: Clone,
@@ -267,7 +347,7 @@ impl<T> fmt::Debug for Topic<T> {
 ///     Ok(())
 /// })?;
 /// lines.publish("hello".into())?;
-/// assert!(broker.close().is_drained());
+/// assert!(broker.close_timeout(std::time::Duration::from_secs(60)).is_drained());
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct Output<T>(Topic<T>);

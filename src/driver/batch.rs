@@ -163,6 +163,24 @@ impl<'a, T: 'static> Batch<'a, T> {
     }
 
     /// Acknowledges all records that are not settled yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SettleError::Fenced`] if the group has taken the records back.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// consumer.recv(10)?.ack()?;
+    /// assert_eq!(workers.lag(), 0);
+    /// # Ok::<(), Error>(())
+    /// ```
     #[inline(always)]
     pub fn ack(self) -> Result<(), SettleError> {
         if self.try_ack_below(self.source.delivery.offsets.end) {
@@ -178,6 +196,22 @@ impl<'a, T: 'static> Batch<'a, T> {
     ///
     /// Returns [`SettleError::NotInFlight`] if `offset` is not in the batch, or if all records up
     /// to it are settled.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// let batch = consumer.recv(10)?;
+    /// batch.ack_through(1)?;
+    /// batch.release()?;
+    /// assert_eq!(consumer.recv(10)?.offsets(), 2..3);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn ack_through(&self, offset: u64) -> Result<(), SettleError> {
         let end = self.source.delivery.end_after(&self.source.group, offset)?;
         if self.try_ack_below(end) {
@@ -209,17 +243,79 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// If several records fail together, none of them becomes a dead letter, unless the failure is
     /// a [rejection](Failure::reject). If attempts are limited, they are then redelivered one at a
     /// time, so that only the record that causes the failure is dead-lettered.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SettleError::Fenced`] if the group has taken the records back.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// consumer.recv(1)?.nack(Failure::retry_after(Duration::ZERO, "the database is busy"))?;
+    /// assert_eq!(consumer.recv(1)?.iter().next().unwrap().attempt(), 2);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn nack(self, failure: impl Into<Failure>) -> Result<(), SettleError> {
         self.settle_rest(Action::Fail(failure.into()))
     }
 
     /// Releases the unsettled records for immediate redelivery, without using an attempt.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SettleError::Fenced`] if the group has taken the records back.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// consumer.recv(1)?.release()?;
+    /// assert_eq!(consumer.recv(1)?.iter().next().unwrap().attempt(), 1);
+    /// # Ok::<(), Error>(())
+    /// ```
     #[inline]
     pub fn release(self) -> Result<(), SettleError> {
         self.settle_rest(Action::Release)
     }
 
     /// Moves the lease's deadline to at least `by` from now. It does nothing without a lease.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`SettleError::Fenced`] if the group has taken the records back.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let lease = Duration::from_secs(60);
+    /// let workers = jobs.group("workers", GroupConfig::earliest().lease(lease))?;
+    /// let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    ///
+    /// let batch = consumer.recv(10)?;
+    /// for job in &batch {
+    ///     batch.extend(lease)?;
+    ///     println!("working on {job}");
+    /// }
+    /// batch.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn extend(&self, by: Duration) -> Result<(), SettleError> {
         self.settle_rest(Action::Extend(by))
     }
@@ -227,7 +323,7 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Ends the borrow and returns a receipt with which to settle the records later.
     ///
     /// The consumer can receive more batches in the meantime, up to the group's
-    /// [`max_in_flight`](crate::GroupConfig::max_in_flight).
+    /// [`max_in_flight`](crate::GroupConfig::max_in_flight). See [`Receipt`] for an example.
     pub fn detach(self) -> Receipt {
         let partition = self.source.partition;
         let delivery = mem::replace(&mut self.source.delivery, Delivery::new(partition));

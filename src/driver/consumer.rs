@@ -79,6 +79,21 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Errors
     ///
     /// Returns [`RecvError::Closed`] or [`RecvError::Cancelled`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// let batch = consumer.recv(2)?;
+    /// assert_eq!(batch.iter().map(|job| *job).collect::<Vec<_>>(), [1, 2]);
+    /// batch.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
     #[doc(alias = "poll")]
     #[inline]
     pub fn recv(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
@@ -90,6 +105,20 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Errors
     ///
     /// Returns [`RecvError::Empty`] or [`RecvError::Closed`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// assert_eq!(consumer.try_recv(10).unwrap_err(), RecvError::Empty);
+    /// jobs.publish(7)?;
+    /// consumer.try_recv(10)?.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
     #[inline(always)]
     pub fn try_recv(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
         match self.fetcher.fetch(max.max(1) as u64, None) {
@@ -104,6 +133,20 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Errors
     ///
     /// Returns [`RecvError::TimedOut`], [`RecvError::Closed`] or [`RecvError::Cancelled`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// let result = consumer.recv_timeout(10, Duration::from_millis(1));
+    /// assert_eq!(result.unwrap_err(), RecvError::TimedOut);
+    /// # Ok::<(), Error>(())
+    /// ```
     #[inline]
     pub fn recv_timeout(
         &mut self,
@@ -196,6 +239,23 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Errors
     ///
     /// Returns [`SettleError::NotInFlight`] unless this consumer has `position` in flight.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(1)?;
+    /// let last = jobs.publish(2)?;
+    /// let first = consumer.recv(1)?.detach();
+    /// let second = consumer.recv(1)?.detach();
+    /// consumer.ack_through(last)?;
+    /// assert_eq!(workers.lag(), 0);
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn ack_through(&self, position: Position) -> Result<(), SettleError> {
         self.fetcher.group.ack_through(self.fetcher.member().id, position)
     }

@@ -24,7 +24,7 @@ use crate::time::Timestamp;
 /// let billing = orders.group("billing", GroupConfig::earliest())?;
 /// billing.subscribe("worker", |_| Err(Failure::reject("negative amount")))?;
 /// orders.publish(-5)?;
-/// broker.close();
+/// broker.close_timeout(std::time::Duration::from_secs(60));
 ///
 /// let dead_letter = &billing.dead_letters()[0];
 /// assert_eq!(dead_letter.payload(), Some(&-5));

@@ -143,6 +143,20 @@ impl From<SettleError> for Error {
 ///
 /// Batch, redrive and in-place calls use `()` instead, and a batch or a redrive may already have
 /// published earlier values.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # let broker = Broker::new();
+/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// match jobs.try_publish(7) {
+///     Ok(position) => println!("published at {position}"),
+///     Err(PublishError::Full { value, .. }) => println!("shedding job {value}"),
+///     Err(error) => return Err(error.into()),
+/// }
+/// # Ok::<(), Error>(())
+/// ```
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 // This puts `value` at the same offset in every variant. With different offsets, LLVM takes minutes

@@ -7,6 +7,18 @@ use crate::time::Timestamp;
 /// Where a group starts reading, or where a seek takes it.
 ///
 /// A target outside the retained records is clamped to the oldest record or to the end of the log.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # let broker = Broker::new();
+/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// jobs.publish_batch(&mut (0..10).collect())?;
+/// let recent = jobs.group("recent", GroupConfig::new(StartAt::LastN(3)))?;
+/// assert_eq!(recent.lag(), 3);
+/// # Ok::<(), Error>(())
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StartAt {
@@ -64,7 +76,8 @@ pub enum Order {
     /// key. Records whose key is `None` are not ordered.
     ///
     /// A retry delays only its own key, until the records that wait for a key fill
-    /// [`max_in_flight`](crate::GroupConfig::max_in_flight) or the partition is full.
+    /// [`max_in_flight`](crate::GroupConfig::max_in_flight) or the partition is full. Keys are
+    /// compared by a 32-bit hash, so two different keys can, rarely, wait for each other.
     #[doc(alias = "key_shared")]
     Key,
 }

@@ -291,6 +291,19 @@ pub struct GroupPartitionStats {
 /// What a broker had and had not delivered when it closed.
 ///
 /// It displays as one line for each group, followed by any problems.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # let broker = Broker::new();
+/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+/// jobs.publish(7)?; // The group `workers` has no members.
+/// let report = broker.close();
+/// assert_eq!((report.is_drained(), report.unacked()), (false, 1));
+/// # Ok::<(), Error>(())
+/// ```
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct CloseReport {
