@@ -8,13 +8,15 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::io::Write;
 use std::sync::{Arc, Mutex, Once};
+use std::time::Instant;
 use std::{env, io, mem, panic, process, thread};
 
 use loom::cell::UnsafeCell;
 use ringlog::preemption_point;
 
 /// Explores `model` with at most `preemptions` preemptions, plus the value of `EXTRA_PREEMPTIONS`,
-/// and asserts that it returns each of `expected` and nothing else.
+/// and asserts that it returns each of `expected` and nothing else. If `LOOM_MAX_DURATION` ends the
+/// exploration early, some of `expected` may be missing.
 pub(crate) fn check<O: Debug + Ord + Send + 'static>(
     preemptions: usize,
     expected: impl IntoIterator<Item = O>,
@@ -27,6 +29,7 @@ pub(crate) fn check<O: Debug + Ord + Send + 'static>(
     builder.max_branches = 5_000;
     let results = Arc::new(Mutex::new((0, BTreeSet::new())));
     let shared = results.clone();
+    let start = Instant::now();
     builder.check(move || {
         // The first call initializes a lazy static, which synchronizes with all later calls. If an
         // actor made it, that would hide missing orderings.
@@ -38,7 +41,12 @@ pub(crate) fn check<O: Debug + Ord + Send + 'static>(
     });
     let (executions, outcomes) = &*results.lock().unwrap();
     println!("{executions} executions with at most {} preemptions", preemptions + extra);
-    assert_eq!(*outcomes, expected.into_iter().collect(), "the outcomes differ from the expected");
+    let mut expected = BTreeSet::from_iter(expected);
+    if builder.max_duration.is_some_and(|limit| start.elapsed() >= limit) {
+        println!("{} reached the time limit", thread::current().name().unwrap_or("the model"));
+        expected.retain(|outcome| outcomes.contains(outcome));
+    }
+    assert_eq!(*outcomes, expected, "the outcomes differ from the expected");
     assert!(*executions > 1, "loom explored only one schedule");
 }
 
