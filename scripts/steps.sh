@@ -1,0 +1,136 @@
+# shellcheck shell=bash
+# The step runner and the checks that .ci/run and scripts/extended share. A step is a function named
+# step_NAME. It runs in a subshell in the repository's root, and stops at its first failing command.
+
+cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
+export CARGO_INCREMENTAL=0 CARGO_NET_RETRY=5 CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
+unset RUSTFLAGS RUSTDOCFLAGS CARGO_TARGET_DIR
+
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+
+# Runs the named steps, also after one has failed, and prints a summary. It fails if a step failed.
+run_steps() {
+    local step status result failed=0 skipped=0 TIMEFORMAT='%0R %0U %0S' wall user system
+    for step in "$@"; do
+        if ! declare -F "step_$step" >/dev/null; then
+            echo "unknown step: $step" >&2
+            return 2
+        fi
+    done
+    for step in "$@"; do
+        echo "==== $step (at $SECONDS s)"
+        rm -f "$scratch/skipped" "$scratch/note"
+        # Testing the status with `if` or `||` would disable `set -e` inside the step.
+        set +e
+        { time { (set -e; "step_$step") 2>&3; }; } 3>&2 2>"$scratch/time"
+        status=$?
+        set -e
+        if [ "$status" -ne 0 ]; then
+            result="FAILED with status $status" failed=$((failed + 1))
+        elif [ -e "$scratch/skipped" ]; then
+            result="SKIPPED: $(cat "$scratch/skipped")" skipped=$((skipped + 1))
+        elif [ -e "$scratch/note" ]; then
+            result="passed, but $(cat "$scratch/note")"
+        else
+            result=passed
+        fi
+        [ "$result" = passed ] || echo "!!!! $step $result"
+        read -r wall user system < <(tail -n 1 "$scratch/time")
+        printf '%-14s %5d s %5d s CPU  %s\n' "$step" "$wall" $((user + system)) "$result" \
+            >>"$scratch/summary"
+    done
+    echo "==== summary after $SECONDS s"
+    cat "$scratch/summary"
+    if [ "$failed" -gt 0 ]; then
+        echo "!!!! FAILED: $failed of $# steps failed, and $skipped did not run"
+        return 1
+    elif [ "$skipped" -gt 0 ]; then
+        echo "!!!! INCOMPLETE: $skipped of $# steps did not run; the others passed"
+    else
+        echo "==== all steps passed"
+    fi
+}
+
+# Ends the current step and reports it as skipped, with the arguments as the reason.
+skip() {
+    echo "$*" >"$scratch/skipped"
+    exit 0
+}
+
+# Adds a reservation to the current step's line in the summary.
+note() { echo "$*" >"$scratch/note"; }
+
+# Usage: install_or_skip DESCRIPTION COMMAND...
+# Runs a command that installs a tool, and skips the current step if the command fails twice.
+install_or_skip() {
+    local description=$1
+    shift
+    with_timeout 300 "$@" || with_timeout 300 "$@" || skip "could not install $description"
+}
+
+# Usage: with_timeout SECONDS COMMAND...
+# The limit applies only on systems that have the `timeout` command.
+with_timeout() {
+    if command -v timeout >/dev/null; then timeout "$@"; else "${@:2}"; fi
+}
+
+require_linux_x86_64() {
+    [ "$(uname -sm)" = "Linux x86_64" ] || skip "this step needs Linux on x86-64"
+}
+
+# Usage: require_toolchain NAME [COMPONENT...]
+require_toolchain() {
+    local name=$1
+    shift
+    if ! rustup run "$name" rustc --version 2>/dev/null; then
+        install_or_skip "Rust $name" \
+            rustup toolchain install "$name" --profile minimal --no-self-update
+    fi
+    if [ $# -gt 0 ]; then
+        install_or_skip "$* for Rust $name" rustup component add --toolchain "$name" "$@"
+    fi
+}
+
+# Usage: run_tests "FILTER..." COMMAND...
+# Appends the filters to a test command. A filter that selects no test is an error, so that renaming
+# a test cannot remove it from a step unnoticed.
+run_tests() {
+    local filter filters output
+    output=$(mktemp "$scratch/tests.XXXXXX")
+    read -r -d '' -a filters <<<"$1" || true
+    "${@:2}" "${filters[@]}" | tee "$output"
+    for filter in "${filters[@]}"; do
+        if ! grep -q "^test [^ ]*$filter" "$output"; then
+            echo "no test matches $filter" >&2
+            return 1
+        fi
+    done
+}
+
+# Usage: sanitize address|thread "FILTER..."
+sanitize() {
+    local cargo=(env RUSTC_BOOTSTRAP=1 cargo test)
+    require_linux_x86_64
+    if [ "$1" = thread ]; then
+        # The standard library must be instrumented too. Otherwise its locks look like data races.
+        require_toolchain nightly rust-src
+        install_or_skip "the dependencies of the standard library" \
+            cargo +nightly fetch -Zbuild-std --target x86_64-unknown-linux-gnu
+        cargo=(cargo +nightly test -Zbuild-std)
+        export TSAN_OPTIONS="halt_on_error=1 suppressions='$PWD/scripts/tsan-suppressions.txt'"
+    fi
+    # The skipped test makes the library leak a panic payload on purpose.
+    RUSTFLAGS=-Zsanitizer=$1 run_tests "$2" with_timeout 1200 "${cargo[@]}" \
+        --target x86_64-unknown-linux-gnu --target-dir "target/$1-sanitizer" \
+        --test integration --test soak -- --skip panics_whose_payloads_panic_on_drop
+}
+
+# Runs the reference model under libFuzzer. The arguments are libFuzzer's options.
+fuzz() {
+    command -v c++ >/dev/null || skip "libFuzzer needs a C++ compiler"
+    command -v cargo-fuzz >/dev/null || install_or_skip cargo-fuzz cargo install cargo-fuzz --locked
+    install_or_skip "the fuzzer's dependencies" cargo fetch --manifest-path fuzz/Cargo.toml
+    cargo fuzz run --sanitizer none --codegen-units 16 reference_model -- \
+        -len_control=0 -timeout=60 -verbosity=0 -print_funcs=0 -print_final_stats=1 "$@"
+}
