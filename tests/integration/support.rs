@@ -18,7 +18,7 @@ use ringlog::{
 pub(crate) type TestResult = Result<(), Error>;
 
 /// The real time after which a test with threads is considered to hang.
-pub(crate) const WATCHDOG: Duration = Duration::from_secs(60);
+pub(crate) const WATCHDOG: Duration = Duration::from_secs(if cfg!(miri) { 1800 } else { 60 });
 
 pub(crate) const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
