@@ -8,13 +8,13 @@ use std::sync::{Arc, Barrier, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, panic, thread};
 
-use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
+use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy, mailbox};
 use ringlog::executor::Pool;
 use ringlog::testing::RecordingHandler;
 use ringlog::time::ManualClock;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, PublishError, Record, RetryPolicy, StartAt, Topic,
-    TopicConfig,
+    Broker, Error, Failure, GroupConfig, Order, Overflow, PublishError, Record, RetryPolicy,
+    StartAt, Topic, TopicConfig,
 };
 
 use crate::fixtures::{LiveCounts, with_watchdog};
@@ -557,6 +557,21 @@ mod blocking_calls {
         Ok(())
     }
 
+    // C-23
+    #[test]
+    fn handler_publishes_to_its_own_topic_until_that_would_deadlock() -> TestResult {
+        let broker = pooled_broker(1);
+        let (events, (sender, results)) = (topic(&broker, "events", 3), mpsc::channel());
+        let own = events.clone();
+        events.subscribe(move |record| match *record {
+            0 => Ok(sender.send([1, 2, 3].map(|value| own.publish(value)))?),
+            _ => Ok(()),
+        })?;
+        events.publish(0)?;
+        assert!(matches!(next(&results), [Ok(_), Ok(_), Err(PublishError::WouldDeadlock { .. })]));
+        Ok(())
+    }
+
     // The consumer must not depend on the pool that it was first used on.
     #[test]
     fn consumer_used_in_a_handler_is_woken_while_the_pool_is_blocked() -> TestResult {
@@ -576,6 +591,126 @@ mod blocking_calls {
         assert!(waker.poll(&mut consumer).is_pending());
         events.publish(0)?;
         assert!(waker.take());
+        Ok(())
+    }
+}
+
+mod orders {
+    use super::*;
+
+    #[test]
+    fn shared_and_key_order_deliver_each_record_once() -> TestResult {
+        const KEYS: u64 = 5;
+        for (order, capacity) in [Order::Shared, Order::Key].map(|o| [(o, 2), (o, 64)]).concat() {
+            let broker = pooled_broker(3);
+            let config = TopicConfig::<u64>::new().capacity(capacity).block(WATCHDOG);
+            let events = broker.create_topic("events", config.key_with(|value| value % KEYS))?;
+            let config = GroupConfig::latest().order(order).retry(RetryPolicy::immediate(2));
+            let group = events.group("g", config)?;
+            let by_key = Arc::<[Mutex<Vec<u64>>; KEYS as usize]>::default();
+            for member in 0..20 {
+                let by_key = by_key.clone();
+                group.subscribe(MemberConfig::new(member.to_string()), move |record| {
+                    let values = &by_key[(*record % KEYS) as usize];
+                    let mut values = match order {
+                        Order::Key => values.try_lock().map_err(|_| Failure::reject("busy key"))?,
+                        _ => values.lock().unwrap(),
+                    };
+                    if *record % 7 == 0 && record.attempt() == 1 {
+                        return Err("first attempt".into());
+                    }
+                    values.push(*record);
+                    Ok(())
+                })?;
+            }
+            publish(&events, 0..100);
+            assert!(broker.close().is_drained());
+            for (key, values) in (0..).zip(&*by_key) {
+                let mut values = values.lock().unwrap();
+                if order == Order::Shared {
+                    values.sort();
+                }
+                assert_eq!(*values, Vec::from_iter((key..100).step_by(KEYS as usize)));
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn blocked_handler_keeps_only_its_record_until_the_lease_expires() -> TestResult {
+        for order in [Order::Shared, Order::Key] {
+            let (broker, clock) = manual_broker(Pool::new(2)?);
+            let events = broker.create_topic("events", TopicConfig::<u64>::new().key(|v| v))?;
+            let config = GroupConfig::latest().order(order).lease(secs(10));
+            let group = events.group("g", config.retry(RetryPolicy::immediate(2)))?;
+            let (handler, entered, release) = blocking_handler();
+            let blocked = group.subscribe("blocked", handler)?;
+            publish(&events, 0..4);
+            assert_eq!(next(&entered), 0);
+            let other = RecordingHandler::new();
+            group.subscribe("other", other.handler())?;
+            wait_until(|| group.stats().counters.acked == 3);
+            clock.advance(secs(10));
+            wait_until(|| group.lag() == 0);
+            assert_eq!(other.payloads(), [1, 2, 3, 0]);
+            drop(release);
+            blocked.stop();
+            assert_eq!(group.stats().counters.acked, 4);
+        }
+        Ok(())
+    }
+}
+
+mod overflow {
+    use super::*;
+
+    #[test]
+    fn policy_applies_to_a_blocked_handler_and_others_receive_everything() -> TestResult {
+        for (overflow, accepted, expected) in [
+            (Overflow::Block(2), 3, [1, 2]),
+            (Overflow::DropOldest(2), 6, [4, 5]),
+            (Overflow::DropNewest(2), 6, [1, 2]),
+        ] {
+            let (broker, total) = (pooled_broker(2), Arc::default());
+            let events = topic(&broker, "events", 8);
+            (0..MANY).try_for_each(|_| events.subscribe(count_in_order(&total)).map(drop))?;
+            let (handler, entered, release) = blocking_handler();
+            let blocked = events.subscribe_with_config(mailbox::group(overflow), handler)?;
+            events.publish(0)?;
+            next(&entered);
+            let published = (1..6).take_while(|&value| events.try_publish(value).is_ok());
+            assert_eq!(1 + published.count() as u64, accepted);
+            wait_until(|| total.load(SeqCst) == accepted * MANY as u64);
+            drop(release);
+            blocked.unsubscribe(WATCHDOG)?;
+            assert_eq!(Vec::from_iter(entered), expected);
+            assert_eq!(blocked.stats().counters.dropped, accepted - 3);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn every_record_is_delivered_in_order_or_counted_as_dropped() -> TestResult {
+        let broker = pooled_broker(2);
+        let events = topic(&broker, "events", 8);
+        let policies = [Overflow::Block(2), Overflow::DropOldest(2), Overflow::DropNewest(2)];
+        let mut subscribers = Vec::new();
+        for overflow in policies.repeat(7) {
+            let (seen, config) = (RecordingHandler::new(), mailbox::group(overflow));
+            subscribers.push((
+                overflow,
+                events.subscribe_with_config(config, seen.handler())?,
+                seen,
+            ));
+        }
+        publish(&events, 0..100);
+        for (overflow, subscription, seen) in subscribers {
+            subscription.unsubscribe(WATCHDOG)?;
+            let (values, dropped) = (seen.payloads(), subscription.stats().counters.dropped);
+            assert!(values.is_sorted_by(|a, b| a < b), "{overflow:?}: {values:?}");
+            assert_eq!(values.len() as u64 + dropped, 100, "{overflow:?}");
+            assert!(dropped == 0 || overflow != Overflow::Block(2));
+        }
         Ok(())
     }
 }
@@ -616,26 +751,29 @@ mod scale {
     use super::*;
 
     const SUBSCRIPTIONS: usize = if cfg!(debug_assertions) { 5_000 } else { 100_000 };
-    const RECORDS: u64 = 4;
+    const RECORDS: u64 = 3;
 
-    /// Spreads the subscriptions over `topics` topics. Run with `--nocapture` to see the times.
+    /// Spreads the subscriptions over `topics` topics, and unsubscribes a tenth of them before
+    /// the broker closes. Run with `--nocapture` to see the times.
     fn deliver_on_two_threads(
         topics: usize,
-        broker_config: BrokerConfig,
         topic_config: TopicConfig<u64>,
-        subscribe: impl Fn(&Topic<u64>, &Arc<AtomicU64>) -> TestResult,
+        group_config: GroupConfig<u64>,
     ) -> TestResult {
         let mut start = Instant::now();
         let mut report = |phase| {
-            println!("{phase}: {:?}", start.elapsed());
+            println!("{phase}: {:.1?}", start.elapsed());
             start = Instant::now();
         };
-        let (broker, total) =
-            (Broker::with_config(broker_config.executor(Pool::new(2)?)), Arc::default());
+        let (broker, total) = (pooled_broker(2), Arc::default());
         let create = |index: usize| broker.create_topic(&index.to_string(), topic_config.clone());
         let topics = (0..topics).map(create).collect::<Result<Vec<_>, _>>()?;
         report("create");
-        topics.iter().cycle().take(SUBSCRIPTIONS).try_for_each(|topic| subscribe(topic, &total))?;
+        let subscribe = |topic: &Topic<u64>| {
+            topic.subscribe_with_config(group_config.clone(), count_in_order(&total))
+        };
+        let subscriptions = topics.iter().cycle().take(SUBSCRIPTIONS).map(subscribe);
+        let subscriptions = subscriptions.collect::<Result<Vec<_>, _>>()?;
         report("subscribe");
         for value in 0..RECORDS {
             topics.iter().for_each(|topic| publish(topic, [value]));
@@ -644,28 +782,35 @@ mod scale {
             report("drain");
             assert_eq!(total.load(SeqCst), (value + 1) * SUBSCRIPTIONS as u64);
         }
-        let closed = broker.close_timeout(WATCHDOG);
+        subscriptions[..SUBSCRIPTIONS / 10].iter().try_for_each(|s| s.unsubscribe(WATCHDOG))?;
+        report("unsubscribe");
+        let closed = broker.close();
         report("close");
         assert!(closed.is_drained() && closed.running_members.is_empty());
         assert_eq!(Arc::strong_count(&total), 1);
-        drop((topics, broker));
+        drop((subscriptions, topics, broker));
         report("drop");
         Ok(())
     }
 
-    fn with_defaults(topics: usize) -> TestResult {
-        deliver_on_two_threads(topics, BrokerConfig::new(), TopicConfig::new(), |topic, total| {
-            topic.subscribe(count_in_order(total)).map(drop)
-        })
+    #[test]
+    fn one_default_topic() -> TestResult {
+        deliver_on_two_threads(1, TopicConfig::new(), GroupConfig::latest())
     }
 
     #[test]
-    fn one_topic() -> TestResult {
-        with_defaults(1)
+    fn default_topic_each() -> TestResult {
+        deliver_on_two_threads(SUBSCRIPTIONS, TopicConfig::new(), GroupConfig::latest())
     }
 
     #[test]
-    fn topic_each() -> TestResult {
-        with_defaults(SUBSCRIPTIONS)
+    fn one_mailbox_topic() -> TestResult {
+        deliver_on_two_threads(1, mailbox::topic(), mailbox::group(Overflow::Block(1024)))
+    }
+
+    #[test]
+    fn mailbox_topic_each() -> TestResult {
+        let group = mailbox::group(Overflow::Block(1024));
+        deliver_on_two_threads(SUBSCRIPTIONS, mailbox::topic(), group)
     }
 }
