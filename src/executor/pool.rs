@@ -405,8 +405,9 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::executor::Waiter;
+    use crate::executor::{Runtime, Threads, Waiter};
     use crate::sync::LOCKS_TAKEN;
+    use crate::time::ManualClock;
     use crate::wait::WaitList;
 
     /// Returns a pool whose first `limit` threads start, and a channel that closes when they have
@@ -481,6 +482,32 @@ mod tests {
             thread::yield_now();
         }
         assert_eq!(run(&pool, || 1), Some(1));
+    }
+
+    #[test]
+    fn recheck_uses_real_time() {
+        /// Asks for a recheck twice, and then drops its sender.
+        struct Recheck(Runtime, u32, #[expect(dead_code)] mpsc::Sender<()>);
+
+        impl Job for Recheck {
+            fn poll(&mut self, _: Option<&Waker>) -> Step {
+                self.1 += 1;
+                let sleep = Sleep { recheck: true, ..Sleep::UNTIL_WOKEN };
+                if self.1 > 2 { Step::Done } else { Step::Idle(sleep) }
+            }
+
+            fn runtime(&self) -> Option<&Runtime> {
+                Some(&self.0)
+            }
+        }
+
+        let (clock, threads) = (Arc::new(ManualClock::new()), Arc::new(Threads));
+        let runtime = Runtime::new(clock, threads.clone(), threads, Default::default(), 0);
+        let (pool, (sender, finished)) = (Pool::new(1).unwrap(), mpsc::channel());
+        // A real job keeps its waker too.
+        let waker = pool.0.0.add_idle_task(Box::new(Recheck(runtime, 0, sender)));
+        waker.wake_by_ref();
+        assert_freed(finished);
     }
 
     #[test]

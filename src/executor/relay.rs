@@ -52,6 +52,8 @@ impl Waiter {
     /// Asks for one wake-up. The caller must then synchronize and check its condition.
     #[inline]
     pub(crate) fn arm(&mut self) {
+        // In the other order, a wake-up for an older record could disarm the relay's entry and miss
+        // this one.
         self.registration.arm();
         if let Some(relay) = &self.relay {
             relay.arm();

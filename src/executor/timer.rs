@@ -71,7 +71,7 @@ impl Timer {
     }
 
     /// Cancels `alarm` and replaces it with one at `time`, or with none if that is
-    /// [`Timestamp::MAX`]. The waker is cloned and dropped under a lock, so it must not be a user's.
+    /// [`Timestamp::MAX`]. The waker is used under a lock, so it must not run user code.
     pub(super) fn reset(&self, alarm: &mut Alarm, time: Timestamp, waker: &Waker) {
         if *alarm == Alarm::UNSET && time == Timestamp::MAX {
             return;
