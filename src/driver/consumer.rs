@@ -172,7 +172,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             });
         result.unwrap_or_else(|interrupted| match interrupted {
             Interrupted::TimedOut => Err(RecvError::TimedOut),
-            Interrupted::Cancelled => Err(RecvError::Cancelled),
+            // A record that was published before the cancellation may have missed the last check.
+            Interrupted::Cancelled => self.fetcher.fetch(max, None).or(Err(RecvError::Cancelled)),
         })
     }
 

@@ -8,13 +8,13 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::executor::{Step, Task};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
-    Batch, Broker, Consumer, Error, Failure, Group, GroupConfig, Receipt, RetryPolicy, StartAt,
-    Subscription, Topic, TopicConfig,
+    Batch, Broker, CancellationToken, Consumer, Error, Failure, Group, GroupConfig, Receipt,
+    RetryPolicy, StartAt, Subscription, Topic, TopicConfig,
 };
 
 use crate::fixtures::{LiveCounts, Tracked, with_watchdog};
@@ -219,6 +219,30 @@ fn any_call_can_interrupt_any_other_on_a_blocking_topic() {
 #[test]
 fn any_call_can_interrupt_any_other_on_a_lossy_topic() {
     interrupt_every_call(|topic, group| (topic.drop_oldest().max_age(secs(1)), group));
+}
+
+// B-23
+#[test]
+fn record_published_before_the_cancellation_is_received() -> TestResult {
+    for n in 0..8 {
+        let config = BrokerConfig::new().clock(InterruptingClock(ManualClock::new()));
+        let broker = Broker::with_config(config.wait_strategy(WaitStrategy::Yield));
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
+        let token = CancellationToken::new();
+        let consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+        let mut consumer = consumer.with_cancellation(token.clone());
+        // After a detached batch, the consumer reads the clock for each partition that it checks.
+        topic.publish_batch(&mut vec![0, 0])?;
+        (0..2).try_for_each(|_| Ok::<_, Error>(consumer.recv(1)?.detach().ack()?))?;
+
+        let shut_down = move || {
+            topic.publish_to(0, 7).unwrap();
+            token.cancel();
+        };
+        let received = interrupt(n, shut_down, || consumer.recv(1).map(|batch| batch.offsets()));
+        assert_eq!(received, Some(Ok(1..2)), "at clock read {n}");
+    }
+    Ok(())
 }
 
 // X36
