@@ -316,7 +316,8 @@ impl Broker {
     /// the meantime. Returns `false` if `timeout` passes first.
     ///
     /// Publishers are not stopped. A group that has records and is paused or has no members keeps
-    /// this waiting.
+    /// this waiting. Called from a handler of this broker, it does not block, because it would wait
+    /// for that handler's own record.
     ///
     /// # Examples
     ///
@@ -333,7 +334,9 @@ impl Broker {
     /// ```
     #[must_use = "the broker may not have drained"]
     pub fn drain(&self, timeout: Duration) -> bool {
-        close::drain(&self.0.topics(), &self.0.context.runtime.wait(timeout), |_, _| false)
+        let runtime = &self.0.context.runtime;
+        let timeout = if current_member(runtime).is_some() { Duration::ZERO } else { timeout };
+        close::drain(&self.0.topics(), &runtime.wait(timeout), |_, _| false)
     }
 
     /// Closes the broker, blocking for up to the [configured timeout](BrokerConfig::close_timeout)

@@ -1,6 +1,6 @@
 //! Draining and closing a broker.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
@@ -220,6 +220,19 @@ fn drain_and_close_follow_a_record_that_handlers_pass_between_topics() -> TestRe
         assert!(if close { broker.close().is_drained() } else { broker.drain(secs(1)) });
         assert_eq!([a, b].map(|topic| topic.stats().partitions[0].end), [11, 10]);
     }
+    Ok(())
+}
+
+//
+#[test]
+fn drain_in_a_handler_does_not_wait_for_that_handler() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (broker, (sender, results)) = (simulator.broker().clone(), mpsc::channel());
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    topic.subscribe(move |_| Ok(sender.send(broker.drain(secs(60)))?))?;
+    topic.publish(0)?;
+    simulator.run_until_idle();
+    assert_eq!((results.try_recv(), simulator.now().as_nanos()), (Ok(false), 0));
     Ok(())
 }
 
