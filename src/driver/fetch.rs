@@ -278,7 +278,7 @@ impl PartitionReader {
                 }
                 Some(Acquired::Exhausted(record)) => {
                     let failure = Failure::internal("LeaseExpired", "the lease expired");
-                    self.group.dead_letter(self.partition, &[record], failure, None);
+                    self.group.dead_letter(self.partition, &[record], failure, moment.now, None);
                 }
                 Some(Acquired::NeedsKeys) => {
                     let hash_keys = self.group.settings.hash_keys.as_ref();

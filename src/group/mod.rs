@@ -21,6 +21,7 @@ use crate::ring::{Reader, UNLIMITED};
 use crate::sync::atomic::AtomicBool;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
+use crate::time::Timestamp;
 use crate::types::dead_letter::Details;
 use crate::types::error::{Error, SettleError};
 use crate::types::failure::{Disposition, Failure};
@@ -253,7 +254,7 @@ impl Group {
         let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
         match (action, &result) {
             (Action::Fail(failure), Ok(settled)) if !settled.exhausted.is_empty() => {
-                self.dead_letter(partition, &settled.exhausted, failure, reader);
+                self.dead_letter(partition, &settled.exhausted, failure, moment.now, reader);
             }
             (action, _) => unwind::drop_contained(action),
         }
@@ -282,12 +283,14 @@ impl Group {
         SettleError::NotInFlight { offset, group: self.name.clone(), in_flight }
     }
 
-    /// Builds and stores the dead letters of exhausted records, and commits those records.
+    /// Builds and stores the dead letters of exhausted records, and commits those records. This
+    /// must not unwind, because no other thread would finish them.
     pub(crate) fn dead_letter(
         &self,
         partition: u32,
         records: &[Exhausted],
         failure: Failure,
+        failed_at: Timestamp,
         reader: Option<&Reader>,
     ) {
         let (kind, error) = failure.into_parts();
@@ -312,7 +315,7 @@ impl Group {
                 attempts: record.attempts,
                 kind,
                 error: error.clone().into(),
-                failed_at: self.runtime().clock.now(),
+                failed_at,
             };
             let dead_letter = self.settings.dead_letters.build(reader, details);
             // The dead letter is stored in the critical section that commits the record, so a

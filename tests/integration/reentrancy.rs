@@ -4,6 +4,7 @@
 //! for a call that another thread makes at that moment, which makes such races repeatable.
 
 use std::cell::{Cell, RefCell};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
@@ -219,6 +220,20 @@ fn any_call_can_interrupt_any_other_on_a_blocking_topic() {
 #[test]
 fn any_call_can_interrupt_any_other_on_a_lossy_topic() {
     interrupt_every_call(|topic, group| (topic.drop_oldest().max_age(secs(1)), group));
+}
+
+#[test]
+fn panic_in_the_clock_or_in_a_payload_loses_no_record() -> TestResult {
+    for &(name, call) in CALLS {
+        for n in 0.. {
+            println!("a panic at point {n} of `{name}`");
+            let world = World::new(|topic, group| (topic, group))?;
+            let call = || catch_unwind(AssertUnwindSafe(|| call(&world)));
+            let Some(_) = interrupt(n, || resume_unwind(Box::new(())), call) else { break };
+            world.finish();
+        }
+    }
+    Ok(())
 }
 
 // B-23
