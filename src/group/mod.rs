@@ -20,7 +20,7 @@ use crate::log::Log;
 use crate::ring::{Reader, UNLIMITED};
 use crate::sync::atomic::AtomicBool;
 use crate::sync::atomic::Ordering::Relaxed;
-use crate::sync::unwind;
+use crate::sync::{Mutex, unwind};
 use crate::time::Timestamp;
 use crate::types::dead_letter::Details;
 use crate::types::error::{Error, SettleError};
@@ -133,6 +133,8 @@ pub(crate) struct Group {
     partitions: Box<[GroupPartition]>,
     list: Weak<dyn GroupList>,
     paused: AtomicBool,
+    /// The number of calls to [`save_offsets`](Self::save_offsets) that have started.
+    saves: Mutex<u64>,
 }
 
 impl Group {
@@ -161,6 +163,7 @@ impl Group {
             dead_letters: DeadLetterQueue::new(settings.dead_letters.capacity),
             deleted: CancellationToken::new(),
             paused: AtomicBool::new(false),
+            saves: Mutex::default(),
             name,
             topic,
             settings,
@@ -504,11 +507,20 @@ impl Group {
     /// Writes the committed offsets to the group's store, if it has one.
     pub(crate) fn save_offsets(&self) -> Result<(), Error> {
         let Some(store) = &self.settings.store else { return Ok(()) };
+        *self.saves.lock() += 1;
         self.partitions().try_for_each(|partition| {
             let key = OffsetKey::new(&*self.name, &*self.topic.name, partition);
-            let stored =
-                StoredOffset { log_id: self.topic.log_id, offset: self.committed(partition) };
-            call_store(|| store.save(&key, stored))
+            loop {
+                let saves = *self.saves.lock();
+                let offset = self.committed(partition);
+                call_store(|| {
+                    store.save(&key, StoredOffset { log_id: self.topic.log_id, offset })
+                })?;
+                // If another call has started meanwhile, this write may have replaced a newer one.
+                if *self.saves.lock() == saves || self.committed(partition) == offset {
+                    return Ok(());
+                }
+            }
         })
     }
 

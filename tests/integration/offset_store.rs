@@ -134,3 +134,24 @@ fn blocked_store_does_not_keep_close_from_returning() {
         Ok(())
     });
 }
+
+//
+#[test]
+fn slow_save_does_not_replace_a_later_one() {
+    with_watchdog(WATCHDOG, || {
+        let (broker, store) = (threaded_broker(), FaultyStore::default());
+        let topic = broker.create_topic("t", TopicConfig::new())?;
+        let group = store.group(&topic, "g")?;
+        let (barrier, mut consumer) = (store.block_next_call(), group.consumer("m")?);
+        let saver = thread::spawn(move || group.save_offsets());
+        barrier.wait();
+
+        topic.publish_batch(&mut vec![0, 1, 2])?;
+        assert_eq!(consume(&mut consumer), [0, 1, 2]);
+        assert!(broker.close().store_errors.is_empty());
+        barrier.wait();
+        saver.join().unwrap()?;
+        assert_eq!(store.offset("g"), 3);
+        Ok(())
+    });
+}
