@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use super::publish::{RouteByKey, run_hook};
 use crate::executor::{Executor, Threads};
-use crate::group::{DeadLetterConfig, GroupSettings};
+use crate::group::{CopyPayload, DeadLetterConfig, GroupSettings};
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
+use crate::sync::unwind::ContainedArc;
 use crate::time::{Clock, SystemClock};
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
@@ -185,9 +186,9 @@ impl fmt::Debug for BrokerConfig {
 pub struct TopicConfig<T> {
     pub(super) partitions: u32,
     pub(super) log: LogConfig,
-    pub(super) key: Option<Arc<RouteByKey<T>>>,
+    pub(super) key: Option<ContainedArc<RouteByKey<T>>>,
     /// `None` for the default, which each topic creates for itself.
-    pub(super) partitioner: Option<Arc<dyn Partitioner>>,
+    pub(super) partitioner: Option<ContainedArc<dyn Partitioner>>,
     pub(super) membarrier: bool,
 }
 
@@ -232,7 +233,7 @@ impl<T> TopicConfig<T> {
         let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
             key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
         };
-        Self { key: Some(Arc::new(route)), ..self }
+        Self { key: Some(ContainedArc::new(Arc::new(route))), ..self }
     }
 
     /// Routes each record by a key that is computed from it; see [`key`](Self::key). For a key of
@@ -253,12 +254,12 @@ impl<T> TopicConfig<T> {
         let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
             key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
         };
-        Self { key: Some(Arc::new(route)), ..self }
+        Self { key: Some(ContainedArc::new(Arc::new(route))), ..self }
     }
 
     /// Sets how keys are mapped to partitions. The default is [`KeyHash`].
     pub fn partitioner(self, partitioner: impl Partitioner) -> Self {
-        Self { partitioner: Some(Arc::new(partitioner)), ..self }
+        Self { partitioner: Some(ContainedArc::new(Arc::new(partitioner))), ..self }
     }
 
     /// Makes a publish to a full partition wait for the slowest group, for at most `max_wait`.
@@ -338,8 +339,8 @@ impl<T> TopicConfig<T> {
         }
     }
 
-    pub(super) fn partitioner_or_default(&self) -> Arc<dyn Partitioner> {
-        self.partitioner.clone().unwrap_or_else(|| Arc::new(KeyHash::new()))
+    pub(super) fn partitioner_or_default(&self) -> ContainedArc<dyn Partitioner> {
+        self.partitioner.clone().unwrap_or_else(|| ContainedArc::new(Arc::new(KeyHash::new())))
     }
 }
 
@@ -446,6 +447,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             retry: RetryPolicy::default(),
             max_in_flight: 1024,
         };
+        let copy_payload = ContainedArc::<CopyPayload>::new(copy_payload);
         let dead_letters = DeadLetterConfig { capacity: 1024, copy_payload, hook: None };
         let settings = GroupSettings {
             start,
@@ -557,7 +559,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// ```
     pub fn on_dead_letter(mut self, hook: impl Fn(DeadLetter<T>) + Send + Sync + 'static) -> Self {
         let hook = move |dead_letter: AnyDeadLetter| run_hook(|| hook(dead_letter.downcast()));
-        self.settings.dead_letters.hook = Some(Arc::new(hook));
+        self.settings.dead_letters.hook = Some(ContainedArc::new(Arc::new(hook)));
         self
     }
 
@@ -583,7 +585,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn offset_store(mut self, store: impl OffsetStore) -> Self {
-        self.settings.store = Some(Arc::new(store));
+        self.settings.store = Some(ContainedArc::new(Arc::new(store)));
         self
     }
 

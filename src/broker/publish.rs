@@ -11,7 +11,7 @@ use crate::group::{Group, HashKeys};
 use crate::log::{AppendError, Log};
 use crate::ring::{Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
-use crate::sync::unwind;
+use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::error::PublishError;
@@ -37,8 +37,8 @@ pub(super) type RouteByKey<T> = dyn Fn(&T, &dyn Partitioner, u32) -> Option<u32>
 /// Chooses the partition of a value.
 pub(super) struct Router<T> {
     pub(super) partitions: u32,
-    pub(super) key: Option<Arc<RouteByKey<T>>>,
-    pub(super) partitioner: Arc<dyn Partitioner>,
+    pub(super) key: Option<ContainedArc<RouteByKey<T>>>,
+    pub(super) partitioner: ContainedArc<dyn Partitioner>,
 }
 
 impl<T> Router<T> {

@@ -5,7 +5,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::ring::Reader;
-use crate::sync::{Mutex, unwind};
+use crate::sync::Mutex;
+use crate::sync::unwind::{self, ContainedArc};
 use crate::types::dead_letter::{AnyDeadLetter, Details};
 
 /// Copies the payload of the record that a reader has borrowed at an offset.
@@ -17,8 +18,8 @@ pub(crate) type Hook = dyn Fn(AnyDeadLetter) + Send + Sync;
 #[derive(Clone)]
 pub(crate) struct DeadLetterConfig {
     pub(crate) capacity: usize,
-    pub(crate) copy_payload: Arc<CopyPayload>,
-    pub(crate) hook: Option<Arc<Hook>>,
+    pub(crate) copy_payload: ContainedArc<CopyPayload>,
+    pub(crate) hook: Option<ContainedArc<Hook>>,
 }
 
 impl DeadLetterConfig {

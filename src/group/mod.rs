@@ -11,16 +11,17 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 pub(crate) use copies::CopyRecords;
-pub(crate) use dead_letters::DeadLetterConfig;
+pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use membership::{Member, MemberKind, Worker};
 
 use crate::cursor::{Cursor, Effects};
 use crate::executor::Runtime;
 use crate::log::Log;
 use crate::ring::{Reader, UNLIMITED};
+use crate::sync::Mutex;
 use crate::sync::atomic::AtomicBool;
 use crate::sync::atomic::Ordering::Relaxed;
-use crate::sync::{Mutex, unwind};
+use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
 use crate::types::dead_letter::Details;
 use crate::types::error::{Error, SettleError};
@@ -52,7 +53,7 @@ pub(crate) struct GroupSettings {
     pub(crate) window: Arc<WindowConfig>,
     pub(crate) assignor: Assignor,
     pub(crate) dead_letters: DeadLetterConfig,
-    pub(crate) store: Option<Arc<dyn OffsetStore>>,
+    pub(crate) store: Option<ContainedArc<dyn OffsetStore>>,
     /// The prefetch of push members that set none. Only presets set it.
     pub(crate) prefetch: Option<usize>,
     /// Whether the group is deleted when its last member leaves.

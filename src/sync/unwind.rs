@@ -1,7 +1,7 @@
 //! Helpers that keep a panic in user code from unwinding through the library.
 
 use std::any::Any;
-use std::mem;
+use std::mem::{self, ManuallyDrop};
 use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -32,17 +32,22 @@ pub(crate) fn drop_panic(payload: Box<dyn Any + Send>) {
 ///
 /// [`drop_contained`] is not enough for a value that owns several user values, because a second
 /// panic during the first one's unwinding aborts the process.
-pub(crate) struct ContainedArc<T: ?Sized>(Option<Arc<T>>);
+pub(crate) struct ContainedArc<T: ?Sized>(ManuallyDrop<Arc<T>>);
 
 impl<T: ?Sized> ContainedArc<T> {
-    pub(crate) fn into_arc(mut self) -> Arc<T> {
-        self.0.take().expect("the value is present until it is dropped")
+    /// Unlike `from`, this lets the argument coerce to a trait object.
+    pub(crate) fn new(value: Arc<T>) -> Self {
+        Self(ManuallyDrop::new(value))
+    }
+
+    pub(crate) fn into_arc(self) -> Arc<T> {
+        Arc::clone(&self.0)
     }
 }
 
 impl<T: ?Sized> From<Arc<T>> for ContainedArc<T> {
     fn from(value: Arc<T>) -> Self {
-        Self(Some(value))
+        Self::new(value)
     }
 }
 
@@ -56,12 +61,14 @@ impl<T: ?Sized> Deref for ContainedArc<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_deref().expect("the value is present until it is dropped")
+        &self.0
     }
 }
 
 impl<T: ?Sized> Drop for ContainedArc<T> {
+    #[allow(unsafe_code, reason = "an `Option` would add a check to each keyed publish")]
     fn drop(&mut self) {
-        drop_contained(self.0.take());
+        // SAFETY: This is the only place that takes the value, and `self` is not used again.
+        drop_contained(unsafe { ManuallyDrop::take(&mut self.0) });
     }
 }

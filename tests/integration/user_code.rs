@@ -457,3 +457,34 @@ fn handler_can_delete_its_group_or_its_topic() {
     assert_eq!(acked_after_handler_calls(|_, group, _| drop(group.delete())), [0, 3]);
     assert_eq!(acked_after_handler_calls(|broker, _, _| broker.delete_topic("t").unwrap())[0], 0);
 }
+
+/// A second panic while the first one unwinds would abort the process.
+#[test]
+fn functions_in_the_settings_may_panic_when_they_are_dropped() -> TestResult {
+    let (simulator, counts) = (Simulator::new(0), LiveCounts::new(1));
+    let callback = || {
+        let captured = PanicOnDrop(counts.track(0));
+        Callback(Arc::new(move || _ = captured.0.id()))
+    };
+    let key = callback();
+    let config = TopicConfig::<u8>::new().partitioner(callback()).key_with(move |_| {
+        key.0();
+        0_u8
+    });
+    let topic = simulator.broker().create_topic("t", config)?;
+    for name in ["a", "b"] {
+        let (copy, hook) = (callback(), callback());
+        let config = GroupConfig::with_payload_copy(StartAt::Earliest, move |&value| {
+            copy.0();
+            Some(value)
+        });
+        let config = config.offset_store(callback()).on_dead_letter(move |_| hook.0());
+        topic.group(name, config)?.subscribe("m", |_| Ok(()))?;
+    }
+    drop(topic);
+    simulator.broker().delete_topic("t")?;
+    // The members drop their groups on the executor's thread.
+    simulator.run_until_idle();
+    counts.assert_all_dropped_once();
+    Ok(())
+}
