@@ -14,8 +14,8 @@ use ringlog::executor::{Step, Task};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
 use ringlog::{
-    Batch, Broker, CancellationToken, Consumer, Error, Failure, Group, GroupConfig, Receipt,
-    RetryPolicy, StartAt, Subscription, Topic, TopicConfig,
+    Batch, Broker, CancellationToken, Consumer, Error, Failure, Group, GroupConfig, Order,
+    Overflow, Receipt, RetryPolicy, StartAt, Subscription, Topic, TopicConfig,
 };
 
 use crate::fixtures::{LiveCounts, Tracked, with_watchdog};
@@ -100,8 +100,12 @@ impl World {
                 .capacity(3)
                 .block(Duration::ZERO)
                 .retention(RetentionPolicy::Unacked),
-            GroupConfig::earliest().retry(RetryPolicy::immediate(2)).dead_letter_capacity(1),
+            GroupConfig::latest().retry(RetryPolicy::immediate(2)).dead_letter_capacity(1),
         );
+        let topic = topic.key_with(|_| {
+            user_code();
+            0_u8
+        });
         let topic = broker.create_topic("t", topic)?;
         let (pull, push) = (topic.group("pull", group.clone())?, topic.group("push", group)?);
         let (sender, tasks) = mpsc::channel();
@@ -119,7 +123,8 @@ impl World {
         world.topic.publish(world.payload())?;
         world.run_handler();
         clock.advance(secs(1));
-        world.topic.publish_batch(&mut vec![world.payload(), world.payload()])?;
+        // With a capacity of its own, a group may refuse the last record.
+        let _ = world.topic.publish_batch(&mut vec![world.payload(), world.payload()]);
         clock.advance(secs(1));
         Ok(world)
     }
@@ -220,6 +225,20 @@ fn any_call_can_interrupt_any_other_on_a_blocking_topic() {
 #[test]
 fn any_call_can_interrupt_any_other_on_a_lossy_topic() {
     interrupt_every_call(|topic, group| (topic.drop_oldest().max_age(secs(1)), group));
+}
+
+#[test]
+fn any_call_can_interrupt_any_other_in_key_order() {
+    interrupt_every_call(|topic, group| {
+        (topic, group.order(Order::Key).overflow(Overflow::Block(2)))
+    });
+}
+
+#[test]
+fn any_call_can_interrupt_any_other_while_records_are_copied_for_drop_newest() {
+    interrupt_every_call(|topic, group| {
+        (topic, group.order(Order::Shared).overflow(Overflow::DropNewest(2)))
+    });
 }
 
 #[test]

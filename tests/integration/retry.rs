@@ -265,6 +265,7 @@ fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> Test
     let mut dead_letters = group.take_dead_letters();
     let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
     assert_eq!(single.redrive(&mut dead_letters), Err(PublishError::SingleProducer { value: () }));
+    assert_eq!(dead_letters.len(), 4);
 
     let key = |&value: &u64| if value == 2 { panic!("the key is missing") } else { value };
     let keyed = broker.create_topic("keyed", TopicConfig::new().partitions(2).key_with(key))?;

@@ -184,6 +184,7 @@ fn inspect(broker: &Broker, topic: &Topic<Tracked>) {
     for group in topic.group_names().iter().flat_map(|name| topic.find_group(name)) {
         let offset = group.stats().partitions[0].committed;
         let _ = (group.delivery_state(Position { partition: 0, offset }), group.lag());
+        let _ = group.diagnose(0);
         let _ = group.dead_letters().last().and_then(|last| last.payload().map(Tracked::id));
     }
 }
