@@ -19,5 +19,6 @@ mod pool;
 mod publish;
 mod reclaim;
 mod settle;
+mod shared_order;
 mod sleep;
 mod stats;

@@ -1,0 +1,104 @@
+//! Members that share a partition, in shared or key order, against the events that must wake them.
+//! Loom reports a lost wake-up as a deadlock.
+
+use std::time::Duration;
+
+use ringlog::{Batch, Consumer, Group, Order, RecvError, StartAt};
+
+use crate::fixture::{Fixture, Payload, capacity, consume, start_at};
+use crate::harness::{check, race, race3};
+
+/// Returns a group with two consumers. The key of a payload is the last digit of its id.
+fn two_members(order: Order) -> (Fixture, Group<Payload>, [Consumer<Payload>; 2]) {
+    let fixture = Fixture::new(capacity(2).key_with(|payload| payload.id() % 10));
+    let (group, first) = fixture.consumer_with("group", start_at(StartAt::Earliest).order(order));
+    let mut second = group.consumer("second").unwrap();
+    assert!(second.try_recv(1).is_err());
+    (fixture, group, [first, second])
+}
+
+fn receive(consumer: &mut Consumer<Payload>) -> u64 {
+    consume(consumer.recv(1).unwrap())[0]
+}
+
+/// One batch must wake both members, because each of them takes only one record.
+#[test]
+fn two_members_against_publish() {
+    check(1, [(0, 1), (1, 0)], || {
+        let (fixture, _group, [mut a, mut b]) = two_members(Order::Shared);
+        let take = |consumer: &mut Consumer<_>| consumer.recv(1).unwrap().detach();
+        let (a, b, ()) = race3(|| take(&mut a), || take(&mut b), || fixture.publish_batch([0, 1]));
+        (a.offsets().start, b.offsets().start)
+    });
+}
+
+#[test]
+fn sleep_against_nack() {
+    check(2, [0], || {
+        let (fixture, _group, [mut a, mut b]) = two_members(Order::Shared);
+        fixture.publish(0);
+        let receipt = a.try_recv(1).unwrap().detach();
+        race(|| receive(&mut b), || receipt.nack("failed").unwrap()).0
+    });
+}
+
+#[test]
+fn sleep_against_leave() {
+    check(2, [0], || {
+        let (fixture, _group, [mut a, mut b]) = two_members(Order::Shared);
+        fixture.publish(0);
+        let _receipt = a.try_recv(1).unwrap().detach();
+        race(|| receive(&mut b), || drop(a)).0
+    });
+}
+
+/// The sleeping member is closed by whichever comes last, the close or the other member's ack.
+#[test]
+fn sleep_against_close_and_last_ack() {
+    check(1, [true], || {
+        let (fixture, _group, [mut a, mut b]) = two_members(Order::Shared);
+        fixture.publish(0);
+        let receipt = a.try_recv(1).unwrap().detach();
+        race3(
+            || b.recv(1).unwrap_err() == RecvError::Closed,
+            || receipt.ack().unwrap(),
+            || drop(fixture.broker.close_timeout(Duration::ZERO)),
+        )
+        .0
+    });
+}
+
+#[test]
+fn sleep_against_ack_that_frees_a_key() {
+    check(2, [10], || {
+        let (fixture, _group, [mut a, mut b]) = two_members(Order::Key);
+        fixture.publish_batch([0, 10]);
+        let receipt = a.try_recv(1).unwrap().detach();
+        race(|| receive(&mut b), || receipt.ack().unwrap()).0
+    });
+}
+
+/// The second record of the key arrives before or after the ack of the first.
+#[test]
+fn sleep_against_publish_and_ack_of_one_key() {
+    check(1, [10], || {
+        let (fixture, _group, [mut a, mut b]) = two_members(Order::Key);
+        fixture.publish(0);
+        let receipt = a.try_recv(1).unwrap().detach();
+        race3(|| receive(&mut b), || receipt.ack().unwrap(), || fixture.publish(10)).0
+    });
+}
+
+/// Members read keys without the window lock, so both can try to admit the same records.
+#[test]
+fn two_members_admit_one_key() {
+    check(2, [[1, 0], [0, 1]], || {
+        let (fixture, _group, [mut a, mut b]) = two_members(Order::Key);
+        fixture.publish_batch([0, 10]);
+        let (a, b) = race(
+            || a.try_recv(2).ok().map(Batch::detach),
+            || b.try_recv(2).ok().map(Batch::detach),
+        );
+        [a, b].map(|receipt| receipt.map_or(0, |receipt| receipt.offsets().end))
+    });
+}
