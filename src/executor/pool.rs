@@ -127,7 +127,11 @@ impl Pool {
         max_threads: usize,
         spawn: impl Fn(ThreadBody) + Send + Sync + 'static,
     ) -> Self {
-        Self::start(threads, max_threads, Box::new(move |_, body| Ok(spawn(body)))).unwrap()
+        let spawn = move |_, body| {
+            spawn(body);
+            Ok(())
+        };
+        Self::start(threads, max_threads, Box::new(spawn)).unwrap()
     }
 
     fn start(size: usize, max_threads: usize, spawn: Spawner) -> Result<Self, Error> {
