@@ -349,7 +349,7 @@ impl Window {
             Some(count) => {
                 let end = self.admit_free_keys(available, first + count);
                 available.truncate(end);
-                let gap = if first >= self.gap.end { mem::take(&mut self.gap.count) } else { 0 };
+                let gap = if first >= self.gap.end { mem::take(&mut self.gap).count } else { 0 };
                 let id = self.new_id();
                 let deadline = self.deadline(moment.now);
                 let delivery = InFlight { id, member, since: moment.now, deadline };

@@ -9,6 +9,7 @@ mod fixtures;
 mod layering;
 mod limits;
 mod loss_prevention;
+mod lost_records;
 mod offset_store;
 mod orders;
 mod pool;
