@@ -288,22 +288,17 @@ impl PartitionReader {
                 Some(Acquired::Lost(offset)) => {
                     start = self.group.recover(self.partition, offset, &mut self.reader);
                 }
-                Some(Acquired::Empty { awaiting: None, until })
-                    if until != Timestamp::MAX && self.is_lossy =>
-                {
-                    // A backoff also ends if a publish or the clock removes the record from the
-                    // log.
-                    let (until, (new_start, end)) = (
-                        until.min(self.log.expire_now().until),
-                        self.group.log_bounds(self.partition),
-                    );
-                    if new_start.offset == start.offset {
-                        self.awaiting = Some(end);
+                Some(Acquired::Empty { awaiting, until, awaits_loss: true }) if self.is_lossy => {
+                    // The wait also ends if a publish or the clock removes a record from the log.
+                    let until = until.min(self.log.expire_now().until);
+                    let (new_start, end) = self.group.log_bounds(self.partition);
+                    if new_start == start {
+                        self.awaiting = awaiting.or(Some(end));
                         break NoRecords::Empty(Sleep::until(until));
                     }
                     start = new_start;
                 }
-                Some(Acquired::Empty { awaiting, until }) => {
+                Some(Acquired::Empty { awaiting, until, .. }) => {
                     self.awaiting = awaiting;
                     break NoRecords::Empty(Sleep::until(until));
                 }

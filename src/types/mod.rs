@@ -32,7 +32,7 @@ impl fmt::Display for Position {
 pub(crate) struct MemberId(pub(crate) u64);
 
 /// The oldest record that a log retains, and the reason why older ones are gone.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct LogStart {
     pub(crate) offset: u64,
     /// Records below this offset were removed by age. It is at most `offset`.

@@ -121,6 +121,8 @@ pub(crate) enum Acquired {
         awaiting: Option<u64>,
         /// When the next retry is due, or `Timestamp::MAX`.
         until: Timestamp,
+        /// Whether the loss of a record that waits for a retry or a key could let another through.
+        awaits_loss: bool,
     },
     /// This record no longer exists. The caller must `trim` the window, supply a copy of the record
     /// or `drop_record`, and try again.
@@ -314,7 +316,7 @@ impl Window {
         if self.final_end.is_some_and(|end| self.committed() >= end) {
             return Acquired::Closed;
         }
-        let nothing = Acquired::Empty { awaiting: None, until: Timestamp::MAX };
+        let nothing = Acquired::Empty { awaiting: None, until: Timestamp::MAX, awaits_loss: false };
         if !self.may_deliver_to(member) {
             return nothing;
         }
@@ -342,7 +344,8 @@ impl Window {
                 let awaits_record = wanted > 0 || (room > 0 && self.final_end.is_none());
                 let has_blocked = self.keys.as_ref().is_some_and(|keys| keys.has_blocked_records());
                 self.awaiting_ack |= !awaits_record || has_blocked;
-                Acquired::Empty { awaiting: awaits_record.then_some(first), until }
+                let awaits_loss = has_blocked || (!awaits_record && until != Timestamp::MAX);
+                Acquired::Empty { awaiting: awaits_record.then_some(first), until, awaits_loss }
             }
             Some(_) if needs_keys => Acquired::NeedsKeys,
             Some(_) if max == 0 => Acquired::Ready,

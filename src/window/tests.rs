@@ -489,7 +489,7 @@ impl Checker {
             }
             Acquired::Ready => assert_eq!(max, 0),
             Acquired::Exhausted(record) => self.exhausted.push(record),
-            Acquired::Empty { awaiting, until } => {
+            Acquired::Empty { awaiting, until, .. } => {
                 assert!(until > moment.now, "the member would spin until {until:?}");
                 assert!(awaiting.is_none_or(|offset| offset == log.end()), "the member would spin");
                 self.sleepers.push((member, awaiting, until));

@@ -1,7 +1,9 @@
 //! Records that a group loses while they wait for a retry, for their key or in a copy.
 
+use std::sync::mpsc;
+
 use ringlog::testing::Simulator;
-use ringlog::{GroupConfig, Order, Overflow, TopicConfig};
+use ringlog::{Error, Failure, Group, GroupConfig, Order, Overflow, TopicConfig};
 
 use crate::support::*;
 
@@ -22,5 +24,47 @@ fn gap_below_a_reported_gap_is_reported_by_the_next_delivery_after_it() -> TestR
     topic.publish(5)?;
     let batch = consumer.try_recv(2)?;
     assert_eq!((batch.offsets(), batch.gap()), (1..2, 1));
+    Ok(())
+}
+
+/// Adds a push member that reports each value, and delays the value 0 for an hour.
+fn subscribe(group: &Group<u64>) -> Result<mpsc::Receiver<u64>, Error> {
+    let (sender, receiver) = mpsc::channel();
+    group.subscribe("push", move |record| {
+        sender.send(*record).unwrap();
+        if *record == 0 { Err(Failure::retry_after(secs(3600), "failed")) } else { Ok(()) }
+    })?;
+    Ok(receiver)
+}
+
+#[test]
+fn idle_member_wakes_when_a_record_that_waits_for_its_key_is_overwritten() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().capacity(2).drop_oldest().key_with(|value| value % 10);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::latest().order(Order::Key).max_in_flight(2))?;
+    let mut consumer = group.consumer("pull")?;
+    topic.publish_batch(&mut vec![1, 11])?;
+    let _held = consumer.try_recv(1)?;
+    let received = subscribe(&group)?;
+    simulator.run_until_idle();
+
+    topic.publish_batch(&mut vec![2, 3])?;
+    simulator.run_until_idle();
+    assert_eq!(Vec::from_iter(received.try_iter()), [2, 3]);
+    Ok(())
+}
+
+#[test]
+fn idle_member_wakes_when_the_oldest_record_of_a_key_expires() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().max_age(secs(10)).key_with(|value| value % 10);
+    let topic = simulator.broker().create_topic("t", config)?;
+    let received = subscribe(&topic.group("g", GroupConfig::latest().order(Order::Key))?)?;
+    topic.publish(0)?;
+    simulator.advance(secs(5));
+    topic.publish(10)?;
+    simulator.advance(secs(6));
+    assert_eq!(Vec::from_iter(received.try_iter()), [0, 10]);
     Ok(())
 }
