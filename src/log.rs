@@ -52,6 +52,12 @@ pub(crate) struct GatingGroup {
     pub(crate) status: PartitionStatus,
 }
 
+/// Returns when a record that was published at `time` is removed. A record that is exactly
+/// `max_age` old is kept.
+pub(crate) fn expiry(time: Timestamp, max_age: Duration) -> Timestamp {
+    time.saturating_add(max_age).saturating_add(Duration::from_nanos(1))
+}
+
 pub(crate) struct Log {
     ring: Arc<Ring>,
     config: LogConfig,
@@ -350,10 +356,7 @@ impl Log {
             self.wake_commit_waiters();
         }
         match timestamp {
-            // A record that is exactly `max_age` old is kept.
-            Some(time) => {
-                Sleep::until(time.saturating_add(max_age).saturating_add(Duration::from_nanos(1)))
-            }
+            Some(time) => Sleep::until(expiry(time, max_age)),
             None => Sleep { recheck: oldest < end, ..Sleep::UNTIL_WOKEN },
         }
     }

@@ -290,7 +290,7 @@ impl PartitionReader {
                 }
                 Some(Acquired::Empty { awaiting, until, awaits_loss: true }) if self.is_lossy => {
                     // The wait also ends if a publish or the clock removes a record from the log.
-                    let until = until.min(self.log.expire_now().until);
+                    let until = until.min(self.group.next_expiry(self.partition));
                     let (new_start, end) = self.group.log_bounds(self.partition);
                     if new_start == start {
                         self.awaiting = awaiting.or(Some(end));

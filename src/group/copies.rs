@@ -27,6 +27,7 @@ use std::sync::{Arc, Weak};
 use crate::cursor::Cursor;
 use crate::ring::{CopiedRecords, GatingRole, GatingSequence, Reader, Ring, SaveRecords};
 use crate::sync::ArcCell;
+use crate::time::Timestamp;
 
 /// Clones the records that a reader has borrowed.
 pub(crate) type CopyRecords = fn(&Reader) -> Option<CopiedRecords>;
@@ -73,6 +74,23 @@ impl Copies {
         self.saved.read(|Saved { copies, .. }| {
             let index = copies.partition_point(|copy| copy.offsets().end <= offset);
             copies.get(index).filter(|copy| copy.contains(offset)).cloned()
+        })
+    }
+
+    /// Returns the end of the copied records that are older than `time`, and the timestamp of the
+    /// next one.
+    pub(super) fn find_time(&self, time: Timestamp) -> (u64, Option<Timestamp>) {
+        self.saved.read(|Saved { copies, .. }| {
+            let index = copies.partition_point(|c| c.timestamp(c.offsets().end - 1) < Some(time));
+            let mut end = copies[..index].last().map_or(0, |copy| copy.offsets().end);
+            let Some(copy) = copies.get(index) else { return (end, None) };
+            for offset in copy.offsets().clone() {
+                match copy.timestamp(offset) {
+                    next if next >= Some(time) => return (end, next),
+                    _ => end = offset + 1,
+                }
+            }
+            (end, None)
         })
     }
 

@@ -16,7 +16,7 @@ pub(crate) use membership::{Member, MemberKind, Worker};
 
 use crate::cursor::{Cursor, Effects};
 use crate::executor::Runtime;
-use crate::log::Log;
+use crate::log::{Log, expiry};
 use crate::ring::{Reader, UNLIMITED};
 use crate::sync::Mutex;
 use crate::sync::atomic::AtomicBool;
@@ -340,11 +340,28 @@ impl Group {
     /// log's stats are updated first, so the caller may skip to it.
     pub(crate) fn log_bounds(&self, partition: u32) -> (LogStart, u64) {
         let log = self.log(partition);
-        let (start, end) = log.bounds();
+        let (mut start, end) = log.bounds();
         if self.committed(partition) < start.offset {
             log.count_dropped(start.offset);
+            if let Some((offset, _)) = self.expire_copies(partition) {
+                start.expired_end = start.expired_end.max(offset.min(start.offset));
+            }
         }
         (start, end)
+    }
+
+    /// Returns the end of the copies that are too old, and when the next copy will be.
+    fn expire_copies(&self, partition: u32) -> Option<(u64, Timestamp)> {
+        let copies = self.partitions[partition as usize].copies.as_ref()?;
+        let max_age = self.log(partition).config().max_age?;
+        let (end, next) = copies.find_time(self.runtime().clock.now().saturating_sub(max_age));
+        Some((end, next.map_or(Timestamp::MAX, |time| expiry(time, max_age))))
+    }
+
+    /// Returns when the next record in a partition's log, or the next copy, becomes too old.
+    pub(crate) fn next_expiry(&self, partition: u32) -> Timestamp {
+        let in_log = self.log(partition).expire_now().until;
+        self.expire_copies(partition).map_or(in_log, |(_, time)| time.min(in_log))
     }
 
     pub(crate) fn committed(&self, partition: u32) -> u64 {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use super::page::{Page, SlotLayout};
 use super::reader::Records;
 use crate::sync::unwind;
+use crate::time::Timestamp;
 
 /// Consecutive records, cloned into a page of their own so that a [`Reader`](super::Reader) can
 /// borrow them as it does any others. The page never changes.
@@ -36,6 +37,10 @@ impl CopiedRecords {
 
     pub(crate) fn offsets(&self) -> &Range<u64> {
         &self.offsets
+    }
+
+    pub(crate) fn timestamp(&self, offset: u64) -> Option<Timestamp> {
+        self.page.timestamps(offset).get(0)
     }
 
     pub(crate) fn contains(&self, offset: u64) -> bool {

@@ -68,3 +68,20 @@ fn idle_member_wakes_when_the_oldest_record_of_a_key_expires() -> TestResult {
     assert_eq!(Vec::from_iter(received.try_iter()), [0, 10]);
     Ok(())
 }
+
+#[test]
+fn overwritten_record_of_a_drop_newest_group_expires_at_its_own_age() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().capacity(2).max_age(secs(10));
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::latest().overflow(Overflow::DropNewest(1)))?;
+    let received = subscribe(&group)?;
+    topic.publish(0)?;
+    simulator.advance(secs(5));
+    topic.publish_batch(&mut vec![1, 2, 3, 4])?;
+    simulator.advance(secs(6));
+    assert_eq!(Vec::from_iter(received.try_iter()), [0, 1]);
+    let counters = group.stats().counters;
+    assert_eq!((counters.expired, counters.dropped), (1, 3));
+    Ok(())
+}
