@@ -10,8 +10,14 @@ mod model;
 #[path = "../../tests/integration/reference_model/scenario.rs"]
 mod scenario;
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
-    if let Some((setup, steps)) = bytes.split_first_chunk() {
-        harness::run(&scenario::Scenario::decode(setup, steps));
-    }
+use std::sync::LazyLock;
+
+use scenario::{Chunk, Combination, Scenario};
+
+static COMBINATIONS: LazyLock<Vec<Combination>> = LazyLock::new(Combination::all);
+
+libfuzzer_sys::fuzz_target!(|input: (u16, [Chunk; 2], &[u8])| {
+    let (index, setup, steps) = input;
+    let combination = COMBINATIONS[usize::from(index) % COMBINATIONS.len()];
+    harness::run(&Scenario::decode(combination, &setup, steps));
 });

@@ -1,39 +1,62 @@
 //! Applies each step to the broker and to the model, and compares them.
 //!
 //! The simulator decides the order in which push members run. Their handlers therefore record each
-//! call, and the model checks that it allows those calls and that it allows no further one.
+//! call, and the model checks that it allows those calls and that it allows no further one. A
+//! handler can also run the scenario's next steps before it returns, so that those steps happen
+//! while its records are in flight.
 
+use std::collections::{HashSet, VecDeque};
 use std::mem;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::stats::{GroupStats, PartitionStats};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Batch, Consumer, Error, Failure, Group, GroupConfig, Position, Producer, PublishError, Receipt,
-    Record, RecvError, RetryPolicy, SettleError, Subscription, Topic, TopicConfig,
+    Batch, Consumer, Error, Failure, Group, GroupConfig, Order, Position, Producer, PublishError,
+    Receipt, Record, RecvError, RetryPolicy, SettleError, Subscription, Topic, TopicConfig,
 };
 use self_cell::{MutBorrow, self_cell};
 
-use super::model::{self, Model, Refusal, State, Unsettled, Verdict};
+use super::model::{self, BatchSize, Event, Model, Refusal, Stored, Unsettled, Verdict};
 use super::scenario::{
-    Driver, Fault, GroupSpec, MemberSpec, Operation, Scenario, Script, Settle, Step,
+    Driver, Fault, GroupSpec, MemberSpec, Operation, Policy, Scenario, Script, Settle, Step,
 };
 
-/// Runs a scenario, and panics if the broker and the model disagree.
-pub(super) fn run(scenario: &Scenario) {
-    let mut harness = Harness::new(scenario);
-    for Step { operation, skips_stats } in &scenario.steps {
-        harness.apply(*operation);
-        harness.finish_step(*skips_stats);
-    }
-    harness.finish_step(false);
+/// Runs a scenario, and panics if the broker and the model disagree. Returns the events of its
+/// first group.
+pub(super) fn run(scenario: &Scenario) -> HashSet<Event> {
+    let harness = Arc::new_cyclic(|this| Mutex::new(Harness::new(scenario, this.clone())));
+    run_steps(&harness, usize::MAX);
+    let mut harness = Arc::into_inner(harness).unwrap().into_inner().unwrap();
+    harness.compare(true);
+    let events = harness.model.groups.first().map(|group| group.events.clone());
     let drops = harness.drops.clone();
     drop(harness);
     let wrong =
         drops.lock().unwrap().iter().enumerate().find(|(_, n)| **n != 1).map(|(i, n)| (i, *n));
     assert_eq!(wrong, None, "a payload was not dropped exactly once");
+    events.unwrap_or_default()
+}
+
+/// Runs the next `count` steps. The push members run while the harness is unlocked.
+///
+/// The broker catches a failed assertion inside a handler, but that poisons the mutex.
+fn run_steps(harness: &Mutex<Harness>, count: usize) {
+    let lock = || harness.lock().expect("an assertion has failed inside a handler");
+    let simulator = lock().simulator.clone();
+    let finish_step = |skips_stats| {
+        simulator.run_until_idle();
+        lock().finish_step(skips_stats);
+    };
+    // A handler has interrupted the previous step.
+    finish_step(true);
+    for _ in 0..count {
+        let Some(Step { operation, skips_stats }) = lock().steps.pop_front() else { break };
+        lock().apply(operation);
+        finish_step(skips_stats);
+    }
 }
 
 /// The number of times that each payload, original or copy, has been dropped.
@@ -83,6 +106,7 @@ struct Seen {
     partition: usize,
     offset: u64,
     attempt: u32,
+    gap: u64,
     payload: usize,
     time: Option<u64>,
 }
@@ -93,19 +117,21 @@ impl Seen {
             partition: record.partition() as usize,
             offset: record.offset(),
             attempt: record.attempt(),
+            gap: record.gap(),
             payload: record.id(),
             time: record.timestamp().map(|time| time.as_nanos() / 1_000_000),
         }
     }
 }
 
-/// One call of a push handler.
+/// The start or the return of a push handler.
 struct Call {
     group: usize,
     member: usize,
-    max: usize,
     records: Vec<Seen>,
-    fault: Option<Fault>,
+    /// The group's records in flight in the partition, if the handler has prefetched some.
+    in_flight: Option<usize>,
+    returned: Option<Verdict>,
 }
 
 type Received<'a> = Result<Batch<'a, Payload>, RecvError>;
@@ -133,6 +159,8 @@ struct Member {
 }
 
 struct Harness {
+    this: Weak<Mutex<Self>>,
+    steps: VecDeque<Step>,
     model: Model,
     members: Vec<Member>,
     next_member: usize,
@@ -142,8 +170,10 @@ struct Harness {
     topic: Topic<Payload>,
     producer: Option<Producer<Payload>>,
     calls: Arc<Mutex<Vec<Call>>>,
+    /// The deliveries that push members are working on, and the first offset not yet handled.
+    running: Vec<(usize, u64)>,
     drops: Drops,
-    simulator: Simulator,
+    simulator: Arc<Simulator>,
 }
 
 fn ms(millis: u64) -> Duration {
@@ -210,15 +240,17 @@ macro_rules! settle {
 }
 
 impl Harness {
-    fn new(&Scenario { seed, topic: spec, .. }: &Scenario) -> Self {
-        let simulator = Simulator::new(seed);
+    fn new(scenario: &Scenario, this: Weak<Mutex<Self>>) -> Self {
+        let (simulator, spec) = (Arc::new(Simulator::new(scenario.seed)), scenario.topic);
         let mut config = TopicConfig::new()
             .partitions(spec.partitions as u32)
             .capacity(spec.capacity as usize)
             .retention(spec.retention)
             .timestamps()
-            .without_membarrier()
-            .key_with(|payload: &Payload| payload.id.to_le_bytes());
+            .without_membarrier();
+        if spec.has_keys {
+            config = config.key_with(|payload: &Payload| payload.script.key.map(|key| [key]));
+        }
         config = if spec.drop_oldest { config.drop_oldest() } else { config.block(Duration::ZERO) };
         if let Some(max_age) = spec.max_age {
             // The model's clock has whole milliseconds. A member in a backoff wakes when its record
@@ -232,6 +264,8 @@ impl Harness {
             (simulator.broker().create_topic("t", config).unwrap(), None)
         };
         Self {
+            this,
+            steps: scenario.steps.iter().copied().collect(),
             model: Model::new(spec),
             members: Vec::new(),
             next_member: 0,
@@ -240,6 +274,7 @@ impl Harness {
             topic,
             producer,
             calls: Arc::default(),
+            running: Vec::new(),
             drops: Drops::default(),
             simulator,
         }
@@ -259,7 +294,9 @@ impl Harness {
         let groups = self.groups.len();
         match operation {
             Operation::Publish { partition, script } => self.publish(partition, script),
-            Operation::PublishBatch { len, script } => self.publish_batch(len, script),
+            Operation::PublishBatch { len, keys, script } => self.publish_batch(len, keys, script),
+            // These operations would wait for a handler, which is waiting for this step.
+            Operation::DeleteGroup { .. } | Operation::Close if !self.running.is_empty() => {}
             Operation::CreateGroup(spec) => self.create_group(spec),
             Operation::DeleteGroup { group } => {
                 let group = group.checked_rem(groups)?;
@@ -267,7 +304,11 @@ impl Harness {
                 self.model.delete_group(group);
             }
             Operation::Join { group, spec } => self.join(group.checked_rem(groups)?, spec),
-            Operation::Leave { member } => self.leave(member.checked_rem(self.members.len())?),
+            Operation::Leave { member } => {
+                let can_stop = self.running.is_empty();
+                let members = self.select_members(|h| can_stop || !matches!(h, Handle::Push(_)));
+                self.leave(members[member.checked_rem(members.len())?]);
+            }
             Operation::Receive { member, max, then } => {
                 let member = self.idle_consumer(member)?;
                 self.receive(member, max)?;
@@ -330,23 +371,39 @@ impl Harness {
         self.model.groups[group].partitions.get(partition).map_or(0, model::Progress::committed)
     }
 
+    fn publish_in_model(&mut self, partition: usize, value: &Payload) -> Result<u64, Refusal> {
+        let record = Stored { payload: value.id, time: self.model.now, key: value.script.key };
+        self.model.publish(partition, record)
+    }
+
     fn publish(&mut self, partition: usize, script: Script) {
         let payload = Payload::new(&self.drops, script);
-        let expected = self.model.publish(partition, payload.id);
+        let expected = self.publish_in_model(partition, &payload);
         let actual = match &mut self.producer {
             Some(producer) => producer.publish_to(partition as u32, payload),
             None => self.topic.publish_to(partition as u32, payload),
         };
+        if let Err(PublishError::Full { gating_group, capacity, .. }) = &actual {
+            let group = gating_group.as_ref().map(|name| name[1..].parse().unwrap());
+            let full = self.model.full_capacities(partition);
+            assert!(
+                full.contains(&(group, *capacity)),
+                "expected one of {full:?}: {group:?}, {capacity}"
+            );
+        }
         assert_eq!(actual.map(|position| position.offset).map_err(refusal), expected);
     }
 
-    fn publish_batch(&mut self, len: u32, script: Script) {
+    fn publish_batch(&mut self, len: u64, keys: u64, script: Script) {
         // Only every third record follows the script, so that batches mix failures and successes.
-        let script = |index| if index % 3 == 1 { script } else { Script { failures: 0, ..script } };
+        let script = |index| {
+            let script = Script { key: Some((index % keys) as u8), ..script };
+            if index % 3 == 1 { script } else { Script { failures: 0, steps: 0, ..script } }
+        };
         let mut values: Vec<_> = (0..len).map(|i| Payload::new(&self.drops, script(i))).collect();
         let mut unpublished: Vec<_> = values.iter().map(Payload::id).collect();
         let expected = values.iter().try_for_each(|value| {
-            self.model.publish(self.topic.partition_for(value).unwrap() as usize, value.id)?;
+            self.publish_in_model(self.topic.partition_for(value).unwrap() as usize, value)?;
             unpublished.remove(0);
             Ok(())
         });
@@ -363,13 +420,21 @@ impl Harness {
             Some(max_attempts) => RetryPolicy::linear(max_attempts, ms(spec.backoff)),
             None => RetryPolicy::linear(1, ms(spec.backoff)).unlimited_attempts(),
         };
-        let mut config = GroupConfig::new(spec.start)
+        let config = match spec.custom_copy {
+            true => GroupConfig::with_payload_copy(spec.start, |p: &Payload| Some(p.clone())),
+            false => GroupConfig::new(spec.start),
+        };
+        let mut config = config
+            .order(spec.order)
             .retry(retry)
             .max_in_flight(spec.max_in_flight)
             .assignor(spec.assignor)
             .dead_letter_capacity(spec.dead_letter_capacity);
         if let Some(lease) = spec.lease {
             config = config.lease(ms(lease));
+        }
+        if let Some(policy) = spec.policy {
+            config = config.overflow(policy.with_capacity(spec.capacity));
         }
         let group = self.topic.group(&format!("g{}", self.groups.len()), config);
         let actual = group.map(|group| self.groups.push(group));
@@ -386,29 +451,59 @@ impl Harness {
         if let Some(prefetch) = spec.prefetch {
             config = config.prefetch(prefetch);
         }
-        let calls = self.calls.clone();
-        let handle = move |records: &[Record<'_, Payload>], max| {
+        // The model does not know which other partitions a task has tried before a handler starts.
+        let runs_steps = self.model.spec.partitions == 1;
+        let (calls, harness) = (self.calls.clone(), self.this.clone());
+        // Only the stats show a per-record handler where its batch ends.
+        let GroupSpec { order, policy, .. } = self.model.groups[group].spec;
+        let is_size_free = order == Order::Key || policy == Some(Policy::DropNewest);
+        let inspected =
+            (is_size_free && spec.prefetch > Some(1)).then(|| self.groups[group].clone());
+        let handle = move |records: &[Record<'_, Payload>]| {
+            let stats = inspected.as_ref().map(Group::stats);
+            let in_flight =
+                stats.map(|s| s.partitions[records[0].partition() as usize].in_flight as usize);
+            let log = |returned| {
+                let records = records.iter().copied().map(Seen::new).collect();
+                calls.lock().unwrap().push(Call {
+                    group,
+                    member: id,
+                    records,
+                    in_flight,
+                    returned,
+                });
+            };
+            log(None);
+            let steps = records
+                .iter()
+                .filter(|r| r.attempt() == 1)
+                .map(|r| r.script.steps)
+                .max()
+                .unwrap_or(0);
+            // The harness is locked if an operation has run this handler.
+            if let Some(harness) =
+                harness.upgrade().filter(|h| runs_steps && steps > 0 && h.try_lock().is_ok())
+            {
+                run_steps(&harness, steps);
+            }
             let failing = records.iter().find(|record| record.attempt() <= record.script.failures);
             let fault = failing.map(|record| record.script.fault);
-            let records = records.iter().copied().map(Seen::new).collect();
-            calls.lock().unwrap().push(Call { group, member: id, max, records, fault });
+            log(Some(verdict(fault)));
             outcome(fault)
         };
         let real = &self.groups[group];
         let joined = match spec.driver {
             Driver::Pull => real.consumer(config).map(Handle::Idle),
             Driver::PushRecords => {
-                real.subscribe(config, move |record| handle(&[record], 1)).map(Handle::Push)
+                real.subscribe(config, move |record| handle(&[record])).map(Handle::Push)
             }
-            Driver::PushBatches => {
-                let max = spec.prefetch.unwrap_or(usize::MAX);
-                real.subscribe_batch(config, move |batch| handle(&Vec::from_iter(batch), max))
-                    .map(Handle::Push)
-            }
+            Driver::PushBatches => real
+                .subscribe_batch(config, move |batch| handle(&Vec::from_iter(batch)))
+                .map(Handle::Push),
             Driver::PushPerPartition => {
                 let factory = |_| {
                     let handle = handle.clone();
-                    move |record: Record<'_, Payload>| handle(&[record], 1)
+                    move |record: Record<'_, Payload>| handle(&[record])
                 };
                 real.subscribe_with(config, factory).map(Handle::Push)
             }
@@ -433,10 +528,13 @@ impl Harness {
         let Member { group, id, handle } = self.members.remove(member);
         let Handle::Idle(consumer) = handle else { unreachable!() };
         let borrowed = Borrowed::new(MutBorrow::new(consumer), |c| c.borrow_mut().try_recv(max));
-        let expected = self.model.try_recv(group, id, max);
+        let actual = borrowed.with_dependent(|_, batch| batch.as_ref().map_or(0, Batch::len));
+        let expected = self.model.try_recv(group, id, BatchSize { max, actual });
         borrowed.with_dependent(|_, received| {
+            let gap = expected.ok().map(|delivery| self.model.deliveries[delivery].gap);
             let actual = received.as_ref().map(|batch| batch.iter().map(Seen::new).collect());
             assert_eq!(actual.map_err(|&error| refusal(error)), expected.map(|d| self.records(d)));
+            assert_eq!(received.as_ref().ok().map(Batch::gap), gap);
         });
         let handle = match expected {
             Ok(delivery) => Handle::Busy(borrowed, delivery),
@@ -448,12 +546,12 @@ impl Harness {
 
     /// Returns the records that iterating over a delivery's batch must yield.
     fn records(&self, delivery: usize) -> Vec<Seen> {
-        let model::Delivery { partition, offsets, attempts, first_nack, .. } =
+        let model::Delivery { partition, offsets, gap, attempts, first_nack, .. } =
             &self.model.deliveries[delivery];
         let seen = |(offset, &attempt)| {
-            let model::Stored { payload, time } =
-                self.model.logs[*partition].records[offset as usize];
-            Seen { partition: *partition, offset, attempt, payload, time: Some(time) }
+            let Stored { payload, time, .. } = self.model.logs[*partition].records[offset as usize];
+            let gap = if offset == offsets.start { *gap } else { 0 };
+            Seen { partition: *partition, offset, attempt, gap, payload, time: Some(time) }
         };
         let kept = offsets.clone().filter(|&offset| first_nack.is_none_or(|nack| offset <= nack));
         kept.zip(attempts).map(seen).collect()
@@ -506,21 +604,27 @@ impl Harness {
         }
     }
 
-    /// Runs the push members until they are idle, and compares the state.
+    /// Compares the state. The caller has run the push members until they were idle.
     fn finish_step(&mut self, skips_stats: bool) {
+        // Push members must find their records before reading the stats has woken them.
+        self.compare(false);
         // The model skips a lost record at once, and the broker does when it next uses the group.
-        // That is visible with an age limit, and if it delays reclamation or a push member.
+        // That is visible if it delays reclamation. With an age limit it also decides whether a
+        // record that is both too old and in excess is expired or dropped, which the broker is free
+        // to choose. In those cases, reading the stats after each step makes the broker catch up.
         let spec = self.model.spec;
-        let has_push = self.members.iter().any(|member| matches!(member.handle, Handle::Push(_)));
-        let is_visible = spec.max_age.is_some()
-            || (spec.drop_oldest && (has_push || spec.retention == RetentionPolicy::Unacked));
-        let reads_stats = is_visible || !skips_stats;
-        self.simulator.run_until_idle();
-        if is_visible {
+        let drops = spec.drop_oldest || self.model.groups.iter().any(|group| group.spec.drops());
+        if spec.max_age.is_some() || (drops && spec.retention == RetentionPolicy::Unacked) {
             self.topic.stats();
-            self.simulator.run_until_idle();
         }
-        self.check_push_calls();
+        if !skips_stats {
+            self.compare(true);
+        }
+    }
+
+    fn compare(&mut self, reads_stats: bool) {
+        self.replay_calls();
+        self.check_idle_members();
         if reads_stats {
             (0..self.groups.len()).for_each(|group| self.check_group(group));
             for (partition, stats) in self.topic.stats().partitions.iter().enumerate() {
@@ -529,18 +633,64 @@ impl Harness {
         }
     }
 
-    fn check_push_calls(&mut self) {
+    /// Applies the recorded starts and returns of push handlers to the model.
+    fn replay_calls(&mut self) {
         let calls = mem::take(&mut *self.calls.lock().unwrap());
-        for Call { group, member, max, records, fault } in calls {
-            let delivery = self.model.acquire(group, member, records[0].partition, max);
-            assert_eq!(Some(records), delivery.map(|delivery| self.records(delivery)));
-            self.model.settle_rest(delivery.unwrap(), verdict(fault)).unwrap();
-            self.model.deliveries[delivery.unwrap()].is_borrowed = false;
+        for Call { group, member, records, in_flight, returned } in calls {
+            let (partition, first, end) =
+                (records[0].partition, records[0].offset, records[records.len() - 1].offset + 1);
+            let (id, next) = self.take_running(member).unwrap_or_else(|| {
+                self.model.groups[group].member(member).stalled = false;
+                let max = self.model.prefetch(group, member);
+                let others = self.model.groups[group].partitions[partition].in_flight().len();
+                let actual = in_flight.map_or(records.len(), |all| all - others);
+                let id = self.model.acquire(group, member, partition, BatchSize { max, actual });
+                let id = id.unwrap_or_else(|| panic!("{member} must not receive {records:?}"));
+                (id, self.model.deliveries[id].offsets.start)
+            });
+            let is_batch =
+                self.model.groups[group].member(member).spec.driver == Driver::PushBatches;
+            let expected = self.records(id).into_iter().filter(|record| record.offset >= next);
+            assert_eq!(
+                records,
+                Vec::from_iter(expected.take(if is_batch { usize::MAX } else { 1 }))
+            );
+            let Some(verdict) = returned else {
+                self.running.push((id, next));
+                continue;
+            };
+            let is_accepted = self.model.settle(id, first, end - 1, verdict).is_ok();
+            let has_more = is_accepted && !self.model.live(id).is_empty();
+            if has_more && self.model.may_deliver(group, member, partition) {
+                self.running.push((id, end));
+            } else {
+                let _ = self.model.settle_rest(id, Verdict::Release);
+                self.model.deliveries[id].is_borrowed = false;
+                self.model.groups[group].member(member).stalled = false;
+            }
         }
+    }
+
+    fn take_running(&mut self, member: usize) -> Option<(usize, u64)> {
+        let is_own = |&(id, _): &(usize, u64)| self.model.deliveries[id].member == member;
+        Some(self.running.remove(self.running.iter().position(is_own)?))
+    }
+
+    /// Checks that the push members that are not in a handler have nothing to receive.
+    fn check_idle_members(&mut self) {
         for index in self.select_members(|handle| matches!(handle, Handle::Push(_))) {
             let Member { group, id, .. } = self.members[index];
+            if self
+                .running
+                .iter()
+                .any(|&(delivery, _)| self.model.deliveries[delivery].member == id)
+            {
+                continue;
+            }
             for partition in self.model.groups[group].partitions_of(id) {
-                let missed = self.model.acquire(group, id, partition, 1).map(|d| self.records(d));
+                let size = BatchSize { max: 1, actual: 0 };
+                let missed =
+                    self.model.acquire(group, id, partition, size).map(|d| self.records(d));
                 assert_eq!(missed, None, "push member {id} is idle although it has records");
             }
         }
@@ -550,23 +700,27 @@ impl Harness {
         let (stats, group) = (self.groups[index].stats(), &self.model.groups[index]);
         assert!(stats.is_consistent(), "{stats:?}");
         assert_eq!((stats.paused, stats.dead_letters_evicted), (group.paused, group.evicted));
+        let mut queued = 0;
         for (actual, progress) in stats.partitions.iter().zip(&group.partitions) {
-            let (committed, end) = (progress.committed(), progress.end());
-            let next = progress.offsets(|state| matches!(state, State::Waiting { .. })).next();
-            let ages = progress.entries.iter().filter_map(|entry| match entry.state {
-                State::InFlight { since, .. } => Some(ms(self.model.now - since)),
-                _ => None,
-            });
+            let (committed, end, in_flight) =
+                (progress.committed(), progress.end, progress.in_flight());
+            let age =
+                in_flight.iter().map(|&(_, id)| self.model.now - self.model.deliveries[id].since);
             assert_eq!(actual.counters, progress.counters);
             assert_eq!((actual.start, actual.end), (progress.start, end));
             assert_eq!((actual.committed, actual.lag), (committed, end - committed));
-            assert_eq!(actual.next, next.unwrap_or(end));
+            assert_eq!(actual.next, progress.waiting().next().unwrap_or(end));
             assert_eq!(
-                actual.unacked,
-                progress.offsets(|state| state != State::Done).count() as u64
+                (actual.unacked, actual.in_flight),
+                (progress.unacked(), in_flight.len() as u64)
             );
-            assert_eq!(actual.in_flight, progress.in_flight().len() as u64);
-            assert_eq!(actual.oldest_unacked_age, ages.max().filter(|_| group.has_lease()));
+            assert_eq!(actual.oldest_unacked_age, group.spec.lease.and(age.max()).map(ms));
+            queued += progress.unacked() - in_flight.len() as u64;
+        }
+        assert_eq!(stats.queued, queued);
+        for partition in 0..group.partitions.len() {
+            let diagnosis = self.groups[index].diagnose(partition as u32).unwrap();
+            assert_eq!((diagnosis.status, diagnosis.failed_attempts), group.status(partition));
         }
 
         assert_eq!(stats.members.len(), group.members.len());

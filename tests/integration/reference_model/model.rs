@@ -1,16 +1,39 @@
-//! The reference model: one topic, with one entry for each record and group.
+//! The reference model: one topic, with a queue and a table of records for each group partition.
 //!
 //! It is deliberately naive. It has no pages, spans, timers or fast path, never forgets a record,
-//! and finds everything by scanning. It uses only the library's plain public data types.
+//! and finds everything by scanning. Each publish offers its record to every group's queue at once,
+//! where the broker applies overflow policies lazily. It uses only the library's plain public data
+//! types.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::ops::Range;
 
-use ringlog::StartAt;
 use ringlog::config::{Assignor, RetentionPolicy};
-use ringlog::stats::Counters;
+use ringlog::stats::{Counters, PartitionStatus};
+use ringlog::{Order, StartAt};
 
-use super::scenario::{Driver, Fault, GroupSpec, MemberSpec, TopicSpec};
+use super::scenario::{Driver, Fault, GroupSpec, MemberSpec, Policy, TopicSpec};
+
+/// Something that has happened to a group. The tests check that their scenarios reach these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Event {
+    Delivered(Driver),
+    Redelivered,
+    DeadLettered,
+    LeaseExpired(Driver),
+    /// Two members had records of one partition in flight.
+    SharedPartition,
+    WaitedForKey,
+    /// The overflow policy made a publish fail, or dropped a record.
+    Overflowed,
+    GapReported,
+    /// A record was delivered or settled after the ring had lapped it three times.
+    Lapped,
+    /// A record was overwritten after it had entered the window.
+    OverwrittenInWindow,
+    ExpiredByAge,
+    Sought,
+}
 
 /// The reason why an operation on the topic or a group fails.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -39,6 +62,13 @@ pub(super) enum Verdict {
     Fail(Fault, &'static str),
     Release,
     Extend(u64),
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct BatchSize {
+    pub(super) max: usize,
+    /// The size that the broker has chosen, or zero if it is not known.
+    pub(super) actual: usize,
 }
 
 pub(super) struct Model {
@@ -70,10 +100,12 @@ pub(super) struct Log {
 pub(super) struct Stored {
     pub(super) payload: usize,
     pub(super) time: u64,
+    pub(super) key: Option<u8>,
 }
 
 pub(super) struct Group {
-    spec: GroupSpec,
+    pub(super) spec: GroupSpec,
+    pub(super) events: HashSet<Event>,
     pub(super) partitions: Vec<Progress>,
     pub(super) members: Vec<Member>,
     pub(super) paused: bool,
@@ -103,50 +135,54 @@ pub(super) struct DeadLetter {
     pub(super) needs_payload: bool,
 }
 
-/// A group's entries for one partition, indexed by offset.
+/// A group's unsettled records in one partition. Any other record is settled.
+#[derive(Default)]
 pub(super) struct Progress {
     pub(super) start: u64,
-    pub(super) entries: Vec<Entry>,
+    pub(super) end: u64,
+    /// The records that have not entered the window. An overflow policy limits their number.
+    queue: VecDeque<u64>,
+    window: BTreeMap<u64, Entry>,
     pub(super) counters: Counters,
-    /// The lease deadline of all records in flight.
-    deadline: u64,
+    /// The lost records that no delivery has reported as a gap.
+    unreported: Vec<u64>,
+    /// The records that were settled before an earlier one, or just after its loss. If that one is
+    /// overwritten, the broker commits both only when it next uses the group.
+    settled_early: HashSet<u64>,
 }
 
-#[derive(Clone, Copy)]
-pub(super) struct Entry {
-    pub(super) state: State,
-    pub(super) failures: u32,
-    /// Whether the record was settled before an earlier one. If that one is then overwritten, the
-    /// broker commits both only when it next uses the group.
-    settled_early: bool,
+#[derive(Clone, Copy, Default)]
+struct Entry {
+    state: State,
+    failures: u32,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum State {
-    Waiting {
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum State {
+    #[default]
+    Ready,
+    Backoff {
         due: u64,
     },
     InFlight {
         delivery: usize,
-        member: usize,
-        since: u64,
     },
     /// The last lease has expired, and the next member that asks builds the dead letter.
     Exhausted,
-    Done,
 }
-
-const READY: State = State::Waiting { due: 0 };
-const NEW: Entry = Entry { state: READY, failures: 0, settled_early: false };
 
 /// A batch, or the receipt that it has become.
 pub(super) struct Delivery {
     pub(super) group: usize,
+    pub(super) member: usize,
     pub(super) partition: usize,
     pub(super) offsets: Range<u64>,
+    pub(super) gap: u64,
+    pub(super) since: u64,
+    deadline: u64,
     pub(super) attempts: Vec<u32>,
     pub(super) is_borrowed: bool,
-    /// The lowest offset that a call on this delivery has nacked.
+    /// In partition order, the lowest offset that a call on this delivery has nacked.
     pub(super) first_nack: Option<u64>,
     /// The offsets that calls on this delivery have settled.
     settled: Vec<u64>,
@@ -163,55 +199,118 @@ impl Log {
 }
 
 impl Progress {
-    pub(super) fn end(&self) -> u64 {
-        self.entries.len() as u64
+    fn unsettled(&self) -> impl Iterator<Item = u64> {
+        self.window.keys().chain(&self.queue).copied()
     }
 
-    pub(super) fn offsets(&self, select: impl Fn(State) -> bool) -> impl Iterator<Item = u64> {
-        (0..).zip(&self.entries).filter(move |(_, entry)| select(entry.state)).map(|(at, _)| at)
+    /// Returns the records that wait for a delivery or a redelivery.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = u64> {
+        let is_waiting = |state| matches!(state, State::Ready | State::Backoff { .. });
+        let entered = self.window.iter().filter(move |(_, entry)| is_waiting(entry.state));
+        entered.map(|(offset, _)| offset).chain(&self.queue).copied()
+    }
+
+    pub(super) fn unacked(&self) -> u64 {
+        (self.window.len() + self.queue.len()) as u64
     }
 
     pub(super) fn committed(&self) -> u64 {
-        self.offsets(|state| state != State::Done).next().unwrap_or(self.end())
+        self.unsettled().next().unwrap_or(self.end)
     }
 
-    /// Returns the offset, the delivery and the member of each record in flight.
-    pub(super) fn in_flight(&self) -> Vec<(u64, usize, usize)> {
-        let describe = |(offset, entry): (u64, &Entry)| match entry.state {
-            State::InFlight { delivery, member, .. } => Some((offset, delivery, member)),
+    /// Returns the offset and the delivery of each record in flight.
+    pub(super) fn in_flight(&self) -> Vec<(u64, usize)> {
+        let describe = |(&offset, entry): (&u64, &Entry)| match entry.state {
+            State::InFlight { delivery } => Some((offset, delivery)),
             _ => None,
         };
-        (0..).zip(&self.entries).filter_map(describe).collect()
+        self.window.iter().filter_map(describe).collect()
+    }
+
+    fn entry(&mut self, offset: u64) -> &mut Entry {
+        self.window.get_mut(&offset).expect("the record is in the window")
     }
 
     fn release(&mut self, select: impl Fn(u64, usize) -> bool) {
-        for (offset, _, member) in self.in_flight() {
-            if select(offset, member) {
-                self.entries[offset as usize].state = READY;
+        for (offset, delivery) in self.in_flight() {
+            if select(offset, delivery) {
+                self.entry(offset).state = State::Ready;
             }
         }
+    }
+
+    /// Removes a record that the group will never receive.
+    fn lose(&mut self, offset: u64) {
+        if self.window.remove(&offset).is_none() {
+            self.queue.remove(self.queue.binary_search(&offset).expect("the record is queued"));
+        }
+        self.unreported.push(offset);
     }
 
     /// Restarts at `target`, and returns the number of unsettled records that this passes.
     fn restart(&mut self, target: u64) -> u64 {
-        let mut passed = 0;
-        for (offset, entry) in (0..).zip(&mut self.entries) {
-            let was_done = entry.state == State::Done;
-            if offset < target {
-                passed += u64::from(!was_done);
-                entry.state = State::Done;
-            } else {
-                self.counters.replayed += u64::from(was_done);
-                *entry = NEW;
-            }
-        }
+        let passed = self.unsettled().filter(|&offset| offset < target).count() as u64;
+        self.counters.replayed += (self.end - target) - (self.unacked() - passed);
+        let Self { start, end, counters, .. } = *self;
+        *self = Self { start, end, counters, queue: (target..end).collect(), ..Self::default() };
         passed
     }
 }
 
+impl GroupSpec {
+    /// Returns the setting that makes the group invalid on this topic, if there is one.
+    pub(super) fn problem(&self, topic: &TopicSpec) -> Option<&'static str> {
+        Some(match self.policy {
+            _ if self.order == Order::Key && !topic.has_keys => "key order without keys",
+            Some(_) if self.capacity == 0 => "zero capacity",
+            Some(_) if self.capacity as u64 >= topic.capacity => "excessive capacity",
+            Some(Policy::Block) if topic.drop_oldest => "blocking a drop-oldest topic",
+            Some(Policy::DropNewest) if self.start != StartAt::Latest => "a start in the past",
+            Some(Policy::DropNewest) if self.custom_copy => "a custom payload copy",
+            _ => return None,
+        })
+    }
+
+    pub(super) fn drops(&self) -> bool {
+        matches!(self.policy, Some(Policy::DropOldest | Policy::DropNewest))
+    }
+}
+
 impl Group {
-    pub(super) fn has_lease(&self) -> bool {
-        self.spec.lease.is_some()
+    /// Drops queued records until the queue is within its capacity.
+    fn apply_overflow(&mut self, partition: usize) {
+        let progress = &mut self.partitions[partition];
+        while self.spec.drops() && progress.queue.len() > self.spec.capacity {
+            let is_oldest = self.spec.policy == Some(Policy::DropOldest);
+            progress.lose(progress.queue[if is_oldest { 0 } else { self.spec.capacity }]);
+            progress.counters.dropped += 1;
+            self.events.insert(Event::Overflowed);
+        }
+    }
+
+    /// Returns what the oldest unsettled record is waiting for, and its failed attempts.
+    pub(super) fn status(&self, partition: usize) -> (PartitionStatus, u32) {
+        let progress = &self.partitions[partition];
+        let oldest = progress.window.values().next().copied().unwrap_or_default();
+        let has_member = self.members.iter().any(|member| self.reads(member.id, partition));
+        let status = match oldest.state {
+            _ if progress.unacked() == 0 => PartitionStatus::CaughtUp,
+            State::InFlight { .. } => PartitionStatus::InFlight,
+            _ if self.paused => PartitionStatus::Paused,
+            _ if self.deleted || !has_member => PartitionStatus::NoMember,
+            State::Backoff { .. } => PartitionStatus::RetryScheduled,
+            State::Ready | State::Exhausted => PartitionStatus::Pending,
+        };
+        (status, oldest.failures)
+    }
+
+    /// Returns whether a member may acquire records from a partition, if the group is not paused.
+    fn reads(&self, id: usize, partition: usize) -> bool {
+        let covers = |m: &Member| m.spec.fixed_partition.is_none_or(|fixed| fixed == partition);
+        match self.spec.order {
+            Order::Partition => self.owner(partition) == Some(id),
+            _ => self.members.iter().any(|member| member.id == id && covers(member)),
+        }
     }
 
     fn owner(&self, partition: usize) -> Option<usize> {
@@ -249,10 +348,10 @@ impl Group {
     }
 
     pub(super) fn partitions_of(&self, member: usize) -> Vec<usize> {
-        (0..self.partitions.len()).filter(|&p| self.owner(p) == Some(member)).collect()
+        (0..self.partitions.len()).filter(|&p| self.reads(member, p)).collect()
     }
 
-    fn member(&mut self, id: usize) -> &mut Member {
+    pub(super) fn member(&mut self, id: usize) -> &mut Member {
         self.members.iter_mut().find(|member| member.id == id).expect("the member has joined")
     }
 }
@@ -263,15 +362,15 @@ impl Model {
         Self { spec, now: 0, closed: false, logs, groups: Vec::new(), deliveries: Vec::new() }
     }
 
-    fn readers(&self, partition: usize) -> impl Iterator<Item = &Progress> {
-        self.groups.iter().filter(|g| !g.deleted).map(move |g| &g.partitions[partition])
+    fn live_groups(&self) -> impl Iterator<Item = &Group> {
+        self.groups.iter().filter(|group| !group.deleted)
     }
 
     pub(super) fn min_committed(&self, partition: usize) -> Option<u64> {
-        self.readers(partition).map(Progress::committed).min()
+        self.live_groups().map(|group| group.partitions[partition].committed()).min()
     }
 
-    /// Returns the number of retained records that a blocking topic may not overwrite.
+    /// Returns the number of retained records that are kept for a present or a future group.
     pub(super) fn backlog(&self, partition: usize) -> u64 {
         let log = &self.logs[partition];
         let keeps_backlog = self.spec.retention == RetentionPolicy::Backlog;
@@ -279,14 +378,41 @@ impl Model {
         log.end() - self.min_committed(partition).unwrap_or(without_groups).max(log.start)
     }
 
-    pub(super) fn publish(&mut self, partition: usize, payload: usize) -> Result<u64, Refusal> {
+    /// Returns each capacity that is used up and so makes a publish fail, with its group.
+    pub(super) fn full_capacities(&self, partition: usize) -> Vec<(Option<usize>, u64)> {
+        let TopicSpec { capacity, drop_oldest, .. } = self.spec;
+        if drop_oldest || self.live_groups().next().is_none() {
+            let is_full = !drop_oldest && self.backlog(partition) == capacity;
+            return Vec::from_iter(is_full.then_some((None, capacity)));
+        }
+        let mut full = Vec::new();
+        for (index, Group { spec, partitions, deleted, .. }) in self.groups.iter().enumerate() {
+            let (progress, start) = (&partitions[partition], self.logs[partition].start);
+            if *deleted || spec.drops() {
+                continue;
+            }
+            if progress.end - progress.committed().max(start) == capacity {
+                full.push((Some(index), capacity));
+            }
+            if spec.policy == Some(Policy::Block) && progress.queue.len() >= spec.capacity {
+                full.push((Some(index), spec.capacity as u64));
+            }
+        }
+        full
+    }
+
+    pub(super) fn publish(&mut self, partition: usize, record: Stored) -> Result<u64, Refusal> {
         if partition >= self.spec.partitions {
             return Err(Refusal::NoPartition);
         }
         if self.closed {
             return Err(Refusal::Closed);
         }
-        if !self.spec.drop_oldest && self.backlog(partition) == self.spec.capacity {
+        let full = self.full_capacities(partition);
+        if !full.is_empty() {
+            for (group, _) in full.into_iter().filter(|full| full.1 < self.spec.capacity) {
+                self.groups[group.expect("a group's capacity")].events.insert(Event::Overflowed);
+            }
             self.logs[partition].rejected += 1;
             return Err(Refusal::Full);
         }
@@ -294,9 +420,11 @@ impl Model {
         if offset - self.logs[partition].start == self.spec.capacity {
             self.remove_oldest(partition);
         }
-        self.logs[partition].records.push(Stored { payload, time: self.now });
+        self.logs[partition].records.push(record);
         for group in self.groups.iter_mut().filter(|group| !group.deleted) {
-            group.partitions[partition].entries.push(NEW);
+            group.partitions[partition].queue.push_back(offset);
+            group.partitions[partition].end += 1;
+            group.apply_overflow(partition);
         }
         self.apply_retention();
         Ok(offset)
@@ -304,14 +432,18 @@ impl Model {
 
     fn remove_oldest(&mut self, partition: usize) {
         let Log { start: offset, consumed_end, .. } = self.logs[partition];
-        let is_waiting =
-            |p: &Progress| matches!(p.entries[offset as usize].state, State::Waiting { .. });
-        let is_early =
-            |p: &Progress| self.spec.drop_oldest && p.entries[offset as usize].settled_early;
+        let is_waiting = |group: &Group| {
+            !group.spec.drops() && group.partitions[partition].waiting().next() == Some(offset)
+        };
+        // The broker commits these records only when it next uses the group.
+        let is_late = |group: &Group| {
+            let is_early = group.partitions[partition].settled_early.contains(&offset);
+            group.spec.drops() || (self.spec.drop_oldest && is_early)
+        };
         let (surely, possibly) = match self.min_committed(partition) {
             Some(committed) => (
-                self.readers(partition).any(is_waiting),
-                committed <= offset || self.readers(partition).any(is_early),
+                self.live_groups().any(is_waiting),
+                committed <= offset || self.live_groups().any(is_late),
             ),
             None => (offset >= consumed_end, offset >= consumed_end),
         };
@@ -333,13 +465,23 @@ impl Model {
                 log.expired_end = log.start;
             }
             for group in self.groups.iter_mut().filter(|group| !group.deleted) {
-                let Progress { entries, counters, .. } = &mut group.partitions[partition];
-                for (offset, entry) in (0..log.start).zip(entries) {
-                    if matches!(entry.state, State::Waiting { .. }) {
-                        entry.state = State::Done;
-                        counters.expired += u64::from(offset < log.expired_end);
-                        counters.skipped += u64::from(offset >= log.expired_end);
+                let (progress, policy) = (&mut group.partitions[partition], group.spec.policy);
+                // A drop-newest group keeps overwritten records until they are too old.
+                let is_kept = policy == Some(Policy::DropNewest);
+                let is_expired =
+                    |at| at < log.expired_end || (is_kept && is_old(&log.records[at as usize]));
+                let is_lost = |&at: &u64| is_expired(at) || (at < log.start && !is_kept);
+                for offset in Vec::from_iter(progress.waiting().take_while(is_lost)) {
+                    if is_expired(offset) {
+                        progress.counters.expired += 1;
+                        group.events.insert(Event::ExpiredByAge);
+                    } else if policy == Some(Policy::DropOldest) {
+                        progress.counters.dropped += 1;
+                        group.events.insert(Event::OverwrittenInWindow);
+                    } else {
+                        progress.counters.skipped += 1;
                     }
+                    progress.lose(offset);
                 }
             }
             if self.spec.retention == RetentionPolicy::Unacked {
@@ -367,19 +509,19 @@ impl Model {
     }
 
     pub(super) fn create_group(&mut self, spec: GroupSpec) -> Result<(), Refusal> {
+        if spec.problem(&self.spec).is_some() {
+            return Err(Refusal::Invalid);
+        }
         if self.closed {
             return Err(Refusal::Closed);
         }
         let progress = |partition: usize| {
-            let start = self.resolve(partition, spec.start);
-            let entries = vec![NEW; self.logs[partition].records.len()];
-            let mut progress =
-                Progress { start, entries, counters: Counters::default(), deadline: 0 };
-            progress.restart(start);
-            progress
+            let (start, end) = (self.resolve(partition, spec.start), self.logs[partition].end());
+            Progress { start, end, queue: (start..end).collect(), ..Progress::default() }
         };
-        self.groups.push(Group {
+        let mut group = Group {
             spec,
+            events: HashSet::new(),
             partitions: (0..self.spec.partitions).map(progress).collect(),
             members: Vec::new(),
             paused: false,
@@ -387,7 +529,9 @@ impl Model {
             dead_letters: VecDeque::new(),
             evicted: 0,
             final_owners: None,
-        });
+        };
+        (0..self.spec.partitions).for_each(|partition| group.apply_overflow(partition));
+        self.groups.push(group);
         Ok(())
     }
 
@@ -403,11 +547,8 @@ impl Model {
         let group = &mut self.groups[group];
         group.deleted = true;
         group.members.retain(|member| member.spec.driver == Driver::Pull);
-        for entry in group.partitions.iter_mut().flat_map(|progress| &mut progress.entries) {
-            if entry.state != State::Done {
-                entry.state = READY;
-            }
-        }
+        let entries = group.partitions.iter_mut().flat_map(|p| p.window.values_mut());
+        entries.for_each(|entry| entry.state = State::Ready);
         self.apply_retention();
     }
 
@@ -419,13 +560,20 @@ impl Model {
     ) -> Result<(), Refusal> {
         let group = &mut self.groups[group];
         let fixed = spec.fixed_partition;
-        if self.closed {
+        let is_taken =
+            fixed.is_some() && group.members.iter().any(|m| m.spec.fixed_partition == fixed);
+        let prefetch = spec.prefetch.filter(|_| spec.driver != Driver::Pull).unwrap_or(1);
+        if group.spec.policy.is_some()
+            && (group.spec.capacity + prefetch) as u64 > self.spec.capacity
+        {
+            Err(Refusal::Invalid)
+        } else if self.closed {
             Err(Refusal::Closed)
         } else if fixed.is_some_and(|partition| partition >= self.spec.partitions) {
             Err(Refusal::NoPartition)
         } else if group.deleted {
             Err(Refusal::Closed)
-        } else if fixed.is_some() && group.members.iter().any(|m| m.spec.fixed_partition == fixed) {
+        } else if is_taken && group.spec.order == Order::Partition {
             Err(Refusal::Invalid)
         } else {
             group.members.push(Member { id, spec, stalled: false, turn: 0 });
@@ -436,7 +584,9 @@ impl Model {
     pub(super) fn leave(&mut self, group: usize, id: usize) {
         let group = &mut self.groups[group];
         group.remove_member(id);
-        group.partitions.iter_mut().for_each(|p| p.release(|_, member| member == id));
+        for progress in &mut group.partitions {
+            progress.release(|_, delivery| self.deliveries[delivery].member == id);
+        }
         self.apply_retention();
     }
 
@@ -451,10 +601,11 @@ impl Model {
     }
 
     fn check_movable(&self, group: usize, partition: usize) -> Result<(), Refusal> {
-        match (partition < self.spec.partitions, self.groups[group].deleted) {
-            (false, _) => Err(Refusal::NoPartition),
-            (true, true) => Err(Refusal::Closed),
-            (true, false) => Ok(()),
+        match &self.groups[group] {
+            _ if partition >= self.spec.partitions => Err(Refusal::NoPartition),
+            group if group.spec.policy == Some(Policy::DropNewest) => Err(Refusal::Invalid),
+            group if group.deleted => Err(Refusal::Closed),
+            _ => Ok(()),
         }
     }
 
@@ -468,6 +619,8 @@ impl Model {
         let target = self.resolve(partition, to);
         let progress = &mut self.groups[group].partitions[partition];
         progress.counters.skipped += progress.restart(target);
+        self.groups[group].apply_overflow(partition);
+        self.groups[group].events.insert(Event::Sought);
         self.apply_retention();
         Ok(target)
     }
@@ -489,6 +642,7 @@ impl Model {
             return Err(Refusal::OutOfRange);
         }
         progress.counters.acked += progress.restart(new);
+        self.groups[group].apply_overflow(partition);
         self.apply_retention();
         Ok(true)
     }
@@ -498,7 +652,7 @@ impl Model {
         &mut self,
         group: usize,
         member: usize,
-        max: usize,
+        size: BatchSize,
     ) -> Result<usize, Refusal> {
         self.groups[group].member(member).stalled = false;
         let partitions = self.groups[group].partitions_of(member);
@@ -506,74 +660,87 @@ impl Model {
             let turn = &mut self.groups[group].member(member).turn;
             let index = if *turn < partitions.len() { *turn } else { 0 };
             *turn = index + 1;
-            if let Some(delivery) = self.acquire(group, member, partitions[index], max.max(1)) {
+            if let Some(delivery) = self.acquire(group, member, partitions[index], size) {
                 return Ok(delivery);
             }
         }
         let group = &self.groups[group];
-        let is_settled = |&p: &usize| group.partitions[p].committed() == group.partitions[p].end();
+        let is_settled = |&p: &usize| group.partitions[p].unacked() == 0;
         let is_closed = group.deleted || (self.closed && partitions.iter().all(is_settled));
         Err(if is_closed { Refusal::Closed } else { Refusal::Empty })
+    }
+
+    /// Returns how many records a push member acquires at once.
+    pub(super) fn prefetch(&mut self, group: usize, member: usize) -> usize {
+        let group = &mut self.groups[group];
+        let GroupSpec { order, policy, lease, .. } = group.spec;
+        let MemberSpec { driver, prefetch, .. } = group.member(member).spec;
+        prefetch.unwrap_or(match driver {
+            Driver::PushBatches => usize::MAX,
+            _ if order != Order::Partition || policy.is_some() || lease.is_some() => 1,
+            Driver::PushRecords if group.partitions_of(member).len() > 1 => 8,
+            _ => usize::MAX,
+        })
+    }
+
+    /// Returns whether a member may start on more records of a partition.
+    pub(super) fn may_deliver(&self, group: usize, member: usize, partition: usize) -> bool {
+        let group = &self.groups[group];
+        !group.deleted && !group.paused && group.reads(member, partition)
     }
 
     /// Delivers as many records of one partition as the rules allow, if any.
     pub(super) fn acquire(
         &mut self,
-        index: usize,
+        group: usize,
         member: usize,
         partition: usize,
-        max: usize,
+        size: BatchSize,
     ) -> Option<usize> {
-        let group = &self.groups[index];
-        let in_flight = group.partitions[partition].in_flight();
-        let is_handing_over = in_flight.iter().any(|&(_, _, holder)| holder != member);
-        if group.deleted
-            || group.paused
-            || group.owner(partition) != Some(member)
-            || is_handing_over
-        {
+        let (spec, progress) = (self.groups[group].spec, &self.groups[group].partitions[partition]);
+        let is_shared =
+            progress.in_flight().iter().any(|&(_, d)| self.deliveries[d].member != member);
+        let is_handing_over = is_shared && spec.order == Order::Partition;
+        if is_handing_over || !self.may_deliver(group, member, partition) {
             return None;
         }
-        let exhausted = group.partitions[partition].offsets(|state| state == State::Exhausted);
-        for offset in exhausted.collect::<Vec<_>>() {
-            self.dead_letter(index, partition, offset, "LeaseExpired", false);
+        let exhausted = progress.window.iter().filter(|(_, entry)| entry.state == State::Exhausted);
+        for offset in Vec::from_iter(exhausted.map(|(&offset, _)| offset)) {
+            self.dead_letter(group, partition, offset, "LeaseExpired", false);
         }
         self.apply_retention();
 
-        let Group { spec, partitions, .. } = &mut self.groups[index];
-        let progress = &mut partitions[partition];
-        let allowed = progress.offsets(|state| state != State::Done).take(spec.max_in_flight);
-        let mut batch: Vec<u64> = Vec::new();
-        for offset in allowed {
-            let Entry { state, failures, .. } = progress.entries[offset as usize];
-            let State::Waiting { due } = state else { continue };
-            let is_alone = failures > 0 && spec.max_attempts.is_some();
-            let fits = batch.last().is_none_or(|&last| last + 1 == offset && !is_alone);
-            if due > self.now || !fits {
-                break;
-            }
-            batch.push(offset);
-            // A batch ends at a page boundary.
-            let page_len = self.spec.capacity.next_power_of_two().min(256);
-            if is_alone || batch.len() == max || (offset + 1) % page_len == 0 {
-                break;
-            }
-        }
+        let first_queued = self.groups[group].partitions[partition].queue.front().copied();
+        let batch = self.choose_batch(group, partition, size);
         let offsets = *batch.first()?..batch.last()? + 1;
-        let delivery = self.deliveries.len();
-        let mut attempts = Vec::new();
-        for offset in batch {
-            let entry = &mut progress.entries[offset as usize];
-            entry.state = State::InFlight { delivery, member, since: self.now };
-            attempts.push(entry.failures + 1);
+        let (delivery, driver) =
+            (self.deliveries.len(), self.groups[group].member(member).spec.driver);
+        let Group { partitions, events, .. } = &mut self.groups[group];
+        let progress = &mut partitions[partition];
+        let attempts = Vec::from_iter(batch.into_iter().map(|offset| {
+            progress.entry(offset).state = State::InFlight { delivery };
+            progress.entry(offset).failures + 1
+        }));
+        // A dropped record counts only once the records that were queued before it have entered the
+        // window. Otherwise a drop-newest group that stays behind would never report a gap.
+        let limit = first_queued.unwrap_or(u64::MAX).max(offsets.start);
+        let (lost, later): (Vec<_>, _) = progress.unreported.iter().partition(|&&at| at < limit);
+        let mut gap = 0;
+        if lost.iter().all(|&offset| offset < offsets.start) {
+            (gap, progress.unreported) = (lost.len() as u64, later);
         }
-        let deadline = spec.lease.map_or(u64::MAX, |lease| self.now + lease);
-        progress.deadline =
-            if in_flight.is_empty() { deadline } else { deadline.max(progress.deadline) };
+        events.insert(Event::Delivered(driver));
+        events.extend((attempts[0] > 1).then_some(Event::Redelivered));
+        events.extend(is_shared.then_some(Event::SharedPartition));
+        events.extend((gap > 0).then_some(Event::GapReported));
         self.deliveries.push(Delivery {
-            group: index,
+            group,
+            member,
             partition,
             offsets,
+            gap,
+            since: self.now,
+            deadline: 0,
             attempts,
             is_borrowed: true,
             first_nack: None,
@@ -581,7 +748,62 @@ impl Model {
             covered: Vec::new(),
             is_finished: false,
         });
+        self.extend(delivery, spec.lease.map_or(u64::MAX, |lease| self.now + lease));
         Some(delivery)
+    }
+
+    /// Returns the lowest consecutive records that may be delivered. They enter the window, as do
+    /// the records before them that must wait for their keys.
+    fn choose_batch(&mut self, group: usize, partition: usize, size: BatchSize) -> Vec<u64> {
+        let Group { spec, partitions, events, .. } = &mut self.groups[group];
+        let (progress, log) = (&mut partitions[partition], &self.logs[partition]);
+        let page_len = self.spec.capacity.next_power_of_two().min(256);
+        let (mut batch, mut busy_keys) = (Vec::new(), Vec::new());
+        for offset in Vec::from_iter(progress.unsettled().take(spec.max_in_flight)) {
+            let Entry { state, failures } =
+                progress.window.get(&offset).copied().unwrap_or_default();
+            let key = log.records[offset as usize].key.filter(|_| spec.order == Order::Key);
+            let is_key_busy = key.is_some_and(|key| busy_keys.contains(&key));
+            busy_keys.extend(key.filter(|_| !is_key_busy));
+            events.extend(is_key_busy.then_some(Event::WaitedForKey));
+            let is_ready = match state {
+                State::Backoff { due } if due > self.now && spec.order == Order::Partition => break,
+                State::Backoff { due } => due <= self.now,
+                state => state == State::Ready,
+            };
+            let is_alone = failures > 0 && spec.max_attempts.is_some();
+            let is_eligible = is_ready && !is_key_busy;
+            if batch.last().is_some_and(|last| last + 1 != offset || !is_eligible || is_alone) {
+                break;
+            }
+            if progress.queue.front() == Some(&offset) {
+                progress.queue.pop_front();
+                progress.window.insert(offset, Entry::default());
+            }
+            if is_eligible {
+                batch.push(offset);
+                // A batch ends at a page boundary. The broker is free to end it earlier in key
+                // order, which hashes keys in chunks, and among the copies of overwritten records.
+                let may_end = spec.order == Order::Key || batch[0] < log.start;
+                let is_full = batch.len() >= size.max || (may_end && batch.len() == size.actual);
+                if is_alone || is_full || (offset + 1) % page_len == 0 {
+                    break;
+                }
+            }
+        }
+        batch
+    }
+
+    /// Moves a delivery's deadline to at least `deadline`. In partition order, all records in
+    /// flight share the latest deadline (B-8).
+    fn extend(&mut self, id: usize, deadline: u64) {
+        let Delivery { group, partition, .. } = self.deliveries[id];
+        let Group { spec, partitions, .. } = &self.groups[group];
+        let mut affected = partitions[partition].in_flight();
+        affected.retain(|&(_, other)| other == id || spec.order == Order::Partition);
+        let deadlines = affected.iter().map(|&(_, other)| self.deliveries[other].deadline);
+        let deadline = deadlines.fold(deadline, u64::max);
+        affected.into_iter().for_each(|(_, other)| self.deliveries[other].deadline = deadline);
     }
 
     fn dead_letter(
@@ -594,8 +816,11 @@ impl Model {
     ) {
         let group = &mut self.groups[group];
         let progress = &mut group.partitions[partition];
-        let entry = &mut progress.entries[offset as usize];
-        entry.state = State::Done;
+        let entry = progress.window.remove(&offset).expect("the record is in the window");
+        let age = self.now - self.logs[partition].records[offset as usize].time;
+        let is_kept = group.spec.policy == Some(Policy::DropNewest)
+            && self.spec.max_age.is_none_or(|max| age <= max);
+        group.events.insert(Event::DeadLettered);
         progress.counters.dead_lettered += 1;
         group.dead_letters.push_back(DeadLetter {
             partition,
@@ -603,7 +828,7 @@ impl Model {
             attempts: entry.failures,
             kind,
             failed_at: self.now,
-            needs_payload: is_borrowed || offset >= self.logs[partition].start,
+            needs_payload: is_borrowed || is_kept || offset >= self.logs[partition].start,
         });
         if group.dead_letters.len() > group.spec.dead_letter_capacity {
             group.dead_letters.pop_front();
@@ -612,10 +837,10 @@ impl Model {
     }
 
     /// Returns the offsets that are still in flight with a delivery.
-    fn live(&self, id: usize) -> Vec<u64> {
+    pub(super) fn live(&self, id: usize) -> Vec<u64> {
         let Delivery { group, partition, .. } = self.deliveries[id];
-        let is_own = |state| matches!(state, State::InFlight { delivery, .. } if delivery == id);
-        self.groups[group].partitions[partition].offsets(is_own).collect()
+        let in_flight = self.groups[group].partitions[partition].in_flight().into_iter();
+        in_flight.filter(|&(_, delivery)| delivery == id).map(|(offset, _)| offset).collect()
     }
 
     /// Changes the entries of `offsets`, which are in flight with one delivery.
@@ -623,17 +848,22 @@ impl Model {
         let Delivery { group, partition, is_borrowed, .. } = self.deliveries[id];
         let spec = self.groups[group].spec;
         for &offset in offsets {
-            let progress = &mut self.groups[group].partitions[partition];
-            let is_early = offset > progress.committed();
-            let entry = &mut progress.entries[offset as usize];
-            entry.settled_early = is_early;
+            let Group { partitions, events, .. } = &mut self.groups[group];
+            let progress = &mut partitions[partition];
+            if offset > progress.committed() || !progress.unreported.is_empty() {
+                progress.settled_early.insert(offset);
+            }
+            // A ring has up to twice as many slots as its capacity needs.
+            let is_lapped = progress.end - offset > 3 * 2 * self.spec.capacity;
+            events.extend(is_lapped.then_some(Event::Lapped));
+            let entry = progress.entry(offset);
             match verdict {
                 Verdict::Ack => {
-                    entry.state = State::Done;
+                    progress.window.remove(&offset);
                     progress.counters.acked += 1;
                 }
-                Verdict::Release => entry.state = READY,
-                Verdict::Extend(by) => progress.deadline = progress.deadline.max(self.now + by),
+                Verdict::Release => entry.state = State::Ready,
+                Verdict::Extend(by) => return self.extend(id, self.now + by),
                 Verdict::Fail(fault, kind) => {
                     entry.failures += 1;
                     let is_last = spec.max_attempts.is_some_and(|max| entry.failures >= max);
@@ -642,7 +872,7 @@ impl Model {
                             Fault::RetryAfter(delay) => delay,
                             _ => spec.backoff * u64::from(entry.failures),
                         };
-                        entry.state = State::Waiting { due: self.now + delay };
+                        entry.state = State::Backoff { due: self.now + delay };
                         progress.counters.retried += 1;
                     } else if kind == "LeaseExpired" {
                         entry.state = State::Exhausted;
@@ -652,7 +882,7 @@ impl Model {
                 }
             }
         }
-        if verdict == Verdict::Release || verdict.is_nack() {
+        if spec.order == Order::Partition && (verdict == Verdict::Release || verdict.is_nack()) {
             self.groups[group].partitions[partition].release(|offset, _| offset > offsets[0]);
         }
         self.apply_retention();
@@ -667,7 +897,7 @@ impl Model {
         if !matches!(verdict, Verdict::Extend(_)) {
             delivery.settled.extend(offsets);
         }
-        if verdict.is_nack() {
+        if verdict.is_nack() && self.groups[delivery.group].spec.order == Order::Partition {
             delivery.first_nack = Some(offsets[0].min(delivery.first_nack.unwrap_or(u64::MAX)));
         }
     }
@@ -721,11 +951,11 @@ impl Model {
     ) -> Result<(), Unsettled> {
         let progress = self.groups[group].partitions.get(partition);
         let mut own = progress.map_or(Vec::new(), Progress::in_flight);
-        own.retain(|&(offset, _, holder)| holder == member && offset <= last);
+        own.retain(|&(offset, id)| self.deliveries[id].member == member && offset <= last);
         if !own.iter().any(|&(offset, ..)| offset == last) {
             return Err(Unsettled::NotInFlight);
         }
-        for (offset, delivery, _) in own {
+        for (offset, delivery) in own {
             self.apply(delivery, &[offset], Verdict::Ack);
             self.deliveries[delivery].covered.push(offset);
         }
@@ -737,11 +967,16 @@ impl Model {
         self.now += 1;
         for group in 0..self.groups.len() {
             for partition in 0..self.spec.partitions {
-                let progress = &self.groups[group].partitions[partition];
-                let oldest = progress.in_flight().first().copied();
-                if let Some((_, id, member)) = oldest.filter(|_| progress.deadline <= self.now) {
-                    self.apply(id, &self.live(id), Verdict::Fail(Fault::Retry, "LeaseExpired"));
-                    self.groups[group].member(member).stalled = true;
+                for (_, id) in self.groups[group].partitions[partition].in_flight() {
+                    let (live, Delivery { member, deadline, .. }) =
+                        (self.live(id), &self.deliveries[id]);
+                    if *deadline <= self.now && !live.is_empty() {
+                        let group = &mut self.groups[group];
+                        group.member(*member).stalled = group.spec.order == Order::Partition;
+                        let driver = group.member(*member).spec.driver;
+                        group.events.insert(Event::LeaseExpired(driver));
+                        self.apply(id, &live, Verdict::Fail(Fault::Retry, "LeaseExpired"));
+                    }
                 }
             }
         }

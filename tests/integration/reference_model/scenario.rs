@@ -2,13 +2,66 @@
 //! milliseconds.
 
 use arbitrary::{Result, Unstructured};
-use ringlog::StartAt;
 use ringlog::config::{Assignor, RetentionPolicy};
 use ringlog::time::Timestamp;
+use ringlog::{Order, Overflow, StartAt};
 
 /// The bytes of one step. A fixed size lets a shrinker or a fuzzer remove or change one step
 /// without changing the others.
 pub(super) type Chunk = [u8; 16];
+
+const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+const POLICIES: [Option<Policy>; 4] =
+    [None, Some(Policy::Block), Some(Policy::DropOldest), Some(Policy::DropNewest)];
+const DRIVERS: [Driver; 4] =
+    [Driver::Pull, Driver::PushRecords, Driver::PushBatches, Driver::PushPerPartition];
+
+/// The settings of a scenario's first group that the tests enumerate. The bytes decide the others.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Combination {
+    pub(super) order: Order,
+    pub(super) policy: Option<Policy>,
+    pub(super) has_lease: bool,
+    pub(super) driver: Driver,
+    /// The topic's capacity, or `None` for a larger one.
+    pub(super) capacity: Option<u64>,
+}
+
+impl Combination {
+    pub(super) fn all() -> Vec<Self> {
+        let mut all = Vec::new();
+        for order in ORDERS {
+            for policy in POLICIES {
+                for has_lease in [false, true] {
+                    for driver in DRIVERS {
+                        for capacity in [Some(1), Some(2), Some(3), None] {
+                            all.push(Self { order, policy, has_lease, driver, capacity });
+                        }
+                    }
+                }
+            }
+        }
+        all
+    }
+}
+
+/// An [`Overflow`] without its capacity.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Policy {
+    Block,
+    DropOldest,
+    DropNewest,
+}
+
+impl Policy {
+    pub(super) fn with_capacity(self, capacity: usize) -> Overflow {
+        match self {
+            Self::Block => Overflow::Block(capacity),
+            Self::DropOldest => Overflow::DropOldest(capacity),
+            Self::DropNewest => Overflow::DropNewest(capacity),
+        }
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct Scenario {
@@ -25,11 +78,17 @@ pub(super) struct TopicSpec {
     pub(super) retention: RetentionPolicy,
     pub(super) max_age: Option<u64>,
     pub(super) single_producer: bool,
+    pub(super) has_keys: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct GroupSpec {
     pub(super) start: StartAt,
+    pub(super) order: Order,
+    pub(super) policy: Option<Policy>,
+    /// The capacity of the overflow policy, if there is one.
+    pub(super) capacity: usize,
+    pub(super) custom_copy: bool,
     pub(super) lease: Option<u64>,
     pub(super) max_attempts: Option<u32>,
     /// The delay after the first failure. Each further failure adds the same delay.
@@ -46,7 +105,7 @@ pub(super) struct MemberSpec {
     pub(super) prefetch: Option<usize>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Driver {
     Pull,
     PushRecords,
@@ -61,11 +120,15 @@ pub(super) enum Fault {
     Reject,
 }
 
-/// Push handlers fail a record with `fault` on its first `failures` attempts.
+/// A record's key, and what push handlers do with the record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Script {
+    pub(super) key: Option<u8>,
+    /// The number of attempts that fail with `fault`.
     pub(super) failures: u32,
     pub(super) fault: Fault,
+    /// The number of the scenario's steps that run inside the handler on the first attempt.
+    pub(super) steps: usize,
 }
 
 /// A call on a batch or a receipt. Offsets are relative to its first record, and can be outside it.
@@ -81,7 +144,7 @@ pub(super) enum Settle {
     Detach,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     pub(super) operation: Operation,
     /// Reading stats makes the broker skip lost records, so some steps leave that to the next one.
@@ -95,8 +158,10 @@ pub(super) enum Operation {
         partition: usize,
         script: Script,
     },
+    /// Publishes `len` records that take turns among `keys` keys.
     PublishBatch {
-        len: u32,
+        len: u64,
+        keys: u64,
         script: Script,
     },
     CreateGroup(GroupSpec),
@@ -147,35 +212,42 @@ pub(super) enum Operation {
 }
 
 impl Scenario {
-    /// Decodes any bytes. The scenario begins with a group and a consumer, unless the `setup` chunk
-    /// says otherwise, so that most steps have something to act on.
-    pub(super) fn decode(setup: &Chunk, steps: &[u8]) -> Self {
-        Self::try_decode(setup, steps).expect("missing bytes decode as zeros")
+    /// Decodes any bytes. Unless the `setup` chunk says otherwise, the scenario begins with a group
+    /// that has the combination's settings, a member with its driver, and a consumer.
+    pub(super) fn decode(combination: Combination, setup: &[Chunk; 2], steps: &[u8]) -> Self {
+        Self::try_decode(combination, setup, steps).expect("missing bytes decode as zeros")
     }
 
-    fn try_decode(setup: &Chunk, bytes: &[u8]) -> Result<Self> {
+    fn try_decode(combination: Combination, setup: &[Chunk; 2], bytes: &[u8]) -> Result<Self> {
         use RetentionPolicy::{Backlog, Recent, Unacked};
-        let u = &mut Unstructured::new(setup);
+        let u = &mut Unstructured::new(setup.as_flattened());
+        let partitions = *u.choose(&[1, 1, 1, 2, 3])?;
         let topic = TopicSpec {
-            partitions: *u.choose(&[1, 1, 2, 3])?,
-            capacity: *u.choose(&[1, 2, 3, 4, 7, 8, 8, 20, 20, 300])?,
-            drop_oldest: chance(u, 3)?,
+            partitions,
+            capacity: combination.capacity.unwrap_or(*u.choose(&[4, 7, 8, 8, 20, 20, 300])?),
+            drop_oldest: chance(u, 3)? && combination.policy != Some(Policy::Block),
             retention: *u.choose(&[Recent, Backlog, Unacked])?,
             max_age: *u.choose(&[None, None, None, None, Some(2), Some(9)])?,
             single_producer: chance(u, 3)?,
+            // Without keys, the model could not tell which partitions a batch is published to.
+            has_keys: !chance(u, 2)? || partitions > 1 || combination.order == Order::Key,
         };
         let mut steps = Vec::new();
-        if !chance(u, 8)? {
-            let spec = MemberSpec { driver: Driver::Pull, fixed_partition: None, prefetch: None };
-            let first =
-                [Operation::CreateGroup(group(u, &topic)?), Operation::Join { group: 0, spec }];
-            steps.extend(first.map(|operation| Step { operation, skips_stats: false }));
+        if !chance(u, 16)? {
+            let Combination { order, policy, has_lease, driver, .. } = combination;
+            let group = Operation::CreateGroup(group(u, &topic, order, policy, has_lease)?);
+            let mut first = vec![group, join(u, 0, driver, None)?];
+            if chance(u, 2)? {
+                first.insert(u.int_in_range(1..=2)?, join(u, 0, Driver::Pull, None)?);
+            }
+            steps.extend(first.into_iter().map(|operation| Step { operation, skips_stats: false }));
         }
         for chunk in bytes.chunks(size_of::<Chunk>()) {
             let u = &mut Unstructured::new(chunk);
-            steps.push(Step { operation: operation(u, &topic)?, skips_stats: chance(u, 2)? });
+            let operation = operation(u, &topic, combination.driver)?;
+            steps.push(Step { operation, skips_stats: !chance(u, 3)? });
         }
-        Ok(Self { seed: setup[15].into(), topic, steps })
+        Ok(Self { seed: setup[1][15].into(), topic, steps })
     }
 }
 
@@ -207,13 +279,30 @@ fn fault(u: &mut Unstructured<'_>) -> Result<Fault> {
 }
 
 fn script(u: &mut Unstructured<'_>) -> Result<Script> {
-    Ok(Script { failures: *u.choose(&[0, 0, 0, 0, 1, 1, 2, 4])?, fault: fault(u)? })
+    Ok(Script {
+        key: *u.choose(&[Some(0), Some(0), Some(0), Some(1), Some(1), Some(2), None])?,
+        failures: *u.choose(&[0, 0, 0, 0, 1, 1, 2, 4])?,
+        fault: fault(u)?,
+        steps: *u.choose(&[0, 0, 0, 0, 0, 1, 4, 12])?,
+    })
 }
 
-fn group(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<GroupSpec> {
+/// Returns the settings of a group, which are valid if the arguments allow that.
+fn group(
+    u: &mut Unstructured<'_>,
+    topic: &TopicSpec,
+    order: Order,
+    policy: Option<Policy>,
+    has_lease: bool,
+) -> Result<GroupSpec> {
+    let largest = (topic.capacity as usize - 1).max(1);
     Ok(GroupSpec {
-        start: start(u)?,
-        lease: *u.choose(&[None, None, Some(1), Some(3), Some(6)])?,
+        start: if policy == Some(Policy::DropNewest) { StartAt::Latest } else { start(u)? },
+        order,
+        policy,
+        capacity: largest.min(*u.choose(&[1, 2, 3, 5, largest, largest])?),
+        custom_copy: false,
+        lease: has_lease.then_some(*u.choose(&[1, 3, 6])?),
         max_attempts: *u.choose(&[None, Some(1), Some(2), Some(3)])?,
         backoff: *u.choose(&[0, 0, 1, 2])?,
         max_in_flight: *u.choose(&[1024, 1024, 1, 2, 5])?,
@@ -225,6 +314,29 @@ fn group(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<GroupSpec> {
             _ => usize::MAX,
         },
     })
+}
+
+/// Returns the settings of a further group, which are sometimes invalid.
+fn any_group(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<GroupSpec> {
+    let (order, policy, has_lease) = (*u.choose(&ORDERS)?, *u.choose(&POLICIES)?, chance(u, 2)?);
+    let spec = group(u, topic, order, policy, has_lease)?;
+    Ok(match u.int_in_range(0..=7)? {
+        0..=3 => spec,
+        4 => GroupSpec { capacity: 0, ..spec },
+        5 => GroupSpec { capacity: topic.capacity as usize, ..spec },
+        6 => GroupSpec { start: start(u)?, ..spec },
+        _ => GroupSpec { custom_copy: true, ..spec },
+    })
+}
+
+fn join(
+    u: &mut Unstructured<'_>,
+    group: usize,
+    driver: Driver,
+    fixed_partition: Option<usize>,
+) -> Result<Operation> {
+    let prefetch = *u.choose(&[None, None, None, Some(1), Some(2), Some(3)])?;
+    Ok(Operation::Join { group, spec: MemberSpec { driver, fixed_partition, prefetch } })
 }
 
 fn settle(u: &mut Unstructured<'_>) -> Result<Settle> {
@@ -242,16 +354,14 @@ fn settle(u: &mut Unstructured<'_>) -> Result<Settle> {
     })
 }
 
-fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Operation> {
-    use Driver::{Pull, PushBatches, PushPerPartition, PushRecords};
+fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Result<Operation> {
     Ok(match u.arbitrary::<u8>()? {
         0..=34 => Operation::Publish { partition: partition(u, topic)?, script: script(u)? },
         35..=59 => {
-            let long = if topic.capacity > 256 { 130 } else { 17 };
-            Operation::PublishBatch {
-                len: *u.choose(&[0, 2, 2, 3, 3, 5, 8, long])?,
-                script: script(u)?,
-            }
+            // The longest batch laps the ring several times, if no group applies backpressure.
+            let (long, laps) = (topic.capacity / 2 + 7, topic.capacity.min(130) * 9);
+            let len = *u.choose(&[0, 2, 2, 2, 3, 3, 3, 5, 5, 8, long, laps])?;
+            Operation::PublishBatch { len, keys: *u.choose(&[1, 2, 3, 7])?, script: script(u)? }
         }
         60..=129 => Operation::Receive {
             member: index(u)?,
@@ -270,22 +380,12 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Operation> {
             partition: partition(u, topic)?,
             ahead: u.int_in_range(0..=3)?,
         },
-        226..=232 => Operation::Join {
-            group: index(u)?,
-            spec: MemberSpec {
-                driver: *u.choose(&[
-                    Pull,
-                    Pull,
-                    Pull,
-                    Pull,
-                    PushRecords,
-                    PushBatches,
-                    PushPerPartition,
-                ])?,
-                fixed_partition: if chance(u, 5)? { Some(partition(u, topic)?) } else { None },
-                prefetch: *u.choose(&[None, Some(1), Some(3)])?,
-            },
-        },
+        226..=232 => {
+            let drivers = [Driver::Pull, Driver::Pull, driver, *u.choose(&DRIVERS)?];
+            let fixed = if chance(u, 5)? { Some(partition(u, topic)?) } else { None };
+            let (group, driver) = (index(u)?, *u.choose(&drivers)?);
+            join(u, group, driver, fixed)?
+        }
         233..=236 => Operation::Leave { member: index(u)? },
         237..=241 => {
             Operation::Seek { group: index(u)?, partition: partition(u, topic)?, to: start(u)? }
@@ -297,7 +397,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<Operation> {
             back: u.int_in_range(0..=5)?,
         },
         245..=250 => Operation::SetPaused { group: index(u)?, paused: chance(u, 4)? },
-        251..=253 => Operation::CreateGroup(group(u, topic)?),
+        251..=253 => Operation::CreateGroup(any_group(u, topic)?),
         254..=255 if chance(u, 4)? => Operation::Close,
         254..=255 => Operation::DeleteGroup { group: index(u)? },
     })
