@@ -284,7 +284,11 @@ impl Cursor {
         // guarantees progress when it is forced off every time.
         let had_permit = caller.permit.take().is_some();
         state.permit_taken &= !had_permit;
-        state.window.trim(log_start);
+        if committed < log_start.offset {
+            // Trimming keeps the records in flight, so overdue deliveries must end first.
+            state.window.expire(moment);
+            state.window.trim(log_start);
+        }
         if !(had_permit || state.permit_taken || caller.detached || max == 0) {
             caller.permit = state.window.reserve_fast_path(caller.member);
         }

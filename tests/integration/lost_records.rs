@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 
 use ringlog::testing::Simulator;
-use ringlog::{Error, Failure, Group, GroupConfig, Order, Overflow, TopicConfig};
+use ringlog::{Error, Failure, Group, GroupConfig, Order, Overflow, RetryPolicy, TopicConfig};
 
 use crate::support::*;
 
@@ -83,5 +83,26 @@ fn overwritten_record_of_a_drop_newest_group_expires_at_its_own_age() -> TestRes
     assert_eq!(Vec::from_iter(received.try_iter()), [0, 1]);
     let counters = group.stats().counters;
     assert_eq!((counters.expired, counters.dropped), (1, 3));
+    Ok(())
+}
+
+#[test]
+fn overwritten_record_is_skipped_when_a_member_finds_its_lease_expired() -> TestResult {
+    // The seed decides whether the timer or the member, whose retry is due, finds the expiry.
+    for seed in 0..16 {
+        let simulator = Simulator::new(seed);
+        let config = TopicConfig::<u64>::new().capacity(3).drop_oldest();
+        let topic = simulator.broker().create_topic("t", config)?;
+        let config = GroupConfig::latest().order(Order::Shared).lease(secs(3600));
+        let group = topic.group("g", config.retry(RetryPolicy::immediate(2)))?;
+        let mut consumer = group.consumer("pull")?;
+        topic.publish(7)?;
+        let _held = consumer.try_recv(1)?;
+        let received = subscribe(&group)?;
+        topic.publish_batch(&mut vec![0, 1, 2])?;
+        simulator.advance(secs(3600));
+        assert_eq!(Vec::from_iter(received.try_iter()), [0, 1, 2, 0], "seed {seed}");
+        assert_eq!(group.stats().counters.skipped, 1);
+    }
     Ok(())
 }
