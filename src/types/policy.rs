@@ -65,7 +65,8 @@ pub enum Order {
     /// delays the rest of the partition.
     #[default]
     Partition,
-    /// Any member can receive any record, oldest first. A retry delays no other record.
+    /// Any member can receive any record, oldest first. A backoff delays no other record, and
+    /// retries that are due take turns with the other records.
     ///
     /// The oldest unsettled record still holds its slot, so publishers wait once they are a full
     /// partition ahead of it.

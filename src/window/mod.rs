@@ -219,6 +219,10 @@ pub(crate) struct Window {
     /// Present with the drop-newest policy.
     queue: Option<Box<Queue>>,
     gap: Gap,
+    /// In shared and key order, the end of the last delivery if that was a retry, and otherwise
+    /// zero. Retries below it let one other delivery go first, so that records which keep failing
+    /// cannot starve the later ones.
+    next_retry: u64,
     next_id: u64,
     /// The member that may acquire in partition order, once no other has records in flight. In the
     /// other orders it is any member that reads the partition.
@@ -245,6 +249,7 @@ impl Window {
             keys: (config.order == Order::Key).then(Box::default),
             queue,
             gap: Gap::default(),
+            next_retry: 0,
             next_id: 0,
             assigned: None,
             paused: false,
@@ -296,8 +301,9 @@ impl Window {
         !self.paused && (!self.is_ordered() || self.assigned == Some(member))
     }
 
-    /// Delivers the lowest eligible consecutive records, at most `max`, to `member`. It appends
-    /// their earlier attempts to `failed`. A `max` of zero only checks whether there are any.
+    /// Delivers the lowest eligible consecutive records, at most `max`, to `member`. It puts their
+    /// earlier attempts in `failed`, which must be empty. A `max` of zero only checks whether there
+    /// are any.
     pub(crate) fn acquire(
         &mut self,
         member: MemberId,
@@ -327,7 +333,25 @@ impl Window {
         if let Some(exhausted) = self.claim_exhausted() {
             return Acquired::Exhausted(exhausted);
         }
-        let Eligible { mut offsets, is_open, until } = self.eligible(moment.now);
+        match self.acquire_from(self.next_retry, member, available, max, moment.now, failed) {
+            Acquired::Empty { .. } if self.next_retry > 0 => {
+                self.acquire_from(0, member, available, max, moment.now, failed)
+            }
+            acquired => acquired,
+        }
+    }
+
+    /// Does the work of [`acquire`](Self::acquire), passing over the retries below `first_retry`.
+    fn acquire_from(
+        &mut self,
+        first_retry: u64,
+        member: MemberId,
+        available: &mut impl Available,
+        max: u64,
+        now: Timestamp,
+        failed: &mut FailedAttempts,
+    ) -> Acquired {
+        let Eligible { mut offsets, is_open, until } = self.eligible(first_retry, now);
         let mut room = if is_open { self.free_capacity() } else { 0 };
         if offsets.is_empty() && self.keys.is_some() {
             room -= self.admit_blocked(available, room);
@@ -354,9 +378,9 @@ impl Window {
                 available.truncate(end);
                 let gap = if first >= self.gap.end { mem::take(&mut self.gap).count } else { 0 };
                 let id = self.new_id();
-                let deadline = self.deadline(moment.now);
-                let delivery = InFlight { id, member, since: moment.now, deadline };
+                let delivery = InFlight { id, member, since: now, deadline: self.deadline(now) };
                 self.deliver(first..end, delivery, failed);
+                self.next_retry = if failed.is_empty() || self.is_ordered() { 0 } else { end };
                 Acquired::Records { id, offsets: first..end, gap }
             }
         }
@@ -476,7 +500,7 @@ impl Window {
         Some(Exhausted { id, offset, attempts })
     }
 
-    fn eligible(&self, now: Timestamp) -> Eligible {
+    fn eligible(&self, first_retry: u64, now: Timestamp) -> Eligible {
         // A record that has failed and could be exhausted is delivered alone, so that its failure
         // is not blamed on the records beside it.
         let isolates_failures = self.config.retry.max_attempts().is_some();
@@ -487,7 +511,8 @@ impl Window {
                     until = until.min(due);
                     return run.is_none() && !self.is_ordered();
                 }
-                State::Pending | State::Retry(_) => true,
+                State::Retry(_) => span.offsets.start >= first_retry,
+                State::Pending => true,
                 _ => false,
             };
             let is_alone = isolates_failures && span.attempts > 0;
@@ -753,7 +778,7 @@ impl Window {
             committed.saturating_sub(offset) + self.spans.done_in(offset..u64::MAX);
         self.spans.reset(offset);
         self.keys = self.keys.as_ref().map(|_| Box::default());
-        self.gap = Gap::default();
+        (self.gap, self.next_retry) = (Gap::default(), 0);
         self.wake();
     }
 

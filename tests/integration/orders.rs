@@ -701,3 +701,19 @@ fn consumer_is_not_closed_while_another_can_still_return_a_record() {
         Ok(())
     });
 }
+
+#[test]
+fn record_that_always_fails_without_a_backoff_starves_no_other() {
+    shared_and_key(|order| {
+        let config = immediate(order).retry(RetryPolicy::unlimited());
+        let (queue, mut consumer, _) = Queue::new(config, &[0, 1, 2, 3]);
+        // Two of the other records are redeliveries, and one is new.
+        drop(consumer.try_recv(3)?);
+        for _ in 0..12 {
+            let batch = consumer.try_recv(1)?;
+            if batch.offsets().start == 0 { batch.nack("poison") } else { batch.ack() }?;
+        }
+        assert_eq!(queue.group.stats().counters.acked, 3);
+        Ok(())
+    });
+}

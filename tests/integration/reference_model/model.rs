@@ -149,6 +149,8 @@ pub(super) struct Progress {
     /// The records that were settled before an earlier one, or just after its loss. If that one is
     /// overwritten, the broker commits both only when it next uses the group.
     settled_early: HashSet<u64>,
+    /// In shared and key order, the retries below this offset let another delivery go first.
+    next_retry: u64,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -711,7 +713,10 @@ impl Model {
         self.apply_retention();
 
         let first_queued = self.groups[group].partitions[partition].queue.front().copied();
-        let batch = self.choose_batch(group, partition, size);
+        let batch = [self.groups[group].partitions[partition].next_retry, 0]
+            .into_iter()
+            .map(|first_retry| self.choose_batch(group, partition, size, first_retry))
+            .find(|batch| !batch.is_empty())?;
         let offsets = *batch.first()?..batch.last()? + 1;
         let (delivery, driver) =
             (self.deliveries.len(), self.groups[group].member(member).spec.driver);
@@ -721,6 +726,8 @@ impl Model {
             progress.entry(offset).state = State::InFlight { delivery };
             progress.entry(offset).failures + 1
         }));
+        let takes_turns = spec.order != Order::Partition && attempts.iter().any(|&n| n > 1);
+        progress.next_retry = if takes_turns { offsets.end } else { 0 };
         // A dropped record counts only once the records that were queued before it have entered the
         // window. Otherwise a drop-newest group that stays behind would never report a gap.
         let limit = first_queued.unwrap_or(u64::MAX).max(offsets.start);
@@ -754,7 +761,13 @@ impl Model {
 
     /// Returns the lowest consecutive records that may be delivered. They enter the window, as do
     /// the records before them that must wait for their keys.
-    fn choose_batch(&mut self, group: usize, partition: usize, size: BatchSize) -> Vec<u64> {
+    fn choose_batch(
+        &mut self,
+        group: usize,
+        partition: usize,
+        size: BatchSize,
+        first_retry: u64,
+    ) -> Vec<u64> {
         let Group { spec, partitions, events, .. } = &mut self.groups[group];
         let (progress, log) = (&mut partitions[partition], &self.logs[partition]);
         let page_len = self.spec.capacity.next_power_of_two().min(256);
@@ -768,7 +781,7 @@ impl Model {
             events.extend(is_key_busy.then_some(Event::WaitedForKey));
             let is_ready = match state {
                 State::Backoff { due } if due > self.now && spec.order == Order::Partition => break,
-                State::Backoff { due } => due <= self.now,
+                State::Backoff { due } => due <= self.now && offset >= first_retry,
                 state => state == State::Ready,
             };
             let is_alone = failures > 0 && spec.max_attempts.is_some();
