@@ -98,7 +98,14 @@ impl GroupPartition {
         let resolve = |start, end| resolve_target(target, log, start, end);
         log.with_retained((name, settings.target_capacity(log)), resolve, |offset, _| {
             let capacity = settings.gating_capacity(log);
-            let cursor = Arc::new(Cursor::new(name, settings.window.clone(), offset, capacity));
+            // A group that resumes must count the records that the log has lost in the meantime.
+            let start = match (settings.start, target) {
+                (StartAt::Committed, StartAt::Offset(stored)) => stored.min(offset),
+                _ => offset,
+            };
+            let cursor = Arc::new(Cursor::new(name, settings.window.clone(), start, capacity));
+            // The group has no members yet, so there are no effects to carry out.
+            let _ = cursor.update(|window| window.trim(LogStart { offset, expired_end: 0 }));
             let copy = settings.copy_records.filter(|_| settings.drops_newest());
             let copies = copy.map(|copy| Copies::new(cursor.clone(), log.ring().clone(), copy));
             let second = cursor.queue_sequence().or(copies.as_ref().map(|copies| &copies.sequence));

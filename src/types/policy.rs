@@ -34,7 +34,8 @@ pub enum StartAt {
     /// [timestamps](crate::TopicConfig::timestamps).
     Time(Timestamp),
     /// The offset in the group's [offset store](crate::GroupConfig::offset_store), or the oldest
-    /// retained record if the store has none for this log.
+    /// retained record if the store has none for this log. A new group counts the records that
+    /// the log has lost since that offset as a [gap](crate::Record::gap).
     Committed,
 }
 

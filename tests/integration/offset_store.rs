@@ -155,3 +155,23 @@ fn slow_save_does_not_replace_a_later_one() {
         Ok(())
     });
 }
+
+//
+#[test]
+fn records_lost_since_the_stored_offset_are_counted_and_reported() -> TestResult {
+    let (broker, store) = (Broker::new(), FaultyStore::default());
+    let topic = broker.create_topic("t", TopicConfig::new().capacity(2))?;
+    topic.publish(0)?;
+    let first = store.group(&topic, "g")?;
+    consume(&mut first.consumer("m")?);
+    first.save_offsets()?;
+    first.delete();
+    topic.publish_batch(&mut (1..6).collect())?;
+
+    let second = store.group(&topic, "g")?;
+    let stats = second.stats();
+    assert!(stats.is_consistent());
+    assert_eq!((stats.counters.skipped, stats.lag), (3, 2));
+    assert_eq!(second.consumer("m")?.try_recv(1)?.gap(), 3);
+    Ok(())
+}
