@@ -115,7 +115,7 @@ fn deleting_a_topic_closes_its_handles_and_frees_its_name() {
     });
 }
 
-// X15
+// C-21, X15
 #[test]
 fn injected_generator_names_messages_and_subscriptions() -> TestResult {
     struct Fixed;

@@ -7,7 +7,7 @@ use ringlog::{Error, GroupConfig, SettleError, StartAt, TopicConfig};
 
 use crate::support::*;
 
-// X1, X33
+// C-E1, X1, X33
 #[test]
 fn start_and_seek_targets_are_clamped_to_the_log() -> TestResult {
     let simulator = Simulator::new(0);

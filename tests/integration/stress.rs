@@ -22,6 +22,8 @@ use ringlog::{SettleError, StartAt, Topic, TopicConfig};
 use crate::fixtures::{JoinableThreads, LiveCounts, Tracked, with_watchdog};
 use crate::support::{TestResult, WATCHDOG};
 
+mod overflow;
+
 const PARTITIONS: u32 = 2;
 /// The number of keys in shared and key order. It is small, so that records wait for their keys.
 const KEYS: usize = 7;
@@ -214,6 +216,32 @@ fn produce(
     history
 }
 
+/// Starts the publishers that [`Producers`] describes.
+fn spawn_publishers<'scope>(
+    scope: &'scope thread::Scope<'scope, '_>,
+    topic: &'scope Topic<Tracked>,
+    producer: Option<ringlog::Producer<Tracked>>,
+    counts: &'scope LiveCounts,
+    ticks: &'scope AtomicUsize,
+) -> Vec<thread::ScopedJoinHandle<'scope, Vec<Publish>>> {
+    match producer {
+        Some(mut producer) => vec![scope.spawn(move || {
+            let publish = |mut values: Vec<_>| match values.len() {
+                1 => Some(producer.publish(values.remove(0)).unwrap()),
+                _ => producer.publish_batch(&mut values).map(|()| None).unwrap(),
+            };
+            produce(0, counts, ticks, publish, 3)
+        })],
+        None => Vec::from([(0, 1), (1, 1), (2, 5)].map(|(index, max_batch)| {
+            let publish = move |mut values: Vec<_>| match values.len() {
+                1 => Some(topic.publish(values.remove(0)).unwrap()),
+                _ => topic.publish_batch(&mut values).map(|()| None).unwrap(),
+            };
+            scope.spawn(move || produce(index, counts, ticks, publish, max_batch))
+        })),
+    }
+}
+
 fn run(scenario: Scenario) -> TestResult {
     let Scenario { order, producers, retention, capacity, disruption } = scenario;
     let total = records_per_producer() * if producers == Producers::Multi { 3 } else { 1 };
@@ -272,22 +300,7 @@ fn run(scenario: Scenario) -> TestResult {
         };
         let consumers =
             [0, 1].map(|seed| scope.spawn(move || pull(group, order, seed, delivery_ticks, stall)));
-        let publishers = match producer {
-            Some(mut producer) => vec![scope.spawn(move || {
-                let publish = |mut values: Vec<_>| match values.len() {
-                    1 => Some(producer.publish(values.remove(0)).unwrap()),
-                    _ => producer.publish_batch(&mut values).map(|()| None).unwrap(),
-                };
-                produce(0, counts, ticks, publish, 3)
-            })],
-            None => Vec::from([(0, 1), (1, 1), (2, 5)].map(|(index, max_batch)| {
-                let publish = move |mut values: Vec<_>| match values.len() {
-                    1 => Some(topic.publish(values.remove(0)).unwrap()),
-                    _ => topic.publish_batch(&mut values).map(|()| None).unwrap(),
-                };
-                scope.spawn(move || produce(index, counts, ticks, publish, max_batch))
-            })),
-        };
+        let publishers = spawn_publishers(scope, topic, producer, counts, ticks);
 
         let mut members = [subscribe(0)?, subscribe(1)?];
         let (mut round, mut next_round) = (2, 0);

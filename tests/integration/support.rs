@@ -210,14 +210,19 @@ impl Fixture {
         Member { calls, subscription: subscription.transpose().unwrap(), pull_loop }
     }
 
-    /// Runs all members until they are idle, without moving the clock, and checks the invariants.
-    pub(crate) fn run(&self) {
+    /// Runs all members until they are idle, without moving the clock.
+    pub(crate) fn run_members(&self) {
         let pull = |pull_loop: &PullLoop| pull_loop.borrow_mut().as_mut().is_some_and(|f| f());
         let mut steps = 0;
         while self.simulator.step() | self.consumers.borrow().iter().any(pull) {
             steps += 1;
             assert!(steps < 100_000, "the members do not become idle");
         }
+    }
+
+    /// Runs all members, and checks the invariants of groups that read nothing but the log.
+    pub(crate) fn run(&self) {
+        self.run_members();
         // B-4
         for topic in self.simulator.broker().stats().topics {
             assert!(topic.partitions.iter().all(|log| log.end - log.start <= log.capacity));

@@ -1,0 +1,138 @@
+//! How a group reports the records that it has lost.
+
+use super::*;
+
+// C-5, C-E1
+#[test]
+fn overwritten_records_are_reported_once_to_the_next_member() {
+    each_case_with(TopicConfig::drop_oldest, |c| {
+        let group = c.log.topic.group("g", c.config())?;
+        let mut end = 0;
+        for lost in [2, 0, 3 * c.capacity] {
+            c.log.publish(end..end + c.capacity + lost);
+            end += c.capacity + lost;
+            let deliveries = c.join(&group);
+            assert_eq!(c.run(&deliveries), after_gap(lost, end - c.capacity..end));
+            deliveries.member.leave();
+            c.f.run_members();
+        }
+        assert_eq!(group.stats().counters.skipped, 2 + 3 * c.capacity);
+        Ok(())
+    });
+}
+
+#[test]
+fn losses_during_a_pause_add_up_to_one_gap() {
+    each_case(|c| {
+        let group = c.group(DropOldest)?;
+        let deliveries = c.join(&group);
+        group.pause();
+        for offset in 0..c.n + 5 {
+            c.log.publish(offset..offset + 1);
+            assert_eq!(c.run(&deliveries), []);
+        }
+        group.resume();
+        assert_eq!(c.run(&deliveries), after_gap(5, 5..c.n + 5));
+        Ok(())
+    });
+}
+
+#[test]
+fn batch_reports_the_gap_of_its_first_record_and_a_redelivery_reports_none() {
+    each_case(|c| {
+        let mut consumer = c.group(DropOldest)?.consumer("m")?;
+        c.log.publish(0..c.n + 1);
+        for gap in [1, 0] {
+            let batch = consumer.try_recv(usize::MAX)?;
+            let records = Vec::from_iter(batch.iter().map(|r| (r.offset(), r.gap())));
+            assert_eq!((batch.gap(), records), (gap, after_gap(gap, batch.offsets())));
+            batch.release()?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn seek_clears_the_gap_and_reports_nothing_that_it_passes() {
+    each_case(|c| {
+        let (group, end) = (c.group(DropOldest)?, c.n + 3);
+        c.log.publish(0..end);
+        assert_eq!(group.seek(0, StartAt::Latest)?, end);
+        c.log.publish(end..end + 1);
+        assert_eq!(c.run(&c.join(&group)), [(end, 0)]);
+        let counters = group.stats().counters;
+        assert_eq!((counters.dropped, counters.skipped), (3, c.n));
+        Ok(())
+    });
+}
+
+/// A subscriber that never catches up must still learn about its losses.
+// C-5, C-13
+#[test]
+fn each_gap_equals_the_distance_from_the_previous_record_under_constant_overload() {
+    for policy in [DropOldest, DropNewest] {
+        each_case(|c| {
+            let mut consumer = c.group(policy)?.consumer("m")?;
+            let (mut next, mut end) = (0, 0);
+            for burst in [5, 2, 3, 2, 20, 2, 2, 4, 2] {
+                c.log.publish(end..end + burst);
+                end += burst;
+                let (offset, gap) = take_one(&mut consumer);
+                assert_eq!(offset, next + gap);
+                next = offset + 1;
+            }
+            Ok(())
+        });
+    }
+}
+
+// C-3
+#[test]
+fn received_records_and_gaps_add_up_to_the_published_records() {
+    for policy in [DropOldest, DropNewest] {
+        each_case(|c| {
+            let group = c.group(policy)?;
+            let deliveries = c.join(&group);
+            let (mut end, mut received, mut gaps) = (0, 0, 0);
+            // The last record finds an empty queue, so it reports any remaining loss.
+            for burst in [1, 9, 2, 3, 4, 17, 1] {
+                c.log.publish(end..end + burst);
+                end += burst;
+                for (_, gap) in c.run(&deliveries) {
+                    (received, gaps) = (received + 1, gaps + gap);
+                }
+            }
+            let counters = group.stats().counters;
+            assert_eq!((received + gaps, received, gaps), (end, counters.acked, counters.dropped));
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn record_that_is_overwritten_between_attempts_takes_its_attempts_with_it() {
+    each_case_with(TopicConfig::drop_oldest, |c| {
+        let mut consumer = c.log.topic.group("g", c.config())?.consumer("m")?;
+        c.log.publish(0..1);
+        consumer.try_recv(1)?.nack("failed")?;
+        c.log.publish(1..c.capacity + 2);
+        let batch = consumer.try_recv(1)?;
+        assert!(batch.iter().map(|r| (r.offset(), r.gap(), r.attempt())).eq([(2, 2, 1)]));
+        Ok(())
+    });
+}
+
+#[test]
+fn each_partition_reports_its_own_gap() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().partitions(2))?;
+    let group = topic.group("g", GroupConfig::latest().overflow(DropOldest(1)))?;
+    for partition in [0, 0, 0, 1, 1] {
+        topic.publish_to(partition, 0)?;
+    }
+    for (partition, expected) in [(1, (1, 1)), (0, (2, 2))] {
+        let mut consumer = group.consumer(MemberConfig::new("m").partitions([partition]))?;
+        assert_eq!(take_one(&mut consumer), expected);
+    }
+    Ok(())
+}
