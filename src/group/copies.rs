@@ -25,7 +25,9 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use crate::cursor::Cursor;
-use crate::ring::{CopiedRecords, GatingRole, GatingSequence, Reader, Ring, SaveRecords};
+use crate::ring::{
+    CopiedRecords, GatingRole, GatingSequence, Reader, Ring, SaveRecords, UNLIMITED,
+};
 use crate::sync::ArcCell;
 use crate::time::Timestamp;
 
@@ -35,10 +37,13 @@ pub(crate) type CopyRecords = fn(&Reader) -> Option<CopiedRecords>;
 #[cfg(ringlog_loom)]
 use loom::thread_local;
 
+/// How deeply calls to `clone` may nest. A `clone` can publish, and that publish can need copies.
+const MAX_DEPTH: u32 = 2;
+
 thread_local! {
-    /// Whether this thread is cloning records.
+    /// The number of publishes on this thread that are cloning records.
     #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
-    static IS_COPYING: Cell<bool> = Cell::new(false);
+    static DEPTH: Cell<u32> = Cell::new(0);
 }
 
 pub(super) struct Copies {
@@ -108,6 +113,11 @@ impl Copies {
         }
     }
 
+    /// Drops the copies of a deleted group. A publisher that is still cloning adds no more.
+    pub(super) fn clear(&self) {
+        self.saved.update(|_| (Saved { end: UNLIMITED, copies: Vec::new() }, ()));
+    }
+
     /// Clones the needed records among `offsets`. It stops early at one that is not published yet.
     fn copy(&self, needed: &[Range<u64>], offsets: Range<u64>) -> Saved {
         let (mut reader, mut copies) = (Reader::new(self.ring.clone()), Vec::new());
@@ -133,10 +143,10 @@ impl SaveRecords for Copies {
     fn save_records(&self, end: u64) -> bool {
         let previous_end = self.saved.read(|saved| saved.end);
         let needed = self.cursor.needed_records(end);
-        // If a `clone` publishes, copying again for that publish would recurse without end.
-        let is_nested = IS_COPYING.with(|is_copying| is_copying.replace(true));
-        let new = self.copy(if is_nested { &[] } else { &needed }, previous_end..end);
-        IS_COPYING.with(|is_copying| is_copying.set(is_nested));
+        // Without a limit, a `clone` that always publishes would recurse without end.
+        let depth = DEPTH.with(|depth| depth.replace(depth.get() + 1));
+        let new = self.copy(if depth < MAX_DEPTH { &needed } else { &[] }, previous_end..end);
+        DEPTH.with(|current| current.set(depth));
 
         let is_needed = |copy: &&Arc<CopiedRecords>| {
             let index = needed.partition_point(|range| range.end <= copy.offsets().start);

@@ -519,10 +519,11 @@ impl Group {
 
     /// Fences all deliveries, stops the members and removes the gating sequences. Call it once.
     pub(crate) fn delete(&self) {
-        for (partition, GroupPartition { keys, .. }) in (0..).zip(&self.partitions) {
+        for (partition, GroupPartition { keys, copies, .. }) in (0..).zip(&self.partitions) {
             let end = self.trim(partition);
             self.update(partition, |window| window.delete(end));
             self.log(partition).remove_group([keys.0].into_iter().chain(keys.1));
+            copies.iter().for_each(|copies| copies.clear());
         }
         self.deleted.cancel();
         self.membership.close(true);

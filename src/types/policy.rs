@@ -120,8 +120,10 @@ pub enum Overflow {
     /// The new record is dropped, and publishers never wait for this group.
     ///
     /// If the group falls a whole partition behind, a publisher clones the records that it still
-    /// needs before overwriting them, so the payload must be `Clone`. The group must start at
-    /// [`StartAt::Latest`], and cannot seek.
+    /// needs before overwriting them, so the payload must be `Clone`. A record is counted as
+    /// dropped if its `clone` panics, or keeps publishing records that need further clones.
+    ///
+    /// The group must start at [`StartAt::Latest`], and cannot seek.
     DropNewest(usize),
 }
 

@@ -13,6 +13,7 @@ use ringlog::{PublishError, Record, RetryPolicy, StartAt, Topic, TopicConfig};
 
 use crate::support::*;
 
+mod copies;
 mod gaps;
 
 const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
