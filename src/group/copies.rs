@@ -160,6 +160,7 @@ impl SaveRecords for Copies {
             (Saved { end: new.end, copies }, new.end)
         });
         self.sequence.advance_to(saved_end);
-        saved_end + self.ring.capacity() > end
+        // A faster publisher may have saved fewer records than this one needs, so try again.
+        saved_end != previous_end || saved_end + self.ring.capacity() > end
     }
 }

@@ -35,6 +35,15 @@ impl Payload {
     }
 }
 
+impl Clone for Payload {
+    fn clone(&self) -> Self {
+        preemption_point();
+        let id = self.id();
+        self.live.lock().unwrap().push(id);
+        Self { id, memory: Memory::default(), live: self.live.clone() }
+    }
+}
+
 impl Drop for Payload {
     fn drop(&mut self) {
         self.memory.write();

@@ -14,6 +14,7 @@ mod claim_limit;
 mod close;
 mod fixture;
 mod harness;
+mod overflow;
 mod page_reuse;
 mod pool;
 mod publish;
