@@ -96,8 +96,14 @@ pub(crate) struct MemberState {
     pub(crate) failed: FailedAttempts,
     /// The number of lost records that the current batch reports.
     pub(crate) gap: u64,
-    /// In key order, the first offset and the key hashes of the records that were last hashed.
-    pub(crate) keys: Option<Box<(u64, Vec<u64>)>>,
+    /// In key order, the key hashes that the member computed last.
+    pub(crate) keys: Option<Box<KeyHashes>>,
+}
+
+/// The key hashes of consecutive records.
+pub(crate) struct KeyHashes {
+    pub(crate) first_offset: u64,
+    pub(crate) hashes: Vec<u64>,
 }
 
 impl MemberState {
@@ -151,7 +157,7 @@ pub(crate) struct Effects {
 /// The records and the key hashes that one member can supply to the window.
 struct Source<'a> {
     reader: &'a mut Reader,
-    keys: Option<&'a (u64, Vec<u64>)>,
+    keys: Option<&'a KeyHashes>,
 }
 
 impl Available for Source<'_> {
@@ -168,8 +174,8 @@ impl Available for Source<'_> {
     }
 
     fn key_hash(&self, offset: u64) -> Option<u64> {
-        let (first, hashes) = self.keys?;
-        hashes.get(usize::try_from(offset.checked_sub(*first)?).ok()?).copied()
+        let KeyHashes { first_offset, hashes } = self.keys?;
+        hashes.get(usize::try_from(offset.checked_sub(*first_offset)?).ok()?).copied()
     }
 }
 

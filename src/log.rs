@@ -419,7 +419,8 @@ impl Log {
     /// its result must not decrease as they grow. `f` receives the offset, the start and the end.
     pub(crate) fn with_retained<R>(
         &self,
-        (group, capacity): (&Arc<str>, u64),
+        group: &Arc<str>,
+        capacity: u64,
         target: impl Fn(u64, u64) -> u64,
         f: impl FnOnce(u64, (u64, u64)) -> R,
     ) -> R {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::context::Stage;
 use super::topic_state::TopicState;
+use crate::cursor::KeyHashes;
 use crate::driver::push::{current_member, current_worker};
 use crate::group::{Group, HashKeys};
 use crate::log::{AppendError, Log};
@@ -81,7 +82,8 @@ impl<T: 'static> Router<T> {
                 // A record without a key gets a hash that no other record has.
                 hash.map_or((1 << 32) + offset, u64::from)
             };
-            (records.offsets().start, records.offsets().map(hash).collect())
+            let offsets = records.offsets();
+            KeyHashes { first_offset: offsets.start, hashes: offsets.map(hash).collect() }
         }))
     }
 }

@@ -71,7 +71,7 @@ fn join_or_seek_in_progress_protects_only_the_records_from_its_target() {
         topic.publish_batch(&mut vec![0; 4]).unwrap();
         let log = &topic.state().topic.logs[0];
         let accepted =
-            log.with_retained((&"g".into(), 4), target, |_, _| topic.try_publish(1).is_ok());
+            log.with_retained(&"g".into(), 4, target, |_, _| topic.try_publish(1).is_ok());
         broker.delete_topic("t").unwrap();
         accepted
     };

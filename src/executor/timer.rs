@@ -19,12 +19,16 @@ pub(crate) struct Timer {
     state: Arc<Mutex<State>>,
 }
 
-/// A scheduled wake-up: its time on the broker's clock, then the order of scheduling.
+/// A scheduled wake-up. Alarms are ordered by time, and then by the order of scheduling.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Alarm(Timestamp, u64);
+pub(super) struct Alarm {
+    /// A time on the broker's clock.
+    time: Timestamp,
+    sequence: u64,
+}
 
 impl Alarm {
-    pub(super) const UNSET: Self = Self(Timestamp::MAX, 0);
+    pub(super) const UNSET: Self = Self { time: Timestamp::MAX, sequence: 0 };
 }
 
 #[derive(Default)]
@@ -43,7 +47,7 @@ impl State {
     /// Returns the new alarm, and `true` if it is the earliest.
     fn schedule(&mut self, time: Timestamp, waker: Waker) -> (Alarm, bool) {
         self.scheduled += 1;
-        let alarm = Alarm(time, self.scheduled);
+        let alarm = Alarm { time, sequence: self.scheduled };
         self.alarms.insert(alarm, waker);
         (alarm, self.alarms.keys().next() == Some(&alarm))
     }
@@ -77,7 +81,7 @@ impl Timer {
             return;
         }
         self.change(|state| {
-            if alarm.0 == time && state.alarms.contains_key(alarm) {
+            if alarm.time == time && state.alarms.contains_key(alarm) {
                 return false;
             }
             state.alarms.remove(alarm);
@@ -129,12 +133,12 @@ impl Job for TimerJob {
         }
         let rechecks = state.rechecks.take_if(|(due, _)| *due <= Instant::now());
         let mut due = rechecks.map_or(Vec::new(), |(_, wakers)| wakers);
-        while let Some(alarm) = state.alarms.first_entry().filter(|alarm| alarm.key().0 <= now) {
+        while let Some(alarm) = state.alarms.first_entry().filter(|alarm| alarm.key().time <= now) {
             due.push(alarm.remove());
         }
         if due.is_empty() {
             state.task = waker.cloned();
-            let until = state.alarms.keys().next().map_or(Timestamp::MAX, |alarm| alarm.0);
+            let until = state.alarms.keys().next().map_or(Timestamp::MAX, |alarm| alarm.time);
             return Step::Idle(Sleep { until, recheck: state.rechecks.is_some() });
         }
         drop(state);
@@ -153,7 +157,7 @@ mod tests {
     #[test]
     fn reset_keeps_at_most_one_alarm() {
         let (timer, mut alarm) = (Timer::new(Arc::new(ManualClock::new())), Alarm::UNSET);
-        let times = || Vec::from_iter(timer.state.lock().alarms.keys().map(|alarm| alarm.0));
+        let times = || Vec::from_iter(timer.state.lock().alarms.keys().map(|alarm| alarm.time));
         for time in [5, 5, 9, 2].map(Timestamp::from_nanos) {
             timer.reset(&mut alarm, time, Waker::noop());
             assert_eq!(times(), [time]);

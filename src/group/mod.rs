@@ -7,6 +7,7 @@ mod copies;
 mod dead_letters;
 mod membership;
 
+use std::iter;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
@@ -14,7 +15,7 @@ pub(crate) use copies::CopyRecords;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use membership::{Member, MemberKind, Worker};
 
-use crate::cursor::{Cursor, Effects};
+use crate::cursor::{Cursor, Effects, KeyHashes};
 use crate::executor::Runtime;
 use crate::log::{Log, expiry};
 use crate::ring::{Reader, UNLIMITED};
@@ -38,8 +39,8 @@ use copies::Copies;
 use dead_letters::DeadLetterQueue;
 use membership::Membership;
 
-/// Returns the first offset and the key hashes of the records that a reader has borrowed.
-pub(crate) type HashKeys = dyn Fn(&Reader) -> (u64, Vec<u64>) + Send + Sync;
+/// Returns the key hashes of the records that a reader has borrowed.
+pub(crate) type HashKeys = dyn Fn(&Reader) -> KeyHashes + Send + Sync;
 
 /// The topic's list of groups, from which an ephemeral group removes itself.
 pub(crate) trait GroupList: Send + Sync {
@@ -88,15 +89,17 @@ struct GroupPartition {
     cursor: Arc<Cursor>,
     /// Present with the drop-newest policy.
     copies: Option<Arc<Copies>>,
-    /// The keys of the group's gating sequences in the log.
-    keys: (usize, Option<usize>),
+    /// The log's key of the gating sequence that holds the committed offset.
+    committed_key: usize,
+    /// The log's key of the gating sequence that a block or drop-newest policy adds.
+    overflow_key: Option<usize>,
 }
 
 impl GroupPartition {
     /// Adds a group's gating sequences to a log, at `target`.
     fn new(name: &Arc<str>, settings: &GroupSettings, log: &Log, target: StartAt) -> Self {
         let resolve = |start, end| resolve_target(target, log, start, end);
-        log.with_retained((name, settings.target_capacity(log)), resolve, |offset, _| {
+        log.with_retained(name, settings.target_capacity(log), resolve, |offset, _| {
             let capacity = settings.gating_capacity(log);
             // A group that resumes must count the records that the log has lost in the meantime.
             let start = match (settings.start, target) {
@@ -108,9 +111,10 @@ impl GroupPartition {
             let _ = cursor.update(|window| window.trim(LogStart { offset, expired_end: 0 }));
             let copy = settings.copy_records.filter(|_| settings.drops_newest());
             let copies = copy.map(|copy| Copies::new(cursor.clone(), log.ring().clone(), copy));
-            let second = cursor.queue_sequence().or(copies.as_ref().map(|copies| &copies.sequence));
-            let keys = (log.add_sequence(cursor.sequence()), second.map(|s| log.add_sequence(s)));
-            Self { cursor, copies, keys }
+            let overflow = cursor.queue_sequence().or(copies.as_ref().map(|c| &c.sequence));
+            let committed_key = log.add_sequence(cursor.sequence());
+            let overflow_key = overflow.map(|sequence| log.add_sequence(sequence));
+            Self { cursor, copies, committed_key, overflow_key }
         })
     }
 }
@@ -404,13 +408,14 @@ impl Group {
         self.trim(partition);
         let log = self.log(partition);
         let resolve = |start, end| resolve_target(target, log, start, end);
-        let limit = (&self.name, self.settings.target_capacity(log));
-        let (result, effects) = log.with_retained(limit, resolve, |offset, bounds| {
-            self.cursor(partition).update(|window| match window.is_deleted() {
-                true => Err(Error::Closed),
-                false => operation(window, offset, bounds),
-            })
-        });
+        let capacity = self.settings.target_capacity(log);
+        let (result, effects) =
+            log.with_retained(&self.name, capacity, resolve, |offset, bounds| {
+                self.cursor(partition).update(|window| match window.is_deleted() {
+                    true => Err(Error::Closed),
+                    false => operation(window, offset, bounds),
+                })
+            });
         self.apply(partition, effects);
         result
     }
@@ -519,11 +524,12 @@ impl Group {
 
     /// Fences all deliveries, stops the members and removes the gating sequences. Call it once.
     pub(crate) fn delete(&self) {
-        for (partition, GroupPartition { keys, copies, .. }) in (0..).zip(&self.partitions) {
+        for (partition, state) in (0..).zip(&self.partitions) {
             let end = self.trim(partition);
             self.update(partition, |window| window.delete(end));
-            self.log(partition).remove_group([keys.0].into_iter().chain(keys.1));
-            copies.iter().for_each(|copies| copies.clear());
+            let keys = iter::once(state.committed_key).chain(state.overflow_key);
+            self.log(partition).remove_group(keys);
+            state.copies.iter().for_each(|copies| copies.clear());
         }
         self.deleted.cancel();
         self.membership.close(true);
