@@ -302,11 +302,11 @@ impl Publisher {
         };
         let result = log.append_slow(push, wait, would_deadlock);
         if let Some((group, worker)) = own_group.into_inner().flatten().zip(worker.as_ref()) {
-            group.end_publish(partition, worker);
+            group.membership.clear_blocked(worker);
         }
         let kind = match result {
-            Err(AppendError::WouldDeadlock) => return Err(PublishErrorKind::WouldDeadlock),
             Ok(offset) => return Ok(offset),
+            Err(AppendError::WouldDeadlock) => return Err(PublishErrorKind::WouldDeadlock),
             Err(AppendError::Full) => return Err(PublishErrorKind::Full),
             Err(AppendError::Cancelled)
                 if tokens[0].is_some_and(CancellationToken::is_cancelled) =>

@@ -226,15 +226,21 @@ impl Membership {
         self.readers_in(&self.state.lock(), partition)
     }
 
-    /// Notes whether the handler of `worker` waits to publish to a partition of its own topic.
-    /// Returns `true` if the handlers of all of that partition's readers then do.
-    pub(crate) fn set_blocked(&self, worker: &Worker, partition: u32, is_blocked: bool) -> bool {
+    /// Records that the handler of `worker` is waiting to publish to a partition of its own topic.
+    /// Returns `true` if every worker that reads the partition is now waiting to publish to it.
+    pub(super) fn set_blocked(&self, worker: &Worker, partition: u32) -> bool {
         let state = self.state.lock();
-        worker.blocked_on.store(if is_blocked { partition as usize } else { NOT_BLOCKED }, Relaxed);
+        worker.blocked_on.store(partition as usize, Relaxed);
         let readers = self.readers_in(&state, partition);
         let is_blocked =
             |reader: &Arc<Worker>| reader.blocked_on.load(Relaxed) == partition as usize;
         !readers.is_empty() && readers.iter().all(is_blocked)
+    }
+
+    /// Records that the handler of `worker` is no longer waiting to publish.
+    pub(crate) fn clear_blocked(&self, worker: &Worker) {
+        let _state = self.state.lock();
+        worker.blocked_on.store(NOT_BLOCKED, Relaxed);
     }
 
     /// Reads the clock for a window operation, and derives the jitter from the time.

@@ -466,24 +466,22 @@ impl Group {
         })
     }
 
-    /// Returns `true` if a partition stays full until the handler of `worker` returns. That handler
-    /// is waiting to publish to it, and must call [`end_publish`](Self::end_publish) afterwards.
+    /// Returns `true` if a partition stays full until the handler of `worker` returns.
+    ///
+    /// That handler is waiting to publish to the partition. This marks the worker as blocked, so
+    /// the caller must call [`Membership::clear_blocked`] when the wait ends.
     pub(crate) fn would_deadlock(&self, partition: u32, worker: &Worker) -> bool {
         let (log, cursor) = (self.log(partition), self.cursor(partition));
-        let all_wait = self.membership.set_blocked(worker, partition, true);
-        let waits_for_worker = |new_records| {
-            let holds = |window: &Window| window.waits_for(worker.member.id, new_records);
-            all_wait || (worker.covers(partition) && cursor.inspect(holds))
+        let all_blocked = self.membership.set_blocked(worker, partition);
+        let is_stuck = |sequence, waits_for: fn(&Window, MemberId) -> bool| {
+            let waits_for_worker = || cursor.inspect(|window| waits_for(window, worker.member.id));
+            log.is_limited_by(sequence)
+                && (all_blocked || (worker.covers(partition) && waits_for_worker()))
         };
-        // Age frees capacity without the help of any handler.
+        // Expiry by age frees capacity without the help of any handler.
         log.config().max_age.is_none()
-            && ((log.is_limited_by(cursor.sequence()) && waits_for_worker(false))
-                || (cursor.queue_sequence().is_some_and(|queue| log.is_limited_by(queue))
-                    && waits_for_worker(true)))
-    }
-
-    pub(crate) fn end_publish(&self, partition: u32, worker: &Worker) {
-        self.membership.set_blocked(worker, partition, false);
+            && (is_stuck(cursor.sequence(), Window::commit_waits_for)
+                || cursor.queue_sequence().is_some_and(|s| is_stuck(s, Window::acquire_waits_for)))
     }
 
     /// If the group will be deleted when `member` leaves, makes it receive nothing from `ends` on.

@@ -844,11 +844,15 @@ impl Window {
         }
     }
 
-    /// Returns `true` if only `member` can let the group commit. If `new_records` is set, returns
-    /// `true` if only it can let the group receive.
-    pub(crate) fn waits_for(&self, member: MemberId, new_records: bool) -> bool {
+    /// Returns `true` if the committed offset cannot advance until `member` settles its records.
+    pub(crate) fn commit_waits_for(&self, member: MemberId) -> bool {
         let mut own = self.spans.in_flight().filter(|(_, delivery)| delivery.member == member);
-        own.any(|(span, _)| self.is_ordered() || (!new_records && span.start == self.committed()))
+        own.any(|(span, _)| self.is_ordered() || span.start == self.committed())
+    }
+
+    /// Returns `true` if no other member can acquire until `member` settles its records.
+    pub(crate) fn acquire_waits_for(&self, member: MemberId) -> bool {
+        self.is_ordered() && self.commit_waits_for(member)
     }
 
     /// Returns what the oldest unsettled record is waiting for, assuming that there is one.
