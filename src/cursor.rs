@@ -145,7 +145,7 @@ impl FastBatch<'_> {
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     /// A gating sequence has moved, so publishers and drains may be able to continue.
-    pub(crate) committed: bool,
+    pub(crate) sequence_moved: bool,
     /// A member that found nothing to acquire should try again.
     pub(crate) wake: bool,
     /// This member let a lease expire.
@@ -166,7 +166,7 @@ impl Available for Source<'_> {
     }
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
-        self.reader.fetch_or_copy(offset, max)
+        self.reader.fetch_with_copies(offset, max)
     }
 
     fn truncate(&mut self, end: u64) {
@@ -400,8 +400,8 @@ impl Cursor {
     /// Copies the window's offsets to the gating sequences, and collects the effects.
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
         let window = &state.window;
-        let mut moved = window.committed() != previous;
-        if moved {
+        let mut sequence_moved = window.committed() != previous;
+        if sequence_moved {
             self.sequence.set(window.committed());
         }
         self.sequence.set_status(window.status());
@@ -411,7 +411,7 @@ impl Cursor {
                 let offset = if window.is_sealed() { UNLIMITED } else { window.accepted_end() };
                 if offset != sequence.offset() {
                     sequence.set(offset);
-                    moved = true;
+                    sequence_moved = true;
                 }
                 sequence.set_status(window.status());
             }
@@ -419,7 +419,7 @@ impl Cursor {
         }
         let notifications = state.window.take_notifications();
         Effects {
-            committed: moved,
+            sequence_moved,
             wake: notifications.wake,
             stalled: notifications.stalled,
             timer: state.schedule(state.window.next_deadline()),

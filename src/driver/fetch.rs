@@ -286,7 +286,7 @@ impl PartitionReader {
                     self.member.keys = Some(hash_keys(&self.reader).into());
                 }
                 Some(Acquired::Lost(offset)) => {
-                    start = self.group.recover(self.partition, offset, &mut self.reader);
+                    start = self.group.handle_lost(self.partition, offset, &mut self.reader);
                 }
                 Some(Acquired::Empty { awaiting, until, awaits_loss: true }) if self.is_lossy => {
                     // The wait also ends if a publish or the clock removes a record from the log.

@@ -46,11 +46,12 @@ thread_local! {
     static DEPTH: Cell<u32> = Cell::new(0);
 }
 
+/// The copies of one drop-newest group in one partition.
 pub(super) struct Copies {
     pub(super) sequence: Arc<GatingSequence>,
     cursor: Arc<Cursor>,
     ring: Arc<Ring>,
-    copy: CopyRecords,
+    copy_records: CopyRecords,
     saved: ArcCell<Saved>,
 }
 
@@ -67,7 +68,7 @@ impl Copies {
             let (committed, role) = (cursor.sequence(), GatingRole::Copies(this.clone()));
             let (offset, group) = (committed.offset(), committed.group.clone());
             let sequence = GatingSequence::new(role, group, offset, ring.capacity());
-            Self { sequence, cursor, ring, copy, saved: ArcCell::default() }
+            Self { sequence, cursor, ring, copy_records: copy, saved: ArcCell::default() }
         })
     }
 
@@ -119,7 +120,7 @@ impl Copies {
     }
 
     /// Clones the needed records among `offsets`. It stops early at one that is not published yet.
-    fn copy(&self, needed: &[Range<u64>], offsets: Range<u64>) -> Saved {
+    fn copy_needed(&self, needed: &[Range<u64>], offsets: Range<u64>) -> Saved {
         let (mut reader, mut copies) = (Reader::new(self.ring.clone()), Vec::new());
         for range in needed {
             let (mut next, end) = (range.start.max(offsets.start), range.end.min(offsets.end));
@@ -127,7 +128,7 @@ impl Copies {
                 match reader.fetch(next, end - next) {
                     Some(0) => return Saved { end: next, copies },
                     Some(count) => {
-                        copies.extend((self.copy)(&reader).map(Arc::new));
+                        copies.extend((self.copy_records)(&reader).map(Arc::new));
                         next += count;
                     }
                     // The record has expired, or another publisher has already copied it.
@@ -145,7 +146,8 @@ impl SaveRecords for Copies {
         let needed = self.cursor.needed_records(end);
         // Without a limit, a `clone` that always publishes would recurse without end.
         let depth = DEPTH.with(|depth| depth.replace(depth.get() + 1));
-        let new = self.copy(if depth < MAX_DEPTH { &needed } else { &[] }, previous_end..end);
+        let new =
+            self.copy_needed(if depth < MAX_DEPTH { &needed } else { &[] }, previous_end..end);
         DEPTH.with(|current| current.set(depth));
 
         let is_needed = |copy: &&Arc<CopiedRecords>| {

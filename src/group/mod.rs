@@ -219,8 +219,9 @@ impl Group {
         copy.map(|copy| reader.set_copies(Some(copy))).is_some()
     }
 
-    /// Handles a record that `reader` could not fetch, and returns the new start of the log.
-    pub(crate) fn recover(&self, partition: u32, offset: u64, reader: &mut Reader) -> LogStart {
+    /// Returns the start of the log after `reader` has failed to fetch a record. A drop-newest
+    /// group also gives `reader` its copy of the record, or drops the record if it has no copy.
+    pub(crate) fn handle_lost(&self, partition: u32, offset: u64, reader: &mut Reader) -> LogStart {
         let (start, _) = self.log_bounds(partition);
         let needs_copy = self.settings.drops_newest() && offset >= start.expired_end;
         if needs_copy && !self.load_copy(partition, offset, reader) {
@@ -231,7 +232,7 @@ impl Group {
 
     /// Carries out the effects of a window operation.
     pub(crate) fn apply(&self, partition: u32, effects: Effects) {
-        if effects.committed {
+        if effects.sequence_moved {
             self.partitions[partition as usize].copies.iter().for_each(|c| c.after_commit());
             self.log(partition).after_commit();
         }
@@ -318,7 +319,7 @@ impl Group {
                 if reader.fetch(record.offset, 1).is_none()
                     && self.load_copy(partition, record.offset, reader)
                 {
-                    reader.fetch_or_copy(record.offset, 1);
+                    reader.fetch_with_copies(record.offset, 1);
                 }
                 reader
             });

@@ -67,7 +67,7 @@ impl Reader {
     }
 
     /// Does what [`fetch`](Self::fetch) does, but falls back to the reader's copies.
-    pub(crate) fn fetch_or_copy(&mut self, offset: u64, max: u64) -> Option<u64> {
+    pub(crate) fn fetch_with_copies(&mut self, offset: u64, max: u64) -> Option<u64> {
         self.fetch(offset, max).or_else(|| {
             let page = &self.copies.as_ref().filter(|copies| copies.contains(offset))?.page;
             let count = page.count_readable(offset, max);
