@@ -377,6 +377,7 @@ impl Log {
         if start <= counted {
             return;
         }
+        // A log that is not lossy only needs to know whether there is a group.
         let consumed = match self.min_committed(if self.lossy { counted } else { u64::MAX }) {
             Some(committed) if self.lossy => committed,
             Some(_) => start,
@@ -386,7 +387,8 @@ impl Log {
         self.counters.dropped.fetch_add(start.saturating_sub(counted.max(consumed)), Relaxed);
     }
 
-    /// Returns the lowest committed offset, or any that is at most `floor`.
+    /// Returns the lowest committed offset of any group. If some groups are at or below `floor`, it
+    /// returns the offset of any one of them instead.
     fn min_committed(&self, floor: u64) -> Option<u64> {
         self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
             matches!(sequence.role, GatingRole::Committed).then(|| sequence.offset())
@@ -400,8 +402,9 @@ impl Log {
     /// Returns the group that allows the fewest claims.
     pub(crate) fn gating_group(&self) -> Option<GatingGroup> {
         let slowest = self.gating.min(|sequence| {
-            let is_last_resort = matches!(sequence.role, GatingRole::Copies(_));
-            let rank = (is_last_resort, self.limit_of(sequence), sequence.group.clone());
+            // Publishers can advance such a sequence themselves, so it ranks after all others.
+            let is_copies = matches!(sequence.role, GatingRole::Copies(_));
+            let rank = (is_copies, self.limit_of(sequence), sequence.group.clone());
             Some((rank, sequence.capacity, sequence.status() as u8))
                 .filter(|_| sequence.capacity != UNLIMITED)
         });
@@ -445,7 +448,8 @@ impl Log {
     pub(crate) fn add_sequence(&self, sequence: &Arc<GatingSequence>) -> usize {
         let key = self.gating.insert(sequence);
         if matches!(sequence.role, GatingRole::Copies(_)) {
-            // Such a group does not limit publishers while it joins.
+            // The target sequence of a drop-newest group is unlimited, so the cached claim limit
+            // does not account for this sequence yet.
             self.ring.invalidate_limit();
         }
         key

@@ -222,7 +222,8 @@ struct ThreadCounts {
 }
 
 impl Scheduler {
-    /// Adds a task that is first polled when the returned waker is woken. The caller is a user.
+    /// Adds a task that is first polled when the returned waker is woken. The caller must own a
+    /// [`Pool`] or be one of its tasks, so that the threads have not been stopped.
     pub(super) fn add_idle_task(self: &Arc<Self>, job: Box<dyn Job>) -> Waker {
         self.users.fetch_add(1, Relaxed);
         Waker::from(Arc::new(PoolTask {
@@ -378,7 +379,7 @@ impl Work {
                     yield_now();
                     return TurnEnd::Yield;
                 }
-                // Another thread has replaced this one.
+                // This thread has blocked during the poll, and another one has replaced it.
                 Step::Progress if !hook::is_set() => return TurnEnd::Yield,
                 Step::Progress if polls >= POLLS_PER_TURN && scheduler.queue.has_backlog() => {
                     return TurnEnd::Yield;
@@ -388,7 +389,7 @@ impl Work {
         }
     }
 
-    /// Makes the broker's timer end `sleep`, instead of any earlier one. Returns `false` if the
+    /// Replaces the task's alarm with one for the end of `sleep`. Returns `false` if the broker's
     /// timer cannot start.
     fn set_alarm(&mut self, sleep: Sleep, waker: &Waker) -> bool {
         let Some(runtime) = self.job.runtime() else { return true };

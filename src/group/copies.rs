@@ -75,7 +75,7 @@ impl Copies {
     /// Returns the copy of a record that is no longer in the ring.
     pub(super) fn find(&self, offset: u64) -> Option<Arc<CopiedRecords>> {
         // The sequence was advanced before the record was overwritten, so this makes the copy
-        // visible.
+        // visible. Pairs with `GatingSequence::advance_to`.
         self.sequence.synchronize();
         self.saved.read(|Saved { copies, .. }| {
             let index = copies.partition_point(|copy| copy.offsets().end <= offset);

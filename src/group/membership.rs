@@ -206,6 +206,7 @@ impl Membership {
         0..self.cursors.len() as u32
     }
 
+    /// Returns `true` if `worker` may acquire from a partition.
     fn reads(&self, state: &State, worker: &Arc<Worker>, partition: u32) -> bool {
         let owner = &state.owners[partition as usize];
         match self.assignor {
@@ -259,9 +260,9 @@ impl Membership {
         let (mut changed, mut effects) = (Vec::new(), Vec::new());
         let mut state = self.state.lock();
         let result = change(&mut state, &mut changed);
-        for (partition, new) in
-            state.plan(self.assignor.unwrap_or_default()).into_iter().enumerate()
-        {
+        // In shared and key order any reader can be the owner, so any assignor will do.
+        let plan = state.plan(self.assignor.unwrap_or_default());
+        for (partition, new) in plan.into_iter().enumerate() {
             let is_sealed = state.closed && !state.deleted;
             let old = &mut state.owners[partition];
             // Another consumer may have received `Closed` already, and would not ask again.
@@ -331,6 +332,7 @@ impl Membership {
                     });
                 }
                 let is_taken = |p: &&u32| other.fixed.as_ref().is_some_and(|f| f.contains(p));
+                // In shared and key order there is no assignor, and fixed partitions may overlap.
                 if let Some(partition) = self.assignor.and(fixed.iter().flatten().find(is_taken)) {
                     let reason = format!("member `{}` has partition {partition}", other.name);
                     return Err(Error::invalid("partitions", reason));
@@ -378,7 +380,7 @@ impl Membership {
         state.members.iter().all(|(member, _)| member.id != worker.member.id)
     }
 
-    /// Refuses new members and returns `true`, unless the group has any member other than `except`.
+    /// Closes the group to new members and returns `true` if it has no member other than `except`.
     pub(super) fn close_if_empty(&self, except: Option<MemberId>) -> bool {
         let mut state = self.state.lock();
         let is_empty = state.members.iter().all(|(member, _)| Some(member.id) == except);

@@ -15,6 +15,7 @@
 //! If the producer read the new token, its scan includes the new sequence. Otherwise its
 //! compare-and-swap fails or is overwritten. Tokens are never reused, so there is no ABA problem.
 
+// These atomics hold only hints that order nothing, so loom does not model them.
 use std::sync::atomic::{AtomicU8, AtomicUsize};
 use std::sync::{Arc, Weak};
 
@@ -70,7 +71,8 @@ impl GatingSequence {
         self.status.store(status as u8, Relaxed);
     }
 
-    /// Returns the status that was last set, unless both flags say that a batch is in flight.
+    /// Returns the status that was last set, or `InFlight` if both flags are set. The cursor's fast
+    /// path sets both flags while it has a batch in flight, and does not update the status.
     pub(crate) fn status(&self) -> PartitionStatus {
         match self.word.load(Relaxed).trailing_ones() >= Self::FLAG_BITS {
             true => PartitionStatus::InFlight,
@@ -80,7 +82,8 @@ impl GatingSequence {
 
     /// Sets the offset and clears the flags.
     pub(crate) fn set(&self, offset: u64) {
-        // AcqRel: as in `FastBatch::try_ack`.
+        // AcqRel: for the reasons given in `FastBatch::try_ack`. Pairs with `offset` and
+        // `synchronize`.
         self.word.swap(offset << Self::FLAG_BITS, AcqRel);
     }
 
@@ -101,7 +104,8 @@ impl GatingSequence {
     /// Returns the latest offset. A thread that commits later sees everything that the caller did
     /// before its last fence, so a waiter that has called `arm_and_fence` cannot miss a commit.
     pub(crate) fn synchronize(&self) -> u64 {
-        // Acquire: as in `offset`. The caller's fence makes this write a release, which pairs with
+        // Acquire: as in `offset`, and the caller also sees a drop-newest group's copies, which
+        // pairs with `advance_to`. The caller's fence makes this write a release, which pairs with
         // `FastBatch::try_ack` and `set`.
         self.word.fetch_or(0, Acquire) >> Self::FLAG_BITS
     }
@@ -131,7 +135,7 @@ impl<S: Send + Sync + 'static> SequenceList<S> {
         self.0.read(|list| list.iter().filter_map(|sequence| f(sequence)).min())
     }
 
-    /// As [`min`](Self::min), but returns the first value that is at most `floor`.
+    /// As [`min`](Self::min), but stops early and returns any value that is at most `floor`.
     ///
     /// The next scan starts at the sequence that gave that value. While many groups advance past
     /// the floor one after another, all scans together therefore visit each of them about once.

@@ -241,6 +241,7 @@ pub(super) struct PinnedPage<'a>(&'a Page);
 impl<'a> PinnedPage<'a> {
     /// Pins a page that is in no table, and so is never reused.
     pub(super) fn detached(page: &'a Page) -> Self {
+        // No thread reads this count. It only balances the decrement when the guard is dropped.
         page.pins.fetch_add(1, Relaxed);
         Self(page)
     }

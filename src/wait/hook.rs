@@ -26,7 +26,7 @@ pub(crate) fn replace(hook: Option<Arc<dyn BlockingHook>>) -> Option<Arc<dyn Blo
     ManuallyDrop::into_inner(HOOK.with(|slot| slot.replace(ManuallyDrop::new(hook))))
 }
 
-/// Returns `true` if the calling thread has a hook that has not allowed it to block yet.
+/// Returns `true` if the calling thread has a hook. A pool thread loses its hook when it blocks.
 pub(crate) fn is_set() -> bool {
     let hook = replace(None);
     let is_set = hook.is_some();

@@ -52,7 +52,7 @@ use keys::Keys;
 use queue::Queue;
 use spans::{InFlight, Spans, State};
 
-/// The fewest keys to ask for at once, because each request costs the caller another lock.
+/// The fewest key hashes to ask for at once, because the caller must lock again for each request.
 const MIN_KEYS: u64 = 32;
 
 /// The fencing token of one delivery.
@@ -78,7 +78,8 @@ impl WindowConfig {
         matches!(self.overflow, Some(Overflow::DropOldest(_) | Overflow::DropNewest(_)))
     }
 
-    /// Returns `true` if the next records to deliver follow from the committed offset alone.
+    /// Returns `true` in partition order without an overflow policy. The committed offset alone
+    /// then determines which records are delivered next.
     pub(crate) fn is_plain(&self) -> bool {
         self.is_ordered() && self.overflow.is_none()
     }
@@ -401,7 +402,7 @@ impl Window {
         end.min(self.final_end.unwrap_or(u64::MAX)).saturating_sub(self.spans.next())
     }
 
-    /// Adds the new records below `end` to the window, and then any that drop-newest has dropped.
+    /// Adds the new records below `end` to the window, and skips any dropped ones that follow them.
     fn admit(&mut self, end: u64, state: State) {
         self.spans.extend_to(end, state);
         if let Some(queue) = &mut self.queue {
@@ -465,16 +466,17 @@ impl Window {
         }
     }
 
-    /// Marks the waiting and the new records among `offsets` as Done, and returns the number of
-    /// them that the caller must count. `offsets` must not start after the window's end.
+    /// Marks the waiting and the new records among `offsets` as Done, and adds them to the gap.
+    /// `offsets` must not start after the window's end.
+    ///
+    /// Returns their number, without those that the drop-newest queue has already counted.
     fn discard(&mut self, offsets: Range<u64>) -> u64 {
         let offsets = offsets.start..offsets.end.min(self.final_end.unwrap_or(u64::MAX));
         if offsets.is_empty() {
             return 0;
         }
-        let new = self.spans.next()..offsets.end;
-        let passed = self.spans.extend_to(new.end, State::Pending);
-        let uncounted = self.queue.as_mut().map_or(passed, |queue| queue.remove_below(new.end));
+        let new = self.spans.extend_to(offsets.end, State::Pending);
+        let accepted = self.queue.as_mut().map_or(new, |queue| queue.remove_below(offsets.end));
         let mut count = 0;
         for span in self.spans.isolate(offsets.clone()).filter(|span| span.state.is_waiting()) {
             span.state = State::Done;
@@ -487,7 +489,8 @@ impl Window {
         }
         self.gap.count += count;
         self.commit(offsets);
-        count - passed + uncounted
+        // The queue has already counted the new records that it did not accept.
+        count - new + accepted
     }
 
     fn claim_exhausted(&mut self) -> Option<Exhausted> {

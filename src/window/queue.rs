@@ -1,8 +1,8 @@
 //! The records that a drop-newest group has accepted, and that have not entered its window yet.
 //!
-//! Publishers do not update the queue. It only fills between two window operations, so offering it
-//! all new records at the start of the second has the same result as offering each one when it is
-//! published.
+//! Publishers do not update the queue. No record leaves it between two window operations, so the
+//! second operation offers it all new records at once. That has the same result as offering each
+//! record when it is published.
 
 use std::collections::VecDeque;
 use std::ops::Range;
