@@ -86,9 +86,7 @@ fn close_stops_after_two_seconds_and_reports_each_group() -> TestResult {
 fn close_without_a_limit_waits_for_a_long_backoff() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let topic = keyed_topic(simulator.broker());
         let config = GroupConfig::earliest().order(order).retry(RetryPolicy::fixed(2, secs(3600)));
         topic.group("g", config)?.subscribe("m", FlakyHandler::new(1).handler())?;
         topic.publish(0)?;
@@ -102,9 +100,7 @@ fn close_without_a_limit_waits_for_a_long_backoff() {
 fn consumer_reads_its_backlog_after_close() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let topic = keyed_topic(simulator.broker());
         let mut consumer = topic.group("g", GroupConfig::earliest().order(order))?.consumer("m")?;
         topic.publish_batch(&mut vec![0, 1])?;
         assert_eq!(simulator.broker().close().unacked(), 2);

@@ -9,7 +9,7 @@ use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{RecordingHandler, Simulator};
 use ringlog::{Broker, Error, GroupConfig, Position, RetryPolicy, StartAt, TopicConfig};
 
-use crate::support::{TestResult, WATCHDOG, each_order};
+use crate::support::{TestResult, WATCHDOG, each_order, keyed_topic};
 
 #[test]
 fn default_retries_outlast_a_short_outage() -> TestResult {
@@ -47,9 +47,7 @@ fn default_dead_letter_keeps_its_payload() -> TestResult {
 fn ack_of_a_later_receipt_does_not_cover_an_earlier_one() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let topic = keyed_topic(simulator.broker());
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
         let mut consumer = group.consumer("m")?;
         topic.publish_batch(&mut vec![0, 1])?;

@@ -126,9 +126,7 @@ fn handover_waits_for_records_in_flight_and_keeps_their_acks() -> TestResult {
 fn dropping_a_consumer_releases_its_records() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let topic = keyed_topic(simulator.broker());
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
         let (mut first, mut second) = (group.consumer("first")?, group.consumer("second")?);
         topic.publish_batch(&mut vec![0, 1, 2])?;

@@ -118,9 +118,7 @@ fn dead_letter_keeps_the_record_and_the_error() {
 fn failing_batch_dead_letters_only_the_record_that_causes_it() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let topic = keyed_topic(simulator.broker());
         let group = topic.group("g", handbook::group().order(order))?;
         group.subscribe_batch("m", |batch| match batch.iter().any(|record| *record == 2) {
             true => Err(fmt::Error.into()),
@@ -138,9 +136,7 @@ fn failing_batch_dead_letters_only_the_record_that_causes_it() {
 fn dead_lettering_commits_while_the_member_stops() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let topic = keyed_topic(simulator.broker());
         let group = topic
             .group("g", GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(1)))?;
         let subscription = Arc::new(OnceLock::<Subscription>::new());

@@ -91,9 +91,7 @@ fn publishers_cannot_overwrite_records_that_are_being_replayed() {
 fn late_ack_does_not_undo_a_seek() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))?;
+        let topic = keyed_topic(simulator.broker());
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
         let mut consumer = group.consumer("m")?;
         topic.publish_batch(&mut vec![0, 1, 2])?;

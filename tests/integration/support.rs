@@ -91,6 +91,11 @@ pub(crate) enum Driver {
 pub(crate) const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
 pub(crate) const CAPACITIES: [u64; 4] = [1, 2, 3, 1000];
 
+/// Creates the topic `t`, in which each value is its own key.
+pub(crate) fn keyed_topic(broker: &Broker) -> Topic<u64> {
+    broker.create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value)).unwrap()
+}
+
 /// Runs `test` in every order.
 pub(crate) fn each_order(test: impl Fn(Order) -> TestResult) {
     for order in ORDERS {
