@@ -38,6 +38,9 @@
 //!
 //! | Task | API |
 //! |---|---|
+//! | Build a work queue | [`Order::Shared`], [`GroupConfig::lease`] |
+//! | Process keys in parallel, each in order | [`Order::Key`], [`TopicConfig::key`] |
+//! | Let a slow subscriber drop records | [`Overflow`], [`Record::gap`] |
 //! | Acknowledge later, or on another thread | [`Receipt`] |
 //! | Take records back from a member that hangs | [`GroupConfig::lease`] |
 //! | Process dead letters again | [`Group::redrive`] |
@@ -49,6 +52,8 @@
 //! | Reduce latency | [`Producer`], [`config::WaitStrategy`], [`executor::PinnedThreads`] |
 //! | Wait for several consumers, or in async code | [`select`], [`Consumer::poll_ready`] |
 //! | Monitor groups, or explain a stall | [`stats`], [`Group::diagnose`] |
+//! | Find out why a topic is full | [`PublishError::Full`], [`Topic::describe`] |
+//! | Test without sleeping | `testing::Simulator` (needs the `testing` feature) |
 //!
 //! # Guarantees
 //!

@@ -39,8 +39,8 @@ pub(super) fn validate_capacity(
         Some(0) => Err(Error::invalid("overflow", "the capacity must be at least 1")),
         Some(capacity) if capacity.saturating_add(prefetch as u64) > log.capacity as u64 => {
             let reason = format!(
-                "a capacity of {capacity} and a prefetch of {prefetch} exceed the topic's \
-                 capacity of {}",
+                "the group's limit of {capacity} plus a member's prefetch of {prefetch} exceeds \
+                 the topic's capacity of {}",
                 log.capacity
             );
             Err(Error::invalid("overflow", reason))
@@ -500,8 +500,10 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Limits how long a member may hold records. By default there is no limit.
     ///
     /// When a lease expires, the records use an attempt and are redelivered. The member's late ack
-    /// fails with [`SettleError::Fenced`](crate::SettleError::Fenced). A per-record handler cannot
-    /// extend its lease, so choose one that is longer than the slowest call.
+    /// fails with [`SettleError::Fenced`](crate::SettleError::Fenced). A handler that always
+    /// returns too late therefore turns its records into dead letters, even if it returns `Ok`. A
+    /// per-record handler cannot extend its lease, so choose one that is longer than the slowest
+    /// call.
     ///
     /// In shared and key order each batch has its own deadline. In partition order an expiry also
     /// moves the member's partitions to other members until it asks for records again, and a
@@ -669,7 +671,8 @@ impl MemberConfig {
         Self { partitions: Some(partitions.into_iter().collect()), ..self }
     }
 
-    /// Sets where a push member runs. The default is [`Threads`]. Consumers ignore this.
+    /// Sets where a push member runs. The default is the [broker's
+    /// executor](BrokerConfig::executor), which is normally [`Threads`]. Consumers ignore this.
     pub fn executor(self, executor: impl Executor) -> Self {
         Self { executor: Some(Arc::new(executor)), ..self }
     }

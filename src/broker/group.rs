@@ -196,6 +196,10 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Returning `Ok` acknowledges the record. An error or a panic nacks it: it is retried as the
     /// group's [`RetryPolicy`](crate::RetryPolicy) says, and then becomes a [`DeadLetter`].
     ///
+    /// The error type is [`Failure`], so write `Err(error.into())` or use `?`. If you store the
+    /// closure in a variable first, annotate its parameter as `|record: Record<'_, T>|`. Otherwise
+    /// the compiler reports that its implementation of `FnMut` is not general enough.
+    ///
     /// # Errors
     ///
     /// Returns [`Error::MemberExists`] if the name is taken, [`Error::InvalidConfig`] or
@@ -230,8 +234,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// [`subscribe`](Self::subscribe).
     ///
     /// The handler can settle single records with [`Batch::settle`]. Its result then
-    /// [acknowledges](Batch::ack) or [nacks](Batch::nack) the others. A failure of several records
-    /// exhausts none of them, so each gets at least one more attempt on its own.
+    /// [acknowledges](Batch::ack) or [nacks](Batch::nack) the others. If several records fail
+    /// together, none of them becomes a dead letter unless the failure is a rejection, so each gets
+    /// at least one more attempt on its own.
     ///
     /// # Examples
     ///
@@ -403,9 +408,9 @@ impl<T: Send + Sync + 'static> Group<T> {
 
     /// Moves the group in one partition, and returns the offset at which it continues.
     ///
-    /// Deliveries in flight are fenced, though a running handler is not interrupted. Publishers
-    /// cannot overwrite the records that are being replayed. A replayed record that fails again
-    /// gets a second dead letter.
+    /// Deliveries in flight are [fenced](crate::SettleError::Fenced), though a running handler is
+    /// not interrupted. Publishers cannot overwrite the records that are being replayed. A replayed
+    /// record that fails again gets a second dead letter.
     ///
     /// # Errors
     ///
@@ -540,6 +545,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// A dead letter is removed if the call succeeds. It is queued again, with the new error, if
     /// the call fails or panics. Dead letters without a payload stay in the queue.
+    /// [`Record::attempt`] continues from the attempts that have already failed.
     ///
     /// # Examples
     ///

@@ -358,6 +358,9 @@ impl Broker {
     /// [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused, so resume it
     /// first.
     ///
+    /// The call does not wait for a group that has no members, and the report counts that group's
+    /// records as unacknowledged.
+    ///
     /// A later call waits up to `timeout` for the first one and returns its report. If the first
     /// call has not finished by then, the report contains only the current stats.
     ///

@@ -272,8 +272,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self.state().stats()
     }
 
-    /// Describes a partition in one line: the first and last retained offsets, the backlog, and
-    /// each group's progress.
+    /// Describes a partition in one line: the first and last retained offsets (both inclusive), the
+    /// backlog, and each group's progress.
     ///
     /// # Errors
     ///

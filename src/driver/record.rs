@@ -8,8 +8,9 @@ use crate::types::Position;
 
 /// A published value, borrowed from its topic, with its position.
 ///
-/// Each value is stored once and shared by all groups; use `record.value().clone()` to keep it. A
-/// record dereferences to its value, and displays as `topic/partition@offset value`.
+/// Each value is stored once and shared by all groups; use `record.value().clone()` to keep it,
+/// because `record.clone()` copies only the borrow. A record dereferences to its value, and
+/// displays as `topic/partition@offset value`. To print only the value, use `record.value()`.
 ///
 /// # Examples
 ///

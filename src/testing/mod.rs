@@ -1,5 +1,8 @@
 //! Tools for testing code that uses a broker. This module needs the `testing` feature.
 //!
+//! Enable it for tests only by listing `ringlog` under `[dev-dependencies]` with
+//! `features = ["testing"]`.
+//!
 //! [`Simulator`] runs a broker on one thread with a manual clock, so that a test of retries or
 //! leases needs no sleeps. [`RecordingHandler`], [`FlakyHandler`] and [`BlockingHandler`] are
 //! ready-made handlers.

@@ -52,7 +52,7 @@ pub(crate) struct Details {
 }
 
 impl<T: ?Sized> DeadLetter<T> {
-    /// Returns a copy of the record's value.
+    /// Returns the copy of the record's value that this dead letter keeps.
     ///
     /// This is `None` if the group was configured to omit it, if copying it panicked, or if the
     /// topic had already dropped the record by its age or overflow rule.
@@ -86,8 +86,9 @@ impl<T: ?Sized> DeadLetter<T> {
         &*self.details.error
     }
 
-    /// Returns the short type name of the error. Failures that the broker detects have the kinds
-    /// `Panic`, `LeaseExpired` and `Unsettled`, the last for a dropped batch or receipt.
+    /// Returns the short type name of the error, or `Error` for a string or a boxed error. Failures
+    /// that the broker detects have the kinds `Panic`, `LeaseExpired` and `Unsettled`, the last for
+    /// a dropped batch or receipt.
     pub fn kind(&self) -> &'static str {
         self.details.kind
     }

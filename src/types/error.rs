@@ -163,7 +163,8 @@ impl From<SettleError> for Error {
 // to optimize a publish of a large array.
 #[repr(u8)]
 pub enum PublishError<T> {
-    /// The partition stayed full for as long as the call could wait.
+    /// The partition stayed full for as long as the call could wait. The error's message names the
+    /// group that is furthest behind and what that group is waiting for.
     #[non_exhaustive]
     Full {
         /// The value that was not published.
@@ -340,7 +341,10 @@ pub enum SettleError {
 impl fmt::Display for SettleError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Fenced => f.write_str("the delivery is fenced: the group has taken it back"),
+            Self::Fenced => f.write_str(
+                "the delivery is fenced: the group has taken the records back, for example after \
+                 an expired lease or a seek",
+            ),
             Self::NotInFlight { offset, group, in_flight } => {
                 write!(f, "offset {offset} is not in flight for {group} ")?;
                 match in_flight {

@@ -75,7 +75,8 @@ pub enum Order {
     Shared,
     /// As [`Shared`](Self::Shared), but a record is delivered only when all earlier records of its
     /// [key](crate::TopicConfig::key) are settled. A batch therefore has at most one record of each
-    /// key. Records whose key is `None` are not ordered.
+    /// key. Records whose key is `None` are not ordered. The topic must have a key function, even
+    /// if it has only one partition.
     ///
     /// A retry delays only its own key, until the records that wait for a key fill
     /// [`max_in_flight`](crate::GroupConfig::max_in_flight) or the partition is full. Keys are
@@ -87,9 +88,11 @@ pub enum Order {
 /// A group's own limit on the records that wait for it in each partition, and what happens to a
 /// record that exceeds it.
 ///
-/// The limit is exact, and must be from 1 to one less than the topic's capacity. It counts records
-/// that have never been delivered, except for those that [wait for their key](Order::Key). Dropped
-/// records are counted in [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
+/// The limit is exact. It must be at least 1, and the limit plus a member's
+/// [prefetch](crate::config::MemberConfig::prefetch), which is normally 1, must not exceed the
+/// topic's capacity. The limit counts records that have never been delivered, except for those that
+/// [wait for their key](Order::Key). Dropped records are counted in
+/// [`Counters::dropped`](crate::stats::Counters::dropped) and reported by
 /// [`Record::gap`](crate::Record::gap). They remain available to other groups.
 ///
 /// # Examples

@@ -312,7 +312,8 @@ pub struct CloseReport {
     /// The topics that have [dropped](PartitionStats::dropped) records, with the number of those.
     pub dropped: Vec<(String, u64)>,
     /// The push members, as `topic/group/member`, that had not finished when the timeout passed.
-    /// They stop when their current handler call returns.
+    /// They stop when their current handler call returns. After a timeout, this can include an idle
+    /// member whose thread has not exited yet.
     pub running_members: Vec<String>,
     /// The errors from saving offsets to offset stores.
     pub store_errors: Vec<Error>,
