@@ -124,7 +124,11 @@ pub enum Overflow {
     ///
     /// If the group falls a whole partition behind, a publisher clones the records that it still
     /// needs before overwriting them, so the payload must be `Clone`. A record is counted as
-    /// dropped if its `clone` panics, or keeps publishing records that need further clones.
+    /// dropped if its `clone` panics, or keeps publishing records that need further clones. A
+    /// publisher does wait if such a record is still being written by another publisher.
+    ///
+    /// With [`max_age`](crate::TopicConfig::max_age), an expired record frees its place when the
+    /// group is next used, not at the moment when it expires.
     ///
     /// The group must start at [`StartAt::Latest`], and cannot seek.
     DropNewest(usize),

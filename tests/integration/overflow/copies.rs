@@ -183,6 +183,43 @@ fn blocked_clone_delays_no_other_publisher_and_no_consumer() {
 }
 
 #[test]
+fn publisher_copies_again_after_another_saves_fewer_records() {
+    each_topic(|log, counts| {
+        if log.producer.is_some() {
+            return Ok(());
+        }
+        let (barriers, clones) = (Arc::new([(); 3].map(|()| Barrier::new(2))), AtomicUsize::new(0));
+        let shared = barriers.clone();
+        // The slow publisher clones records 0, 1 and 4, and the other one clones record 4.
+        let payload = payloads(counts, move |_| {
+            let call = clones.fetch_add(1, SeqCst);
+            if let Some(index) = [0, 1, 3].iter().position(|&blocking| blocking == call) {
+                shared[index].wait();
+                shared[index].wait();
+            }
+        });
+        let [slow_at_0, other_at_4, slow_at_4] = &*barriers;
+        let mut consumer = group(log, DropNewest(2))?.consumer("m")?;
+        let publish =
+            |mut ids: Range<_>| ids.try_for_each(|id| log.try_publish(payload(id)).map(drop));
+        thread::scope(|scope| {
+            scope.spawn(|| publish(0..5).unwrap());
+            slow_at_0.wait();
+            consume_ids(&mut consumer);
+            let other = scope.spawn(|| publish(10..15));
+            for barrier in [other_at_4, slow_at_0, slow_at_4, other_at_4] {
+                barrier.wait();
+            }
+            let result = other.join().unwrap();
+            slow_at_4.wait();
+            result
+        })?;
+        assert_eq!(consume_ids(&mut consumer), [10, 11]);
+        Ok(())
+    });
+}
+
+#[test]
 fn clone_can_publish_to_its_own_topic_and_inspect_its_group() {
     each_topic(|log, counts| {
         if log.producer.is_some() {
