@@ -98,6 +98,8 @@ pub(crate) struct MemberState {
     pub(crate) gap: u64,
     /// In key order, the key hashes that the member computed last.
     pub(crate) keys: Option<Box<KeyHashes>>,
+    /// Whether the next acquire continues one that stopped to compute `keys`.
+    pub(crate) has_new_keys: bool,
 }
 
 /// The key hashes of consecutive records.
@@ -108,7 +110,8 @@ pub(crate) struct KeyHashes {
 
 impl MemberState {
     pub(crate) fn new(member: MemberId) -> Self {
-        Self { member, permit: None, detached: false, failed: Vec::new(), gap: 0, keys: None }
+        let (failed, keys) = (Vec::new(), None);
+        Self { member, permit: None, detached: false, failed, gap: 0, keys, has_new_keys: false }
     }
 
     /// Returns the delivery id of batches on the fast path, if this member has the permit.
@@ -158,6 +161,7 @@ pub(crate) struct Effects {
 struct Source<'a> {
     reader: &'a mut Reader,
     keys: Option<&'a KeyHashes>,
+    has_new_keys: bool,
 }
 
 impl Available for Source<'_> {
@@ -171,6 +175,10 @@ impl Available for Source<'_> {
 
     fn truncate(&mut self, end: u64) {
         self.reader.truncate(end);
+    }
+
+    fn has_new_keys(&self) -> bool {
+        self.has_new_keys
     }
 
     fn key_hash(&self, offset: u64) -> Option<u64> {
@@ -299,7 +307,8 @@ impl Cursor {
             caller.permit = state.window.reserve_fast_path(caller.member);
         }
         let Some(id) = caller.permit else {
-            let mut source = Source { reader, keys: caller.keys.as_deref() };
+            let has_new_keys = std::mem::take(&mut caller.has_new_keys);
+            let mut source = Source { reader, keys: caller.keys.as_deref(), has_new_keys };
             let acquired =
                 state.window.acquire(caller.member, &mut source, max, moment, &mut caller.failed);
             if let Acquired::Records { gap, .. } = acquired {

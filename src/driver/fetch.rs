@@ -284,6 +284,7 @@ impl PartitionReader {
                     let hash_keys = self.group.settings.hash_keys.as_ref();
                     let hash_keys = hash_keys.expect("a group in key order has a key function");
                     self.member.keys = Some(hash_keys(&self.reader).into());
+                    self.member.has_new_keys = true;
                 }
                 Some(Acquired::Lost(offset)) => {
                     start = self.group.handle_lost(self.partition, offset, &mut self.reader);

@@ -98,6 +98,11 @@ pub(crate) trait Available {
     /// publisher may have overwritten them in the meantime.
     fn truncate(&mut self, end: u64);
 
+    /// Returns `true` if the caller is trying again after [`Acquired::NeedsKeys`].
+    fn has_new_keys(&self) -> bool {
+        false
+    }
+
     /// Returns the key hash of a record, if the caller has computed it. Only key order calls this.
     fn key_hash(&self, offset: u64) -> Option<u64>;
 }
@@ -317,7 +322,9 @@ impl Window {
             return Acquired::Closed;
         }
         self.expire(moment);
-        if self.config.drops_records() {
+        // Drop-oldest was applied before the caller computed the keys. Applying it again would let
+        // a fast publisher drop those records every time, so that none is ever delivered.
+        if self.config.drops_records() && (self.queue.is_some() || !available.has_new_keys()) {
             self.drop_overflow(available.end());
         }
         if self.final_end.is_some_and(|end| self.committed() >= end) {

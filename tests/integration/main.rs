@@ -7,6 +7,7 @@ mod delivery;
 mod diagnosis;
 mod fairness;
 mod fixtures;
+mod lapping;
 mod layering;
 mod limits;
 mod loss_prevention;
