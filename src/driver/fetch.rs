@@ -293,11 +293,11 @@ impl PartitionReader {
                     // The wait also ends if a publish or the clock removes a record from the log.
                     let until = until.min(self.group.next_expiry(self.partition));
                     let (new_start, end) = self.group.log_bounds(self.partition);
-                    if new_start == start {
-                        self.awaiting = awaiting.or(Some(end));
-                        break NoRecords::Empty(Sleep::until(until));
-                    }
-                    start = new_start;
+                    // If the start has already moved, awaiting a published offset makes the caller
+                    // check again. Looping here instead could last as long as publishers continue.
+                    self.awaiting =
+                        Some(if new_start == start { awaiting.unwrap_or(end) } else { 0 });
+                    break NoRecords::Empty(Sleep::until(until));
                 }
                 Some(Acquired::Empty { awaiting, until, .. }) => {
                     self.awaiting = awaiting;

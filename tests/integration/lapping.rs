@@ -2,10 +2,11 @@
 
 use std::sync::{Arc, Mutex};
 
+use ringlog::config::BrokerConfig;
 use ringlog::time::{Clock, Timestamp};
-use ringlog::{GroupConfig, Order, Overflow, Topic, TopicConfig};
+use ringlog::{Broker, Failure, GroupConfig, Order, Overflow, RecvError, Topic, TopicConfig};
 
-use crate::support::{TestResult, consume, threaded_broker};
+use crate::support::{TestResult, consume, secs, threaded_broker};
 
 /// Publishes a record whenever the library calls user code.
 #[derive(Clone, Default)]
@@ -54,5 +55,24 @@ fn key_order_delivers_while_drop_oldest_keeps_dropping() -> TestResult {
     // The next call applies the policy again.
     topic.publish(7)?;
     assert_eq!(consume(&mut consumer), [7]);
+    Ok(())
+}
+
+#[test]
+fn try_recv_returns_during_a_backoff_while_the_log_moves() -> TestResult {
+    let publisher = FastPublisher::default();
+    let broker = Broker::with_config(BrokerConfig::new().clock(publisher.clone()));
+    let topic = broker.create_topic("events", TopicConfig::new().capacity(4))?;
+    let config = GroupConfig::latest().overflow(Overflow::DropNewest(1));
+    let group = topic.group("group", config)?;
+    let mut consumer = group.consumer("member")?;
+    topic.publish_batch(&mut vec![0; 8])?;
+    consumer.try_recv(1)?.nack(Failure::retry_after(secs(60), "failed"))?;
+
+    let attempts = publisher.count_during(&topic, || {
+        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+    });
+    group.delete();
+    assert_eq!(attempts, 1);
     Ok(())
 }
