@@ -7,7 +7,7 @@ use std::time::Duration;
 use ringlog::config::BrokerConfig;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
 use ringlog::testing::{RecordingHandler, Simulator};
-use ringlog::{Broker, Error, GroupConfig, Position, RetryPolicy, StartAt, TopicConfig};
+use ringlog::{Broker, Error, GroupConfig, Order, Position, RetryPolicy, StartAt, TopicConfig};
 
 use crate::support::{TestResult, WATCHDOG, each_order, keyed_topic};
 
@@ -141,6 +141,11 @@ fn unpublished_offset_is_never_reported_as_committed() {
     });
 }
 
+/// In shared order, a retry lets another record go before the next retry.
+fn three_attempts_and_a_good_record(order: Order, bad: &str) -> [&str; 4] {
+    if order == Order::Shared { [bad, bad, "good", bad] } else { [bad, bad, bad, "good"] }
+}
+
 #[test]
 fn record_that_crashes_every_consumer_is_dead_lettered() {
     each_order(|order| {
@@ -149,20 +154,20 @@ fn record_that_crashes_every_consumer_is_dead_lettered() {
         let group = topic
             .group("g", GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(3)))?;
         topic.publish_batch(&mut vec!["poison", "good"])?;
-        for attempt in 1..=3 {
-            let mut seen = None;
-            let crash = AssertUnwindSafe(|| {
+        let mut seen = Vec::new();
+        for _ in 0..4 {
+            let _ = catch_unwind(AssertUnwindSafe(|| {
                 let mut consumer = group.consumer("m").unwrap();
                 let batch = consumer.try_recv(10).unwrap();
-                seen = batch.iter().next().map(|record| (*record, record.attempt()));
-                panic!("the consumer crashed");
-            });
-            assert!(catch_unwind(crash).is_err());
-            assert_eq!(seen, Some(("poison", attempt)));
+                seen.extend(batch.iter().next().map(|record| *record));
+                assert!(seen.last() == Some(&"good"), "the consumer crashed");
+                batch.ack().unwrap();
+            }));
         }
+        assert_eq!(seen, three_attempts_and_a_good_record(order, "poison"));
         let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
         assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&"poison"), 3));
-        assert_eq!(group.consumer("m")?.try_recv(10)?.offsets(), 1..2);
+        assert_eq!((group.stats().counters.acked, group.lag()), (1, 0));
         Ok(())
     });
 }
@@ -177,15 +182,15 @@ fn record_that_outlasts_every_lease_is_dead_lettered() {
         let group = topic.group("g", config)?;
         let mut consumer = group.consumer("m")?;
         topic.publish_batch(&mut vec!["slow", "good"])?;
-        for attempt in 1..=3 {
+        for expected in three_attempts_and_a_good_record(order, "slow") {
             let batch = consumer.try_recv(1)?;
-            assert_eq!(
-                Vec::from_iter(batch.iter().map(|r| (*r, r.attempt()))),
-                [("slow", attempt)]
-            );
-            simulator.advance(2 * lease);
+            assert_eq!(Vec::from_iter(batch.iter().map(|record| *record)), [expected]);
+            match expected {
+                "good" => batch.ack()?,
+                _ => simulator.advance(2 * lease),
+            }
         }
-        assert_eq!(consumer.try_recv(1)?.offsets(), 1..2);
+        assert!(consumer.try_recv(1).is_err());
         let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
         assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&"slow"), 3));
         Ok(())
