@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use ringlog::Overflow::{self, Block, DropNewest, DropOldest};
+use ringlog::config::RetentionPolicy;
 use ringlog::{Group, GroupConfig};
 
 use crate::fixture::{Fixture, Payload, Producers, capacity, consume, consume_all};
@@ -156,6 +157,21 @@ fn two_publishers_copy_against_consumer() {
             || fixture.try_publish(3).unwrap(),
             || consume(consumer.try_recv(1).unwrap()),
         );
+        ids.extend(consume_all(&mut consumer));
+        (ids, dropped(&group))
+    });
+}
+
+/// Eager reclamation takes record 0 away as soon as record 2 is published.
+#[test]
+fn eager_reclamation_of_a_copied_record_against_consumer() {
+    check(2, [(vec![0], 2), (vec![0, 2], 1)], || {
+        let fixture = Fixture::new(capacity(2).retention(RetentionPolicy::Unacked));
+        let group = fixture.topic.group("group", config(DropNewest(1))).unwrap();
+        fixture.publish_batch(0..2);
+        let mut consumer = group.consumer("member").unwrap();
+        let publish = || fixture.try_publish(2).unwrap();
+        let (_, mut ids) = race(publish, || consume(consumer.try_recv(1).unwrap()));
         ids.extend(consume_all(&mut consumer));
         (ids, dropped(&group))
     });

@@ -2,12 +2,9 @@
 //! committed it and no reader borrows it.
 
 use ringlog::config::RetentionPolicy;
-use ringlog::{RetryPolicy, StartAt, TopicConfig};
+use ringlog::{Order, StartAt, TopicConfig};
 
-use crate::fixture::{
-    Fixture, LEASE, Payload, Producers, capacity, consume, consume_all, ids, run_until_idle,
-    start_at,
-};
+use crate::fixture::{Fixture, Payload, Producers, capacity, consume, consume_all, ids, start_at};
 use crate::harness::{check, race, race3, uninterrupted};
 
 fn eager(slots: usize) -> TopicConfig<Payload> {
@@ -107,25 +104,22 @@ fn age_expiry_against_a_reader_that_begins_to_borrow() {
     });
 }
 
-/// The reader borrows a record for its dead letter, and then the next one without a release.
+/// The reader borrows both records to hash their keys, and then the second one without a release.
 #[test]
 fn seek_against_a_reader_that_moves_its_hazard_offset() {
     check(2, [0, 1], || {
-        let fixture = Fixture::new(eager(2));
-        let config = start_at(StartAt::Earliest).lease(LEASE).retry(RetryPolicy::immediate(1));
+        let fixture = Fixture::new(eager(2).key_with(Payload::id));
+        let config = start_at(StartAt::Earliest).order(Order::Key);
         let (group, mut consumer) = fixture.consumer_with("group", config);
         fixture.publish_batch([0, 1]);
-        let receipt = consumer.try_recv(1).unwrap().detach();
-        fixture.advance_clock(2 * LEASE);
-        run_until_idle(&mut fixture.take_task());
-        drop(receipt);
         let (batch, _) =
             race(|| consumer.try_recv(1).unwrap(), || group.seek(0, StartAt::Offset(1)).unwrap());
-        assert_eq!(ids(&batch), [1]);
+        let offset = batch.offsets().start;
+        assert_eq!(ids(&batch), [offset]);
         // The seek may have fenced the batch.
         let _ = batch.release();
         assert_eq!(fixture.live(), [1]);
-        group.stats().counters.dead_lettered
+        offset
     });
 }
 
