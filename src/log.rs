@@ -44,6 +44,14 @@ pub(crate) enum AppendError {
     WouldDeadlock,
 }
 
+/// Whether a publisher would wait for capacity that only it can free.
+pub(crate) enum Deadlock {
+    No,
+    /// It could become so without anything waking the publisher.
+    Possible,
+    Certain,
+}
+
 /// The group that keeps publishers waiting.
 pub(crate) struct GatingGroup {
     pub(crate) name: Arc<str>,
@@ -161,21 +169,22 @@ impl Log {
 
     /// Calls `push` until it succeeds, raising the claim limit as far as the gating sequences
     /// allow. If that is not enough and `wait` returns settings, it waits for capacity, unless
-    /// `would_deadlock` returns `true`.
+    /// that would deadlock.
     #[cold]
     pub(crate) fn append_slow<'a>(
         &self,
         push: &mut dyn FnMut() -> Option<u64>,
         wait: impl FnOnce() -> Option<Wait<'a>>,
-        would_deadlock: impl Fn() -> bool,
+        check_deadlock: impl Fn() -> Deadlock,
     ) -> Result<u64, AppendError> {
         let mut result = self.try_append(push, false).unwrap_or(Err(AppendError::Full));
         if let Some(wait) = (result == Err(AppendError::Full)).then(wait).flatten() {
             self.counters.blocked.fetch_add(1, Relaxed);
             let waited = self.wait_for_commit(&wait, |synchronize| {
-                let result = self.try_append(push, synchronize);
-                result.or_else(|sleep| {
-                    would_deadlock().then_some(Err(AppendError::WouldDeadlock)).ok_or(sleep)
+                self.try_append(push, synchronize).or_else(|sleep| match check_deadlock() {
+                    Deadlock::No => Err(sleep),
+                    Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
+                    Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
                 })
             });
             result = waited.unwrap_or_else(|interrupted| match interrupted {

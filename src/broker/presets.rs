@@ -124,8 +124,8 @@ pub mod mailbox {
         TopicConfig::new().block(Duration::MAX).retention(RetentionPolicy::Unacked)
     }
 
-    /// Returns an ephemeral group that starts at the end and makes 3 attempts, after 100 ms and
-    /// another 200 ms.
+    /// Returns an ephemeral group that starts at the end and makes 3 attempts, with backoffs of
+    /// 100 ms and 200 ms.
     pub fn group<T: Clone + Send + Sync + 'static>(overflow: Overflow) -> GroupConfig<T> {
         let retry = RetryPolicy::linear(3, Duration::from_millis(100));
         GroupConfig::latest().overflow(overflow).retry(retry).ephemeral()

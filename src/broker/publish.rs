@@ -9,7 +9,7 @@ use super::topic_state::TopicState;
 use crate::cursor::KeyHashes;
 use crate::driver::push::{current_member, current_worker};
 use crate::group::{Group, HashKeys};
-use crate::log::{AppendError, Log};
+use crate::log::{AppendError, Deadlock, Log};
 use crate::ring::{Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
@@ -291,16 +291,16 @@ impl Publisher {
         };
         // The calling handler's group, if it reads this topic. It is looked up only for a wait.
         let own_group = OnceCell::new();
-        let would_deadlock = || {
-            let Some(worker) = &worker else { return false };
+        let check_deadlock = || {
+            let Some(worker) = &worker else { return Deadlock::No };
             let is_own = |group: &Arc<Group>| group.membership.contains(&worker.member);
             let find = || self.state.find_group(&worker.member.group).filter(is_own);
             own_group
                 .get_or_init(find)
                 .as_ref()
-                .is_some_and(|g| g.would_deadlock(partition, worker))
+                .map_or(Deadlock::No, |group| group.check_deadlock(partition, worker))
         };
-        let result = log.append_slow(push, wait, would_deadlock);
+        let result = log.append_slow(push, wait, check_deadlock);
         if let Some((group, worker)) = own_group.into_inner().flatten().zip(worker.as_ref()) {
             group.membership.clear_blocked(worker);
         }

@@ -65,7 +65,7 @@ impl Delivery {
         match group.settle(self.partition, self.id, offsets, action, reader) {
             Ok(settled) => {
                 self.is_open.fetch_and(settled.has_remaining, Relaxed);
-                if is_nack && group.settings.window.is_ordered() {
+                if is_nack && group.settings.window.is_partition_order() {
                     self.kept_end.fetch_min(last.offset + 1, Relaxed);
                 }
                 Ok(settled.has_remaining && !settled.interrupted)

@@ -228,14 +228,14 @@ impl Membership {
     }
 
     /// Records that the handler of `worker` is waiting to publish to a partition of its own topic.
-    /// Returns `true` if every worker that reads the partition is now waiting to publish to it.
-    pub(super) fn set_blocked(&self, worker: &Worker, partition: u32) -> bool {
+    /// If every worker that reads the partition is now waiting to publish to it, returns them.
+    pub(super) fn set_blocked(&self, worker: &Worker, partition: u32) -> Option<Vec<Arc<Worker>>> {
         let state = self.state.lock();
         worker.blocked_on.store(partition as usize, Relaxed);
         let readers = self.readers_in(&state, partition);
         let is_blocked =
             |reader: &Arc<Worker>| reader.blocked_on.load(Relaxed) == partition as usize;
-        !readers.is_empty() && readers.iter().all(is_blocked)
+        (!readers.is_empty() && readers.iter().all(is_blocked)).then_some(readers)
     }
 
     /// Records that the handler of `worker` is no longer waiting to publish.

@@ -17,7 +17,7 @@ pub(crate) use membership::{Member, MemberKind, Worker};
 
 use crate::cursor::{Cursor, Effects, KeyHashes};
 use crate::executor::Runtime;
-use crate::log::{Log, expiry};
+use crate::log::{Deadlock, Log, expiry};
 use crate::ring::{Reader, UNLIMITED};
 use crate::sync::Mutex;
 use crate::sync::atomic::AtomicBool;
@@ -169,7 +169,7 @@ impl Group {
             .map(|(log, target)| GroupPartition::new(&name, &settings, log, target))
             .collect();
         let cursors = partitions.iter().map(|partition| partition.cursor.clone()).collect();
-        let assignor = settings.window.is_ordered().then_some(settings.assignor);
+        let assignor = settings.window.is_partition_order().then_some(settings.assignor);
         Ok(Self {
             membership: Membership::new(name.clone(), cursors, assignor, runtime),
             dead_letters: DeadLetterQueue::new(settings.dead_letters.capacity),
@@ -467,22 +467,35 @@ impl Group {
         })
     }
 
-    /// Returns `true` if a partition stays full until the handler of `worker` returns.
+    /// Checks whether a partition stays full until the handler of `worker` returns.
     ///
     /// That handler is waiting to publish to the partition. This marks the worker as blocked, so
     /// the caller must call [`Membership::clear_blocked`] when the wait ends.
-    pub(crate) fn would_deadlock(&self, partition: u32, worker: &Worker) -> bool {
+    pub(crate) fn check_deadlock(&self, partition: u32, worker: &Worker) -> Deadlock {
         let (log, cursor) = (self.log(partition), self.cursor(partition));
-        let all_blocked = self.membership.set_blocked(worker, partition);
-        let is_stuck = |sequence, waits_for: fn(&Window, MemberId) -> bool| {
-            let waits_for_worker = || cursor.inspect(|window| waits_for(window, worker.member.id));
-            log.is_limited_by(sequence)
-                && (all_blocked || (worker.covers(partition) && waits_for_worker()))
-        };
-        // Expiry by age frees capacity without the help of any handler.
-        log.config().max_age.is_none()
-            && (is_stuck(cursor.sequence(), Window::commit_waits_for)
-                || cursor.queue_sequence().is_some_and(|s| is_stuck(s, Window::acquire_waits_for)))
+        let blocked_readers = self.membership.set_blocked(worker, partition);
+        cursor.inspect(|window| {
+            // The sequences are read under the lock, so that they agree with the window.
+            let needs_commit = log.is_limited_by(cursor.sequence());
+            let needs_acquire = cursor.queue_sequence().is_some_and(|s| log.is_limited_by(s));
+            // Expiry by age frees capacity without the help of any handler.
+            if !(needs_commit || needs_acquire) || log.config().max_age.is_some() {
+                return Deadlock::No;
+            }
+            let id = worker.member.id;
+            let waits_for_worker = (needs_commit && window.commit_waits_for(id))
+                || (needs_acquire && window.acquire_waits_for(id));
+            if waits_for_worker && worker.covers(partition) {
+                return Deadlock::Certain;
+            }
+            let Some(readers) = blocked_readers else { return Deadlock::No };
+            // A member that no longer reads the partition may still acknowledge what it has.
+            let is_blocked = |holder| readers.iter().any(|reader| reader.member.id == holder);
+            match needs_acquire || window.holders().all(is_blocked) {
+                true => Deadlock::Certain,
+                false => Deadlock::Possible,
+            }
+        })
     }
 
     /// If the group will be deleted when `member` leaves, makes it receive nothing from `ends` on.

@@ -127,8 +127,9 @@ pub enum Overflow {
     /// dropped if its `clone` panics, or keeps publishing records that need further clones. A
     /// publisher does wait if such a record is still being written by another publisher.
     ///
-    /// With [`max_age`](crate::TopicConfig::max_age), an expired record frees its place when the
-    /// group is next used, not at the moment when it expires.
+    /// With [`max_age`](crate::TopicConfig::max_age), the choice of records is approximate: if
+    /// queued records expire while the group is not in use, their places go to the next ones in
+    /// the log, even if those arrived while the queue was full.
     ///
     /// The group must start at [`StartAt::Latest`], and cannot seek.
     DropNewest(usize),

@@ -69,7 +69,7 @@ pub(crate) struct WindowConfig {
 }
 
 impl WindowConfig {
-    pub(crate) fn is_ordered(&self) -> bool {
+    pub(crate) fn is_partition_order(&self) -> bool {
         self.order == Order::Partition
     }
 
@@ -81,7 +81,7 @@ impl WindowConfig {
     /// Returns `true` in partition order without an overflow policy. The committed offset alone
     /// then determines which records are delivered next.
     pub(crate) fn is_plain(&self) -> bool {
-        self.is_ordered() && self.overflow.is_none()
+        self.is_partition_order() && self.overflow.is_none()
     }
 }
 
@@ -299,12 +299,12 @@ impl Window {
         DeliveryId(self.next_id)
     }
 
-    fn is_ordered(&self) -> bool {
-        self.config.is_ordered()
+    fn is_partition_order(&self) -> bool {
+        self.config.is_partition_order()
     }
 
     fn may_deliver_to(&self, member: MemberId) -> bool {
-        !self.paused && (!self.is_ordered() || self.assigned == Some(member))
+        !self.paused && (!self.is_partition_order() || self.assigned == Some(member))
     }
 
     /// Delivers the lowest eligible consecutive records, at most `max`, to `member`. It puts their
@@ -334,7 +334,9 @@ impl Window {
         if !self.may_deliver_to(member) {
             return nothing;
         }
-        if self.is_ordered() && self.spans.in_flight().any(|(_, other)| other.member != member) {
+        if self.is_partition_order()
+            && self.spans.in_flight().any(|(_, other)| other.member != member)
+        {
             self.awaiting_ack = true;
             return nothing;
         }
@@ -360,12 +362,12 @@ impl Window {
         failed: &mut FailedAttempts,
     ) -> Acquired {
         let Eligible { mut offsets, is_open, until } = self.eligible(first_retry, now);
-        let mut room = if is_open { self.free_capacity() } else { 0 };
+        let mut free = if is_open { self.free_capacity() } else { 0 };
         if offsets.is_empty() && self.keys.is_some() {
-            room -= self.admit_blocked(available, room);
+            free -= self.admit_blocked(available, free);
             offsets = self.spans.next()..self.spans.next();
         }
-        let wanted = offsets.end - offsets.start + room.min(self.admissible());
+        let wanted = offsets.end - offsets.start + free.min(self.admissible());
         let first = offsets.start;
         let needs_keys =
             offsets.is_empty() && self.keys.is_some() && available.key_hash(first).is_none();
@@ -373,7 +375,7 @@ impl Window {
         match if wanted == 0 { Some(0) } else { available.fetch(first, wanted) } {
             None => Acquired::Lost(first),
             Some(0) => {
-                let awaits_record = wanted > 0 || (room > 0 && self.final_end.is_none());
+                let awaits_record = wanted > 0 || (free > 0 && self.final_end.is_none());
                 let has_blocked = self.keys.as_ref().is_some_and(|keys| keys.has_blocked_records());
                 self.awaiting_ack |= !awaits_record || has_blocked;
                 let awaits_loss = has_blocked || (!awaits_record && until != Timestamp::MAX);
@@ -388,7 +390,8 @@ impl Window {
                 let id = self.new_id();
                 let delivery = InFlight { id, member, since: now, deadline: self.deadline(now) };
                 self.deliver(first..end, delivery, failed);
-                self.next_retry = if failed.is_empty() || self.is_ordered() { 0 } else { end };
+                self.next_retry =
+                    if failed.is_empty() || self.is_partition_order() { 0 } else { end };
                 Acquired::Records { id, offsets: first..end, gap }
             }
         }
@@ -519,7 +522,7 @@ impl Window {
             let is_ready = match span.state {
                 State::Retry(due) if due > now => {
                     until = until.min(due);
-                    return run.is_none() && !self.is_ordered();
+                    return run.is_none() && !self.is_partition_order();
                 }
                 State::Retry(_) => span.offsets.start >= first_retry,
                 State::Pending => true,
@@ -555,7 +558,7 @@ impl Window {
 
     /// In partition order, all records in flight share one deadline.
     fn extend_common_deadline(&mut self, deadline: Timestamp) {
-        if self.is_ordered() && self.config.lease.is_some() {
+        if self.is_partition_order() && self.config.lease.is_some() {
             let deadline =
                 self.spans.in_flight().map(|(_, old)| old.deadline).fold(deadline, Ord::max);
             for span in self.spans.iter_mut() {
@@ -638,7 +641,7 @@ impl Window {
         }
         match outcome {
             Outcome::Nack(_) | Outcome::Release => {
-                if self.is_ordered() {
+                if self.is_partition_order() {
                     self.release_where(|offset, _| offset > first);
                 }
                 self.wake();
@@ -700,7 +703,7 @@ impl Window {
                     span.state = State::Exhausted(None);
                 }
             }
-            if self.is_ordered() {
+            if self.is_partition_order() {
                 self.notifications.stalled = Some(member);
             }
         }
@@ -857,12 +860,22 @@ impl Window {
     /// Returns `true` if the committed offset cannot advance until `member` settles its records.
     pub(crate) fn commit_waits_for(&self, member: MemberId) -> bool {
         let mut own = self.spans.in_flight().filter(|(_, delivery)| delivery.member == member);
-        own.any(|(span, _)| self.is_ordered() || span.start == self.committed())
+        own.any(|(span, _)| self.is_partition_order() || span.start == self.committed())
     }
 
     /// Returns `true` if no other member can acquire until `member` settles its records.
     pub(crate) fn acquire_waits_for(&self, member: MemberId) -> bool {
-        self.is_ordered() && self.commit_waits_for(member)
+        let waits_for_member = |state| match state {
+            State::InFlight(delivery) => delivery.member == member,
+            state => matches!(state, State::Blocked | State::Done),
+        };
+        (self.is_partition_order() && self.commit_waits_for(member))
+            || (self.free_capacity() == 0 && self.spans.iter().all(|s| waits_for_member(s.state)))
+    }
+
+    /// Returns the member of each span in flight.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = MemberId> {
+        self.spans.in_flight().map(|(_, delivery)| delivery.member)
     }
 
     /// Returns what the oldest unsettled record is waiting for, assuming that there is one.
@@ -892,7 +905,7 @@ impl Window {
             failed_attempts: oldest.map_or(0, |span| span.attempts),
             retry_at,
         };
-        (diagnosis, member.or(self.assigned.filter(|_| self.is_ordered())))
+        (diagnosis, member.or(self.assigned.filter(|_| self.is_partition_order())))
     }
 
     /// Returns the end of the group's records, given an earlier end of the log.

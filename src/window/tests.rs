@@ -460,8 +460,8 @@ impl Checker {
                 assert!(self.deliveries.iter().all(|(old, _)| *old != id), "an id is reused");
                 assert!((1..=max).contains(&(offsets.end - offsets.start)));
                 assert!(!window.paused && offsets.start >= log.start.offset);
-                let is_ordered = self.config.order == Order::Partition;
-                assert!(!is_ordered || window.assigned == Some(member));
+                let is_partition_order = self.config.order == Order::Partition;
+                assert!(!is_partition_order || window.assigned == Some(member));
                 let records = before.records();
                 for offset in offsets.clone() {
                     let (state, attempts) = records[offset as usize];

@@ -217,6 +217,48 @@ fn deadlock_on_another_partition_depends_on_the_member_that_reads_it() -> TestRe
 }
 
 #[test]
+fn deadlock_during_a_handover_depends_on_how_the_old_member_settles() {
+    with_watchdog(WATCHDOG, || {
+        for acks in [true, false] {
+            let broker = threaded_broker();
+            let topic = broker.create_topic("t", keyed(1).partitions(2).block(2 * WATCHDOG))?;
+            let (group, own) = (topic.group("g", GroupConfig::latest())?, topic.clone());
+            let mut old = group.consumer("old")?;
+            topic.publish_to(0, 0)?;
+            let batch = old.try_recv(1)?;
+            let new = MemberConfig::new("new").partitions([0, 1]);
+            let results = publish_in_handler(&group, new, move || own.publish_to(0, 2));
+            topic.publish_to(1, 0)?;
+            wait_until(|| topic.stats().partitions[0].blocked == 1);
+
+            if acks { batch.ack() } else { batch.release() }?;
+            match results.recv().unwrap() {
+                result if acks => assert_eq!(result, Ok(at(0, 1))),
+                result => assert_deadlock(result, 0),
+            }
+            group.delete();
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn handler_that_fills_the_window_cannot_wait_for_an_idle_member() -> TestResult {
+    for order in [Order::Shared, Order::Key] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", keyed(8))?;
+        let config = GroupConfig::latest().order(order).max_in_flight(1).overflow(Block(1));
+        let (group, own) = (topic.group("g", config)?, topic.clone());
+        let _idle = group.consumer("idle")?;
+        let results = publish_in_handler(&group, "m", move || own.publish(1).and(own.publish(2)));
+        topic.publish(0)?;
+        simulator.run_until_idle();
+        assert_deadlock(results.try_recv().unwrap(), 0);
+    }
+    Ok(())
+}
+
+#[test]
 fn handler_waits_when_another_member_or_group_can_free_the_capacity() -> TestResult {
     let latest = GroupConfig::latest;
     for (name, config) in [
