@@ -4,7 +4,9 @@
 use ringlog::config::RetentionPolicy;
 use ringlog::{Order, StartAt, TopicConfig};
 
-use crate::fixture::{Fixture, Payload, Producers, capacity, consume, consume_all, ids, start_at};
+use crate::fixture::{
+    Fixture, LEASE, Payload, Producers, capacity, consume, consume_all, ids, start_at,
+};
 use crate::harness::{check, race, race3, uninterrupted};
 
 fn eager(slots: usize) -> TopicConfig<Payload> {
