@@ -771,6 +771,8 @@ impl Subscription {
         let (group, wait) = (&self.group, self.group.runtime().wait(timeout));
         let ends: Vec<_> = group.topic.logs.iter().map(|log| log.ring().end()).collect();
         group.seal_for_last_member(&self.member, &ends);
+        // The group may have accepted later records before it was sealed.
+        let ends: Vec<_> = group.partitions().map(|p| group.partition_stats(p).end).collect();
         let drained = self.is_current()
             || (0..).zip(ends).all(|(partition, end)| {
                 let readers = || group.membership.readers(partition);

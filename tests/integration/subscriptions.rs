@@ -1,11 +1,14 @@
 //! Ephemeral groups, unsubscribing, and topics that are created on first use.
 
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::task::{Wake, Waker};
 
 use ringlog::Overflow::{Block, DropNewest, DropOldest};
 use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::executor::Task;
 use ringlog::testing::{FlakyHandler, RecordingHandler, Simulator};
-use ringlog::{Error, GroupConfig, Order, RetryPolicy, Subscription, Topic, TopicConfig};
+use ringlog::time::ManualClock;
+use ringlog::{Broker, Error, GroupConfig, Order, RetryPolicy, Subscription, Topic, TopicConfig};
 
 use crate::support::*;
 
@@ -247,5 +250,40 @@ fn auto_creation_uses_the_template_only_for_a_missing_topic() -> TestResult {
     assert_ne!(broker.topic::<u8>("created")?.log_id(), created.log_id());
     broker.close();
     assert!(matches!(broker.topic::<u8>("late"), Err(Error::Closed)));
+    Ok(())
+}
+
+// C-19
+#[test]
+fn unsubscribe_delivers_records_that_are_accepted_while_it_begins() -> TestResult {
+    /// Publishes to partition 1 when sealing partition 0 wakes the member.
+    struct PublishOnWake(Mutex<Option<Topic<u64>>>);
+
+    impl Wake for PublishOnWake {
+        fn wake(self: Arc<Self>) {
+            let Some(topic) = self.0.lock().unwrap().take() else { return };
+            (0..2).for_each(|value| _ = topic.publish_to(1, value).unwrap());
+            // Reading the stats makes the group accept the records.
+            topic.stats();
+        }
+    }
+
+    let (clock, (executor, tasks)) = (ManualClock::new(), mpsc::channel());
+    let config = BrokerConfig::new().clock(clock.clone()).executor(executor);
+    let broker = Broker::with_config(config);
+    let topic = broker.create_topic("t", TopicConfig::new().partitions(2))?;
+    let config = GroupConfig::latest().overflow(DropNewest(2));
+    let subscription = topic.subscribe_with_config(config, |_| Ok(()))?;
+    let mut task: Task = tasks.recv().unwrap();
+    task.poll(Some(&Waker::from(Arc::new(PublishOnWake(Some(topic).into())))));
+
+    std::thread::scope(|scope| {
+        let unsubscribing = scope.spawn(|| subscription.unsubscribe(WATCHDOG));
+        clock.wait_for_sleepers(1);
+        task.run();
+        unsubscribing.join().unwrap()
+    })?;
+    let stats = subscription.stats();
+    assert_eq!((stats.counters.acked, stats.unacked), (2, 0));
     Ok(())
 }
