@@ -1,4 +1,6 @@
-//! The payload of the timing benchmarks, and the check that every run applies to its results.
+//! What the timing benchmarks share: the payload, the check of what was received, and the results.
+
+pub mod results;
 
 /// A 32-byte payload: a sequence number, a key, and two words derived from the sequence number.
 pub type Payload = [u64; 4];
