@@ -1,0 +1,125 @@
+//! Compares ringlog with other crates in one run.
+//!
+//! Run it on an idle machine with `scripts/bench [FILTER...]`, which selects the scenarios whose
+//! name contains any filter. Under `cargo test` it runs each queue briefly, to check the results
+//! only.
+//!
+//! Absolute times vary between machines and from minute to minute, so each round runs every queue
+//! of a scenario, in alternating order, and ratios are taken within a round.
+
+mod queues;
+mod scenarios;
+mod subscriptions;
+mod workloads;
+
+use std::env;
+
+use anyhow::{Context, Result, ensure};
+use hdrhistogram::Histogram;
+use indicatif::{ProgressBar, ProgressStyle};
+use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
+use scenarios::{Metric, Scenario, Target};
+use workloads::{Sample, Setup, Workload};
+
+/// The number of rounds, unless `RINGLOG_BENCH_ROUNDS` is set.
+const ROUNDS: usize = 15;
+
+fn main() -> Result<()> {
+    let (flags, filters): (Vec<_>, Vec<_>) = env::args().skip(1).partition(|a| a.starts_with('-'));
+    let mut scenarios = scenarios::all();
+    scenarios.retain(|s| filters.is_empty() || filters.iter().any(|f| s.name.contains(f)));
+    if !flags.iter().any(|flag| flag == "--bench") {
+        scenarios.iter().for_each(check);
+        return Ok(());
+    }
+    ensure!(!scenarios.is_empty(), "no scenario's name contains any of {filters:?}");
+    ensure!(workloads::cores().len() >= 2, "the spinning scenarios need two cores");
+
+    let rounds = env::var("RINGLOG_BENCH_ROUNDS").map_or(Ok(ROUNDS), |rounds| rounds.parse());
+    let rounds = rounds.ok().filter(|&rounds| rounds > 0);
+    let rounds = rounds.context("RINGLOG_BENCH_ROUNDS must be a positive number")?;
+    let runs = scenarios.iter().map(|scenario| scenario.queues.len() * rounds).sum::<usize>();
+    let style = ProgressStyle::with_template("{bar:30} {percent:>3}% {elapsed:>4} {msg}")?;
+    let progress = ProgressBar::new(runs as u64).with_style(style);
+    let mut results = Results::default();
+    for scenario in &scenarios {
+        progress.set_message(scenario.name);
+        let samples = measure(scenario, rounds, &progress);
+        results.rows.extend(scenario.targets.iter().map(|t| row(scenario, t, &samples)));
+        results.charts.extend(chart(scenario, &samples));
+    }
+    progress.finish_and_clear();
+    println!("{results}");
+    results.save("comparison")
+}
+
+/// Runs each queue of a scenario with few records, and checks that its targets name its queues.
+fn check(scenario: &Scenario) {
+    let setup = Setup { records: (scenario.setup.records / 1000).max(4), ..scenario.setup };
+    let samples = Vec::from_iter(scenario.queues.iter().map(|queue| vec![queue.run(&setup)]));
+    scenario.targets.iter().for_each(|target| drop(row(scenario, target, &samples)));
+    println!("{}: verified", scenario.name);
+}
+
+/// Returns the samples of each queue, one for each round.
+fn measure(scenario: &Scenario, rounds: usize, progress: &ProgressBar) -> Vec<Vec<Sample>> {
+    let mut samples = Vec::from_iter(scenario.queues.iter().map(|_| Vec::new()));
+    let mut order = Vec::from_iter(scenario.queues.iter().enumerate());
+    for _ in 0..rounds {
+        for &(index, queue) in &order {
+            samples[index].push(queue.run(&scenario.setup));
+            progress.inc(1);
+        }
+        order.reverse();
+    }
+    samples
+}
+
+fn row(scenario: &Scenario, target: &Target, samples: &[Vec<Sample>]) -> Row {
+    let value = |sample: &Sample| match target.metric {
+        Metric::Time => sample.time,
+        Metric::TimePerDelivery => sample.time / sample.delivered,
+        Metric::Cpu => sample.cpu,
+        Metric::Percentile(p) => sample.latencies.value_at_percentile(p) as f64,
+    };
+    let queues = || scenario.queues.iter().map(|queue| queue.name).zip(samples);
+    let (_, ours) = queues().find(|(name, _)| *name == target.ours).expect("ringlog is measured");
+    // A peer that runs with several settings competes with its best one.
+    let (peer, theirs) = queues()
+        .filter(|(name, _)| target.peers.iter().any(|peer| name.starts_with(peer)))
+        .min_by_key(|(_, samples)| (Summary::of(samples.iter().map(value)).median * 1e3) as u64)
+        .expect("the peer is measured");
+    let variant = target.ours.strip_prefix("ringlog").unwrap_or_default();
+    let name = match target.metric {
+        Metric::Time | Metric::Cpu => format!("{}{variant}", scenario.name),
+        Metric::TimePerDelivery => format!("{}{variant}, per delivered record", scenario.name),
+        Metric::Percentile(p) => format!("{}{variant}, p{p}", scenario.name),
+    };
+    let rounds = Vec::from_iter(ours.iter().map(value).zip(theirs.iter().map(value)));
+    Row { required: target.required, goal: target.goal, ..Row::new(&name, peer, "ns", &rounds) }
+}
+
+fn chart(scenario: &Scenario, samples: &[Vec<Sample>]) -> Option<Chart> {
+    let (axes, points): (_, fn(&[Sample]) -> _) = match scenario.setup.workload {
+        Workload::Throughput => (Axes::Throughput, rates),
+        _ if matches!(scenario.targets[0].metric, Metric::Cpu) => return None,
+        _ => (Axes::Percentiles, percentiles),
+    };
+    let series = scenario.queues.iter().zip(samples).map(|(q, s)| (q.name.into(), points(s)));
+    Some(Chart { title: scenario.name.into(), series: series.collect(), axes })
+}
+
+fn rates(samples: &[Sample]) -> Vec<(f64, f64)> {
+    (0..).zip(samples).map(|(round, sample)| (f64::from(round), 1e3 / sample.time)).collect()
+}
+
+/// Returns the latencies of all rounds together, at ten quantiles for each nine up to p99.99. It
+/// stops earlier if fewer than ten measurements would lie beyond the quantile.
+fn percentiles(samples: &[Sample]) -> Vec<(f64, f64)> {
+    let all: Histogram<u64> = samples.iter().map(|sample| sample.latencies.clone()).sum();
+    (0..=40)
+        .map(|step| 10_f64.powf(f64::from(step) / -10.0))
+        .take_while(|tail| tail * all.len() as f64 >= 10.0)
+        .map(|tail| (1.0 - tail, all.value_at_quantile(1.0 - tail) as f64))
+        .collect()
+}

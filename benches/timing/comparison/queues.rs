@@ -1,0 +1,500 @@
+//! ringlog and its peers behind one interface, each through its public API.
+//!
+//! Every receiver runs on a thread of the benchmark, so that all of them are placed alike. ringlog's
+//! handlers run there through `Task::run`, as they do with the default executor, and the disruptor
+//! is read through its event poller.
+
+use std::ops::Range;
+use std::sync::atomic::Ordering::{Acquire, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+use std::{hint, thread};
+
+use crossbeam_utils::{Backoff, CachePadded};
+use ringlog_benches::{Payload, payload};
+
+use crate::workloads::{Handler, Receiver, Receivers, Sample, Sender, Setup};
+
+/// How a thread waits for a record or for free capacity.
+#[derive(Clone, Copy)]
+pub(crate) enum Wait {
+    Spin,
+    /// Spins with exponential backoff, and then yields.
+    Yield,
+    /// Blocks as the queue does by default. A queue that cannot block yields instead.
+    Default,
+}
+
+impl Wait {
+    /// Calls `attempt` until it returns a result.
+    #[inline(always)]
+    fn until<R>(self, mut attempt: impl FnMut() -> Option<R>) -> R {
+        let backoff = Backoff::new();
+        loop {
+            match (attempt(), self) {
+                (Some(result), _) => return result,
+                (None, Self::Spin) => hint::spin_loop(),
+                (None, _) => backoff.snooze(),
+            }
+        }
+    }
+}
+
+/// One end of a queue that cannot block, and how to wait for it.
+struct Polled<Q>(Q, Wait);
+
+/// Tells the receiver of a queue that cannot be closed that its sender has been dropped.
+struct CloseFlag(Arc<CachePadded<AtomicBool>>);
+
+impl Drop for CloseFlag {
+    fn drop(&mut self) {
+        self.0.store(true, Release);
+    }
+}
+
+pub(crate) mod ringlog {
+    use ::ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
+    use ::ringlog::{Broker, Group, GroupConfig, Order, Producer, Topic, TopicConfig};
+
+    use super::*;
+
+    const WATCHDOG: Duration = Duration::from_secs(60);
+
+    #[derive(Clone, Copy)]
+    pub(crate) enum Driver {
+        /// `Group::subscribe`, which commits each record.
+        Handler,
+        /// `Group::subscribe_batch`.
+        BatchHandler,
+        /// `Consumer::recv` and `Batch::ack`.
+        Pull,
+    }
+
+    #[derive(Clone, Copy)]
+    pub(crate) struct Options {
+        pub(crate) single_producer: bool,
+        pub(crate) driver: Driver,
+        pub(crate) wait: Wait,
+        pub(crate) drop_oldest: bool,
+    }
+
+    pub(crate) fn run(setup: &Setup, options: Options) -> Sample {
+        match options.single_producer {
+            true => setup.run(|| {
+                let (broker, config) = broker(setup, options);
+                let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
+                let publisher = Publisher { handle: producer, batch: Vec::new(), _broker: broker };
+                (vec![publisher], members(&topic, setup, options))
+            }),
+            false => setup.run(|| {
+                let (broker, config) = broker(setup, options);
+                let handle = broker.0.create_topic("topic", config).unwrap();
+                let members = members(&handle, setup, options);
+                let publisher = Publisher { handle, batch: Vec::new(), _broker: broker };
+                (vec![publisher; setup.senders], members)
+            }),
+        }
+    }
+
+    fn broker(setup: &Setup, options: Options) -> (Arc<CloseOnDrop>, TopicConfig<Payload>) {
+        let strategy = match options.wait {
+            Wait::Spin => WaitStrategy::BusySpin,
+            Wait::Yield => WaitStrategy::Yield,
+            Wait::Default => WaitStrategy::default(),
+        };
+        let config = BrokerConfig::new().wait_strategy(strategy).close_timeout(WATCHDOG);
+        let mut topic = TopicConfig::new().capacity(setup.capacity).block(WATCHDOG);
+        if setup.partitions > 1 {
+            topic = topic.partitions(setup.partitions).key(|value: &Payload| &value[1]);
+        }
+        if options.drop_oldest {
+            topic = topic.drop_oldest();
+        }
+        (Arc::new(CloseOnDrop(Broker::with_config(config))), topic)
+    }
+
+    fn members(topic: &Topic<Payload>, setup: &Setup, options: Options) -> Vec<Member> {
+        let member = |index| {
+            let config = MemberConfig::new(format!("member{index}"));
+            let (name, order, config) = match setup.receivers {
+                Receivers::FanOut(_) => (format!("group{index}"), Order::Partition, config),
+                Receivers::Competing(_) => ("group".into(), Order::Shared, config.prefetch(64)),
+            };
+            let group = topic.group(&name, GroupConfig::earliest().order(order)).unwrap();
+            Member { group, config, driver: options.driver }
+        };
+        (0..setup.receivers.count()).map(member).collect()
+    }
+
+    struct CloseOnDrop(Broker);
+
+    impl Drop for CloseOnDrop {
+        fn drop(&mut self) {
+            // In a round trip a handler drops the sender, and closing waits for a handler.
+            let broker = self.0.clone();
+            thread::spawn(move || broker.close());
+        }
+    }
+
+    #[derive(Clone)]
+    struct Publisher<P> {
+        handle: P,
+        batch: Vec<Payload>,
+        _broker: Arc<CloseOnDrop>,
+    }
+
+    macro_rules! impl_sender {
+        ($handle:ty) => {
+            impl Sender for Publisher<$handle> {
+                #[inline(always)]
+                fn send(&mut self, value: Payload) {
+                    assert!(self.handle.publish(value).is_ok());
+                }
+
+                fn send_batch(&mut self, numbers: Range<u64>) {
+                    self.batch.extend(numbers.map(payload));
+                    self.handle.publish_batch(&mut self.batch).unwrap();
+                }
+            }
+        };
+    }
+
+    impl_sender!(Topic<Payload>);
+    impl_sender!(Producer<Payload>);
+
+    struct Member {
+        group: Group<Payload>,
+        config: MemberConfig,
+        driver: Driver,
+    }
+
+    /// Sends a handler back when the member that owns it stops.
+    struct Returning<H>(Option<H>, mpsc::Sender<Option<H>>);
+
+    impl<H: Handler> Returning<H> {
+        #[inline(always)]
+        fn get(&mut self) -> &mut H {
+            self.0.as_mut().unwrap()
+        }
+    }
+
+    impl<H> Drop for Returning<H> {
+        fn drop(&mut self) {
+            let _ = self.1.send(self.0.take());
+        }
+    }
+
+    impl Receiver for Member {
+        fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64) {
+            let Self { group, config, driver } = self;
+            let ((executor, tasks), (sender, returned)) = (mpsc::channel(), mpsc::channel());
+            let mut handler = Returning(Some(handler), sender);
+            let subscription = match driver {
+                Driver::Handler => group.subscribe(config.executor(executor), move |record| {
+                    handler.get().handle(&record);
+                    Ok(())
+                }),
+                Driver::BatchHandler => {
+                    group.subscribe_batch(config.executor(executor), move |batch| {
+                        let handler = handler.get();
+                        batch.iter().for_each(|record| handler.handle(&record));
+                        Ok(())
+                    })
+                }
+                Driver::Pull => {
+                    let mut consumer = group.consumer(config).unwrap();
+                    let mut handler = handler.0.take().unwrap();
+                    ready();
+                    while let Ok(batch) = consumer.recv(usize::MAX) {
+                        batch.iter().for_each(|record| handler.handle(&record));
+                        batch.ack().unwrap();
+                    }
+                    return (handler, group.stats().counters.skipped);
+                }
+            };
+            subscription.unwrap();
+            ready();
+            tasks.recv().unwrap().run();
+            (returned.recv().unwrap().unwrap(), group.stats().counters.skipped)
+        }
+    }
+}
+
+pub(crate) mod disruptor {
+    use ::disruptor::{
+        BusySpin, EventPoller, MultiProducerBarrier, Polling, Producer, SingleProducerBarrier,
+        build_multi_producer, build_single_producer,
+    };
+
+    use super::*;
+
+    pub(crate) fn single(setup: &Setup, wait: Wait) -> Sample {
+        setup.run(|| {
+            let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
+            let (poller, builder) = builder.new_event_poller();
+            (vec![Publisher(builder.build(), wait)], vec![Polled(poller, wait)])
+        })
+    }
+
+    /// The number of pollers is part of the builder's type.
+    pub(crate) fn fan_out_to_3(setup: &Setup, wait: Wait) -> Sample {
+        setup.run(|| {
+            let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
+            let (first, builder) = builder.new_event_poller();
+            let (second, builder) = builder.new_event_poller();
+            let (third, builder) = builder.new_event_poller();
+            let pollers = [first, second, third].map(|poller| Polled(poller, wait));
+            (vec![Publisher(builder.build(), wait)], pollers.into())
+        })
+    }
+
+    pub(crate) fn multi(setup: &Setup, wait: Wait) -> Sample {
+        setup.run(|| {
+            let builder = build_multi_producer(setup.capacity, Payload::default, BusySpin);
+            let (poller, builder) = builder.new_event_poller();
+            (vec![Publisher(builder.build(), wait); setup.senders], vec![Polled(poller, wait)])
+        })
+    }
+
+    #[derive(Clone)]
+    struct Publisher<P>(P, Wait);
+
+    impl<P: Producer<Payload> + Send + 'static> Sender for Publisher<P> {
+        #[inline(always)]
+        fn send(&mut self, value: Payload) {
+            self.1.until(|| self.0.try_publish(|slot| *slot = value).ok());
+        }
+
+        fn send_batch(&mut self, numbers: Range<u64>) {
+            let len = (numbers.end - numbers.start) as usize;
+            self.1.until(|| {
+                let result = self.0.try_batch_publish(len, |slots| {
+                    slots.zip(numbers.clone()).for_each(|(slot, n)| *slot = payload(n));
+                });
+                result.ok()
+            });
+        }
+    }
+
+    // The disruptor does not export the trait that its barrier types share.
+    macro_rules! impl_receiver {
+        ($barrier:ty) => {
+            impl Receiver for Polled<EventPoller<Payload, $barrier>> {
+                fn run<H: Handler>(mut self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+                    ready();
+                    while self.1.until(|| match self.0.poll() {
+                        Ok(mut events) => {
+                            (&mut events).for_each(|value| handler.handle(value));
+                            Some(true)
+                        }
+                        Err(Polling::NoEvents) => None,
+                        Err(Polling::Shutdown) => Some(false),
+                    }) {}
+                    (handler, 0)
+                }
+            }
+        };
+    }
+
+    impl_receiver!(SingleProducerBarrier);
+    impl_receiver!(MultiProducerBarrier);
+}
+
+pub(crate) mod rtrb {
+    use ::rtrb::{Consumer, Producer, RingBuffer};
+
+    use super::*;
+
+    pub(crate) fn run(setup: &Setup, wait: Wait) -> Sample {
+        setup.run(|| {
+            let (producer, consumer) = RingBuffer::new(setup.capacity);
+            (vec![Polled(producer, wait)], vec![Polled(consumer, wait)])
+        })
+    }
+
+    impl Sender for Polled<Producer<Payload>> {
+        #[inline(always)]
+        fn send(&mut self, value: Payload) {
+            self.1.until(|| self.0.push(value).ok());
+        }
+
+        fn send_batch(&mut self, numbers: Range<u64>) {
+            let len = (numbers.end - numbers.start) as usize;
+            self.1.until(|| {
+                let chunk = self.0.write_chunk_uninit(len).ok()?;
+                Some(chunk.fill_from_iter(numbers.clone().map(payload)))
+            });
+        }
+    }
+
+    impl Receiver for Polled<Consumer<Payload>> {
+        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+            let Self(mut consumer, wait) = self;
+            ready();
+            loop {
+                let len = wait.until(|| match consumer.slots() {
+                    0 => consumer.is_abandoned().then(|| {
+                        std::sync::atomic::fence(Acquire);
+                        consumer.slots()
+                    }),
+                    len => Some(len),
+                });
+                if len == 0 {
+                    return (handler, 0);
+                }
+                let chunk = consumer.read_chunk(len).unwrap();
+                let (first, second) = chunk.as_slices();
+                first.iter().chain(second).for_each(|value| handler.handle(value));
+                chunk.commit_all();
+            }
+        }
+    }
+}
+
+pub(crate) mod photon_ring {
+    use ::photon_ring::{Publisher, Subscriber, TryRecvError, channel, channel_bounded};
+
+    use super::*;
+
+    pub(crate) fn run(setup: &Setup, wait: Wait, drop_oldest: bool) -> Sample {
+        setup.run(|| {
+            let (publisher, source) = match drop_oldest {
+                true => channel(setup.capacity),
+                false => channel_bounded(setup.capacity, 0),
+            };
+            let closed = Arc::default();
+            let receiver = Polled((source.subscribe(), Arc::clone(&closed)), wait);
+            (vec![Polled((publisher, CloseFlag(closed)), wait)], vec![receiver])
+        })
+    }
+
+    impl Sender for Polled<(Publisher<Payload>, CloseFlag)> {
+        #[inline(always)]
+        fn send(&mut self, value: Payload) {
+            self.1.until(|| self.0.0.try_publish(value).ok());
+        }
+    }
+
+    impl Receiver for Polled<(Subscriber<Payload>, Arc<CachePadded<AtomicBool>>)> {
+        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+            let Self((mut subscriber, closed), wait) = self;
+            ready();
+            while wait.until(|| match subscriber.try_recv() {
+                Ok(value) => {
+                    handler.handle(&value);
+                    Some(true)
+                }
+                Err(TryRecvError::Lagged { .. }) => Some(true),
+                Err(TryRecvError::Empty) => closed.load(Acquire).then(|| subscriber.pending() > 0),
+            }) {}
+            (handler, subscriber.total_lagged())
+        }
+    }
+}
+
+pub(crate) mod crossbeam {
+    use super::*;
+
+    pub(crate) fn run(setup: &Setup) -> Sample {
+        setup.run(|| {
+            let (sender, receiver) = crossbeam_channel::bounded(setup.capacity);
+            (vec![sender; setup.senders], vec![receiver; setup.receivers.count()])
+        })
+    }
+
+    impl Sender for crossbeam_channel::Sender<Payload> {
+        #[inline(always)]
+        fn send(&mut self, value: Payload) {
+            Self::send(self, value).unwrap();
+        }
+    }
+
+    impl Receiver for crossbeam_channel::Receiver<Payload> {
+        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+            ready();
+            self.iter().for_each(|value| handler.handle(&value));
+            (handler, 0)
+        }
+    }
+}
+
+pub(crate) mod tokio {
+    use ::tokio::runtime::Builder;
+    use ::tokio::sync::broadcast::{self, error::RecvError};
+
+    use super::*;
+
+    pub(crate) fn broadcast(setup: &Setup) -> Sample {
+        setup.run(|| {
+            let (sender, receiver) = broadcast::channel(setup.capacity);
+            (vec![sender], vec![receiver])
+        })
+    }
+
+    impl Sender for broadcast::Sender<Payload> {
+        #[inline(always)]
+        fn send(&mut self, value: Payload) {
+            Self::send(self, value).unwrap();
+        }
+    }
+
+    impl Receiver for broadcast::Receiver<Payload> {
+        fn run<H: Handler>(mut self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+            let (runtime, mut dropped) = (Builder::new_current_thread().build().unwrap(), 0);
+            ready();
+            runtime.block_on(async {
+                loop {
+                    match self.recv().await {
+                        Ok(value) => handler.handle(&value),
+                        Err(RecvError::Lagged(count)) => dropped += count,
+                        Err(RecvError::Closed) => return (handler, dropped),
+                    }
+                }
+            })
+        }
+    }
+}
+
+/// The least that any queue must do: one thread stores a count, and another spins on it. The
+/// receiver computes the payloads itself. What this measures is the machine.
+pub(crate) mod noise_floor {
+    use super::*;
+
+    const CLOSED: u64 = 1 << 63;
+
+    pub(crate) fn run(setup: &Setup) -> Sample {
+        setup.run(|| {
+            let count = Arc::<CachePadded<AtomicU64>>::default();
+            (vec![Counter(count.clone())], vec![count])
+        })
+    }
+
+    struct Counter(Arc<CachePadded<AtomicU64>>);
+
+    impl Sender for Counter {
+        #[inline(always)]
+        fn send(&mut self, value: Payload) {
+            self.0.store(value[0] + 1, Release);
+        }
+    }
+
+    impl Drop for Counter {
+        fn drop(&mut self) {
+            self.0.fetch_or(CLOSED, Release);
+        }
+    }
+
+    impl Receiver for Arc<CachePadded<AtomicU64>> {
+        fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
+            ready();
+            let mut seen = 0;
+            while seen & CLOSED == 0 {
+                let count = Wait::Spin.until(|| Some(self.load(Acquire)).filter(|&n| n != seen));
+                (seen..count & !CLOSED).for_each(|n| handler.handle(&payload(n)));
+                seen = count;
+            }
+            (handler, 0)
+        }
+    }
+}

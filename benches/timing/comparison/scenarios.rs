@@ -1,0 +1,349 @@
+//! The scenarios, the queues that run in each, and the targets for ringlog.
+
+use std::time::Duration;
+
+use Metric::{Cpu, Percentile, Time, TimePerDelivery};
+use Placement::{BusyMachine, OneCore, Unpinned};
+
+use crate::queues::ringlog::{Driver, Options};
+use crate::queues::{self, Wait};
+use crate::subscriptions;
+use crate::workloads::{Placement, Receivers, Sample, Setup, Workload};
+
+pub(crate) struct Scenario {
+    pub(crate) name: &'static str,
+    pub(crate) setup: Setup,
+    pub(crate) queues: Vec<Queue>,
+    pub(crate) targets: Vec<Target>,
+}
+
+/// An implementation with its settings.
+pub(crate) struct Queue {
+    pub(crate) name: &'static str,
+    run: Box<dyn Fn(&Setup) -> Sample>,
+}
+
+impl Queue {
+    fn new(name: &'static str, run: impl Fn(&Setup) -> Sample + 'static) -> Self {
+        Self { name, run: Box::new(run) }
+    }
+
+    pub(crate) fn run(&self, setup: &Setup) -> Sample {
+        (self.run)(setup)
+    }
+}
+
+/// One row of the report.
+pub(crate) struct Target {
+    /// The name of the queue that is judged.
+    pub(crate) ours: &'static str,
+    /// It is compared with the best queue whose name starts with one of these.
+    pub(crate) peers: &'static [&'static str],
+    pub(crate) metric: Metric,
+    pub(crate) required: Option<f64>,
+    pub(crate) goal: Option<f64>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Metric {
+    Time,
+    TimePerDelivery,
+    Cpu,
+    Percentile(f64),
+}
+
+impl Target {
+    fn of(self, ours: &'static str) -> Self {
+        Self { ours, ..self }
+    }
+
+    fn required(self, ratio: f64) -> Self {
+        Self { required: Some(ratio), ..self }
+    }
+
+    fn goal(self, ratio: f64) -> Self {
+        Self { goal: Some(ratio), ..self }
+    }
+}
+
+fn compare(metric: Metric, peers: &'static [&'static str]) -> Target {
+    Target { ours: "ringlog", peers, metric, required: None, goal: None }
+}
+
+const P50: Metric = Percentile(50.0);
+const DISRUPTOR: &[&str] = &["disruptor"];
+const CROSSBEAM: &[&str] = &["crossbeam-channel"];
+const PULL: &str = "ringlog, recv + ack";
+const BATCH_HANDLER: &str = "ringlog, batch handler";
+
+const THROUGHPUT: Setup = Setup {
+    workload: Workload::Throughput,
+    records: 4_000_000,
+    capacity: 1024,
+    senders: 1,
+    receivers: Receivers::FanOut(1),
+    batch: 1,
+    work: 0,
+    partitions: 1,
+    placement: Placement::TwoCores,
+};
+const ROUND_TRIP: Setup = Setup { workload: Workload::RoundTrip, records: 200_000, ..THROUGHPUT };
+
+/// `Topic::publish`, a handler that commits each record, and the default wait strategy.
+const TOPIC: Options = Options {
+    single_producer: false,
+    driver: Driver::Handler,
+    wait: Wait::Default,
+    drop_oldest: false,
+};
+const PRODUCER: Options = Options { single_producer: true, ..TOPIC };
+
+fn ringlog(options: Options) -> Queue {
+    let name = match options.driver {
+        Driver::Handler => "ringlog",
+        Driver::BatchHandler => BATCH_HANDLER,
+        Driver::Pull => PULL,
+    };
+    Queue::new(name, move |setup| queues::ringlog::run(setup, options))
+}
+
+fn disruptor(run: fn(&Setup, Wait) -> Sample, wait: Wait) -> Queue {
+    let name = if let Wait::Spin = wait { "disruptor, spinning" } else { "disruptor, yielding" };
+    Queue::new(name, move |setup| run(setup, wait))
+}
+
+fn rtrb(wait: Wait) -> Queue {
+    Queue::new("rtrb", move |setup| queues::rtrb::run(setup, wait))
+}
+
+fn photon_ring(wait: Wait, drop_oldest: bool) -> Queue {
+    Queue::new("photon-ring", move |setup| queues::photon_ring::run(setup, wait, drop_oldest))
+}
+
+fn crossbeam() -> Queue {
+    Queue::new("crossbeam-channel", queues::crossbeam::run)
+}
+
+fn tokio_broadcast() -> Queue {
+    Queue::new("tokio broadcast", queues::tokio::broadcast)
+}
+
+fn noise_floor() -> Queue {
+    Queue::new("noise floor", queues::noise_floor::run)
+}
+
+fn scenario<const N: usize>(
+    name: &'static str,
+    setup: Setup,
+    queues: impl Into<Vec<Queue>>,
+    targets: [Target; N],
+) -> Scenario {
+    Scenario { name, setup, queues: queues.into(), targets: targets.into() }
+}
+
+pub(crate) fn all() -> Vec<Scenario> {
+    [latency(), throughput(), few_cores()].into_iter().flatten().collect()
+}
+
+fn latency() -> Vec<Scenario> {
+    let spinning = || {
+        [
+            ringlog(Options { wait: Wait::Spin, ..PRODUCER }),
+            disruptor(queues::disruptor::single, Wait::Spin),
+            rtrb(Wait::Spin),
+            photon_ring(Wait::Spin, false),
+            noise_floor(),
+        ]
+    };
+    let paced = |nanos, records| Setup {
+        workload: Workload::Paced(Duration::from_nanos(nanos)),
+        records,
+        ..THROUGHPUT
+    };
+    let sleeping = |micros, records| Setup {
+        workload: Workload::Sleeping(Duration::from_micros(micros)),
+        records,
+        ..THROUGHPUT
+    };
+    let cpu = |name, setup| {
+        let target = compare(Cpu, CROSSBEAM).required(1.5).goal(1.0);
+        scenario(name, setup, [ringlog(TOPIC), crossbeam()], [target])
+    };
+    vec![
+        scenario(
+            "Round trip, spinning",
+            ROUND_TRIP,
+            spinning(),
+            [
+                compare(P50, DISRUPTOR).required(1.3).goal(0.9),
+                compare(Percentile(99.0), DISRUPTOR).required(1.5).goal(0.9),
+                compare(Percentile(99.9), DISRUPTOR).required(2.0).goal(0.9),
+                compare(Percentile(99.99), DISRUPTOR),
+                compare(P50, &["rtrb", "photon-ring"]),
+            ],
+        ),
+        scenario(
+            "One way at 1 M records/s, spinning",
+            paced(1_000, 200_000),
+            spinning(),
+            [compare(P50, DISRUPTOR).required(1.3).goal(0.9), compare(Percentile(99.0), DISRUPTOR)],
+        ),
+        scenario(
+            "One way at 100,000 records/s, spinning",
+            paced(10_000, 20_000),
+            spinning(),
+            [compare(P50, DISRUPTOR)],
+        ),
+        scenario(
+            "Round trip, default settings",
+            Setup { records: 100_000, ..ROUND_TRIP },
+            [
+                ringlog(TOPIC),
+                ringlog(Options { driver: Driver::Pull, ..TOPIC }),
+                crossbeam(),
+                noise_floor(),
+            ],
+            [
+                compare(P50, CROSSBEAM).required(1.25).goal(0.8),
+                compare(Percentile(99.9), CROSSBEAM),
+                compare(P50, CROSSBEAM).of(PULL).required(1.5).goal(0.8),
+            ],
+        ),
+        scenario(
+            "Wake-up after 5 ms asleep",
+            sleeping(5_000, 120),
+            [ringlog(TOPIC), crossbeam(), tokio_broadcast(), noise_floor()],
+            [compare(P50, CROSSBEAM).required(1.1).goal(1.0)],
+        ),
+        cpu("CPU time at 1,000 records/s", sleeping(1_000, 300)),
+        cpu("CPU time at 10,000 records/s", sleeping(100, 3_000)),
+    ]
+}
+
+fn throughput() -> Vec<Scenario> {
+    use queues::disruptor::{fan_out_to_3, multi, single};
+
+    // Spinning is not always the disruptor's best setting, because it slows the other thread down.
+    let against_disruptor = |options, run, others: Vec<Queue>| {
+        let queues = [ringlog(options), disruptor(run, Wait::Spin), disruptor(run, Wait::Yield)];
+        Vec::from_iter(queues.into_iter().chain(others))
+    };
+    let single_producer = |name, setup| {
+        let others = vec![rtrb(Wait::Yield), photon_ring(Wait::Yield, false)];
+        let target = compare(Time, DISRUPTOR).required(1.25).goal(0.5);
+        scenario(name, setup, against_disruptor(PRODUCER, single, others), [target])
+    };
+    let batches = |name, options, run| {
+        let options = Options { driver: Driver::BatchHandler, ..options };
+        scenario(
+            name,
+            Setup { batch: 64, records: 16_000_000, ..THROUGHPUT },
+            against_disruptor(options, run, vec![rtrb(Wait::Yield)]),
+            [
+                compare(Time, DISRUPTOR).of(BATCH_HANDLER).required(1.25),
+                compare(Time, &["rtrb"]).of(BATCH_HANDLER).goal(1.0),
+            ],
+        )
+    };
+    vec![
+        single_producer("Single producer, capacity 1,024", THROUGHPUT),
+        single_producer(
+            "Single producer, capacity 65,536",
+            Setup { capacity: 65_536, ..THROUGHPUT },
+        ),
+        scenario(
+            "Single producer with work of its own",
+            Setup { work: 32, records: 1_000_000, ..THROUGHPUT },
+            against_disruptor(PRODUCER, single, Vec::new()),
+            [compare(Time, DISRUPTOR)],
+        ),
+        scenario(
+            "Topic::publish from one thread",
+            THROUGHPUT,
+            against_disruptor(TOPIC, multi, vec![crossbeam()]),
+            [compare(Time, DISRUPTOR).required(0.75).goal(0.4)],
+        ),
+        scenario(
+            "Topic::publish by key to 4 partitions",
+            Setup { partitions: 4, ..THROUGHPUT },
+            [ringlog(TOPIC), crossbeam()],
+            [compare(Time, CROSSBEAM).required(1.0).goal(0.5)],
+        ),
+        scenario(
+            "4 producers",
+            Setup { senders: 4, records: 2_000_000, placement: Unpinned, ..THROUGHPUT },
+            [ringlog(TOPIC), disruptor(multi, Wait::Yield), crossbeam()],
+            [compare(Time, &["disruptor", "crossbeam-channel"]).required(1.0).goal(0.5)],
+        ),
+        batches("Batches of 64, single producer", PRODUCER, single),
+        batches("Batches of 64, multi-producer", TOPIC, multi),
+        scenario(
+            "Fan-out to 3 groups",
+            Setup { receivers: Receivers::FanOut(3), placement: Unpinned, ..THROUGHPUT },
+            [
+                ringlog(Options { wait: Wait::Yield, ..PRODUCER }),
+                disruptor(fan_out_to_3, Wait::Yield),
+            ],
+            [compare(Time, DISRUPTOR).required(1.25).goal(0.75)],
+        ),
+        scenario(
+            "Drop-oldest with one reader",
+            Setup { records: 2_000_000, ..THROUGHPUT },
+            [
+                ringlog(Options { drop_oldest: true, ..TOPIC }),
+                tokio_broadcast(),
+                photon_ring(Wait::Yield, true),
+            ],
+            [
+                compare(Time, &["tokio"]).required(0.35),
+                compare(TimePerDelivery, &["tokio"]),
+                compare(Time, &["photon-ring"]).goal(1.0),
+            ],
+        ),
+        scenario(
+            "Work queue, 2 members, prefetch 64",
+            Setup { receivers: Receivers::Competing(2), placement: Unpinned, ..THROUGHPUT },
+            [
+                ringlog(TOPIC),
+                ringlog(Options { driver: Driver::BatchHandler, ..TOPIC }),
+                crossbeam(),
+            ],
+            [
+                compare(Time, CROSSBEAM).required(1.0).goal(0.5),
+                compare(Time, CROSSBEAM).of(BATCH_HANDLER).required(1.0).goal(0.5),
+            ],
+        ),
+        scenario(
+            "10,000 subscriptions, bursts of 16",
+            Setup {
+                records: 10_000 * subscriptions::RECORDS_EACH,
+                capacity: 64,
+                batch: 16,
+                ..THROUGHPUT
+            },
+            [
+                Queue::new("ringlog", subscriptions::ringlog),
+                Queue::new("tokio mpsc", subscriptions::tokio),
+            ],
+            [compare(Time, &["tokio"]).required(0.6).goal(0.2)],
+        ),
+    ]
+}
+
+/// The default settings with more threads than cores.
+fn few_cores() -> Vec<Scenario> {
+    let defaults = |name, setup, metric| {
+        scenario(name, setup, [ringlog(TOPIC), crossbeam()], [compare(metric, CROSSBEAM)])
+    };
+    let round_trip = Setup { records: 10_000, ..ROUND_TRIP };
+    let throughput = Setup { records: 1_000_000, ..THROUGHPUT };
+    vec![
+        defaults("Round trip on one core", Setup { placement: OneCore, ..round_trip }, P50),
+        defaults("Throughput on one core", Setup { placement: OneCore, ..throughput }, Time),
+        defaults(
+            "Throughput beside busy threads",
+            Setup { placement: BusyMachine, records: 250_000, ..throughput },
+            Time,
+        ),
+    ]
+}

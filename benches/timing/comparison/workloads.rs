@@ -1,0 +1,312 @@
+//! What the threads of a scenario do, and how they are measured. Every run verifies the count, the
+//! order and the contents of what was received.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Barrier, OnceLock};
+use std::time::{Duration, Instant};
+use std::{hint, thread};
+
+use core_affinity::CoreId;
+use cpu_time::ProcessTime;
+use hdrhistogram::Histogram;
+use ringlog_benches::{KEYS, Payload, Verifier, payload, payloads, verify};
+
+/// The sending side of a queue. Dropping the last sender closes the queue.
+pub(crate) trait Sender: Send + 'static {
+    /// Sends one payload, and waits while the queue is full.
+    fn send(&mut self, value: Payload);
+
+    /// Sends the payloads with these sequence numbers, in one call if the queue has one.
+    fn send_batch(&mut self, numbers: Range<u64>) {
+        numbers.for_each(|n| self.send(payload(n)));
+    }
+}
+
+/// The receiving side of a queue.
+pub(crate) trait Receiver: Send {
+    /// Calls `ready`, and then passes each payload to `handler` on the calling thread until the
+    /// queue is closed. Returns the handler and the number of payloads that the queue dropped.
+    fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64);
+}
+
+pub(crate) trait Handler: Send + 'static {
+    fn handle(&mut self, value: &Payload);
+}
+
+impl Handler for Verifier {
+    #[inline]
+    fn handle(&mut self, value: &Payload) {
+        self.check(value);
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Setup {
+    pub(crate) workload: Workload,
+    /// The number of records or round trips in one run.
+    pub(crate) records: u64,
+    pub(crate) capacity: usize,
+    pub(crate) senders: usize,
+    pub(crate) receivers: Receivers,
+    /// The number of records in each send.
+    pub(crate) batch: u64,
+    /// The number of dependent multiplications that the sender does for each record.
+    pub(crate) work: u32,
+    /// With more than one, ringlog routes records by key, and order holds for each key.
+    pub(crate) partitions: u32,
+    pub(crate) placement: Placement,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Workload {
+    /// The senders send as fast as they can.
+    Throughput,
+    /// One record travels to another thread, and back through a second queue.
+    RoundTrip,
+    /// The sender spins until each record is due. Latency counts from that intended time, so a
+    /// stall counts against every record that it delays.
+    Paced(Duration),
+    /// The sender sleeps until each record is due. Latency counts from when it has woken up.
+    Sleeping(Duration),
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Receivers {
+    /// Each receiver gets every record.
+    FanOut(usize),
+    /// Each record goes to one of the receivers.
+    Competing(usize),
+}
+
+impl Receivers {
+    pub(crate) fn count(self) -> usize {
+        let (Self::FanOut(count) | Self::Competing(count)) = self;
+        count
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Placement {
+    /// The sender and the receiver are pinned to a core each.
+    TwoCores,
+    OneCore,
+    Unpinned,
+    /// No thread is pinned, and another thread spins for each core.
+    BusyMachine,
+}
+
+/// The result of one run. Times are in nanoseconds.
+pub(crate) struct Sample {
+    /// The elapsed time for each record that was sent.
+    pub(crate) time: f64,
+    /// The CPU time of the process for each record that was sent.
+    pub(crate) cpu: f64,
+    /// The fraction of the records that was not dropped.
+    pub(crate) delivered: f64,
+    pub(crate) latencies: Histogram<u64>,
+}
+
+/// Measures the elapsed and the CPU time of a run.
+pub(crate) struct Stopwatch(Instant, ProcessTime);
+
+impl Stopwatch {
+    pub(crate) fn start() -> Self {
+        Self(Instant::now(), ProcessTime::now())
+    }
+
+    pub(crate) fn stop(self, records: u64) -> Sample {
+        let [time, cpu] = [self.0.elapsed(), self.1.elapsed()]
+            .map(|total| total.as_nanos() as f64 / records as f64);
+        Sample { time, cpu, delivered: 1.0, latencies: Histogram::new(3).unwrap() }
+    }
+}
+
+impl Sample {
+    /// Records latencies, apart from the first twentieth, during which the queue warms up.
+    fn with_latencies(mut self, latencies: impl ExactSizeIterator<Item = Duration>) -> Self {
+        let warm_up = latencies.len() / 20;
+        latencies.skip(warm_up).for_each(|latency| self.latencies += latency.as_nanos() as u64);
+        self
+    }
+}
+
+/// Returns the cores that the process may use.
+pub(crate) fn cores() -> &'static [CoreId] {
+    static CORES: OnceLock<Vec<CoreId>> = OnceLock::new();
+    CORES.get_or_init(|| core_affinity::get_core_ids().unwrap_or_default())
+}
+
+impl Setup {
+    /// Runs the workload. `queue` creates a queue and returns its senders and receivers.
+    pub(crate) fn run<S: Sender, R: Receiver>(
+        &self,
+        queue: impl Fn() -> (Vec<S>, Vec<R>),
+    ) -> Sample {
+        let pair = || {
+            let (mut senders, mut receivers) = queue();
+            (senders.remove(0), receivers.remove(0))
+        };
+        match self.workload {
+            Workload::Throughput => self.throughput(queue()),
+            Workload::RoundTrip => self.round_trip(pair(), pair()),
+            Workload::Paced(period) | Workload::Sleeping(period) => self.one_way(pair(), period),
+        }
+    }
+
+    fn throughput(&self, (senders, receivers): (Vec<impl Sender>, Vec<impl Receiver>)) -> Sample {
+        let Self { records, batch, work, .. } = *self;
+        let count = senders.len() as u64;
+        let senders = (0..).zip(senders).map(|(index, mut sender)| {
+            move |start: &Barrier| {
+                start.wait();
+                if batch > 1 {
+                    let firsts = (0..records).step_by(batch as usize);
+                    return firsts.for_each(|n| sender.send_batch(n..records.min(n + batch)));
+                }
+                let mut state = 1_u64;
+                for value in payloads(index, count, records) {
+                    state = (0..work).fold(state, |state, _| state.wrapping_mul(state) | 3);
+                    sender.send(value);
+                }
+                hint::black_box(state);
+            }
+        });
+        let verifier = &Verifier::new(if self.partitions > 1 { KEYS } else { count });
+        let receivers = receivers.into_iter().map(|receiver| {
+            move |start: &Barrier| receiver.run(verifier.clone(), || _ = start.wait())
+        });
+        let (sample, _, received) = self.run_threads(senders, receivers);
+        let (verifiers, dropped): (Vec<_>, Vec<_>) = received.into_iter().unzip();
+        let members = if let Receivers::Competing(count) = self.receivers { count } else { 1 };
+        verifiers.chunks(members).for_each(|group| verify(group, records, dropped[0]));
+        Sample { delivered: 1.0 - dropped[0] as f64 / records as f64, ..sample }
+    }
+
+    fn round_trip<S: Sender, R: Receiver>(&self, requests: (S, R), replies: (S, R)) -> Sample {
+        let ((mut request, requests), (reply, replies)) = (requests, replies);
+        let client = |start: &Barrier| {
+            request.send(payload(0));
+            let client = Client { log: ArrivalLog::new(self.records), sender: Some(request) };
+            replies.run(client, || _ = start.wait()).0.log
+        };
+        let server = |start: &Barrier| drop(requests.run(Echo(reply), || _ = start.wait()));
+        let (sample, mut logs, _) = self.run_threads([client], [server]);
+        let arrivals = logs.remove(0).verified();
+        sample.with_latencies(arrivals.windows(2).map(|pair| pair[1] - pair[0]))
+    }
+
+    fn one_way(&self, queue: (impl Sender, impl Receiver), period: Duration) -> Sample {
+        let (mut sender, receiver) = queue;
+        let send = move |start: &Barrier| {
+            let mut sent = vec![Instant::now(); self.records as usize];
+            start.wait();
+            // Leaving the barrier takes the receiver a while.
+            let mut due = Instant::now() + Duration::from_millis(1);
+            for (n, sent) in (0..).zip(&mut sent) {
+                due += period;
+                *sent = if let Workload::Sleeping(_) = self.workload {
+                    thread::sleep(due.saturating_duration_since(Instant::now()));
+                    Instant::now()
+                } else {
+                    while Instant::now() < due {}
+                    due
+                };
+                sender.send(payload(n));
+            }
+            sent
+        };
+        let receive =
+            |start: &Barrier| receiver.run(ArrivalLog::new(self.records), || _ = start.wait()).0;
+        let (sample, sent, mut logs) = self.run_threads([send], [receive]);
+        let arrivals = logs.remove(0).verified();
+        sample.with_latencies(arrivals.iter().zip(&sent[0]).map(|(end, start)| *end - *start))
+    }
+
+    /// Runs each closure on a thread of its own, and returns their results. The measurement starts
+    /// when all of them have reached the barrier, and stops when all have returned.
+    fn run_threads<A: Send, B: Send>(
+        &self,
+        senders: impl IntoIterator<Item = impl FnOnce(&Barrier) -> A + Send>,
+        receivers: impl IntoIterator<Item = impl FnOnce(&Barrier) -> B + Send>,
+    ) -> (Sample, Vec<A>, Vec<B>) {
+        let (senders, receivers) = (Vec::from_iter(senders), Vec::from_iter(receivers));
+        let start = &Barrier::new(senders.len() + receivers.len() + 1);
+        let (cores, is_finished) = (cores(), AtomicBool::new(false));
+        let pin = |index: usize| {
+            let core = match self.placement {
+                Placement::TwoCores => cores.get(index),
+                Placement::OneCore => cores.first(),
+                Placement::Unpinned | Placement::BusyMachine => None,
+            };
+            core.map(|&core| core_affinity::set_for_current(core));
+            start
+        };
+        thread::scope(|scope| {
+            for _ in cores.iter().filter(|_| self.placement == Placement::BusyMachine) {
+                scope.spawn(|| while !is_finished.load(Relaxed) {});
+            }
+            let senders = Vec::from_iter(senders.into_iter().map(|f| scope.spawn(|| f(pin(0)))));
+            let receivers =
+                Vec::from_iter(receivers.into_iter().map(|f| scope.spawn(|| f(pin(1)))));
+            start.wait();
+            let stopwatch = Stopwatch::start();
+            let sent = senders.into_iter().map(|thread| thread.join().unwrap()).collect();
+            let received = receivers.into_iter().map(|thread| thread.join().unwrap()).collect();
+            is_finished.store(true, Relaxed);
+            (stopwatch.stop(self.records), sent, received)
+        })
+    }
+}
+
+/// Notes when each record arrives.
+struct ArrivalLog {
+    verifier: Verifier,
+    times: Vec<Instant>,
+}
+
+impl ArrivalLog {
+    fn new(records: u64) -> Self {
+        Self { verifier: Verifier::new(1), times: vec![Instant::now(); records as usize] }
+    }
+
+    fn verified(self) -> Vec<Instant> {
+        verify(&[self.verifier], self.times.len() as u64, 0);
+        self.times
+    }
+}
+
+impl Handler for ArrivalLog {
+    #[inline]
+    fn handle(&mut self, value: &Payload) {
+        self.times[self.verifier.count() as usize] = Instant::now();
+        self.verifier.check(value);
+    }
+}
+
+/// Sends the next request when a reply arrives. A round trip includes one reading of the clock.
+struct Client<S> {
+    log: ArrivalLog,
+    sender: Option<S>,
+}
+
+impl<S: Sender> Handler for Client<S> {
+    #[inline]
+    fn handle(&mut self, value: &Payload) {
+        self.log.handle(value);
+        let next = self.log.verifier.count();
+        match &mut self.sender {
+            Some(sender) if next < self.log.times.len() as u64 => sender.send(payload(next)),
+            sender => *sender = None,
+        }
+    }
+}
+
+struct Echo<S>(S);
+
+impl<S: Sender> Handler for Echo<S> {
+    #[inline]
+    fn handle(&mut self, value: &Payload) {
+        self.0.send(*value);
+    }
+}
