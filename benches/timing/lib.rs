@@ -1,6 +1,9 @@
 //! What the timing benchmarks share: the payload, the check of what was received, and the results.
 
 pub mod results;
+pub mod workload;
+
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 /// A 32-byte payload: a sequence number, a key, and two words derived from the sequence number.
 pub type Payload = [u64; 4];
@@ -73,6 +76,12 @@ pub fn verify(members: &[Verifier], records: u64, dropped: u64) {
         let sum = members.iter().map(|member| member.sum).fold(0, u64::wrapping_add);
         assert_eq!(sum, (0..records).fold(0, u64::wrapping_add), "a record replaced another");
     }
+}
+
+/// Returns a progress bar with a message. It disappears when it is dropped.
+pub fn progress_bar(steps: u64) -> ProgressBar {
+    let style = ProgressStyle::with_template("{elapsed:>4} {bar:30} {pos}/{len} {msg}").unwrap();
+    ProgressBar::new(steps).with_style(style).with_finish(ProgressFinish::AndClear)
 }
 
 #[cfg(test)]

@@ -1,35 +1,152 @@
-//! Measures what idle topics and subscriptions cost, and how long 100,000 subscriptions take.
+//! Measures how costs grow with the number of groups, producers and partitions, and what idle
+//! topics and subscriptions cost.
 //!
 //! Run it with `cargo bench -p ringlog-benches --bench scale`. Under `cargo test` it uses a
-//! hundredth of the sizes, to check the results only.
+//! hundredth of the sizes, to check the results only, and saves nothing.
 
 use std::alloc::System;
-use std::env;
 use std::hint::black_box;
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
+use std::{env, iter};
 
+use anyhow::Result;
+use indicatif::ProgressBar;
 use ringlog::config::{BrokerConfig, mailbox};
 use ringlog::executor::Pool;
-use ringlog::{Broker, Error, GroupConfig, Overflow, Topic, TopicConfig};
-use ringlog_benches::{Payload, payload};
+use ringlog::{Broker, GroupConfig, Overflow, Topic, TopicConfig};
+use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
+use ringlog_benches::workload::{Publish, Receive, Report, Workload};
+use ringlog_benches::{Payload, payload, progress_bar, verify};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const WATCHDOG: Duration = Duration::from_secs(600);
+/// Each point of a chart is the median of this many runs.
+const RUNS: usize = 5;
 
-fn main() -> Result<(), Error> {
-    let subscriptions = if env::args().any(|arg| arg == "--bench") { 100_000 } else { 1_000 };
+fn main() -> Result<()> {
+    let is_measuring = env::args().any(|arg| arg == "--bench");
+    let subscriptions = if is_measuring { 100_000 } else { 1_000 };
+    let records = 10 * subscriptions as u64;
+    let progress = progress_bar(7);
+    let step = |name: &'static str| {
+        progress.set_message(name);
+        progress.inc(1);
+        &progress
+    };
+
     // Freed memory can stay resident, so this runs first.
-    idle_topics(subscriptions / 10)?;
-    one_topic("default settings", subscriptions, TopicConfig::new(), GroupConfig::latest)?;
-    let group = || mailbox::group(Overflow::Block(100));
-    one_topic("mailbox preset", subscriptions, mailbox::topic(), group)?;
-    topic_each(subscriptions)
+    idle_topics(step("idle topics"), subscriptions / 10)?;
+    let (name, config) = ("default settings", TopicConfig::new());
+    one_topic(step(name), name, subscriptions, config, GroupConfig::latest)?;
+    let (name, group) = ("mailbox preset", || mailbox::group(Overflow::Block(100)));
+    one_topic(step(name), name, subscriptions, mailbox::topic(), group)?;
+    let rows = vec![topic_each(step("a topic each"), subscriptions)?];
+
+    step("groups");
+    let mut charts = Vec::from(groups(subscriptions)?);
+    step("producers");
+    charts.push(producers(records));
+    step("partitions");
+    charts.push(partitions(records));
+    drop(progress);
+
+    let results = Results { rows, charts };
+    print!("\n{results}");
+    if is_measuring { results.save("scale") } else { Ok(()) }
 }
 
-fn pooled(config: BrokerConfig) -> Result<Broker, Error> {
+fn nanos_per(operations: u64, time: Duration) -> f64 {
+    time.as_secs_f64() * 1e9 / operations as f64
+}
+
+fn chart(title: &str, count: &str, per: &str, series: Vec<(String, Vec<(f64, f64)>)>) -> Chart {
+    let axes = Axes::Scaling { count: count.into(), per: per.into() };
+    Chart { title: title.into(), series, axes }
+}
+
+/// Returns the costs of a delivery and of a publish against the number of groups on one topic.
+/// The broker is drained after each burst, so the costs include waking the groups.
+fn groups(max_groups: usize) -> Result<[Chart; 2]> {
+    const BURSTS: [(u64, &str); 2] =
+        [(1, "ringlog, single records"), (16, "ringlog, bursts of 16")];
+    let [mut deliveries, mut publishes] =
+        [(); 2].map(|()| Vec::from(BURSTS.map(|(_, name)| (name.to_owned(), Vec::new()))));
+    for groups in iter::successors(Some(1), |n| Some(n * 10)).take_while(|&n| n <= max_groups) {
+        let broker = pooled(BrokerConfig::new())?;
+        let topic = broker.create_topic("topic", TopicConfig::new())?;
+        let (sender, reports) = mpsc::channel();
+        for _ in 0..groups {
+            let mut report = Report::new(1, 1, sender.clone());
+            topic.subscribe(move |record| {
+                report.check(&record);
+                Ok(())
+            })?;
+        }
+        let (mut sent, bursts) = (0, (max_groups / groups).min(max_groups / 100) as u64);
+        for (index, (burst, _)) in BURSTS.into_iter().enumerate() {
+            let runs = [(); RUNS].map(|()| {
+                let (start, mut publishing) = (Instant::now(), Duration::ZERO);
+                for _ in 0..bursts {
+                    let start = Instant::now();
+                    (sent..sent + burst).for_each(|n| _ = topic.publish([payload(n)]).unwrap());
+                    publishing += start.elapsed();
+                    sent += burst;
+                    assert!(broker.drain(WATCHDOG));
+                }
+                let records = bursts * burst;
+                [
+                    nanos_per(records * groups as u64, start.elapsed()),
+                    nanos_per(records, publishing),
+                ]
+            });
+            let point =
+                |cost: usize| (groups as f64, Summary::of(runs.map(|run| run[cost])).median);
+            deliveries[index].1.push(point(0));
+            publishes[index].1.push(point(1));
+        }
+        broker.close();
+        (0..groups).for_each(|_| verify(&reports.recv_timeout(WATCHDOG).unwrap(), sent, 0));
+    }
+    Ok([
+        chart("Delivery to idle groups on a pool of 2 threads", "groups", "delivery", deliveries),
+        chart("Publish to idle groups on a pool of 2 threads", "groups", "publish", publishes),
+    ])
+}
+
+fn producers(records: u64) -> Chart {
+    let series = |name: &str, publish| {
+        let cost = |producers| cost(Workload { publish, producers, ..Workload::BASE }, records);
+        (name.into(), Vec::from([1, 2, 4, 8, 16].map(|count| (count as f64, cost(count)))))
+    };
+    let series = vec![
+        series("ringlog, publish", Publish::Unkeyed),
+        series("ringlog, batches of 64", Publish::Batches),
+    ];
+    chart("Producer threads on one partition", "producers", "record", series)
+}
+
+fn partitions(records: u64) -> Chart {
+    let series = |name: &str, receive| {
+        let cost = |partitions| cost(Workload { receive, partitions, ..Workload::BASE }, records);
+        (name.into(), Vec::from([1, 4, 16, 64, 256].map(|count| (count as f64, cost(count)))))
+    };
+    let series = vec![
+        series("ringlog, batch handler", Receive::BatchHandler),
+        series("ringlog, recv + ack", Receive::Pull),
+    ];
+    chart("Partitions with one producer and one member", "partitions", "record", series)
+}
+
+/// Returns the median time for each record, in nanoseconds.
+fn cost(workload: Workload, records: u64) -> f64 {
+    Summary::of([(); RUNS].map(|()| nanos_per(records, workload.run::<1>(records)))).median
+}
+
+fn pooled(config: BrokerConfig) -> Result<Broker> {
     Ok(Broker::with_config(config.executor(Pool::new(2)?).close_timeout(WATCHDOG)))
 }
 
@@ -39,7 +156,7 @@ fn heap_bytes() -> usize {
 }
 
 /// Delivers one record to each subscription, which is then idle, and returns how long that took.
-fn deliver_one(broker: &Broker, topics: &[Topic<Payload>]) -> Result<Duration, Error> {
+fn deliver_one(broker: &Broker, topics: &[Topic<Payload>]) -> Result<Duration> {
     let start = Instant::now();
     topics.iter().try_for_each(|topic| topic.publish(payload(0)).map(drop))?;
     assert!(broker.drain(WATCHDOG));
@@ -54,10 +171,13 @@ fn close(broker: &Broker, subscriptions: usize) -> Duration {
     start.elapsed()
 }
 
-fn idle_topics(count: usize) -> Result<(), Error> {
-    let report = |label| match memory_stats::memory_stats() {
-        Some(stats) => println!("{count} {label}: {} MB resident", stats.physical_mem / 1_000_000),
-        None => println!("{count} {label}: SKIPPED, because the resident memory is unknown"),
+fn idle_topics(progress: &ProgressBar, count: usize) -> Result<()> {
+    let report = |label| {
+        let resident = match memory_stats::memory_stats() {
+            Some(stats) => format!("{} MB resident", stats.physical_mem / 1_000_000),
+            None => "SKIPPED, because the resident memory is unknown".into(),
+        };
+        progress.suspend(|| println!("{count} {label}: {resident}"));
     };
     let broker = pooled(mailbox::broker())?;
     let topics = (0..count).map(|index| broker.topic(&index.to_string()));
@@ -73,11 +193,12 @@ fn idle_topics(count: usize) -> Result<(), Error> {
 }
 
 fn one_topic(
+    progress: &ProgressBar,
     label: &str,
     count: usize,
     config: TopicConfig<Payload>,
     group: impl Fn() -> GroupConfig<Payload>,
-) -> Result<(), Error> {
+) -> Result<()> {
     let broker = pooled(BrokerConfig::new())?;
     let topic = broker.create_topic("topic", config)?;
     // This frees the lists that the previous scenario has left to epoch-based reclamation.
@@ -86,14 +207,16 @@ fn one_topic(
     (0..count).try_for_each(|_| topic.subscribe_with_config(group(), |_| Ok(())).map(drop))?;
     let (subscribe, deliver) = (start.elapsed(), deliver_one(&broker, &[topic])?);
     let (bytes, close) = ((heap_bytes() - before) / count, close(&broker, count));
-    println!(
-        "{count} subscriptions on one topic, {label}: {bytes} heap bytes each; \
-         subscribe {subscribe:.2?}, deliver {deliver:.2?}, close {close:.2?}"
-    );
+    progress.suspend(|| {
+        println!(
+            "{count} subscriptions on one topic, {label}: {bytes} heap bytes each; \
+             subscribe {subscribe:.2?}, deliver {deliver:.2?}, close {close:.2?}"
+        );
+    });
     Ok(())
 }
 
-fn topic_each(count: usize) -> Result<(), Error> {
+fn topic_each(progress: &ProgressBar, count: usize) -> Result<Row> {
     let (busy, empty) = (pooled(BrokerConfig::new())?, pooled(BrokerConfig::new())?);
     let start = Instant::now();
     let create = |index: usize| {
@@ -107,17 +230,19 @@ fn topic_each(count: usize) -> Result<(), Error> {
     let alone = empty.create_topic("measured", TopicConfig::new())?;
     let time = |topic: &Topic<Payload>| {
         let start = Instant::now();
-        (0..10 * count as u64).for_each(|n| _ = black_box(topic.publish(payload(n)).unwrap()));
-        start.elapsed().as_secs_f64()
+        let records = 10 * count as u64;
+        (0..records).for_each(|n| _ = black_box(topic.publish(payload(n)).unwrap()));
+        nanos_per(records, start.elapsed())
     };
-    let mut ratios = [(); 15].map(|()| time(&beside) / time(&alone));
-    ratios.sort_by(f64::total_cmp);
-    let ([min, .., max], median) = (ratios, ratios[ratios.len() / 2]);
-    println!(
-        "{count} subscriptions on a topic each: subscribe {subscribe:.2?}, \
-         deliver {deliver:.2?}, close {:.2?}",
-        close(&busy, count)
-    );
-    println!("publish beside them, against an empty broker: {median:.2} ({min:.2} to {max:.2})");
-    Ok(())
+    let rounds = [(); 15].map(|()| (time(&beside), time(&alone)));
+    let close = close(&busy, count);
+    progress.suspend(|| {
+        println!(
+            "{count} subscriptions on a topic each: \
+             subscribe {subscribe:.2?}, deliver {deliver:.2?}, close {close:.2?}"
+        );
+    });
+    let name = format!("Publish beside {count} idle subscriptions");
+    let row = Row::new(&name, "an empty broker", "ns", &rounds);
+    Ok(Row { required: Some(1.5), goal: Some(1.0), ..row })
 }
