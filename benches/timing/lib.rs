@@ -32,7 +32,8 @@ pub struct Verifier {
     /// The lowest sequence number that each stream can still deliver.
     next: [u64; KEYS as usize],
     count: u64,
-    sum: u64,
+    /// The exclusive or of the third word of every record.
+    checksum: u64,
     has_error: bool,
 }
 
@@ -42,7 +43,7 @@ impl Verifier {
     pub fn new(streams: u64) -> Self {
         assert!(streams.is_power_of_two() && streams <= KEYS);
         let next = [0; KEYS as usize];
-        Self { stream_mask: streams - 1, next, count: 0, sum: 0, has_error: false }
+        Self { stream_mask: streams - 1, next, count: 0, checksum: 0, has_error: false }
     }
 
     /// Checks and counts one record.
@@ -54,7 +55,7 @@ impl Verifier {
         self.has_error |= n < *next || (1..4).any(|word| record[word] != expected[word]);
         *next = n.wrapping_add(1);
         self.count += 1;
-        self.sum = self.sum.wrapping_add(n);
+        self.checksum ^= expected[2];
     }
 
     /// Returns the number of records received.
@@ -73,8 +74,9 @@ pub fn verify(members: &[Verifier], records: u64, dropped: u64) {
     let received: u64 = members.iter().map(Verifier::count).sum();
     assert_eq!(received + dropped, records, "the number of records is wrong");
     if dropped == 0 {
-        let sum = members.iter().map(|member| member.sum).fold(0, u64::wrapping_add);
-        assert_eq!(sum, (0..records).fold(0, u64::wrapping_add), "a record replaced another");
+        let sent = (0..records).fold(0, |checksum, n| checksum ^ payload(n)[2]);
+        let received = members.iter().fold(0, |checksum, member| checksum ^ member.checksum);
+        assert_eq!(received, sent, "a record replaced another");
     }
 }
 

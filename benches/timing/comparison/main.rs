@@ -16,7 +16,8 @@ use std::env;
 
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
+use ringlog_benches::progress_bar;
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
 use scenarios::{Metric, Scenario, Target};
 use workloads::{Sample, Setup, Workload};
@@ -39,8 +40,7 @@ fn main() -> Result<()> {
     let rounds = rounds.ok().filter(|&rounds| rounds > 0);
     let rounds = rounds.context("RINGLOG_BENCH_ROUNDS must be a positive number")?;
     let runs = scenarios.iter().map(|scenario| scenario.queues.len() * rounds).sum::<usize>();
-    let style = ProgressStyle::with_template("{bar:30} {percent:>3}% {elapsed:>4} {msg}")?;
-    let progress = ProgressBar::new(runs as u64).with_style(style);
+    let progress = progress_bar(runs as u64);
     let mut results = Results::default();
     for scenario in &scenarios {
         progress.set_message(scenario.name);

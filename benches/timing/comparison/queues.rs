@@ -55,7 +55,7 @@ impl Drop for CloseFlag {
 
 pub(crate) mod ringlog {
     use ::ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
-    use ::ringlog::{Broker, Group, GroupConfig, Order, Producer, Topic, TopicConfig};
+    use ::ringlog::{Batch, Broker, Group, GroupConfig, Order, Producer, Topic, TopicConfig};
 
     use super::*;
 
@@ -185,6 +185,13 @@ pub(crate) mod ringlog {
         }
     }
 
+    /// As a parameter, `handler` cannot alias the records, so its state can stay in registers as it
+    /// does in the peers' loops.
+    #[inline(never)]
+    fn handle_batch(handler: &mut impl Handler, batch: &Batch<'_, Payload>) {
+        batch.iter().for_each(|record| handler.handle(&record));
+    }
+
     impl Receiver for Member {
         fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64) {
             let Self { group, config, driver } = self;
@@ -197,8 +204,7 @@ pub(crate) mod ringlog {
                 }),
                 Driver::BatchHandler => {
                     group.subscribe_batch(config.executor(executor), move |batch| {
-                        let handler = handler.get();
-                        batch.iter().for_each(|record| handler.handle(&record));
+                        handle_batch(handler.get(), batch);
                         Ok(())
                     })
                 }

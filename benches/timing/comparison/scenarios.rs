@@ -74,6 +74,7 @@ const P50: Metric = Percentile(50.0);
 const DISRUPTOR: &[&str] = &["disruptor"];
 const CROSSBEAM: &[&str] = &["crossbeam-channel"];
 const PULL: &str = "ringlog, recv + ack";
+const PUBLISH_BATCH: &str = "ringlog, publish_batch";
 const BATCH_HANDLER: &str = "ringlog, batch handler";
 
 const THROUGHPUT: Setup = Setup {
@@ -322,10 +323,14 @@ fn throughput() -> Vec<Scenario> {
                 ..THROUGHPUT
             },
             [
-                Queue::new("ringlog", subscriptions::ringlog),
+                Queue::new("ringlog", |setup| subscriptions::ringlog(setup, false)),
+                Queue::new(PUBLISH_BATCH, |setup| subscriptions::ringlog(setup, true)),
                 Queue::new("tokio mpsc", subscriptions::tokio),
             ],
-            [compare(Time, &["tokio"]).required(0.6).goal(0.2)],
+            [
+                compare(Time, &["tokio"]).required(0.6).goal(0.2),
+                compare(Time, &["tokio"]).of(PUBLISH_BATCH),
+            ],
         ),
     ]
 }

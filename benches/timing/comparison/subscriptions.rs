@@ -1,5 +1,7 @@
 //! Many subscriptions on two threads. One thread sends a burst to each subscription in turn.
 
+use std::cell::RefCell;
+use std::ops::Range;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -22,14 +24,14 @@ impl Subscriber {
     #[inline]
     fn handle(&mut self, value: &Payload) {
         self.0.check(value);
-        if self.0.count() % RECORDS_EACH == 0 {
+        if self.0.count().is_multiple_of(RECORDS_EACH) {
             self.1.send(self.0.clone()).unwrap();
         }
     }
 }
 
-/// `subscribe` starts a subscription and returns the function that sends to it.
-fn run<S: FnMut(Payload)>(
+/// `subscribe` starts a subscription and returns the function that sends a burst to it.
+fn run<S: FnMut(Range<u64>)>(
     setup: &Setup,
     mut subscribe: impl FnMut(u64, Subscriber) -> S,
 ) -> Sample {
@@ -39,9 +41,7 @@ fn run<S: FnMut(Payload)>(
     let mut phase = |end| {
         let stopwatch = Stopwatch::start();
         for first in (end - RECORDS_EACH..end).step_by(setup.batch as usize) {
-            for send in &mut senders {
-                (first..first + setup.batch).map(payload).for_each(&mut *send);
-            }
+            senders.iter_mut().for_each(|send| send(first..first + setup.batch));
         }
         let received = Vec::from_iter((0..count).map(|_| reports.recv_timeout(WATCHDOG).unwrap()));
         let sample = stopwatch.stop(count * RECORDS_EACH);
@@ -54,7 +54,8 @@ fn run<S: FnMut(Payload)>(
 }
 
 /// A topic and a handler for each subscription, on a pool.
-pub(crate) fn ringlog(setup: &Setup) -> Sample {
+pub(crate) fn ringlog(setup: &Setup, uses_publish_batch: bool) -> Sample {
+    let batch = &RefCell::new(Vec::new());
     let broker = Broker::with_config(BrokerConfig::new().executor(Pool::new(THREADS).unwrap()));
     run(setup, |index, mut subscriber| {
         let config = TopicConfig::new().capacity(setup.capacity).block(WATCHDOG);
@@ -64,7 +65,14 @@ pub(crate) fn ringlog(setup: &Setup) -> Sample {
             Ok(())
         });
         subscription.unwrap();
-        move |value| assert!(topic.publish(value).is_ok())
+        move |burst: Range<u64>| {
+            if uses_publish_batch {
+                batch.borrow_mut().extend(burst.map(payload));
+                topic.publish_batch(&mut batch.borrow_mut()).unwrap();
+            } else {
+                burst.for_each(|n| assert!(topic.publish(payload(n)).is_ok()));
+            }
+        }
     })
 }
 
@@ -81,9 +89,11 @@ pub(crate) fn tokio(setup: &Setup) -> Sample {
                 subscriber.handle(&value);
             }
         });
-        move |value| {
-            if sender.try_send(value).is_err() {
-                sender.blocking_send(value).unwrap();
+        move |burst: Range<u64>| {
+            for value in burst.map(payload) {
+                if sender.try_send(value).is_err() {
+                    sender.blocking_send(value).unwrap();
+                }
             }
         }
     })

@@ -244,7 +244,11 @@ impl Setup {
         };
         thread::scope(|scope| {
             for _ in cores.iter().filter(|_| self.placement == Placement::BusyMachine) {
-                scope.spawn(|| while !is_finished.load(Relaxed) {});
+                scope.spawn(|| {
+                    while !is_finished.load(Relaxed) {
+                        hint::black_box(());
+                    }
+                });
             }
             let senders = Vec::from_iter(senders.into_iter().map(|f| scope.spawn(|| f(pin(0)))));
             let receivers =
