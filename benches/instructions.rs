@@ -49,9 +49,8 @@ const SCENARIOS: &[Scenario] = &[
     Scenario { name: "key order, handler of 64", limit: 400.0, run: |b| push(b, 64, Key, None) },
 ];
 
-/// The scenarios that do not meet their limit yet. They are reported but do not fail the run.
-const KNOWN_MISSES: &[&str] =
-    &["shared order, handler of 64", "key order, batch of 64", "key order, handler of 64"];
+/// The scenarios that miss their limit, and the count at which they fail the run instead.
+const KNOWN_MISSES: &[(&str, f64)] = &[("shared order, handler of 64", 140.0)];
 
 const LEASE: Option<Duration> = Some(Duration::from_secs(3600));
 
@@ -66,15 +65,15 @@ fn main() -> Result<()> {
     for (index, Scenario { name, limit, .. }) in SCENARIOS.iter().enumerate() {
         if args.iter().all(|filter| name.contains(filter)) {
             let per_record = count_instructions(index)? as f64 / RECORDS as f64;
-            let (is_over, is_known) = (per_record > *limit, KNOWN_MISSES.contains(name));
-            let note = match (is_over, is_known) {
-                (true, true) => "  KNOWN MISS",
-                (true, false) => "  OVER THE LIMIT",
-                (false, true) => "  met; remove it from KNOWN_MISSES",
+            let known_miss = KNOWN_MISSES.iter().find(|miss| miss.0 == *name);
+            let is_regression = per_record > known_miss.map_or(*limit, |miss| miss.1);
+            let note = match (is_regression, per_record > *limit) {
+                (true, _) => "  OVER THE LIMIT",
+                (false, true) => "  KNOWN MISS",
                 (false, false) => "",
             };
             println!("{name:<30} {per_record:>12.1} {limit:>6}{note}");
-            exceeded.extend((is_over && !is_known).then_some(*name));
+            exceeded.extend(is_regression.then_some(*name));
         }
     }
     ensure!(exceeded.is_empty(), "over the limit: {exceeded:?}");
@@ -168,9 +167,10 @@ fn topic_for(broker: &Broker, order: Order) -> Result<Topic<Payload>> {
     Ok(broker.create_topic("topic", config)?)
 }
 
-/// Returns payloads with distinct keys, whose second words add up to `count`.
-fn distinct_payloads(count: u64) -> Vec<Payload> {
-    (0..count).map(|key| [key, 1, 1, 1]).collect()
+/// Publishes payloads whose second words add up to `count`. It publishes them one by one, because
+/// a consumer finds the records of a batch with fewer instructions.
+fn publish_distinct_keys(topic: &Topic<Payload>, count: u64) -> Result<()> {
+    Ok((0..count).try_for_each(|key| topic.publish([key, 1, 1, 1]).map(drop))?)
 }
 
 fn pull(broker: &Broker, available: u64, order: Order) -> Result<()> {
@@ -178,7 +178,7 @@ fn pull(broker: &Broker, available: u64, order: Order) -> Result<()> {
     let group = topic.group("group", GroupConfig::earliest().order(order))?;
     let mut consumer = group.consumer("member")?;
     rounds(available, |measure| {
-        topic.publish_batch(&mut distinct_payloads(available))?;
+        publish_distinct_keys(&topic, available)?;
         let mut sum = 0;
         measure(&mut || {
             let batch = consumer.try_recv(64).unwrap();
@@ -204,7 +204,7 @@ fn push(broker: &Broker, available: u64, order: Order, lease: Option<Duration>) 
     let mut task = tasks.recv()?;
     task.poll(None);
     rounds(available, |measure| {
-        topic.publish_batch(&mut distinct_payloads(available))?;
+        publish_distinct_keys(&topic, available)?;
         measure(&mut || assert!(matches!(task.poll(None), Step::Progress)));
         ensure!(group.lag() == 0, "the handler did not get all records");
         Ok(())

@@ -52,6 +52,8 @@ const FAST: u64 = 1;
 const BUSY: u64 = 2;
 const SHIFT: u32 = GatingSequence::FLAG_BITS;
 
+// Each acquire writes to it, so it must not share a cache line with anything that publishers read.
+#[repr(align(64))]
 pub(crate) struct Cursor {
     sequence: Arc<GatingSequence>,
     /// The end of the batch in flight on the fast path.
@@ -103,6 +105,7 @@ pub(crate) struct MemberState {
 }
 
 /// The key hashes of consecutive records.
+#[derive(Default)]
 pub(crate) struct KeyHashes {
     pub(crate) first_offset: u64,
     pub(crate) hashes: Vec<u64>,
@@ -277,6 +280,19 @@ impl Cursor {
     #[inline(always)]
     pub(crate) fn fast_batch(&self, batch_end: u64) -> FastBatch<'_> {
         FastBatch { sequence: &self.sequence, end: batch_end }
+    }
+
+    /// Acknowledges one record under the lock with [`Window::try_ack`]. If that succeeds, the
+    /// gating sequence may have moved, and there are no other effects.
+    #[inline(always)]
+    pub(crate) fn try_ack(&self, id: DeliveryId, offset: u64) -> bool {
+        // Only shared and key order allow this, and they have no fast path to revoke.
+        let window = &mut self.state.lock().window;
+        let is_acked = window.try_ack(id, offset);
+        if is_acked && window.committed() > offset {
+            self.sequence.set(offset + 1);
+        }
+        is_acked
     }
 
     /// Acquires under the lock, after skipping the records below `log_start`. Returns `None` if the

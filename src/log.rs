@@ -198,6 +198,12 @@ impl Log {
         result
     }
 
+    /// Raises the claim limit if the gating sequences allow that, without waiting.
+    #[cold]
+    pub(crate) fn refresh_limit(&self) {
+        self.ring.refresh_limit(|end| self.claim_limit(end, false, &mut None));
+    }
+
     /// Returns the result of an append, or how to sleep if the log is full.
     fn try_append(
         &self,

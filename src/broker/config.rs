@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::publish::{RouteByKey, run_hook};
+use super::publish::{RouteByKey, partition_of, run_hook};
 use crate::executor::{Executor, Threads};
 use crate::group::{CopyPayload, DeadLetterConfig, GroupSettings};
 use crate::log::LogConfig;
@@ -230,8 +230,8 @@ impl<T> TopicConfig<T> {
         self,
         key: impl Fn(&T) -> &K + Send + Sync + 'static,
     ) -> Self {
-        let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
-            key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
+        let route = move |value: &T, partitioner: Option<&dyn Partitioner>, partitions| {
+            partition_of(key(value), partitioner, partitions)
         };
         Self { key: Some(ContainedArc::new(Arc::new(route))), ..self }
     }
@@ -251,8 +251,8 @@ impl<T> TopicConfig<T> {
     /// let config = TopicConfig::<Seat>::new().key_with(|seat| [seat.row, seat.column]);
     /// ```
     pub fn key_with<K: RecordKey>(self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
-        let route = move |value: &T, partitioner: &dyn Partitioner, partitions| {
-            key(value).with_bytes(|key| partitioner.for_key(key?, partitions))
+        let route = move |value: &T, partitioner: Option<&dyn Partitioner>, partitions| {
+            partition_of(&key(value), partitioner, partitions)
         };
         Self { key: Some(ContainedArc::new(Arc::new(route))), ..self }
     }
@@ -685,8 +685,8 @@ impl MemberConfig {
     /// Sets how many records a push member acquires at once, at least 1. Consumers ignore this.
     ///
     /// For a per-record handler the default is 1 in a group with a lease, an overflow policy, or
-    /// shared or key order. Otherwise it is 8 while the member has several partitions, and a page
-    /// of up to 256 records while it has one. For a batch handler it is a page.
+    /// shared or key order. Otherwise it is 8 while the member has several partitions, and a
+    /// [page](crate::Consumer::recv) while it has one. For a batch handler it is a page.
     pub fn prefetch(self, prefetch: usize) -> Self {
         Self { prefetch: Some(prefetch), ..self }
     }

@@ -16,7 +16,7 @@ use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::error::PublishError;
-use crate::types::partitioner::{KeyHash, Partitioner};
+use crate::types::partitioner::{Partitioner, RecordKey, xxh3_partition};
 use crate::types::policy::WhenFull;
 use crate::wait::{CancellationToken, Wait};
 
@@ -32,14 +32,31 @@ pub(super) fn run_hook(hook: impl FnOnce()) {
     IN_HOOK.set(outer);
 }
 
-/// Extracts a value's key and asks the partitioner for its partition.
-pub(super) type RouteByKey<T> = dyn Fn(&T, &dyn Partitioner, u32) -> Option<u32> + Send + Sync;
+/// Extracts a value's key and passes it to [`partition_of`].
+pub(super) type RouteByKey<T> =
+    dyn Fn(&T, Option<&dyn Partitioner>, u32) -> Option<u32> + Send + Sync;
+
+/// Returns the partition of a key. Without a partitioner this uses the default hash, which can
+/// then be inlined for the key's type.
+#[inline(always)]
+pub(super) fn partition_of(
+    key: &(impl RecordKey + ?Sized),
+    partitioner: Option<&dyn Partitioner>,
+    partitions: u32,
+) -> Option<u32> {
+    key.with_bytes(|key| match partitioner {
+        Some(partitioner) => partitioner.for_key(key?, partitions),
+        None => Some(xxh3_partition(key?, partitions)),
+    })
+}
 
 /// Chooses the partition of a value.
 pub(super) struct Router<T> {
     pub(super) partitions: u32,
     pub(super) key: Option<ContainedArc<RouteByKey<T>>>,
     pub(super) partitioner: ContainedArc<dyn Partitioner>,
+    /// Whether the user has chosen the partitioner. If not, it is a `KeyHash`.
+    pub(super) is_custom: bool,
 }
 
 impl<T> Router<T> {
@@ -49,7 +66,7 @@ impl<T> Router<T> {
         if self.partitions == 1 {
             return Some(0);
         }
-        self.key.as_ref()?(value, &*self.partitioner, self.partitions)
+        self.key.as_ref()?(value, self.is_custom.then(|| &*self.partitioner), self.partitions)
     }
 
     /// Returns the value with its partition. Taking it by value lets it stay in registers when
@@ -72,18 +89,21 @@ impl<T> Router<T> {
 impl<T: 'static> Router<T> {
     /// Returns the function that key order needs, if the topic has keys.
     pub(super) fn hash_keys(&self) -> Option<Arc<HashKeys>> {
-        let (key, hasher) = (self.key.clone()?, KeyHash::new());
-        Some(Arc::new(move |reader: &Reader| {
+        let key = self.key.clone()?;
+        Some(Arc::new(move |reader: &Reader, keys: &mut KeyHashes| {
             let records = reader.records::<T>().expect("the window has fetched records");
+            let key = &*key;
             let hash = |offset| {
                 let (value, _) = records.get(offset).expect("the record is borrowed");
-                // All records whose key function panics share one key, which keeps them in order.
-                let hash = unwind::contain(|| key(value, &hasher, u32::MAX)).unwrap_or(Some(0));
                 // A record without a key gets a hash that no other record has.
-                hash.map_or((1 << 32) + offset, u64::from)
+                let hash = || key(value, None, u32::MAX).map_or((1 << 32) + offset, u64::from);
+                // All records whose key function panics share one key, which keeps them in order.
+                unwind::contain(hash).unwrap_or(0)
             };
             let offsets = records.offsets();
-            KeyHashes { first_offset: offsets.start, hashes: offsets.map(hash).collect() }
+            keys.first_offset = offsets.start;
+            keys.hashes.clear();
+            keys.hashes.extend(offsets.map(hash));
         }))
     }
 }
@@ -107,6 +127,10 @@ pub(super) trait Writer<T> {
         max: u64,
         timestamp: Option<Timestamp>,
     ) -> Option<u64>;
+
+    /// Prepares for the next push, after the consumers have been woken for this one.
+    #[inline(always)]
+    fn prepare_next(&mut self, _position: (u32, &Log)) {}
 }
 
 pub(super) struct MultiWriter;
@@ -166,7 +190,7 @@ impl Publisher {
     /// Publishes one value. The common case is tried inline, where the value can stay in registers,
     /// which saves more than a third of the instructions.
     #[inline(always)]
-    pub(super) fn publish<T, W: Writer<T>>(
+    pub(super) fn publish<T, W: Writer<T> + ?Sized>(
         &self,
         writer: &mut W,
         partition: u32,
@@ -180,6 +204,7 @@ impl Publisher {
             let mut pending = Some(value);
             if let Some(offset) = writer.push((partition, log), &mut pending, 1, None) {
                 log.wake_consumers();
+                writer.prepare_next((partition, log));
                 unwind::drop_contained(pending);
                 return Ok(Position { partition, offset });
             }
@@ -189,7 +214,7 @@ impl Publisher {
     }
 
     #[inline(never)]
-    fn publish_general<T, W: Writer<T>>(
+    fn publish_general<T, W: Writer<T> + ?Sized>(
         &self,
         writer: &mut W,
         partition: u32,
@@ -212,7 +237,7 @@ impl Publisher {
     }
 
     #[inline(always)]
-    pub(super) fn publish_batch<T, W: Writer<T>>(
+    pub(super) fn publish_batch<T, W: Writer<T> + ?Sized>(
         &self,
         writer: &mut W,
         router: &Router<T>,

@@ -421,7 +421,7 @@ pub struct Producer<T> {
     writers: Box<[SingleWriter<T>]>,
 }
 
-impl<T: 'static> Writer<T> for Box<[SingleWriter<T>]> {
+impl<T: 'static> Writer<T> for [SingleWriter<T>] {
     const SINGLE: bool = true;
 
     #[inline(always)]
@@ -433,6 +433,11 @@ impl<T: 'static> Writer<T> for Box<[SingleWriter<T>]> {
         timestamp: Option<Timestamp>,
     ) -> Option<u64> {
         self[partition as usize].push(values, max, timestamp)
+    }
+
+    #[inline(always)]
+    fn prepare_next(&mut self, (partition, log): (u32, &Log)) {
+        self[partition as usize].prepare_next(|| log.refresh_limit());
     }
 }
 
@@ -467,20 +472,27 @@ impl<T: Send + Sync + 'static> Producer<T> {
         value: T,
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
-        let (partition, value) = self.topic.router.route_owned(value);
-        self.topic.publisher.publish(&mut self.writers, partition, value, timeout)
+        let Topic { publisher, router } = &self.topic;
+        match &mut *self.writers {
+            // With a constant partition, a publish takes a sixth fewer instructions.
+            writers @ [_] => publisher.publish(writers, 0, value, timeout),
+            writers => {
+                let (partition, value) = router.route_owned(value);
+                publisher.publish(writers, partition, value, timeout)
+            }
+        }
     }
 
     /// Publishes a record to the given partition; see [`Topic::publish_to`].
     #[inline]
     pub fn publish_to(&mut self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
-        self.topic.publisher.publish(&mut self.writers, partition, value, Duration::MAX)
+        self.topic.publisher.publish(&mut *self.writers, partition, value, Duration::MAX)
     }
 
     /// Publishes the values in order; see [`Topic::publish_batch`].
     #[inline]
     pub fn publish_batch(&mut self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
-        self.topic.publisher.publish_batch(&mut self.writers, &self.topic.router, values)
+        self.topic.publisher.publish_batch(&mut *self.writers, &self.topic.router, values)
     }
 
     /// Publishes a record by overwriting an old value in its slot, so that the record can reuse the

@@ -9,7 +9,7 @@ use std::{fmt, mem};
 use super::delivery::Delivery;
 use super::fetch::PartitionReader;
 use super::record::Record;
-use crate::cursor::FastBatch;
+use crate::cursor::{Cursor, FastBatch};
 use crate::group::{Action, Group};
 use crate::log::Log;
 use crate::ring::Records;
@@ -135,17 +135,40 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Settles each record with the action that `handler` returns for it. When the group wants the
     /// records back, or the member is stopping, this releases the rest.
     #[inline(always)]
-    pub(super) fn settle_each(self, mut handler: impl FnMut(Record<'_, T>) -> Action) {
+    pub(super) fn settle_each(self, handler: impl FnMut(Record<'_, T>) -> Action) {
+        match self.fast_path() {
+            // A seek, pause, rebalance or stop revokes the fast path, so this ack notices those.
+            Some(batch) => {
+                self.settle_each_with(handler, |offset| batch.try_ack(offset..offset + 1))
+            }
+            None => self.settle_each_locked(handler),
+        }
+    }
+
+    #[inline(never)]
+    fn settle_each_locked(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
+        let PartitionReader { cursor, delivery, worker, group, .. } = &*self.source;
+        let (cursor, stopping): (&Cursor, _) = (cursor, &worker.member.stopping);
+        // The ack of the last record ends the delivery, which needs the general operation.
+        let end = if group.settings.window.allows_try_ack() { delivery.offsets.end - 1 } else { 0 };
+        self.settle_each_with(handler, |offset| {
+            offset < end && !stopping.is_cancelled() && cursor.try_ack(delivery.id, offset)
+        });
+    }
+
+    /// `try_ack` returns `true` if it has acknowledged a record and the handler may go on.
+    #[inline(always)]
+    fn settle_each_with(
+        &self,
+        mut handler: impl FnMut(Record<'_, T>) -> Action,
+        try_ack: impl Fn(u64) -> bool,
+    ) {
         let source = &*self.source;
-        let (fast_path, log): (_, &Log) = (self.fast_path(), &source.log);
-        let records = self.records();
-        for offset in records.offsets() {
-            let Some(record) = record_at(source, &records, offset) else { break };
+        let (records, log): (_, &Log) = (self.records(), &source.log);
+        let mut offset = records.offsets().start;
+        while let Some(record) = record_at(source, &records, offset) {
             let action = handler(record);
-            // A seek, pause, rebalance or stop revokes the fast path, so this ack also notices
-            // those.
-            let try_ack = |batch: FastBatch<'_>| batch.try_ack(offset..offset + 1);
-            if matches!(action, Action::Ack) && fast_path.is_some_and(try_ack) {
+            if matches!(action, Action::Ack) && try_ack(offset) {
                 log.after_commit();
             } else if !self.settle_locked(offset..offset + 1, action).unwrap_or(false)
                 || source.worker.member.stopping.is_cancelled()
@@ -153,6 +176,7 @@ impl<'a, T: 'static> Batch<'a, T> {
                 let _ = self.settle_rest(Action::Release);
                 break;
             }
+            offset += 1;
         }
         source.delivery.close();
     }

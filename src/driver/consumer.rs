@@ -74,7 +74,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     ///
     /// A `max` of 0 is treated as 1. A batch comes from one partition, and successive calls take
     /// the consumer's partitions in turn. A batch can be shorter than what is available, because it
-    /// ends at a page boundary; a page has at most 256 records.
+    /// ends at a page boundary; a page has at most 256 records, or 1,024 on a single-producer
+    /// topic.
     ///
     /// # Errors
     ///
@@ -154,6 +155,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         timeout: Duration,
     ) -> Result<Batch<'_, T>, RecvError> {
         let max = max.max(1) as u64;
+        if self.fetcher.trails_publisher(max) {
+            self.strategy.let_publisher_advance();
+        }
         let index = match self.fetcher.fetch(max, None) {
             Ok(index) => index,
             Err(_) => self.wait_for_records(max, timeout)?,

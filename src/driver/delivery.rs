@@ -18,7 +18,7 @@ use crate::window::{DeliveryId, SettleErrorKind};
 /// Consecutive records that a member has acquired.
 pub(super) struct Delivery {
     pub(super) partition: u32,
-    id: DeliveryId,
+    pub(super) id: DeliveryId,
     pub(super) offsets: Range<u64>,
     /// Whether some records may still need settling.
     is_open: AtomicBool,

@@ -92,6 +92,16 @@ impl Fetcher {
         }
     }
 
+    /// Returns `true` if the last batch suggests that a publisher is writing just ahead of this
+    /// worker: several records had arrived, but not many, and fewer than it could have taken.
+    #[inline]
+    pub(super) fn trails_publisher(&self, max: u64) -> bool {
+        // With several partitions, a pause would delay the records of the others.
+        let [only] = &self.partitions[..] else { return false };
+        let len = only.delivery.offsets.end - only.delivery.offsets.start;
+        len > 1 && len < max.min(only.max_batch).min(only.log.ring().page_len() / 2)
+    }
+
     #[inline(always)]
     fn try_fetch(&mut self, max: u64) -> Result<usize, NoRecords> {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
@@ -283,7 +293,7 @@ impl PartitionReader {
                 Some(Acquired::NeedsKeys) => {
                     let hash_keys = self.group.settings.hash_keys.as_ref();
                     let hash_keys = hash_keys.expect("a group in key order has a key function");
-                    self.member.keys = Some(hash_keys(&self.reader).into());
+                    hash_keys(&self.reader, self.member.keys.get_or_insert_default());
                     self.member.has_new_keys = true;
                 }
                 Some(Acquired::Lost(offset)) => {

@@ -129,6 +129,8 @@ fn action_for(failure: Failure, group: &Group, member: &Member) -> Action {
     Action::Release
 }
 
+// Each poll writes to it, so it must not share a cache line with anything that publishers read.
+#[repr(align(64))]
 pub(crate) struct PushJob<T, H> {
     /// `None` only while the job is being dropped.
     handler: Option<H>,
@@ -169,6 +171,10 @@ impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
         let batch = Batch::new(&mut self.fetcher.partitions[index]);
         handler.handle(batch, |failure| action_for(failure, &self.group, &self.member));
         Step::Progress
+    }
+
+    fn trails_publisher(&self) -> bool {
+        self.fetcher.trails_publisher(u64::MAX)
     }
 
     fn runtime(&self) -> Option<&Runtime> {

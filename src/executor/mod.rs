@@ -105,6 +105,11 @@ pub enum Step {
 pub(crate) trait Job: Send {
     fn poll(&mut self, waker: Option<&Waker>) -> Step;
 
+    /// Returns `true` if the last poll read just behind a publisher that is still writing.
+    fn trails_publisher(&self) -> bool {
+        false
+    }
+
     /// Returns the runtime whose timer ends the job's sleeps on a pool.
     fn runtime(&self) -> Option<&Runtime> {
         None
@@ -140,11 +145,18 @@ impl Task {
     pub fn run(mut self) {
         let wait = Wait::new(&*self.clock, self.strategy, Duration::MAX);
         let mut parker = Parker::default();
-        let mut poll = |waker: Option<&Waker>| match self.job.poll(waker) {
-            Step::Idle(sleep) => Err(sleep),
-            step => Ok(step),
-        };
-        while wait.block_on(&mut parker, &mut poll) == Ok(Step::Progress) {}
+        loop {
+            let step = wait.block_on(&mut parker, |waker| match self.job.poll(waker) {
+                Step::Idle(sleep) => Err(sleep),
+                step => Ok(step),
+            });
+            if step != Ok(Step::Progress) {
+                return;
+            }
+            if self.job.trails_publisher() {
+                self.strategy.let_publisher_advance();
+            }
+        }
     }
 
     /// Delivers at most one batch. This blocks only for as long as the handler does.

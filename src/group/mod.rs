@@ -33,14 +33,14 @@ use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
 use crate::wait::{CancellationToken, Interrupted, Sleep, Wait};
 use crate::window::{
-    DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig,
+    DeliveryId, Exhausted, Moment, Outcome, SettleErrorKind, Settled, Window, WindowConfig,
 };
 use copies::Copies;
 use dead_letters::DeadLetterQueue;
 use membership::Membership;
 
-/// Returns the key hashes of the records that a reader has borrowed.
-pub(crate) type HashKeys = dyn Fn(&Reader) -> KeyHashes + Send + Sync;
+/// Replaces the key hashes with those of the records that a reader has borrowed.
+pub(crate) type HashKeys = dyn Fn(&Reader, &mut KeyHashes) + Send + Sync;
 
 /// The topic's list of groups, from which an ephemeral group removes itself.
 pub(crate) trait GroupList: Send + Sync {
@@ -266,7 +266,10 @@ impl Group {
                 Disposition::Reject => Outcome::Reject,
             },
         };
-        let moment = self.membership.moment(partition);
+        let moment = match outcome {
+            Outcome::Ack | Outcome::Release => Moment::UNUSED,
+            _ => self.membership.moment(partition),
+        };
         let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
         match (action, &result) {
             (Action::Fail(failure), Ok(settled)) if !settled.exhausted.is_empty() => {

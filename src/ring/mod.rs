@@ -130,6 +130,10 @@ impl Ring {
         self.capacity
     }
 
+    pub(crate) fn page_len(&self) -> u64 {
+        self.pages.page_len()
+    }
+
     /// Returns the offset after the last claimed record.
     #[inline]
     pub(crate) fn end(&self) -> u64 {
@@ -342,16 +346,22 @@ unsafe fn write<T>(
     // below `count` once.
     unsafe {
         let slots = page.slots::<T>(first);
+        page.prefetch_after::<T>(first);
         values.store(count, |index, value| {
             let slot = slots.add(index);
             let old = slot.replace(value);
-            slot.publish(first + index);
+            if index > 0 {
+                slot.publish(first + index);
+            }
             old
         });
+        slots.publish(first + count - 1);
     }
 }
 
 /// The only writer of a single-producer ring. It claims offsets without a read-modify-write.
+// Each publish writes to it, so it must not share a cache line with anything that consumers read.
+#[repr(align(64))]
 pub(crate) struct SingleWriter<T> {
     ring: Arc<Ring>,
     barrier: AsymmetricBarrier,
@@ -359,6 +369,8 @@ pub(crate) struct SingleWriter<T> {
     /// The page of `tail`, if `tail` is below `page_end`.
     page: NonNull<Page>,
     page_end: u64,
+    /// The offset at which [`prepare_next`](Self::prepare_next) has work to do. It is only a hint.
+    prepared_end: u64,
     payload: PhantomData<fn(T)>,
 }
 
@@ -376,7 +388,7 @@ impl<T: 'static> SingleWriter<T> {
         let barrier = ring.single_producer.expect("the ring has multiple producers");
         assert!(!ring.producer_taken.swap(true, Relaxed), "the ring already has a writer");
         let page = NonNull::dangling();
-        Self { ring, barrier, tail: 0, page, page_end: 0, payload: PhantomData }
+        Self { ring, barrier, tail: 0, page, page_end: 0, prepared_end: 0, payload: PhantomData }
     }
 
     /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit.
@@ -396,6 +408,27 @@ impl<T: 'static> SingleWriter<T> {
         self.page = pages.find(self.tail).expect("only this writer replaces pages").into();
         self.page_end = self.tail + pages.page_len();
         Some(())
+    }
+
+    /// If the next publish would first have to raise the claim limit or install a page, does that
+    /// now, so that it does not add to the latency of the next record.
+    ///
+    /// `refresh_limit` must call [`Ring::refresh_limit`]. This may allocate.
+    #[inline(always)]
+    pub(crate) fn prepare_next(&mut self, refresh_limit: impl FnOnce()) {
+        if self.tail >= self.prepared_end {
+            self.prepare(refresh_limit);
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn prepare(&mut self, refresh_limit: impl FnOnce()) {
+        if self.ring.limit.available(self.tail).is_none() {
+            refresh_limit();
+        }
+        let available = self.prepare_page().and_then(|()| self.ring.limit.available(self.tail));
+        self.prepared_end = self.page_end.min(self.tail + available.unwrap_or(0));
     }
 
     /// Claims up to `max` offsets and calls `publish` with their page, the first one and the count.

@@ -7,6 +7,11 @@
 //! sequence = (offset + 1):63 | occupied:1          zero if the slot has never been written
 //! ```
 //!
+//! The first slot of a batch is published last, with the offset of the batch's last record. A
+//! reader therefore finds the whole batch with one load, and does not compete for cache lines that
+//! the producer is still writing. The other slots have their own offsets, for readers that start
+//! within the batch.
+//!
 //! Offsets never repeat, so a page needs no clearing before it is reused. An old value stays in its
 //! slot until a producer overwrites it.
 //!
@@ -21,10 +26,14 @@ use std::ptr::NonNull;
 use crate::sync::RaceDetector;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::atomic::{AtomicU64, AtomicUsize};
-use crate::sync::{CachePadded, unwind};
+use crate::sync::{CachePadded, prefetch, unwind};
 use crate::time::Timestamp;
 
 const OCCUPIED: u64 = 1;
+
+const CACHE_LINE: usize = 64;
+/// How many bytes ahead of its slot a producer prefetches.
+const PREFETCH_DISTANCE: usize = 8 * CACHE_LINE;
 
 /// The base of a page that has no claimed slots. It is higher than any offset.
 pub(super) const UNUSED: u64 = 1 << 63;
@@ -87,7 +96,7 @@ impl SlotLayout {
 
     fn page_layout(&self, slots: usize) -> Layout {
         // Cache-line alignment keeps small slots from straddling two lines.
-        Layout::from_size_align(self.size() * slots, self.layout.align().max(64))
+        Layout::from_size_align(self.size() * slots, self.layout.align().max(CACHE_LINE))
             .expect("a page is at most 64 KiB or one slot")
     }
 }
@@ -161,21 +170,42 @@ impl Page {
     /// set, is that of a published record. It stops at `max` or at the end of the page.
     #[inline(always)]
     fn count(&self, offset: u64, max: u64, ignore: u64) -> u64 {
-        let max = max.min(self.remaining(offset));
+        let remaining = self.remaining(offset);
         let (mut slot, stride) = (self.slot(offset), self.layout.size());
-        let (mut expected, end) = (sequence_of(offset), sequence_of(offset + max));
-        while expected != end {
-            // SAFETY: At most `remaining` slots are visited, and their headers are initialized.
+        // A record often ends on the next cache line. A reader that is waiting for the record thus
+        // fetches both lines at once.
+        prefetch::for_read(slot.addr().get() + stride);
+        let (first, max) = (sequence_of(offset), max.min(remaining));
+        let (mut expected, end) = (first, sequence_of(offset + max));
+        let load = |slot: NonNull<u8>| {
+            // SAFETY: Only slots below `end` are loaded, and their headers are initialized.
             let header: &SlotHeader = unsafe { slot.cast().as_ref() };
-            // Acquire: the value is written before it is read or dropped. Pairs with `publish`.
-            if header.sequence.load(Acquire) | ignore != expected {
-                break;
+            // Acquire: the values are written before they are read or dropped. Pairs with
+            // `publish`.
+            header.sequence.load(Acquire) | ignore
+        };
+        while expected < end {
+            // The next address does not depend on the word, so the processor loads several at once.
+            while load(slot) == expected {
+                expected += 2;
+                if expected == end {
+                    return max;
+                }
+                // SAFETY: The slot of `expected` is on this page.
+                slot = unsafe { slot.add(stride) };
             }
+            // The slot is unpublished or starts a batch. `later` is the number of the batch's other
+            // records. It is huge if the word is lower than expected or the flags differ.
+            let later = load(slot).wrapping_sub(expected).rotate_right(1);
+            let count = (expected - first) / 2;
+            if later >= remaining - count {
+                return count;
+            }
+            expected += 2 * (later + 1);
             // SAFETY: The result is at most one past the end of the allocation.
-            slot = unsafe { slot.add(stride) };
-            expected += 2;
+            slot = unsafe { slot.add((later as usize + 1) * stride) };
         }
-        (expected - sequence_of(offset)) / 2
+        max
     }
 
     /// Counts the consecutive records from `offset` that are published and not yet dropped.
@@ -191,25 +221,16 @@ impl Page {
 
     /// Returns `true` if every slot has been published since the page was installed at `base`.
     pub(super) fn is_complete(&self, base: u64) -> bool {
-        // An unpublished slot has a lower sequence word than a published one would, so comparing
-        // sums is enough. A loop without an exit takes half as many instructions as `count`.
-        let (len, stride, mut slot) = (self.len as u64, self.layout.size(), self.slots);
-        let mut sum = 0_u64;
-        for _ in 0..len {
-            // SAFETY: Each slot is visited once, and its header is initialized.
-            let header: &SlotHeader = unsafe { slot.cast().as_ref() };
-            // Acquire: the value is written before it is replaced. Pairs with `publish`.
-            sum = sum.wrapping_add(header.sequence.load(Acquire) | OCCUPIED);
-            // SAFETY: The result is at most one past the end of the allocation.
-            slot = unsafe { slot.add(stride) };
-        }
-        sum == sequence_of(base).wrapping_mul(len).wrapping_add(len * (len - 1))
+        self.count_published(base, u64::MAX) == self.len as u64
     }
 
     /// Returns the timestamps from that of `offset` to the end of the page.
     #[inline(always)]
     pub(super) fn timestamps(&self, offset: u64) -> Timestamps<'_> {
-        Timestamps(self.timestamps.get(self.index(offset)..).unwrap_or_default())
+        match &*self.timestamps {
+            [] => Timestamps(&[]),
+            timestamps => Timestamps(&timestamps[self.index(offset)..]),
+        }
     }
 
     /// Stores the timestamp of `count` claimed slots. Publishing a slot publishes its timestamp.
@@ -231,6 +252,18 @@ impl Page {
     pub(super) unsafe fn slots<T>(&self, offset: u64) -> SlotPtr<T> {
         // SAFETY: The index is less than the number of slots, which are `Slot<T>`.
         SlotPtr(unsafe { self.slots.cast::<Slot<T>>().add(self.index(offset)) })
+    }
+
+    /// Prefetches a slot that a producer will write soon after that of `offset`. Readers still have
+    /// its cache line from the page's last use, and a claim waits for all earlier stores.
+    #[inline(always)]
+    pub(super) fn prefetch_after<T>(&self, offset: u64) {
+        let index = self.index(offset);
+        if index + PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) < self.len {
+            prefetch::for_write(
+                self.slots.addr().get() + index * size_of::<Slot<T>>() + PREFETCH_DISTANCE,
+            );
+        }
     }
 
     /// Drops the value in the slot of `offset`, if there is one.
@@ -349,15 +382,15 @@ impl<T> SlotPtr<T> {
         unsafe { &mut *self.value() }
     }
 
-    /// Makes the slot's value visible to readers as the record at `offset`.
+    /// Makes the records from this slot's up to `offset` visible to readers.
     ///
     /// # Safety
     ///
-    /// The caller must have claimed `offset`, and this slot of it must contain a value.
+    /// The caller must have claimed those offsets. This slot must contain a value, and the later
+    /// ones must be published.
     #[inline(always)]
     pub(super) unsafe fn publish(&self, offset: u64) {
-        // Release: the value is written before it is read. Pairs with `Page::count` and
-        // `Page::is_complete`.
+        // Release: the values are written before they are read. Pairs with `Page::count`.
         self.header().sequence.store(sequence_of(offset), Release);
     }
 

@@ -32,7 +32,10 @@ use crate::sync::atomic::AtomicPtr;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::preemption_point;
 
+/// A multi-producer ring allocates its pages on demand, so small ones keep a quiet topic small.
 const MAX_PAGE_SLOTS: usize = 256;
+/// A single-producer ring allocates its pages in advance. Larger ones are replaced less often.
+const MAX_SINGLE_PRODUCER_PAGE_SLOTS: usize = 1024;
 const MAX_PAGE_BYTES: usize = 64 * 1024;
 
 pub(super) struct PageTable {
@@ -60,15 +63,17 @@ pub(super) enum Missing {
 impl PageTable {
     pub(super) fn new(config: &RingConfig) -> Result<Self, TryReserveError> {
         let RingConfig { layout, capacity, timestamps, eager_drop, .. } = *config;
-        let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, MAX_PAGE_SLOTS);
+        let single_producer = config.single_producer.is_some();
+        let max_slots =
+            if single_producer { MAX_SINGLE_PRODUCER_PAGE_SLOTS } else { MAX_PAGE_SLOTS };
+        let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, max_slots);
         let shift = capacity.next_power_of_two().min(max_slots).ilog2();
         let len = capacity.div_ceil(1 << shift) + 1;
         let mut entries = Vec::new();
         entries.try_reserve_exact(len)?;
         entries.resize_with(len, || AtomicPtr::new(ptr::null_mut()));
-        let (entries, single_producer) = (entries.into(), config.single_producer.is_some());
         let table = Self {
-            entries,
+            entries: entries.into(),
             shift,
             base_mask: u64::MAX << shift,
             layout,

@@ -5,6 +5,7 @@
 
 mod barrier;
 mod futex;
+pub(crate) mod prefetch;
 mod queue;
 mod slab;
 mod snapshot;

@@ -218,8 +218,9 @@ hash_partitioner! {
     JavaString, java_partition
 }
 
+/// The partition that [`KeyHash`] chooses for a key.
 #[inline]
-fn xxh3_partition(key: &[u8], partitions: u32) -> u32 {
+pub(crate) fn xxh3_partition(key: &[u8], partitions: u32) -> u32 {
     // The general case is a separate function, so that the compiler reduces the hash of a 64-bit
     // key to a few instructions without branches.
     #[inline(never)]

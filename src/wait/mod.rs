@@ -38,20 +38,44 @@ pub enum WaitStrategy {
 }
 
 impl WaitStrategy {
-    const SPINS: u32 = 128;
+    /// The number of pauses that are spin-loop hints. Together they take about as long as one
+    /// yield, which bounds the waste if the awaited thread needs this core.
+    const SPINS: u32 = 32;
+    /// The number of later pauses, which are yields, before `Adaptive` parks.
     const YIELDS: u32 = 8;
 
-    /// Returns `true` if a thread should park after this many unsuccessful checks.
-    fn parks_after(self, checks: u32) -> bool {
+    /// Returns `true` if a thread should park after this many pauses.
+    fn parks_after(self, pauses: u32) -> bool {
         match self {
             Self::BusySpin | Self::Yield => false,
-            Self::Adaptive => checks >= Self::SPINS + Self::YIELDS,
+            Self::Adaptive => pauses >= Self::SPINS + Self::YIELDS,
             Self::Park => true,
         }
     }
 
-    fn pause(self, checks: u32) {
-        if self == Self::BusySpin || checks < Self::SPINS { spin_loop() } else { yield_now() }
+    /// Pauses between two checks, and returns the new number of pauses.
+    ///
+    /// A check takes a cache line away from the thread that is about to write it, so the checks
+    /// become rarer. The delay that this adds is at most a quarter of the time waited.
+    fn pause(self, pauses: u32) -> u32 {
+        let spins = match self {
+            Self::BusySpin => 1,
+            _ if pauses < Self::SPINS => (1 + pauses / 4).min(Self::SPINS - pauses),
+            _ => {
+                yield_now();
+                return pauses.saturating_add(1);
+            }
+        };
+        (0..spins).for_each(|_| spin_loop());
+        pauses.saturating_add(spins)
+    }
+
+    /// Pauses a consumer that is reading the cache lines that a publisher is writing, so that the
+    /// publisher gets ahead and the next batch is longer.
+    pub(crate) fn let_publisher_advance(self) {
+        if matches!(self, Self::Yield | Self::Adaptive) {
+            (0..Self::SPINS / 2).for_each(|_| spin_loop());
+        }
     }
 }
 
@@ -123,9 +147,9 @@ impl<'a> Wait<'a> {
         mut check: impl FnMut(Option<&Waker>) -> Result<R, Sleep>,
     ) -> Result<R, Interrupted> {
         let mut registrations = [const { None }; 3];
-        let (mut checks, mut simulated_steps) = (0, 0);
+        let (mut pauses, mut simulated_steps) = (0, 0);
         loop {
-            let waker = self.strategy.parks_after(checks).then(|| parker.waker());
+            let waker = self.strategy.parks_after(pauses).then(|| parker.waker());
             let sleep = match check(waker) {
                 Ok(result) => return Ok(result),
                 Err(sleep) => sleep,
@@ -147,14 +171,13 @@ impl<'a> Wait<'a> {
                 continue;
             }
             // A strategy that never parks occupies the thread just as parking does.
-            if (waker.is_some() || checks == WaitStrategy::SPINS + WaitStrategy::YIELDS)
+            if (waker.is_some() || pauses == WaitStrategy::SPINS + WaitStrategy::YIELDS)
                 && !hook::may_block()
             {
                 return Err(Interrupted::TimedOut);
             }
             let Some(waker) = waker else {
-                self.strategy.pause(checks);
-                checks = checks.saturating_add(1);
+                pauses = self.strategy.pause(pauses);
                 continue;
             };
             let timeout = (until != Timestamp::MAX).then(|| self.clock.wake_at(until, waker));
@@ -162,7 +185,7 @@ impl<'a> Wait<'a> {
             // Spin again after a wake-up, so that this thread competes on equal terms with threads
             // that have not parked yet.
             if parker.park(timeout.flatten().into_iter().chain(recheck).min()) {
-                checks = 0;
+                pauses = 0;
             }
         }
     }

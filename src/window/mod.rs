@@ -78,6 +78,12 @@ impl WindowConfig {
         matches!(self.overflow, Some(Overflow::DropOldest(_) | Overflow::DropNewest(_)))
     }
 
+    /// Returns `false` if an ack may have to interrupt a member for a handover, or to free the
+    /// copies of a drop-newest group.
+    pub(crate) fn allows_try_ack(&self) -> bool {
+        !self.is_partition_order() && !matches!(self.overflow, Some(Overflow::DropNewest(_)))
+    }
+
     /// Returns `true` in partition order without an overflow policy. The committed offset alone
     /// then determines which records are delivered next.
     pub(crate) fn is_plain(&self) -> bool {
@@ -185,6 +191,11 @@ pub(crate) enum SettleErrorKind {
 pub(crate) struct Moment {
     pub(crate) now: Timestamp,
     pub(crate) jitter: u64,
+}
+
+impl Moment {
+    /// For an ack or a release, which use neither value.
+    pub(crate) const UNUSED: Self = Self { now: Timestamp::ZERO, jitter: 0 };
 }
 
 /// What the caller must do after it has unlocked the window.
@@ -444,9 +455,8 @@ impl Window {
     fn admit_free_keys(&mut self, available: &impl Available, end: u64) -> u64 {
         let Some(keys) = &mut self.keys else { return end };
         for offset in self.spans.next()..end {
-            match available.key_hash(offset).filter(|&key| !keys.is_busy(key)) {
-                Some(key) => keys.push(offset, key),
-                None => return offset,
+            if !available.key_hash(offset).is_some_and(|key| keys.push_if_free(offset, key)) {
+                return offset;
             }
         }
         end
@@ -592,6 +602,23 @@ impl Window {
             interrupted: !self.may_deliver_to(member),
             exhausted,
         })
+    }
+
+    /// Does what [`settle`](Self::settle) does for an ack of one record, if that is simple: the
+    /// member goes on with the next record of the delivery, and nothing must be notified. Otherwise
+    /// this changes nothing and returns `false`. It needs [`WindowConfig::allows_try_ack`].
+    #[inline(always)]
+    pub(crate) fn try_ack(&mut self, id: DeliveryId, offset: u64) -> bool {
+        debug_assert!(self.config.allows_try_ack());
+        let is_quiet = !(self.awaiting_ack | self.paused | self.final_end.is_some());
+        let is_acked = is_quiet && self.spans.finish_first(offset, |delivery| delivery.id == id);
+        if is_acked {
+            self.counters.acked += 1;
+            if let Some(keys) = &mut self.keys {
+                keys.remove(offset, &mut self.spans);
+            }
+        }
+        is_acked
     }
 
     /// Changes the state of the `count` records among `offsets` that are in flight with `id`.

@@ -136,6 +136,31 @@ impl Spans {
         end.saturating_sub(next)
     }
 
+    /// If `offset` starts a span of several records in flight, and `accept` returns `true` for that
+    /// delivery, marks the record as Done and returns `true`. Normalized spans stay normalized.
+    #[inline(always)]
+    pub(super) fn finish_first(&mut self, offset: u64, accept: impl Fn(&InFlight) -> bool) -> bool {
+        let mut spans = self.spans.iter_mut().enumerate();
+        let Some((index, span)) = spans.find(|(_, span)| span.offsets.start == offset) else {
+            return false;
+        };
+        if span.offsets.end == offset + 1
+            || !matches!(&span.state, State::InFlight(delivery) if accept(delivery))
+        {
+            return false;
+        }
+        span.offsets.start += 1;
+        match self.spans[..index].last_mut() {
+            None => self.committed += 1,
+            Some(lower) if lower.state == State::Done => lower.offsets.end += 1,
+            Some(_) => {
+                let done = Span { offsets: offset..offset + 1, attempts: 0, state: State::Done };
+                self.spans.insert(index, done);
+            }
+        }
+        true
+    }
+
     /// Splits spans at both ends of `offsets`, and returns the spans between them.
     pub(super) fn isolate(&mut self, offsets: Range<u64>) -> impl Iterator<Item = &mut Span> {
         let (first, end) = (self.split_at(offsets.start), self.split_at(offsets.end));

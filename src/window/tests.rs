@@ -173,6 +173,19 @@ fn key_order_keeps_a_shortened_batch_readable_when_it_is_overwritten() {
 }
 
 #[test]
+fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
+    for order in [Order::Shared, Order::Key] {
+        let mut fixture = Fixture::new(config(order), 0..6);
+        let (first, second) = (fixture.receive(A, 3, 0..3), fixture.receive(B, 3, 3..6));
+        let window = &mut fixture.window;
+        assert_eq!([3, 4, 5].map(|offset| window.try_ack(second, offset)), [true, true, false]);
+        assert_eq!(window.committed(), 0);
+        assert_eq!([0, 1, 2].map(|offset| window.try_ack(first, offset)), [true, true, false]);
+        assert_eq!((window.committed(), window.counters.acked), (2, 4));
+    }
+}
+
+#[test]
 fn shared_order_delivers_past_a_retry() {
     let mut fixture = Fixture::new(config(Order::Shared), 0..3);
     let failed = fixture.receive(A, 1, 0..1);
@@ -367,6 +380,34 @@ impl Checker {
             self.check_transitions(&before, operation);
         }
         self.check_sleepers();
+        if self.config.allows_try_ack() {
+            self.check_try_ack();
+        }
+    }
+
+    /// Checks that `try_ack` does either nothing or exactly what `settle` does.
+    fn check_try_ack(&self) {
+        let Fixture { window, moment, .. } = &self.fixture;
+        let state = |window: &Window| {
+            let spans = window.spans.iter().map(|span| (span.offsets.clone(), span.state));
+            let Window { counters, awaiting_ack, notifications, keys, .. } = window;
+            let keys = keys.as_ref().map(|keys| format!("{keys:?}"));
+            let flags = (*awaiting_ack, notifications.wake);
+            (window.committed(), Vec::from_iter(spans), *counters, flags, keys)
+        };
+        for (offsets, delivery) in window.spans.in_flight() {
+            let (mut tried, mut settled) = (window.clone(), window.clone());
+            assert!(!tried.try_ack(DeliveryId::default(), offsets.start), "a wrong id is accepted");
+            if tried.try_ack(delivery.id, offsets.start) {
+                let first = offsets.start..offsets.start + 1;
+                let result = settled.settle(delivery.id, first, Outcome::Ack, *moment).unwrap();
+                assert!(result.has_remaining && !result.interrupted);
+                // The cursor relies on these staying the same.
+                assert_eq!(tried.status(), window.status());
+                assert_eq!(tried.next_deadline(), window.next_deadline());
+            }
+            assert_eq!(state(&tried), state(&settled));
+        }
     }
 
     fn apply(&mut self, operation: &Operation) {

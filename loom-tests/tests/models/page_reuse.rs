@@ -42,6 +42,20 @@ fn stale_publisher_against_a_page_that_returns_to_its_entry() {
     stale_publisher(2, 7);
 }
 
+/// A publisher can be suspended with only the first slot of its batch unpublished. The page must
+/// not be reused then, even though its last slot is published.
+#[test]
+fn stale_batch_against_page_reuse() {
+    check(1, [false, true], || {
+        let fixture = Fixture::new(capacity(2));
+        race(|| fixture.publish_batch([98, 99]), || fixture.publish_batch(0..6));
+        let mut consumer = fixture.group("late").consumer("late").unwrap();
+        let last = consume_all(&mut consumer);
+        assert!(last == [4, 5] || last == [98, 99], "{last:?}");
+        last == [4, 5]
+    });
+}
+
 /// The pinned page stays a spare, so the list of spares grows while both publishers use it.
 #[test]
 fn two_publishers_share_a_growing_list_of_spares() {
@@ -100,7 +114,8 @@ fn reader_against_overwrite(producers: Producers) {
             assert_eq!(consume(batch), [offset]);
             Some(offset)
         };
-        let (offset, ()) = race(read, || fixture.publish_batch(1..4));
+        // After each of these, a single producer installs the page of the next record.
+        let (offset, _) = race(read, || [1, 2, 3].map(|id| fixture.publish(id)));
         assert_eq!(consume_all(&mut consumer), Vec::from_iter((offset != Some(3)).then_some(3)));
         let counters = group.stats().counters;
         assert_eq!(counters.acked + counters.skipped, 4);

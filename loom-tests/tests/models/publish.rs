@@ -1,5 +1,7 @@
 //! Publishing against receiving, and against other publishers.
 
+use ringlog::StartAt;
+
 use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
 use crate::harness::{check, race, race3};
 
@@ -46,6 +48,40 @@ fn multi_producer_batch_against_receive() {
 #[test]
 fn single_producer_batch_against_receive() {
     batch_against_receive(Producers::Single);
+}
+
+/// The first slot announces the whole batch, so a reader sees all of it or nothing.
+fn batch_on_one_page_against_receive(producers: Producers) {
+    check(2, [vec![], vec![0, 1, 2]], move || {
+        let fixture = Fixture::with_producers(producers, capacity(4));
+        let (_group, mut consumer) = fixture.consumer("group");
+        let receive = || consumer.try_recv(4).map_or(Vec::new(), consume);
+        race(|| fixture.publish_batch([0, 1, 2]), receive).1
+    });
+}
+
+#[test]
+fn multi_producer_batch_on_one_page_against_receive() {
+    batch_on_one_page_against_receive(Producers::Multi);
+}
+
+#[test]
+fn single_producer_batch_on_one_page_against_receive() {
+    batch_on_one_page_against_receive(Producers::Single);
+}
+
+/// A reader that starts within a batch never loads the first slot, and relies on the others.
+#[test]
+fn batch_against_a_reader_that_starts_within_it() {
+    check(2, [None, Some(vec![]), Some(vec![1]), Some(vec![1, 2])], || {
+        let fixture = Fixture::new(capacity(4));
+        let (group, mut consumer) = fixture.consumer("group");
+        let receive = || {
+            let is_claimed = group.seek(0, StartAt::Offset(1)).unwrap() == 1;
+            is_claimed.then(|| consumer.try_recv(4).map_or(Vec::new(), consume))
+        };
+        race(|| fixture.publish_batch([0, 1, 2]), receive).1
+    });
 }
 
 #[test]

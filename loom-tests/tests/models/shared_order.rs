@@ -1,8 +1,12 @@
 //! Members that share a partition, in shared or key order, against the events that must wake them.
 //! Loom reports a lost wake-up as a deadlock.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use loom::sync::Notify;
+use ringlog::config::MemberConfig;
+use ringlog::executor::Task;
 use ringlog::{Batch, Consumer, Group, Order, RecvError, StartAt};
 
 use crate::fixture::{Fixture, Payload, capacity, consume, start_at};
@@ -100,5 +104,43 @@ fn two_members_admit_one_key() {
             || b.try_recv(2).ok().map(Batch::detach),
         );
         [a, b].map(|receipt| receipt.map_or(0, |receipt| receipt.offsets().end))
+    });
+}
+
+/// Returns the task of a handler that prefetches two records, and waits for `resume` before it
+/// returns from the record with id 1. Until then, only the ack of the first record can wake others.
+fn prefetching_handler(fixture: &Fixture, group: &Group<Payload>, resume: Arc<Notify>) -> Task {
+    let subscription = group.subscribe(MemberConfig::new("handler").prefetch(2), move |record| {
+        if record.value().id() == 1 {
+            resume.wait();
+        }
+        Ok(())
+    });
+    subscription.unwrap();
+    fixture.take_task()
+}
+
+#[test]
+fn blocked_publisher_against_ack_of_a_prefetched_record() {
+    check(2, [2], || {
+        let (fixture, resume) = (Fixture::new(capacity(2)), Arc::new(Notify::new()));
+        let group = fixture.topic.group("group", start_at(StartAt::Earliest).order(Order::Shared));
+        let mut task = prefetching_handler(&fixture, &group.unwrap(), resume.clone());
+        fixture.publish_batch([0, 1]);
+        race(|| task.poll(None), || (fixture.publish(2), resume.notify()).0).1
+    });
+}
+
+/// The consumer either takes the first record itself, or must get the second one of its key.
+#[test]
+fn sleep_against_ack_of_a_prefetched_record_that_frees_a_key() {
+    check(2, [0, 10], || {
+        let fixture = Fixture::new(capacity(4).key_with(|payload| payload.id() % 10));
+        let config = start_at(StartAt::Earliest).order(Order::Key);
+        let ((group, mut consumer), resume) =
+            (fixture.consumer_with("group", config), Arc::new(Notify::new()));
+        let mut task = prefetching_handler(&fixture, &group, resume.clone());
+        fixture.publish_batch([0, 1, 10]);
+        race(|| task.poll(None), || (receive(&mut consumer), resume.notify()).0).1
     });
 }
