@@ -21,6 +21,10 @@ use crate::time::{Clock, Timestamp};
 /// How a thread waits when it has nothing to do.
 ///
 /// The strategies are those of the LMAX Disruptor. They trade CPU time for latency.
+///
+/// With `Yield` and `Adaptive`, a member that reads one partition also spins for under a
+/// microsecond after a short batch of several records. A publisher that is still writing then gets
+/// ahead, so the two threads stop competing for the same cache lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum WaitStrategy {
