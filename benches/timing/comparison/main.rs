@@ -15,7 +15,6 @@ mod workloads;
 use std::env;
 
 use anyhow::{Context, Result, ensure};
-use hdrhistogram::Histogram;
 use indicatif::ProgressBar;
 use ringlog_benches::progress_bar;
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
@@ -113,13 +112,15 @@ fn rates(samples: &[Sample]) -> Vec<(f64, f64)> {
     (0..).zip(samples).map(|(round, sample)| (f64::from(round), 1e3 / sample.time)).collect()
 }
 
-/// Returns the latencies of all rounds together, at ten quantiles for each nine up to p99.99. It
-/// stops earlier if fewer than ten measurements would lie beyond the quantile.
+/// Returns the median of the rounds' latencies at ten quantiles for each nine, up to p99.99 or as
+/// far as a round has measurements.
 fn percentiles(samples: &[Sample]) -> Vec<(f64, f64)> {
-    let all: Histogram<u64> = samples.iter().map(|sample| sample.latencies.clone()).sum();
+    let median = |quantile| {
+        Summary::of(samples.iter().map(|s| s.latencies.value_at_quantile(quantile) as f64)).median
+    };
     (0..=40)
         .map(|step| 10_f64.powf(f64::from(step) / -10.0))
-        .take_while(|tail| tail * all.len() as f64 >= 10.0)
-        .map(|tail| (1.0 - tail, all.value_at_quantile(1.0 - tail) as f64))
+        .take_while(|tail| tail * samples[0].latencies.len() as f64 >= 1.0)
+        .map(|tail| (1.0 - tail, median(1.0 - tail)))
         .collect()
 }
