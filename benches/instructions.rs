@@ -50,7 +50,7 @@ const SCENARIOS: &[Scenario] = &[
 ];
 
 /// The scenarios that miss their limit, and the count at which they fail the run instead.
-const KNOWN_MISSES: &[(&str, f64)] = &[("shared order, handler of 64", 140.0)];
+const KNOWN_MISSES: &[(&str, f64)] = &[("shared order, handler of 64", 145.0)];
 
 const LEASE: Option<Duration> = Some(Duration::from_secs(3600));
 

@@ -283,10 +283,10 @@ impl Cursor {
     }
 
     /// Acknowledges one record under the lock with [`Window::try_ack`]. If that succeeds, the
-    /// gating sequence may have moved, and there are no other effects.
+    /// gating sequence may have moved. Any other effect can wait for the end of the delivery.
     #[inline(always)]
     pub(crate) fn try_ack(&self, id: DeliveryId, offset: u64) -> bool {
-        // Only shared and key order allow this, and they have no fast path to revoke.
+        // No revoke is needed: while the fast path is in use, the window has nothing in flight.
         let window = &mut self.state.lock().window;
         let is_acked = window.try_ack(id, offset);
         if is_acked && window.committed() > offset {

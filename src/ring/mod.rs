@@ -149,6 +149,13 @@ impl Ring {
         self.retention_start().clamp(end.saturating_sub(self.capacity), end)
     }
 
+    /// Returns `false` if no claim has pushed `offset` out of the ring. Unlike [`end`](Self::end),
+    /// this does not load the tail, whose cache line each publish needs.
+    pub(crate) fn may_have_overwritten(&self, offset: u64) -> bool {
+        // Such a claim installs its page first (invariant 2).
+        !self.pages.has_older_page(offset + self.capacity)
+    }
+
     #[inline]
     pub(crate) fn retention_start(&self) -> u64 {
         self.retention_start.load(Relaxed)

@@ -78,12 +78,6 @@ impl WindowConfig {
         matches!(self.overflow, Some(Overflow::DropOldest(_) | Overflow::DropNewest(_)))
     }
 
-    /// Returns `false` if an ack may have to interrupt a member for a handover, or to free the
-    /// copies of a drop-newest group.
-    pub(crate) fn allows_try_ack(&self) -> bool {
-        !self.is_partition_order() && !matches!(self.overflow, Some(Overflow::DropNewest(_)))
-    }
-
     /// Returns `true` in partition order without an overflow policy. The committed offset alone
     /// then determines which records are delivered next.
     pub(crate) fn is_plain(&self) -> bool {
@@ -606,12 +600,15 @@ impl Window {
 
     /// Does what [`settle`](Self::settle) does for an ack of one record, if that is simple: the
     /// member goes on with the next record of the delivery, and nothing must be notified. Otherwise
-    /// this changes nothing and returns `false`. It needs [`WindowConfig::allows_try_ack`].
+    /// this changes nothing and returns `false`.
     #[inline(always)]
     pub(crate) fn try_ack(&mut self, id: DeliveryId, offset: u64) -> bool {
-        debug_assert!(self.config.allows_try_ack());
         let is_quiet = !(self.awaiting_ack | self.paused | self.final_end.is_some());
-        let is_acked = is_quiet && self.spans.finish_first(offset, |delivery| delivery.id == id);
+        let is_acked = is_quiet
+            && self.spans.finish_first(offset, |delivery| {
+                let is_assigned = || self.assigned == Some(delivery.member);
+                delivery.id == id && (!self.config.is_partition_order() || is_assigned())
+            });
         if is_acked {
             self.counters.acked += 1;
             if let Some(keys) = &mut self.keys {

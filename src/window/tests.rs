@@ -380,9 +380,7 @@ impl Checker {
             self.check_transitions(&before, operation);
         }
         self.check_sleepers();
-        if self.config.allows_try_ack() {
-            self.check_try_ack();
-        }
+        self.check_try_ack();
     }
 
     /// Checks that `try_ack` does either nothing or exactly what `settle` does.
