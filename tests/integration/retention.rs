@@ -352,3 +352,25 @@ fn clock_that_steps_back_restores_no_record_and_expires_nothing_early() -> TestR
     assert_eq!(consume(&mut consumer), [3]);
     Ok(())
 }
+
+/// A consumer that keeps up does not load the end of the log, and the page of a lost record can
+/// still be in the ring. Neither may let it read that record.
+#[test]
+fn consumer_that_kept_up_skips_exactly_the_overwritten_records() {
+    for capacity in [1, 2, 3, 4, 300_u64] {
+        for (consumed, lost) in (1..2 * capacity + 2).flat_map(|n| [(n, 0), (n, 1)]) {
+            let broker = Broker::new();
+            let config = TopicConfig::new().capacity(capacity as usize).drop_oldest();
+            let topic = broker.create_topic("topic", config).unwrap();
+            let group = topic.group("group", GroupConfig::earliest()).unwrap();
+            let mut consumer = group.consumer("member").unwrap();
+            for value in 0..consumed {
+                topic.publish(value).unwrap();
+                consumer.try_recv(1).unwrap().ack().unwrap();
+            }
+            topic.publish_batch(&mut Vec::from_iter(0..capacity + lost)).unwrap();
+            let batch = consumer.try_recv(1).unwrap();
+            assert_eq!((batch.offsets().start, batch.gap()), (consumed + lost, lost));
+        }
+    }
+}
