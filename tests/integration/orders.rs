@@ -594,6 +594,41 @@ fn stop_and_pause_release_prefetched_records_without_using_an_attempt() {
 }
 
 #[test]
+fn ack_of_a_prefetched_record_frees_capacity_unless_an_earlier_one_is_in_flight() {
+    for (holds_first, expected) in [(false, &[0, 1, 1, 1][..]), (true, &[0, 0, 0])] {
+        shared_and_key(|order| {
+            let config = by_last_digit().capacity(4);
+            let (queue, mut a, _) = Queue::with_topic(config, immediate(order), &[0, 1, 2, 3]);
+            let _receipt = holds_first.then(|| a.try_recv(1).unwrap().detach());
+            let (topic, (sender, accepted)) = (queue.topic.clone(), mpsc::channel());
+            queue.group.subscribe(MemberConfig::new("m").prefetch(4), move |record| {
+                if record.offset() < 4 {
+                    sender.send((0..4).filter(|_| topic.try_publish(9).is_ok()).count())?;
+                }
+                Ok(())
+            })?;
+            queue.simulator.run_until_idle();
+            assert_eq!(Vec::from_iter(accepted.try_iter()), expected);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn ack_of_a_prefetched_record_wakes_a_member_at_the_in_flight_limit() {
+    shared_and_key(|order| {
+        let (queue, mut idle, _) = Queue::new(immediate(order).max_in_flight(2), &[0, 1, 2]);
+        let (waker, (sender, calls)) = (Arc::<CountingWaker>::default(), mpsc::channel());
+        queue.group.subscribe(MemberConfig::new("m").prefetch(2), move |_| {
+            Ok(sender.send((waker.take(), waker.poll(&mut idle).is_ready()))?)
+        })?;
+        queue.simulator.run_until_idle();
+        assert_eq!(Vec::from_iter(calls.try_iter().take(2)), [(false, false), (true, true)]);
+        Ok(())
+    });
+}
+
+#[test]
 fn leaving_releases_only_the_records_of_that_member() {
     shared_and_key(|order| {
         let (_queue, mut a, mut b) = Queue::new(immediate(order), &[0, 1, 2]);

@@ -56,6 +56,17 @@ fn stale_batch_against_page_reuse() {
     });
 }
 
+/// The page must not be reused either if only its first slot is published.
+#[test]
+fn stale_publisher_in_the_last_slot_against_page_reuse() {
+    check(1, [vec![5, 6], vec![99, 6], vec![6, 99]], || {
+        let fixture = Fixture::new(capacity(2));
+        fixture.publish(0);
+        race(|| fixture.publish(99), || fixture.publish_batch(1..7));
+        consume_all(&mut fixture.group("late").consumer("late").unwrap())
+    });
+}
+
 /// The pinned page stays a spare, so the list of spares grows while both publishers use it.
 #[test]
 fn two_publishers_share_a_growing_list_of_spares() {
