@@ -87,6 +87,7 @@ const THROUGHPUT: Setup = Setup {
     work: 0,
     partitions: 1,
     placement: Placement::TwoCores,
+    is_lossy: false,
 };
 const ROUND_TRIP: Setup = Setup { workload: Workload::RoundTrip, records: 200_000, ..THROUGHPUT };
 
@@ -289,7 +290,7 @@ fn throughput() -> Vec<Scenario> {
         ),
         scenario(
             "Drop-oldest with one reader",
-            Setup { records: 2_000_000, ..THROUGHPUT },
+            Setup { records: 2_000_000, is_lossy: true, ..THROUGHPUT },
             [
                 ringlog(Options { drop_oldest: true, ..TOPIC }),
                 tokio_broadcast(),

@@ -56,6 +56,8 @@ pub(crate) struct Setup {
     /// With more than one, ringlog routes records by key, and order holds for each key.
     pub(crate) partitions: u32,
     pub(crate) placement: Placement,
+    /// Whether the queue may drop records instead of making the sender wait.
+    pub(crate) is_lossy: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -115,10 +117,21 @@ impl Stopwatch {
         Self(Instant::now(), ProcessTime::now())
     }
 
-    pub(crate) fn stop(self, records: u64) -> Sample {
+    pub(crate) fn stop(&self, records: u64) -> Sample {
         let [time, cpu] = [self.0.elapsed(), self.1.elapsed()]
             .map(|total| total.as_nanos() as f64 / records as f64);
         Sample { time, cpu, delivered: 1.0, latencies: Histogram::new(3).unwrap() }
+    }
+}
+
+/// A barrier that starts a stopwatch. The first thread to leave does that, because any other may
+/// have to wait a time slice for a core.
+struct Start(Barrier, OnceLock<Stopwatch>);
+
+impl Start {
+    fn wait(&self) {
+        self.0.wait();
+        self.1.get_or_init(Stopwatch::start);
     }
 }
 
@@ -158,7 +171,7 @@ impl Setup {
         let Self { records, batch, work, .. } = *self;
         let count = senders.len() as u64;
         let senders = (0..).zip(senders).map(|(index, mut sender)| {
-            move |start: &Barrier| {
+            move |start: &Start| {
                 start.wait();
                 if batch > 1 {
                     let firsts = (0..records).step_by(batch as usize);
@@ -173,11 +186,12 @@ impl Setup {
             }
         });
         let verifier = &Verifier::new(if self.partitions > 1 { KEYS } else { count });
-        let receivers = receivers.into_iter().map(|receiver| {
-            move |start: &Barrier| receiver.run(verifier.clone(), || _ = start.wait())
-        });
+        let receivers = receivers
+            .into_iter()
+            .map(|receiver| move |start: &Start| receiver.run(verifier.clone(), || start.wait()));
         let (sample, _, received) = self.run_threads(senders, receivers);
         let (verifiers, dropped): (Vec<_>, Vec<_>) = received.into_iter().unzip();
+        assert!(self.is_lossy || dropped.iter().all(|&count| count == 0), "records were dropped");
         let members = if let Receivers::Competing(count) = self.receivers { count } else { 1 };
         verifiers.chunks(members).for_each(|group| verify(group, records, dropped[0]));
         Sample { delivered: 1.0 - dropped[0] as f64 / records as f64, ..sample }
@@ -185,12 +199,12 @@ impl Setup {
 
     fn round_trip<S: Sender, R: Receiver>(&self, requests: (S, R), replies: (S, R)) -> Sample {
         let ((mut request, requests), (reply, replies)) = (requests, replies);
-        let client = |start: &Barrier| {
+        let client = |start: &Start| {
             request.send(payload(0));
             let client = Client { log: ArrivalLog::new(self.records), sender: Some(request) };
-            replies.run(client, || _ = start.wait()).0.log
+            replies.run(client, || start.wait()).0.log
         };
-        let server = |start: &Barrier| drop(requests.run(Echo(reply), || _ = start.wait()));
+        let server = |start: &Start| drop(requests.run(Echo(reply), || start.wait()));
         let (sample, mut logs, _) = self.run_threads([client], [server]);
         let arrivals = logs.remove(0).verified();
         sample.with_latencies(arrivals.windows(2).map(|pair| pair[1] - pair[0]))
@@ -198,7 +212,7 @@ impl Setup {
 
     fn one_way(&self, queue: (impl Sender, impl Receiver), period: Duration) -> Sample {
         let (mut sender, receiver) = queue;
-        let send = move |start: &Barrier| {
+        let send = move |start: &Start| {
             let mut sent = vec![Instant::now(); self.records as usize];
             start.wait();
             // Leaving the barrier takes the receiver a while.
@@ -217,7 +231,7 @@ impl Setup {
             sent
         };
         let receive =
-            |start: &Barrier| receiver.run(ArrivalLog::new(self.records), || _ = start.wait()).0;
+            |start: &Start| receiver.run(ArrivalLog::new(self.records), || start.wait()).0;
         let (sample, sent, mut logs) = self.run_threads([send], [receive]);
         let arrivals = logs.remove(0).verified();
         sample.with_latencies(arrivals.iter().zip(&sent[0]).map(|(end, start)| *end - *start))
@@ -227,11 +241,11 @@ impl Setup {
     /// when all of them have reached the barrier, and stops when all have returned.
     fn run_threads<A: Send, B: Send>(
         &self,
-        senders: impl IntoIterator<Item = impl FnOnce(&Barrier) -> A + Send>,
-        receivers: impl IntoIterator<Item = impl FnOnce(&Barrier) -> B + Send>,
+        senders: impl IntoIterator<Item = impl FnOnce(&Start) -> A + Send>,
+        receivers: impl IntoIterator<Item = impl FnOnce(&Start) -> B + Send>,
     ) -> (Sample, Vec<A>, Vec<B>) {
         let (senders, receivers) = (Vec::from_iter(senders), Vec::from_iter(receivers));
-        let start = &Barrier::new(senders.len() + receivers.len() + 1);
+        let start = &Start(Barrier::new(senders.len() + receivers.len()), OnceLock::new());
         let (cores, is_finished) = (cores(), AtomicBool::new(false));
         let pin = |index: usize| {
             let core = match self.placement {
@@ -253,12 +267,10 @@ impl Setup {
             let senders = Vec::from_iter(senders.into_iter().map(|f| scope.spawn(|| f(pin(0)))));
             let receivers =
                 Vec::from_iter(receivers.into_iter().map(|f| scope.spawn(|| f(pin(1)))));
-            start.wait();
-            let stopwatch = Stopwatch::start();
             let sent = senders.into_iter().map(|thread| thread.join().unwrap()).collect();
             let received = receivers.into_iter().map(|thread| thread.join().unwrap()).collect();
             is_finished.store(true, Relaxed);
-            (stopwatch.stop(self.records), sent, received)
+            (start.1.get().unwrap().stop(self.records), sent, received)
         })
     }
 }
