@@ -42,7 +42,7 @@ impl Wait {
 }
 
 /// One end of a queue that cannot block, and how to wait for it.
-struct Polled<Q>(Q, Wait);
+struct Waiting<Q>(Q, Wait);
 
 /// Tells the receiver of a queue that cannot be closed that its sender has been dropped.
 struct CloseFlag(Arc<CachePadded<AtomicBool>>);
@@ -239,7 +239,7 @@ pub(crate) mod disruptor {
         setup.run(|| {
             let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
             let (poller, builder) = builder.new_event_poller();
-            (vec![Publisher(builder.build(), wait)], vec![Polled(poller, wait)])
+            (vec![Publisher(builder.build(), wait)], vec![Waiting(poller, wait)])
         })
     }
 
@@ -250,7 +250,7 @@ pub(crate) mod disruptor {
             let (first, builder) = builder.new_event_poller();
             let (second, builder) = builder.new_event_poller();
             let (third, builder) = builder.new_event_poller();
-            let pollers = [first, second, third].map(|poller| Polled(poller, wait));
+            let pollers = [first, second, third].map(|poller| Waiting(poller, wait));
             (vec![Publisher(builder.build(), wait)], pollers.into())
         })
     }
@@ -259,7 +259,7 @@ pub(crate) mod disruptor {
         setup.run(|| {
             let builder = build_multi_producer(setup.capacity, Payload::default, BusySpin);
             let (poller, builder) = builder.new_event_poller();
-            (vec![Publisher(builder.build(), wait); setup.senders], vec![Polled(poller, wait)])
+            (vec![Publisher(builder.build(), wait); setup.senders], vec![Waiting(poller, wait)])
         })
     }
 
@@ -286,7 +286,7 @@ pub(crate) mod disruptor {
     // The disruptor does not export the trait that its barrier types share.
     macro_rules! impl_receiver {
         ($barrier:ty) => {
-            impl Receiver for Polled<EventPoller<Payload, $barrier>> {
+            impl Receiver for Waiting<EventPoller<Payload, $barrier>> {
                 fn run<H: Handler>(mut self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
                     ready();
                     while self.1.until(|| match self.0.poll() {
@@ -315,11 +315,11 @@ pub(crate) mod rtrb {
     pub(crate) fn run(setup: &Setup, wait: Wait) -> Sample {
         setup.run(|| {
             let (producer, consumer) = RingBuffer::new(setup.capacity);
-            (vec![Polled(producer, wait)], vec![Polled(consumer, wait)])
+            (vec![Waiting(producer, wait)], vec![Waiting(consumer, wait)])
         })
     }
 
-    impl Sender for Polled<Producer<Payload>> {
+    impl Sender for Waiting<Producer<Payload>> {
         #[inline(always)]
         fn send(&mut self, value: Payload) {
             self.1.until(|| self.0.push(value).ok());
@@ -334,7 +334,7 @@ pub(crate) mod rtrb {
         }
     }
 
-    impl Receiver for Polled<Consumer<Payload>> {
+    impl Receiver for Waiting<Consumer<Payload>> {
         fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
             let Self(mut consumer, wait) = self;
             ready();
@@ -370,19 +370,19 @@ pub(crate) mod photon_ring {
                 false => channel_bounded(setup.capacity, 0),
             };
             let closed = Arc::default();
-            let receiver = Polled((source.subscribe(), Arc::clone(&closed)), wait);
-            (vec![Polled((publisher, CloseFlag(closed)), wait)], vec![receiver])
+            let receiver = Waiting((source.subscribe(), Arc::clone(&closed)), wait);
+            (vec![Waiting((publisher, CloseFlag(closed)), wait)], vec![receiver])
         })
     }
 
-    impl Sender for Polled<(Publisher<Payload>, CloseFlag)> {
+    impl Sender for Waiting<(Publisher<Payload>, CloseFlag)> {
         #[inline(always)]
         fn send(&mut self, value: Payload) {
             self.1.until(|| self.0.0.try_publish(value).ok());
         }
     }
 
-    impl Receiver for Polled<(Subscriber<Payload>, Arc<CachePadded<AtomicBool>>)> {
+    impl Receiver for Waiting<(Subscriber<Payload>, Arc<CachePadded<AtomicBool>>)> {
         fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
             let Self((mut subscriber, closed), wait) = self;
             ready();
