@@ -283,7 +283,7 @@ impl Cursor {
     }
 
     /// Acknowledges one record under the lock with [`Window::try_ack`]. If that succeeds, the
-    /// gating sequence may have moved. Any other effect can wait for the end of the delivery.
+    /// gating sequence may have moved, and there are no other effects.
     #[inline(always)]
     pub(crate) fn try_ack(&self, id: DeliveryId, offset: u64) -> bool {
         // No revoke is needed: while the fast path is in use, the window has nothing in flight.

@@ -147,12 +147,13 @@ impl<'a, T: 'static> Batch<'a, T> {
 
     #[inline(never)]
     fn settle_each_locked(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
-        let PartitionReader { cursor, delivery, worker, .. } = &*self.source;
+        let PartitionReader { cursor, delivery, worker, group, .. } = &*self.source;
         let (cursor, stopping): (&Cursor, _) = (cursor, &worker.member.stopping);
-        // The ack of the last record ends the delivery, which needs the general operation.
-        let last = delivery.offsets.end - 1;
+        // The ack of the last record ends the delivery, which needs the general operation. So does
+        // each ack of a drop-newest group, to advance the gating sequence of its copies.
+        let end = if group.settings.drops_newest() { 0 } else { delivery.offsets.end - 1 };
         self.settle_each_with(handler, |offset| {
-            offset < last && !stopping.is_cancelled() && cursor.try_ack(delivery.id, offset)
+            offset < end && !stopping.is_cancelled() && cursor.try_ack(delivery.id, offset)
         });
     }
 

@@ -106,7 +106,7 @@ impl Fetcher {
     fn try_fetch(&mut self, max: u64) -> Result<usize, NoRecords> {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
         if let [only] = &mut self.partitions[..] {
-            if !self.worker.has_changed() && !(only.is_lossy && only.may_have_lost_records()) {
+            if !self.worker.has_changed() && (!only.is_lossy || !only.may_have_lost_records()) {
                 if let Some(result) = only.acquire_fast(max, 0) {
                     return result.map(|()| 0);
                 }

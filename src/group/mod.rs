@@ -79,7 +79,7 @@ impl GroupSettings {
         }
     }
 
-    fn drops_newest(&self) -> bool {
+    pub(crate) fn drops_newest(&self) -> bool {
         matches!(self.window.overflow, Some(Overflow::DropNewest(_)))
     }
 }

@@ -104,6 +104,30 @@ fn drop_newest_group_that_keeps_up_clones_nothing() {
 }
 
 #[test]
+fn ack_of_a_prefetched_record_frees_capacity_without_a_copy() {
+    for order in ORDERS {
+        let (simulator, cloned) = (Simulator::new(0), Arc::new(AtomicBool::new(false)));
+        let flag = cloned.clone();
+        let payload = payloads(&LiveCounts::new(9), move |_| flag.store(true, SeqCst));
+        let config = TopicConfig::<Payload>::new().capacity(8).key_with(|p| p.0.id() as u64);
+        let topic = simulator.broker().create_topic("t", config).unwrap();
+        let group = topic.group("g", GroupConfig::latest().order(order).overflow(DropNewest(4)));
+        let (group, publisher) = (group.unwrap(), topic.clone());
+        topic.publish_batch(&mut Vec::from_iter((0..4).map(&payload))).unwrap();
+        let subscription = group.subscribe(MemberConfig::new("m").prefetch(4), move |record| {
+            // The last publish needs the capacity that the ack of record 0 has freed.
+            if record.0.id() == 1 {
+                (4..9).for_each(|id| assert!(publisher.try_publish(payload(id)).is_ok()));
+            }
+            Ok(())
+        });
+        subscription.unwrap();
+        simulator.run_until_idle();
+        assert_eq!((group.stats().counters.acked, cloned.load(SeqCst)), (8, false), "{order:?}");
+    }
+}
+
+#[test]
 fn copies_are_dropped_when_they_are_acknowledged_or_their_group_is_deleted() {
     for delete in [false, true] {
         each_topic(move |log, counts| {
