@@ -52,8 +52,6 @@ const FAST: u64 = 1;
 const BUSY: u64 = 2;
 const SHIFT: u32 = GatingSequence::FLAG_BITS;
 
-// Each acquire writes to it, so it must not share a cache line with anything that publishers read.
-#[repr(align(64))]
 pub(crate) struct Cursor {
     sequence: Arc<GatingSequence>,
     /// The end of the batch in flight on the fast path.

@@ -129,8 +129,6 @@ fn action_for(failure: Failure, group: &Group, member: &Member) -> Action {
     Action::Release
 }
 
-// Each poll writes to it, so it must not share a cache line with anything that publishers read.
-#[repr(align(64))]
 pub(crate) struct PushJob<T, H> {
     /// `None` only while the job is being dropped.
     handler: Option<H>,

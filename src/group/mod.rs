@@ -33,7 +33,7 @@ use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
 use crate::wait::{CancellationToken, Interrupted, Sleep, Wait};
 use crate::window::{
-    DeliveryId, Exhausted, Moment, Outcome, SettleErrorKind, Settled, Window, WindowConfig,
+    DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig,
 };
 use copies::Copies;
 use dead_letters::DeadLetterQueue;
@@ -266,10 +266,7 @@ impl Group {
                 Disposition::Reject => Outcome::Reject,
             },
         };
-        let moment = match outcome {
-            Outcome::Ack | Outcome::Release => Moment::UNUSED,
-            _ => self.membership.moment(partition),
-        };
+        let moment = self.membership.moment(partition);
         let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
         match (action, &result) {
             (Action::Fail(failure), Ok(settled)) if !settled.exhausted.is_empty() => {

@@ -367,8 +367,6 @@ unsafe fn write<T>(
 }
 
 /// The only writer of a single-producer ring. It claims offsets without a read-modify-write.
-// Each publish writes to it, so it must not share a cache line with anything that consumers read.
-#[repr(align(64))]
 pub(crate) struct SingleWriter<T> {
     ring: Arc<Ring>,
     barrier: AsymmetricBarrier,

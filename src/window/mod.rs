@@ -187,11 +187,6 @@ pub(crate) struct Moment {
     pub(crate) jitter: u64,
 }
 
-impl Moment {
-    /// For an ack or a release, which use neither value.
-    pub(crate) const UNUSED: Self = Self { now: Timestamp::ZERO, jitter: 0 };
-}
-
 /// What the caller must do after it has unlocked the window.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Notifications {
