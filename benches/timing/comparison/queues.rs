@@ -22,6 +22,9 @@ pub(crate) enum Wait {
     Spin,
     /// Spins with exponential backoff, and then yields.
     Yield,
+    /// As `Yield`, and a receiver also pauses after a short batch, as ringlog's do. The disruptor
+    /// has no such setting, but its users can write the same loop.
+    Pause,
     /// Blocks as the queue does by default. A queue that cannot block yields instead.
     Default,
 }
@@ -100,11 +103,12 @@ pub(crate) mod ringlog {
     fn broker(setup: &Setup, options: Options) -> (Arc<CloseOnDrop>, TopicConfig<Payload>) {
         let strategy = match options.wait {
             Wait::Spin => WaitStrategy::BusySpin,
-            Wait::Yield => WaitStrategy::Yield,
+            Wait::Yield | Wait::Pause => WaitStrategy::Yield,
             Wait::Default => WaitStrategy::default(),
         };
         let config = BrokerConfig::new().wait_strategy(strategy).close_timeout(WATCHDOG);
-        let mut topic = TopicConfig::new().capacity(setup.capacity).block(WATCHDOG);
+        let capacity = setup.capacity / setup.partitions as usize;
+        let mut topic = TopicConfig::new().capacity(capacity).block(WATCHDOG);
         if setup.partitions > 1 {
             topic = topic.partitions(setup.partitions).key(|value: &Payload| &value[1]);
         }
@@ -291,7 +295,11 @@ pub(crate) mod disruptor {
                     ready();
                     while self.1.until(|| match self.0.poll() {
                         Ok(mut events) => {
-                            (&mut events).for_each(|value| handler.handle(value));
+                            let len = (&mut events).inspect(|value| handler.handle(value)).count();
+                            drop(events);
+                            if matches!(self.1, Wait::Pause) && (2..512).contains(&len) {
+                                (0..16).for_each(|_| hint::spin_loop());
+                            }
                             Some(true)
                         }
                         Err(Polling::NoEvents) => None,

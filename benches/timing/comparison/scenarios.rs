@@ -71,7 +71,8 @@ fn compare(metric: Metric, peers: &'static [&'static str]) -> Target {
 }
 
 const P50: Metric = Percentile(50.0);
-const DISRUPTOR: &[&str] = &["disruptor"];
+const DISRUPTOR: &[&str] = &["disruptor, spinning", "disruptor, yielding"];
+const PAUSING: &[&str] = &["disruptor, pausing"];
 const CROSSBEAM: &[&str] = &["crossbeam-channel"];
 const PULL: &str = "ringlog, recv + ack";
 const PUBLISH_BATCH: &str = "ringlog, publish_batch";
@@ -110,16 +111,23 @@ fn ringlog(options: Options) -> Queue {
 }
 
 fn disruptor(run: fn(&Setup, Wait) -> Sample, wait: Wait) -> Queue {
-    let name = if let Wait::Spin = wait { "disruptor, spinning" } else { "disruptor, yielding" };
+    let name = match wait {
+        Wait::Spin => "disruptor, spinning",
+        Wait::Pause => "disruptor, pausing",
+        Wait::Yield | Wait::Default => "disruptor, yielding",
+    };
     Queue::new(name, move |setup| run(setup, wait))
 }
 
 fn rtrb(wait: Wait) -> Queue {
-    Queue::new("rtrb", move |setup| queues::rtrb::run(setup, wait))
+    let name = if let Wait::Spin = wait { "rtrb, spinning" } else { "rtrb, yielding" };
+    Queue::new(name, move |setup| queues::rtrb::run(setup, wait))
 }
 
 fn photon_ring(wait: Wait, drop_oldest: bool) -> Queue {
-    Queue::new("photon-ring", move |setup| queues::photon_ring::run(setup, wait, drop_oldest))
+    let name =
+        if let Wait::Spin = wait { "photon-ring, spinning" } else { "photon-ring, yielding" };
+    Queue::new(name, move |setup| queues::photon_ring::run(setup, wait, drop_oldest))
 }
 
 fn crossbeam() -> Queue {
@@ -231,16 +239,25 @@ fn throughput() -> Vec<Scenario> {
         Vec::from_iter(queues.into_iter().chain(others))
     };
     let single_producer = |name, setup| {
-        let others = vec![rtrb(Wait::Yield), photon_ring(Wait::Yield, false)];
+        let others = vec![
+            disruptor(single, Wait::Pause),
+            rtrb(Wait::Yield),
+            photon_ring(Wait::Yield, false),
+        ];
         let target = compare(Time, DISRUPTOR).required(1.25).goal(0.5);
-        scenario(name, setup, against_disruptor(PRODUCER, single, others), [target])
+        scenario(
+            name,
+            setup,
+            against_disruptor(PRODUCER, single, others),
+            [target, compare(Time, PAUSING)],
+        )
     };
     let batches = |name, options, run| {
         let options = Options { driver: Driver::BatchHandler, ..options };
         scenario(
             name,
             Setup { batch: 64, records: 16_000_000, ..THROUGHPUT },
-            against_disruptor(options, run, vec![rtrb(Wait::Yield)]),
+            against_disruptor(options, run, vec![rtrb(Wait::Spin), rtrb(Wait::Yield)]),
             [
                 compare(Time, DISRUPTOR).of(BATCH_HANDLER).required(1.25),
                 compare(Time, &["rtrb"]).of(BATCH_HANDLER).goal(1.0),
@@ -262,8 +279,8 @@ fn throughput() -> Vec<Scenario> {
         scenario(
             "Topic::publish from one thread",
             THROUGHPUT,
-            against_disruptor(TOPIC, multi, vec![crossbeam()]),
-            [compare(Time, DISRUPTOR).required(0.75).goal(0.4)],
+            against_disruptor(TOPIC, multi, vec![disruptor(multi, Wait::Pause), crossbeam()]),
+            [compare(Time, DISRUPTOR).required(0.75).goal(0.4), compare(Time, PAUSING)],
         ),
         scenario(
             "Topic::publish by key to 4 partitions",
@@ -274,8 +291,18 @@ fn throughput() -> Vec<Scenario> {
         scenario(
             "4 producers",
             Setup { senders: 4, records: 2_000_000, placement: Unpinned, ..THROUGHPUT },
-            [ringlog(TOPIC), disruptor(multi, Wait::Yield), crossbeam()],
-            [compare(Time, &["disruptor", "crossbeam-channel"]).required(1.0).goal(0.5)],
+            [
+                ringlog(TOPIC),
+                disruptor(multi, Wait::Yield),
+                disruptor(multi, Wait::Pause),
+                crossbeam(),
+            ],
+            [
+                compare(Time, &["disruptor, yielding", "crossbeam-channel"])
+                    .required(1.0)
+                    .goal(0.5),
+                compare(Time, PAUSING),
+            ],
         ),
         batches("Batches of 64, single producer", PRODUCER, single),
         batches("Batches of 64, multi-producer", TOPIC, multi),
@@ -294,6 +321,7 @@ fn throughput() -> Vec<Scenario> {
             [
                 ringlog(Options { drop_oldest: true, ..TOPIC }),
                 tokio_broadcast(),
+                photon_ring(Wait::Spin, true),
                 photon_ring(Wait::Yield, true),
             ],
             [

@@ -46,6 +46,7 @@ pub(crate) struct Setup {
     pub(crate) workload: Workload,
     /// The number of records or round trips in one run.
     pub(crate) records: u64,
+    /// The number of records that the queue holds, in all of its partitions together.
     pub(crate) capacity: usize,
     pub(crate) senders: usize,
     pub(crate) receivers: Receivers,
@@ -267,10 +268,10 @@ impl Setup {
             let senders = Vec::from_iter(senders.into_iter().map(|f| scope.spawn(|| f(pin(0)))));
             let receivers =
                 Vec::from_iter(receivers.into_iter().map(|f| scope.spawn(|| f(pin(1)))));
-            let sent = senders.into_iter().map(|thread| thread.join().unwrap()).collect();
-            let received = receivers.into_iter().map(|thread| thread.join().unwrap()).collect();
+            let sent: Result<_, _> = senders.into_iter().map(|thread| thread.join()).collect();
+            let received: Result<_, _> = receivers.into_iter().map(|t| t.join()).collect();
             is_finished.store(true, Relaxed);
-            (start.1.get().unwrap().stop(self.records), sent, received)
+            (start.1.get().unwrap().stop(self.records), sent.unwrap(), received.unwrap())
         })
     }
 }
