@@ -70,6 +70,7 @@ fn main() -> Result<()> {
             let note = match (is_regression, per_record > *limit) {
                 (true, _) => "  OVER THE LIMIT",
                 (false, true) => "  KNOWN MISS",
+                (false, false) if known_miss.is_some() => "  met; remove it from KNOWN_MISSES",
                 (false, false) => "",
             };
             println!("{name:<30} {per_record:>12.1} {limit:>6}{note}");

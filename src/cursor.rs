@@ -18,6 +18,8 @@
 //! - **Ack.** The holder advances `committed`, and clears `busy` when it reaches `batch_end`.
 //! - **Revoke.** Every other change locks, clears both flags, and brings the window up to date.
 //!   A busy word becomes a span in flight. Revoking cancels nothing and waits for no thread.
+//!   [`Cursor::try_ack`] locks without revoking. It changes only a span in flight, and the window
+//!   has none while `fast` is set.
 //! - If the holder's compare-and-swap fails, it repeats the operation under the lock.
 //!
 //! An ack and a revoke modify the same word, so one of them is first. If the ack is, the seek,
@@ -284,7 +286,6 @@ impl Cursor {
     /// gating sequence may have moved, and there are no other effects.
     #[inline(always)]
     pub(crate) fn try_ack(&self, id: DeliveryId, offset: u64) -> bool {
-        // No revoke is needed: while the fast path is in use, the window has nothing in flight.
         let window = &mut self.state.lock().window;
         let is_acked = window.try_ack(id, offset);
         if is_acked && window.committed() > offset {

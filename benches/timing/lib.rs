@@ -3,10 +3,15 @@
 pub mod results;
 pub mod workload;
 
+use std::time::Duration;
+
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
 /// A 32-byte payload: a sequence number, a key, and two words derived from the sequence number.
 pub type Payload = [u64; 4];
+
+/// The longest time that a benchmark waits before it fails.
+pub const WATCHDOG: Duration = Duration::from_secs(60);
 
 /// The number of distinct keys.
 pub const KEYS: u64 = 16;

@@ -54,7 +54,7 @@ impl Row {
 
 /// The median and the range of some values.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "the names say everything")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Summary {
     pub min: f64,
     pub median: f64,

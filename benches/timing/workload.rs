@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::{Broker, Group, GroupConfig, Order, Overflow, Record, Topic, TopicConfig};
 
-use crate::{KEYS, Payload, Verifier, payload, payloads, verify};
+use crate::{KEYS, Payload, Verifier, WATCHDOG, payload, payloads, verify};
 
 const BATCH: usize = 64;
-const WATCHDOG: Duration = Duration::from_secs(60);
 
 /// How the producers publish.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -38,7 +37,7 @@ pub enum Receive {
 
 /// A topic with its producers and groups. Each producer and each member has a thread.
 #[derive(Clone, Copy, Debug)]
-#[expect(missing_docs, reason = "the names say everything")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct Workload {
     pub publish: Publish,
     pub receive: Receive,

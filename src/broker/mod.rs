@@ -230,10 +230,14 @@ impl Broker {
         let logs = (0..config.partitions).map(new_log).collect::<Result<_, _>>()?;
         let logs = TopicLogs { name: name.into(), log_id: self.0.log_ids.lock().u64(..), logs };
         let state = Arc::new(TopicState::new(context.clone(), logs, single_producer.is_some()));
-        let (partitioner, is_custom) =
+        let (partitioner, has_custom_partitioner) =
             (config.partitioner_or_default(), config.partitioner.is_some());
-        let router =
-            Router { partitions: config.partitions, key: config.key, partitioner, is_custom };
+        let router = Router {
+            partitions: config.partitions,
+            key: config.key,
+            partitioner,
+            has_custom_partitioner,
+        };
         let topic = Topic::new(state.clone(), router);
         let handle = Arc::new(topic.clone());
         self.0.register(Entry { state, handle, payload_type: type_name::<T>() })?;

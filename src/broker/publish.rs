@@ -56,7 +56,7 @@ pub(super) struct Router<T> {
     pub(super) key: Option<ContainedArc<RouteByKey<T>>>,
     pub(super) partitioner: ContainedArc<dyn Partitioner>,
     /// Whether the user has chosen the partitioner. If not, it is a `KeyHash`.
-    pub(super) is_custom: bool,
+    pub(super) has_custom_partitioner: bool,
 }
 
 impl<T> Router<T> {
@@ -66,7 +66,11 @@ impl<T> Router<T> {
         if self.partitions == 1 {
             return Some(0);
         }
-        self.key.as_ref()?(value, self.is_custom.then(|| &*self.partitioner), self.partitions)
+        self.key.as_ref()?(
+            value,
+            self.has_custom_partitioner.then(|| &*self.partitioner),
+            self.partitions,
+        )
     }
 
     /// Returns the value with its partition. Taking it by value lets it stay in registers when

@@ -157,7 +157,8 @@ impl<'a, T: 'static> Batch<'a, T> {
         });
     }
 
-    /// `try_ack` returns `true` if it has acknowledged a record and the handler may go on.
+    /// Implements `settle_each`. `try_ack` returns `true` if it has acknowledged the record and the
+    /// handler may continue.
     #[inline(always)]
     fn settle_each_with(
         &self,

@@ -105,7 +105,7 @@ pub enum Step {
 pub(crate) trait Job: Send {
     fn poll(&mut self, waker: Option<&Waker>) -> Step;
 
-    /// Returns `true` if the last poll read just behind a publisher that is still writing.
+    /// Returns `true` if the last batch suggests that a publisher is writing just ahead.
     fn trails_publisher(&self) -> bool {
         false
     }

@@ -17,7 +17,8 @@
 //! # Invariants
 //!
 //! 1. Each offset is claimed once, and its slot belongs to the claimant until it is published. No
-//!    user code runs and nothing is allocated between a claim and its publication.
+//!    user code runs and nothing is allocated between a claim and its publication. The first slot
+//!    of a claim is published last, and announces the whole claim.
 //! 2. A page is replaced only after the tail has passed it by at least the capacity. A producer
 //!    finds the page before it claims, so a successful claim proves that the page was installed.
 //! 3. A replaced page is reused only when it is not pinned and all of its slots are published.
@@ -167,6 +168,7 @@ impl Ring {
 
     /// Claims up to `max` offsets on one page and publishes that many of `values`, which must have
     /// at least `max` of them. Returns the first offset, or `None` at the claim limit.
+    /// `max` must not be zero.
     ///
     /// # Panics
     ///
@@ -338,8 +340,8 @@ impl Ring {
 ///
 /// # Safety
 ///
-/// The caller must have claimed those offsets, `page` must be their page, and `T` must be its
-/// payload type.
+/// The caller must have claimed those offsets, and `count` must not be zero. `page` must be their
+/// page, and `T` must be its payload type.
 #[inline(always)]
 unsafe fn write<T>(
     page: &Page,
@@ -348,9 +350,10 @@ unsafe fn write<T>(
     values: &mut impl Values<T>,
     timestamp: Option<Timestamp>,
 ) {
+    debug_assert!(count > 0);
     page.set_timestamps(first, count, timestamp);
     // SAFETY: The caller owns `count` slots of this page, and `Values::store` passes each index
-    // below `count` once.
+    // below `count` once. All later slots are therefore published before the first one.
     unsafe {
         let slots = page.slots::<T>(first);
         page.prefetch_after::<T>(first);

@@ -1,7 +1,7 @@
 //! A page: a fixed number of slots in one allocation.
 //!
-//! A slot is a sequence word followed by a value. The sequence word says which offset was last
-//! published in the slot, and whether the slot still contains a value:
+//! A slot is a sequence word followed by a value. The sequence word says up to which offset the
+//! records from this slot on are published, and whether the slot still contains a value:
 //!
 //! ```text
 //! sequence = (offset + 1):63 | occupied:1          zero if the slot has never been written
@@ -166,8 +166,8 @@ impl Page {
         unsafe { self.slot(offset).cast().as_ref() }
     }
 
-    /// Counts the consecutive slots from `offset` whose sequence word, with the bits of `ignore`
-    /// set, is that of a published record. It stops at `max` or at the end of the page.
+    /// Counts the consecutive published records from `offset`, up to `max` or the end of the page.
+    /// The bits of `ignore` are set in each sequence word before it is compared.
     #[inline(always)]
     fn count(&self, offset: u64, max: u64, ignore: u64) -> u64 {
         let remaining = self.remaining(offset);
@@ -178,14 +178,15 @@ impl Page {
         let (first, max) = (sequence_of(offset), max.min(remaining));
         let (mut expected, end) = (first, sequence_of(offset + max));
         let load = |slot: NonNull<u8>| {
-            // SAFETY: Only slots below `end` are loaded, and their headers are initialized.
+            // SAFETY: This is the slot of `expected`, which is below `end`, so it is on this page.
+            // `new` initialized its header.
             let header: &SlotHeader = unsafe { slot.cast().as_ref() };
             // Acquire: the values are written before they are read or dropped. Pairs with
             // `publish`.
             header.sequence.load(Acquire) | ignore
         };
         while expected < end {
-            // The next address does not depend on the word, so the processor loads several at once.
+            // This loop advances by a fixed stride, so the processor loads words in parallel.
             while load(slot) == expected {
                 expected += 2;
                 if expected == end {
@@ -208,7 +209,8 @@ impl Page {
         max
     }
 
-    /// Counts the consecutive records from `offset` that are published and not yet dropped.
+    /// Counts the consecutive published records from `offset`. It stops at a dropped record, but
+    /// checks only the first slot of a batch, so an eager-drop reader also needs a hazard offset.
     #[inline(always)]
     pub(super) fn count_readable(&self, offset: u64, max: u64) -> u64 {
         self.count(offset, max, 0)
@@ -254,8 +256,9 @@ impl Page {
         SlotPtr(unsafe { self.slots.cast::<Slot<T>>().add(self.index(offset)) })
     }
 
-    /// Prefetches a slot that a producer will write soon after that of `offset`. Readers still have
-    /// its cache line from the page's last use, and a claim waits for all earlier stores.
+    /// Prefetches the slot that is [`PREFETCH_DISTANCE`] bytes after that of `offset`. Readers
+    /// still share its cache line, so a store to it would miss, and the next claim's
+    /// compare-and-swap would wait for that store.
     #[inline(always)]
     pub(super) fn prefetch_after<T>(&self, offset: u64) {
         let index = self.index(offset);
@@ -349,7 +352,7 @@ impl<T> SlotPtr<T> {
     ///
     /// # Safety
     ///
-    /// The caller must own the slot, and must call `publish` next.
+    /// The caller must own the slot, and must publish it before anything can unwind.
     #[inline(always)]
     pub(super) unsafe fn replace(&self, value: T) -> Option<T> {
         self.header().value_accesses.write();

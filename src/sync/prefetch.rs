@@ -4,25 +4,28 @@
 //! which is the only architecture on which their effect has been measured.
 #![allow(unsafe_code)]
 
-/// Asks for the cache line at `address` in the shared state.
+#[cfg(all(target_arch = "x86_64", not(miri)))]
+use std::arch::asm;
+
+/// Prefetches the cache line at `address` in the shared state.
 #[inline(always)]
 pub(crate) fn for_read(address: usize) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: The instruction never faults, and has no effect that a program can observe.
     unsafe {
-        std::arch::asm!("prefetcht0 [{}]", in(reg) address, options(nomem, nostack, preserves_flags));
+        asm!("prefetcht0 [{}]", in(reg) address, options(nomem, nostack, preserves_flags));
     }
     let _ = address;
 }
 
-/// Asks for the cache line at `address` in the exclusive state.
+/// Prefetches the cache line at `address` in the exclusive state.
 #[inline(always)]
 pub(crate) fn for_write(address: usize) {
     // `_mm_prefetch` emits this instruction only with a target feature that is off by default.
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: As above. Intel processors before Broadwell execute the instruction as a no-op.
     unsafe {
-        std::arch::asm!("prefetchw [{}]", in(reg) address, options(nomem, nostack, preserves_flags));
+        asm!("prefetchw [{}]", in(reg) address, options(nomem, nostack, preserves_flags));
     }
     let _ = address;
 }

@@ -57,10 +57,10 @@ impl WaitStrategy {
         }
     }
 
-    /// Pauses between two checks, and returns the new number of pauses.
+    /// Waits between two checks, and returns `pauses` plus the spin-loop hints or yields executed.
     ///
-    /// A check takes a cache line away from the thread that is about to write it, so the checks
-    /// become rarer. The delay that this adds is at most a quarter of the time waited.
+    /// Each check takes a cache line away from the thread that is about to write it. While `Yield`
+    /// and `Adaptive` spin, they therefore lengthen the interval by a quarter of the hints so far.
     fn pause(self, pauses: u32) -> u32 {
         let spins = match self {
             Self::BusySpin => 1,

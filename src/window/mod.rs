@@ -593,9 +593,9 @@ impl Window {
         })
     }
 
-    /// Does what [`settle`](Self::settle) does for an ack of one record, if that is simple: the
-    /// member goes on with the next record of the delivery, and nothing must be notified. Otherwise
-    /// this changes nothing and returns `false`.
+    /// Acknowledges one record as [`settle`](Self::settle) would, if the member can continue with
+    /// the next record of the delivery and no waiter needs a notification. Otherwise this changes
+    /// nothing and returns `false`.
     #[inline(always)]
     pub(crate) fn try_ack(&mut self, id: DeliveryId, offset: u64) -> bool {
         let is_quiet = !(self.awaiting_ack | self.paused | self.final_end.is_some());

@@ -7,19 +7,19 @@
 //! Absolute times vary between machines and from minute to minute, so each round runs every queue
 //! of a scenario, in alternating order, and ratios are taken within a round.
 
+mod harness;
 mod queues;
 mod scenarios;
 mod subscriptions;
-mod workloads;
 
 use std::env;
 
 use anyhow::{Context, Result, ensure};
+use harness::{Sample, Setup, Traffic};
 use indicatif::ProgressBar;
 use ringlog_benches::progress_bar;
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
 use scenarios::{Metric, Scenario, Target};
-use workloads::{Sample, Setup, Workload};
 
 /// The number of rounds, unless `RINGLOG_BENCH_ROUNDS` is set.
 const ROUNDS: usize = 15;
@@ -33,7 +33,7 @@ fn main() -> Result<()> {
         return Ok(());
     }
     ensure!(!scenarios.is_empty(), "no scenario's name contains any of {filters:?}");
-    ensure!(workloads::cores().len() >= 2, "the spinning scenarios need two cores");
+    ensure!(harness::cores().len() >= 2, "the spinning scenarios need two cores");
 
     let rounds = env::var("RINGLOG_BENCH_ROUNDS").map_or(Ok(ROUNDS), |rounds| rounds.parse());
     let rounds = rounds.ok().filter(|&rounds| rounds > 0);
@@ -99,8 +99,8 @@ fn row(scenario: &Scenario, target: &Target, samples: &[Vec<Sample>]) -> Row {
 }
 
 fn chart(scenario: &Scenario, samples: &[Vec<Sample>]) -> Option<Chart> {
-    let (axes, points): (_, fn(&[Sample]) -> _) = match scenario.setup.workload {
-        Workload::Throughput => (Axes::Throughput, rates),
+    let (axes, points): (_, fn(&[Sample]) -> _) = match scenario.setup.traffic {
+        Traffic::Throughput => (Axes::Throughput, rates),
         _ if matches!(scenario.targets[0].metric, Metric::Cpu) => return None,
         _ => (Axes::Percentiles, percentiles),
     };

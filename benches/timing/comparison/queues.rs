@@ -1,20 +1,20 @@
 //! ringlog and its peers behind one interface, each through its public API.
 //!
-//! Every receiver runs on a thread of the benchmark, so that all of them are placed alike. ringlog's
-//! handlers run there through `Task::run`, as they do with the default executor, and the disruptor
-//! is read through its event poller.
+//! Every receiver runs on a thread of the benchmark, so that all of them are placed alike.
+//! ringlog's handlers run there through `Task::run`, as they do with the default executor, and the
+//! disruptor is read through its event poller.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
 use std::{hint, thread};
 
 use crossbeam_utils::{Backoff, CachePadded};
-use ringlog_benches::{Payload, payload};
+use ringlog_benches::workload::Receive;
+use ringlog_benches::{Payload, WATCHDOG, payload};
 
-use crate::workloads::{Handler, Receiver, Receivers, Sample, Sender, Setup};
+use crate::harness::{Handler, Receiver, Receivers, Sample, Sender, Setup};
 
 /// How a thread waits for a record or for free capacity.
 #[derive(Clone, Copy)]
@@ -62,22 +62,10 @@ pub(crate) mod ringlog {
 
     use super::*;
 
-    const WATCHDOG: Duration = Duration::from_secs(60);
-
-    #[derive(Clone, Copy)]
-    pub(crate) enum Driver {
-        /// `Group::subscribe`, which commits each record.
-        Handler,
-        /// `Group::subscribe_batch`.
-        BatchHandler,
-        /// `Consumer::recv` and `Batch::ack`.
-        Pull,
-    }
-
     #[derive(Clone, Copy)]
     pub(crate) struct Options {
         pub(crate) single_producer: bool,
-        pub(crate) driver: Driver,
+        pub(crate) driver: Receive,
         pub(crate) wait: Wait,
         pub(crate) drop_oldest: bool,
     }
@@ -170,7 +158,7 @@ pub(crate) mod ringlog {
     struct Member {
         group: Group<Payload>,
         config: MemberConfig,
-        driver: Driver,
+        driver: Receive,
     }
 
     /// Sends a handler back when the member that owns it stops.
@@ -202,17 +190,17 @@ pub(crate) mod ringlog {
             let ((executor, tasks), (sender, returned)) = (mpsc::channel(), mpsc::channel());
             let mut handler = Returning(Some(handler), sender);
             let subscription = match driver {
-                Driver::Handler => group.subscribe(config.executor(executor), move |record| {
+                Receive::Handler => group.subscribe(config.executor(executor), move |record| {
                     handler.get().handle(&record);
                     Ok(())
                 }),
-                Driver::BatchHandler => {
+                Receive::BatchHandler => {
                     group.subscribe_batch(config.executor(executor), move |batch| {
                         handle_batch(handler.get(), batch);
                         Ok(())
                     })
                 }
-                Driver::Pull => {
+                Receive::Pull => {
                     let mut consumer = group.consumer(config).unwrap();
                     let mut handler = handler.0.take().unwrap();
                     ready();

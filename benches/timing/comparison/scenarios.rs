@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use Metric::{Cpu, Percentile, Time, TimePerDelivery};
 use Placement::{BusyMachine, OneCore, Unpinned};
+use ringlog_benches::workload::Receive;
 
-use crate::queues::ringlog::{Driver, Options};
+use crate::harness::{Placement, Receivers, Sample, Setup, Traffic};
+use crate::queues::ringlog::Options;
 use crate::queues::{self, Wait};
 use crate::subscriptions;
-use crate::workloads::{Placement, Receivers, Sample, Setup, Workload};
 
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
@@ -79,7 +80,7 @@ const PUBLISH_BATCH: &str = "ringlog, publish_batch";
 const BATCH_HANDLER: &str = "ringlog, batch handler";
 
 const THROUGHPUT: Setup = Setup {
-    workload: Workload::Throughput,
+    traffic: Traffic::Throughput,
     records: 4_000_000,
     capacity: 1024,
     senders: 1,
@@ -90,12 +91,12 @@ const THROUGHPUT: Setup = Setup {
     placement: Placement::TwoCores,
     is_lossy: false,
 };
-const ROUND_TRIP: Setup = Setup { workload: Workload::RoundTrip, records: 200_000, ..THROUGHPUT };
+const ROUND_TRIP: Setup = Setup { traffic: Traffic::RoundTrip, records: 200_000, ..THROUGHPUT };
 
 /// `Topic::publish`, a handler that commits each record, and the default wait strategy.
 const TOPIC: Options = Options {
     single_producer: false,
-    driver: Driver::Handler,
+    driver: Receive::Handler,
     wait: Wait::Default,
     drop_oldest: false,
 };
@@ -103,9 +104,9 @@ const PRODUCER: Options = Options { single_producer: true, ..TOPIC };
 
 fn ringlog(options: Options) -> Queue {
     let name = match options.driver {
-        Driver::Handler => "ringlog",
-        Driver::BatchHandler => BATCH_HANDLER,
-        Driver::Pull => PULL,
+        Receive::Handler => "ringlog",
+        Receive::BatchHandler => BATCH_HANDLER,
+        Receive::Pull => PULL,
     };
     Queue::new(name, move |setup| queues::ringlog::run(setup, options))
 }
@@ -166,12 +167,12 @@ fn latency() -> Vec<Scenario> {
         ]
     };
     let paced = |nanos, records| Setup {
-        workload: Workload::Paced(Duration::from_nanos(nanos)),
+        traffic: Traffic::Paced(Duration::from_nanos(nanos)),
         records,
         ..THROUGHPUT
     };
     let sleeping = |micros, records| Setup {
-        workload: Workload::Sleeping(Duration::from_micros(micros)),
+        traffic: Traffic::Sleeping(Duration::from_micros(micros)),
         records,
         ..THROUGHPUT
     };
@@ -209,7 +210,7 @@ fn latency() -> Vec<Scenario> {
             Setup { records: 100_000, ..ROUND_TRIP },
             [
                 ringlog(TOPIC),
-                ringlog(Options { driver: Driver::Pull, ..TOPIC }),
+                ringlog(Options { driver: Receive::Pull, ..TOPIC }),
                 crossbeam(),
                 noise_floor(),
             ],
@@ -253,7 +254,7 @@ fn throughput() -> Vec<Scenario> {
         )
     };
     let batches = |name, options, run| {
-        let options = Options { driver: Driver::BatchHandler, ..options };
+        let options = Options { driver: Receive::BatchHandler, ..options };
         scenario(
             name,
             Setup { batch: 64, records: 16_000_000, ..THROUGHPUT },
@@ -335,7 +336,7 @@ fn throughput() -> Vec<Scenario> {
             Setup { receivers: Receivers::Competing(2), placement: Unpinned, ..THROUGHPUT },
             [
                 ringlog(TOPIC),
-                ringlog(Options { driver: Driver::BatchHandler, ..TOPIC }),
+                ringlog(Options { driver: Receive::BatchHandler, ..TOPIC }),
                 crossbeam(),
             ],
             [

@@ -3,19 +3,17 @@
 use std::cell::RefCell;
 use std::ops::Range;
 use std::sync::mpsc;
-use std::time::Duration;
 
 use ringlog::config::BrokerConfig;
 use ringlog::executor::Pool;
 use ringlog::{Broker, TopicConfig};
-use ringlog_benches::{Payload, Verifier, payload, verify};
+use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 
-use crate::workloads::{Sample, Setup, Stopwatch};
+use crate::harness::{Sample, Setup, Stopwatch};
 
 const THREADS: usize = 2;
 /// The records that each subscription receives before the measurement, and again during it.
 pub(crate) const RECORDS_EACH: u64 = 192;
-const WATCHDOG: Duration = Duration::from_secs(60);
 
 /// A subscription's state. It reports what it has received after each phase.
 struct Subscriber(Verifier, mpsc::Sender<Verifier>);

@@ -43,7 +43,7 @@ impl Handler for Verifier {
 
 #[derive(Clone, Copy)]
 pub(crate) struct Setup {
-    pub(crate) workload: Workload,
+    pub(crate) traffic: Traffic,
     /// The number of records or round trips in one run.
     pub(crate) records: u64,
     /// The number of records that the queue holds, in all of its partitions together.
@@ -62,7 +62,7 @@ pub(crate) struct Setup {
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum Workload {
+pub(crate) enum Traffic {
     /// The senders send as fast as they can.
     Throughput,
     /// One record travels to another thread, and back through a second queue.
@@ -161,10 +161,10 @@ impl Setup {
             let (mut senders, mut receivers) = queue();
             (senders.remove(0), receivers.remove(0))
         };
-        match self.workload {
-            Workload::Throughput => self.throughput(queue()),
-            Workload::RoundTrip => self.round_trip(pair(), pair()),
-            Workload::Paced(period) | Workload::Sleeping(period) => self.one_way(pair(), period),
+        match self.traffic {
+            Traffic::Throughput => self.throughput(queue()),
+            Traffic::RoundTrip => self.round_trip(pair(), pair()),
+            Traffic::Paced(period) | Traffic::Sleeping(period) => self.one_way(pair(), period),
         }
     }
 
@@ -220,7 +220,7 @@ impl Setup {
             let mut due = Instant::now() + Duration::from_millis(1);
             for (n, sent) in (0..).zip(&mut sent) {
                 due += period;
-                *sent = if let Workload::Sleeping(_) = self.workload {
+                *sent = if let Traffic::Sleeping(_) = self.traffic {
                     thread::sleep(due.saturating_duration_since(Instant::now()));
                     Instant::now()
                 } else {
