@@ -687,6 +687,9 @@ impl MemberConfig {
     /// For a per-record handler the default is 1 in a group with a lease, an overflow policy, or
     /// shared or key order. Otherwise it is 8 while the member has several partitions, and a
     /// [page](crate::Consumer::recv) while it has one. For a batch handler it is a page.
+    ///
+    /// Other members cannot take prefetched records, so with a large prefetch one member may handle
+    /// a whole burst while the others are idle.
     pub fn prefetch(self, prefetch: usize) -> Self {
         Self { prefetch: Some(prefetch), ..self }
     }
