@@ -1,6 +1,6 @@
 //! Counts the instructions per record of the hot paths, and fails if one exceeds its limit.
 //!
-//! Run it with `cargo bench --bench instructions [FILTER]`; it needs Valgrind. The program runs
+//! Run it with `cargo bench -p ringlog-instructions [FILTER]`; it needs Valgrind. The program runs
 //! itself under callgrind once for each scenario, and counts only what happens inside [`measured`].
 //! Everything runs on one thread with a 32-byte payload, so the counts are repeatable. They include
 //! the loop that builds and reads the payloads.
