@@ -73,6 +73,8 @@
 //!
 //! # Features
 //!
+//! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
+//! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
 //! - `testing`: the `testing` module, with a deterministic simulator and ready-made handlers.
 #![deny(unsafe_code)]
 
@@ -83,6 +85,8 @@ mod driver;
 pub mod executor;
 mod group;
 mod log;
+#[cfg(feature = "metrics")]
+pub mod metrics;
 mod ring;
 pub mod select;
 mod sync;
@@ -133,3 +137,7 @@ struct Readme;
 #[cfg(doctest)]
 #[doc = include_str!("../docs/guide.md")]
 struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../docs/monitoring.md")]
+struct Monitoring;

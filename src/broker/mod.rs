@@ -4,6 +4,8 @@ mod close;
 pub(crate) mod config;
 mod context;
 pub(crate) mod group;
+#[cfg(feature = "metrics")]
+pub(crate) mod monitor;
 pub(crate) mod presets;
 mod publish;
 #[cfg(all(test, not(ringlog_loom)))]
@@ -62,7 +64,8 @@ pub struct Broker(Arc<Inner>);
 
 struct Inner {
     context: Arc<Context>,
-    topics: ArcCell<Registry>,
+    /// A metrics reporter refers to this instead of the broker, so that it never closes the broker.
+    topics: Arc<ArcCell<Registry>>,
     log_ids: Mutex<fastrand::Rng>,
     close_timeout: Duration,
     auto_create: Option<TopicConfig<()>>,
@@ -110,7 +113,7 @@ impl Broker {
         let (closing, stages) = (CancellationToken::new(), StageGraph::default());
         Self(Arc::new(Inner {
             context: Arc::new(Context { runtime, ids, closing, stages }),
-            topics: ArcCell::default(),
+            topics: Arc::default(),
             log_ids: Mutex::new(rng),
             close_timeout,
             auto_create,

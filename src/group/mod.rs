@@ -598,6 +598,16 @@ impl Group {
         self.cursor(partition).inspect(|window| window.stats(end, now))
     }
 
+    /// Returns the timestamp of a record, or of a later one if it has been overwritten.
+    #[cfg(feature = "metrics")]
+    pub(crate) fn timestamp(&self, partition: u32, offset: u64) -> Option<Timestamp> {
+        let copies = self.partitions[partition as usize].copies.as_ref();
+        match copies.and_then(|copies| copies.find(offset)) {
+            Some(copy) => copy.timestamp(offset),
+            None => self.log(partition).ring().find_time(offset, Timestamp::ZERO).1,
+        }
+    }
+
     pub(crate) fn stats(&self) -> GroupStats {
         let partitions: Vec<_> = self.partitions().map(|p| self.partition_stats(p)).collect();
         let mut counters = Counters::default();

@@ -14,6 +14,7 @@ use std::fmt;
 
 /// The place of a record in its topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct Position {
     /// The partition, from 0 to one less than the topic's number of partitions.
     pub partition: u32,

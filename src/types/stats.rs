@@ -2,6 +2,10 @@
 //!
 //! Reading stats does not stop publishers or consumers. The stats of one group partition are
 //! consistent with each other; different partitions and groups are read one after another.
+//!
+//! With the `serde` feature, every type here implements `Serialize`, and all but [`CloseReport`]
+//! implement `Deserialize`. Enum variants are in snake case, errors are their messages, and a
+//! [`Timestamp`] is a number of nanoseconds.
 
 use std::fmt;
 use std::ops::AddAssign;
@@ -12,6 +16,8 @@ use crate::time::Timestamp;
 
 /// A broker's lifecycle state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 pub enum BrokerState {
     /// The broker accepts publishes, topics, groups and members.
     Running,
@@ -24,6 +30,8 @@ pub enum BrokerState {
 
 /// The state of one record in one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum DeliveryState {
     /// The record is waiting to be delivered.
@@ -41,6 +49,8 @@ pub enum DeliveryState {
 
 /// What a group's oldest unsettled record in a partition is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum PartitionStatus {
     /// There is no unsettled record.
@@ -82,6 +92,7 @@ impl fmt::Display for PartitionStatus {
 /// Where a group is in one partition and why, as returned by
 /// [`Group::diagnose`](crate::Group::diagnose). It displays as one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct Diagnosis {
     /// The committed offset, which is that of the oldest unsettled record if there is one.
@@ -116,6 +127,7 @@ impl fmt::Display for Diagnosis {
 
 /// The stats of a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct BrokerStats {
     /// The broker's lifecycle state.
@@ -126,6 +138,7 @@ pub struct BrokerStats {
 
 /// The stats of a topic and its groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct TopicStats {
     /// The topic's name.
@@ -138,6 +151,7 @@ pub struct TopicStats {
 
 /// The stats of one partition's log. All fields count records unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct PartitionStats {
     /// The offset of the oldest retained record. `end - start` is at most the capacity.
@@ -175,6 +189,7 @@ pub struct PartitionStats {
 /// end - start + replayed = acked + dead_lettered + skipped + expired + dropped + unacked
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct Counters {
     /// Records that were acknowledged.
@@ -207,6 +222,7 @@ impl AddAssign for Counters {
 
 /// The stats of a group. Counters belong to the group, so they outlast its members.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct GroupStats {
     /// The topic's name.
@@ -249,6 +265,7 @@ impl GroupStats {
 
 /// A member of a group and its partitions.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct MemberStats {
     /// The member's name.
@@ -261,6 +278,7 @@ pub struct MemberStats {
 
 /// A group's progress in one partition. `committed <= next <= end` always holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct GroupPartitionStats {
     /// The offset at which the group was created.
@@ -305,6 +323,7 @@ pub struct GroupPartitionStats {
 /// # Ok::<(), Error>(())
 /// ```
 #[derive(Clone, Debug, Default)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct CloseReport {
     /// The final stats of every group, ordered by topic and then by name.
@@ -316,7 +335,13 @@ pub struct CloseReport {
     /// member whose thread has not exited yet.
     pub running_members: Vec<String>,
     /// The errors from saving offsets to offset stores.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialize_messages"))]
     pub store_errors: Vec<Error>,
+}
+
+#[cfg(feature = "serde")]
+fn serialize_messages<S: serde::Serializer>(errors: &[Error], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(errors.iter().map(Error::to_string))
 }
 
 impl CloseReport {

@@ -7,7 +7,7 @@ use std::path::Path;
 const BASE: [&str; 3] = ["sync", "time", "types"];
 
 /// Each module and its other imports. A module imports only earlier ones, which rules out cycles.
-const LAYERS: [(&str, &[&str]); 15] = [
+const LAYERS: &[(&str, &[&str])] = &[
     ("sync", &[]),
     ("time", &[]),
     ("types", &[]),
@@ -21,6 +21,7 @@ const LAYERS: [(&str, &[&str]); 15] = [
     ("driver", &["ring", "wait", "log", "window", "cursor", "executor", "group"]),
     ("broker", &["ring", "wait", "log", "cursor", "executor", "group", "driver"]),
     ("select", &["wait", "driver"]),
+    ("metrics", &["broker"]),
     ("dedup", &[]),
     ("testing", &[]),
 ];

@@ -1,0 +1,63 @@
+//! Reads a broker's stats for the metrics reporter, without keeping the broker open.
+
+use std::sync::{Arc, Weak};
+
+use super::topic_state::TopicState;
+use super::{Broker, Registry};
+use crate::group::Group;
+use crate::sync::ArcCell;
+use crate::time::Timestamp;
+use crate::types::stats::{GroupStats, PartitionStats};
+
+/// Distinguishes a topic or a group from a later one with the same name.
+pub(crate) type Identity = Weak<dyn Send + Sync>;
+
+pub(crate) struct TopicSnapshot {
+    pub(crate) identity: Identity,
+    pub(crate) name: Arc<str>,
+    pub(crate) partitions: Vec<PartitionStats>,
+    pub(crate) groups: Vec<GroupSnapshot>,
+    /// The broker's time after the stats were read.
+    pub(crate) time: Timestamp,
+}
+
+pub(crate) struct GroupSnapshot {
+    pub(crate) identity: Identity,
+    pub(crate) stats: GroupStats,
+    /// For each partition, the timestamp of the record at the committed offset, if it has one.
+    pub(crate) timestamps: Vec<Option<Timestamp>>,
+}
+
+pub(crate) struct Monitor(Weak<ArcCell<Registry>>);
+
+impl Monitor {
+    pub(crate) fn new(broker: &Broker) -> Self {
+        Self(Arc::downgrade(&broker.0.topics))
+    }
+
+    /// Reads the topics one after another. A broker that has been dropped has none.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = TopicSnapshot> {
+        let states = |registry: &Registry| -> Vec<_> {
+            registry.by_name.values().map(|entry| entry.state.clone()).collect()
+        };
+        let topics = self.0.upgrade().map(|topics| topics.read(states));
+        topics.into_iter().flatten().map(read_topic)
+    }
+}
+
+fn read_topic(state: Arc<TopicState>) -> TopicSnapshot {
+    TopicSnapshot {
+        identity: Arc::<TopicState>::downgrade(&state),
+        name: state.topic.name.clone(),
+        partitions: state.topic.logs.iter().map(|log| log.stats()).collect(),
+        groups: state.groups().iter().map(read_group).collect(),
+        time: state.context.runtime.clock.now(),
+    }
+}
+
+fn read_group(group: &Arc<Group>) -> GroupSnapshot {
+    let stats = group.stats();
+    let timestamps = (0..).zip(&stats.partitions).map(|(i, p)| group.timestamp(i, p.committed));
+    let identity = Arc::<Group>::downgrade(group);
+    GroupSnapshot { identity, timestamps: timestamps.collect(), stats }
+}

@@ -1,0 +1,401 @@
+//! Reports a broker's [stats](crate::stats) through the [`metrics`] crate, version 0.25.
+//!
+//! Install a recorder, such as that of `metrics-exporter-prometheus`, and call
+//! [`Reporter::report`] before each scrape or on an interval. Publishing and delivery do no work
+//! for the metrics. `docs/monitoring.md` in the source distribution suggests alerts.
+//!
+//! # Metrics
+//!
+//! Names that end in `_total` are counters, and the others are gauges.
+//!
+//! | With the labels `topic` and `partition` | Meaning |
+//! |---|---|
+//! | `ringlog_published_total` | Records that were published |
+//! | `ringlog_publishes_blocked_total` | Times that a publish waited for capacity |
+//! | `ringlog_publishes_rejected_total` | Publishes that failed because the partition was full |
+//! | `ringlog_log_dropped_total` | Records that left the log, with the `reason` [`overwritten`] or [`expired`] |
+//! | `ringlog_backlog_records` | Retained records that some group has not committed |
+//! | `ringlog_capacity_records` | The partition's capacity |
+//!
+//! | With the labels `topic`, `group` and `partition` | Meaning |
+//! |---|---|
+//! | `ringlog_acked_total` | Records that were acknowledged |
+//! | `ringlog_retried_total` | Retries that were scheduled |
+//! | `ringlog_dead_lettered_total` | Records that became dead letters |
+//! | `ringlog_dropped_total` | Records that the group lost, with the `reason` [`overflow`], [`skipped`] or [`expired`](crate::stats::Counters::expired) |
+//! | `ringlog_lag_records` | Records from the committed offset to the end of the log |
+//! | `ringlog_queued_records` | Unacknowledged records that are not in flight |
+//! | `ringlog_in_flight_records` | Records that members have received and not settled |
+//! | `ringlog_oldest_unacked_age_seconds` | The time since the oldest unacknowledged record was published, or 0 if there is none |
+//!
+//! | With the labels `topic` and `group` | Meaning |
+//! |---|---|
+//! | `ringlog_dead_letters` | Dead letters in the group's queue |
+//! | `ringlog_dead_letters_evicted_total` | Dead letters that a full queue discarded |
+//! | `ringlog_members` | The group's members |
+//!
+//! # The age of the oldest record
+//!
+//! The age is reported for every group, including one that is paused or has no members. It is exact
+//! if the topic has [timestamps](crate::TopicConfig::timestamps) and the record still exists.
+//!
+//! Otherwise it is a lower bound. Without timestamps, it counts from the first report that saw the
+//! record, so it is low by up to one reporting interval. The reporter remembers 64 such times for
+//! each partition and keeps fewer of the old ones, so the age of a group that is working through a
+//! backlog from many reports ago can be low by a further fraction.
+//!
+//! # Deleted topics and groups
+//!
+//! The first report after a topic or a group is deleted, or the broker is dropped, sets its gauges
+//! to zero. Its counters keep the values of the last report before that. The `metrics` crate cannot
+//! remove a series, so configure the exporter's idle timeout if groups are short-lived.
+//!
+//! If the name is used again, the counters continue from those values. The reporter remembers them
+//! for the last 10,000 deleted label sets.
+//!
+//! [`overwritten`]: crate::stats::PartitionStats::dropped
+//! [`expired`]: crate::stats::PartitionStats::expired
+//! [`overflow`]: crate::stats::Counters::dropped
+//! [`skipped`]: crate::stats::Counters::skipped
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::{Arc, Mutex, TryLockError};
+use std::time::Duration;
+
+use metrics::{Label, Unit, counter, describe_counter, describe_gauge, gauge};
+
+use crate::broker::Broker;
+use crate::broker::monitor::{Identity, Monitor, TopicSnapshot};
+use crate::time::Timestamp;
+use crate::types::stats::{GroupPartitionStats, GroupStats, PartitionStats};
+
+/// The most samples that the reporter keeps for a partition.
+const MAX_SAMPLES: usize = 64;
+
+/// The most deleted label sets whose counters the reporter remembers.
+const MAX_DELETED: usize = 10_000;
+
+/// A metric's name, its `reason` label if it has one, its description and its value in an `S`.
+type Metric<S> = (&'static str, Option<&'static str>, &'static str, Value<S>);
+
+enum Value<S> {
+    Counter(fn(&S) -> u64),
+    Gauge(fn(&S) -> f64),
+}
+
+use Value::{Counter, Gauge};
+
+#[rustfmt::skip]
+const PARTITION: &[Metric<PartitionStats>] = &[
+    ("ringlog_published_total", None, "Records that were published.", Counter(|s| s.end)),
+    ("ringlog_publishes_blocked_total", None,
+        "Times that a publish waited for capacity.", Counter(|s| s.blocked)),
+    ("ringlog_publishes_rejected_total", None,
+        "Publishes that failed because the partition was full.", Counter(|s| s.rejected)),
+    ("ringlog_log_dropped_total", Some("overwritten"), LOG_DROPPED, Counter(|s| s.dropped)),
+    ("ringlog_log_dropped_total", Some("expired"), LOG_DROPPED, Counter(|s| s.expired)),
+    ("ringlog_backlog_records", None,
+        "Retained records that some group has not committed.", Gauge(|s| s.backlog as f64)),
+    ("ringlog_capacity_records", None, "The partition's capacity.", Gauge(|s| s.capacity as f64)),
+];
+const LOG_DROPPED: &str = "Records that were overwritten unacknowledged, or removed by age.";
+
+#[rustfmt::skip]
+const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Duration)>] = &[
+    ("ringlog_acked_total", None,
+        "Records that were acknowledged.", Counter(|(s, _)| s.counters.acked)),
+    ("ringlog_retried_total", None,
+        "Retries that were scheduled.", Counter(|(s, _)| s.counters.retried)),
+    ("ringlog_dead_lettered_total", None,
+        "Records that became dead letters.", Counter(|(s, _)| s.counters.dead_lettered)),
+    ("ringlog_dropped_total", Some("overflow"), DROPPED, Counter(|(s, _)| s.counters.dropped)),
+    ("ringlog_dropped_total", Some("skipped"), DROPPED, Counter(|(s, _)| s.counters.skipped)),
+    ("ringlog_dropped_total", Some("expired"), DROPPED, Counter(|(s, _)| s.counters.expired)),
+    ("ringlog_lag_records", None,
+        "Records from the committed offset to the end of the log.", Gauge(|(s, _)| s.lag as f64)),
+    ("ringlog_queued_records", None,
+        "Unacknowledged records that are not in flight.",
+        Gauge(|(s, _)| (s.unacked - s.in_flight) as f64)),
+    ("ringlog_in_flight_records", None,
+        "Records that members have received and not settled.", Gauge(|(s, _)| s.in_flight as f64)),
+    ("ringlog_oldest_unacked_age_seconds", None,
+        "The time since the oldest unacknowledged record was published.",
+        Gauge(|(_, age)| age.as_secs_f64())),
+];
+const DROPPED: &str = "Records that the group lost.";
+
+#[rustfmt::skip]
+const GROUP: &[Metric<GroupStats>] = &[
+    ("ringlog_dead_letters", None,
+        "Dead letters in the group's queue.", Gauge(|s| s.dead_letters as f64)),
+    ("ringlog_dead_letters_evicted_total", None,
+        "Dead letters that a full queue discarded.", Counter(|s| s.dead_letters_evicted)),
+    ("ringlog_members", None, "The group's members.", Gauge(|s| s.members.len() as f64)),
+];
+
+/// Copies a broker's stats to the current [`metrics`] recorder.
+///
+/// Create one reporter for each broker and keep it, because ages and the handling of deleted groups
+/// depend on earlier reports. It does not keep the broker open.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::metrics::Reporter;
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let reporter = Reporter::new(&broker);
+/// broker.create_topic("orders", TopicConfig::<u32>::new())?.publish(7)?;
+///
+/// // Sets `ringlog_published_total{topic="orders",partition="0"}` to 1, among others.
+/// reporter.report();
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Reporter {
+    monitor: Monitor,
+    labels: Vec<Label>,
+    /// No thread ever waits for this lock, so a recorder that runs under it cannot deadlock.
+    state: Mutex<State>,
+}
+
+impl Reporter {
+    /// Creates a reporter for `broker`.
+    pub fn new(broker: &Broker) -> Self {
+        Self { monitor: Monitor::new(broker), labels: Vec::new(), state: Mutex::default() }
+    }
+
+    /// Adds a label to every metric. Brokers that report to the same recorder, at the same time or
+    /// one after another, need different labels if they use the same topic names.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::{Broker, metrics::Reporter};
+    /// # let broker = Broker::new();
+    /// let reporter = Reporter::new(&broker).label("broker", "payments");
+    /// ```
+    #[must_use]
+    pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.labels.push(Label::new(key.into(), value.into()));
+        self
+    }
+
+    /// Reads the stats and sets every metric. Counters are set to absolute values.
+    ///
+    /// Like [`Broker::stats`], this locks each group briefly and never waits for a handler, so an
+    /// async task can call it. If another call is in progress, this one returns at once.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the recorder panics. The reporter remains usable.
+    pub fn report(&self) {
+        let mut state = match self.state.try_lock() {
+            Ok(state) => state,
+            Err(TryLockError::Poisoned(error)) => error.into_inner(),
+            Err(TryLockError::WouldBlock) => return,
+        };
+        state.reports += 1;
+        describe(PARTITION);
+        describe(GROUP_PARTITION);
+        describe(GROUP);
+        self.monitor.topics().for_each(|topic| state.report_topic(topic, &self.labels));
+        state.retire_deleted(&self.labels);
+    }
+}
+
+impl fmt::Debug for Reporter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reporter").field("labels", &self.labels).finish_non_exhaustive()
+    }
+}
+
+fn describe<S>(metrics: &[Metric<S>]) {
+    for &(name, _, description, ref value) in metrics {
+        match value {
+            Counter(_) => describe_counter!(name, description),
+            Gauge(_) if name.ends_with("_seconds") => {
+                describe_gauge!(name, Unit::Seconds, description);
+            }
+            Gauge(_) => describe_gauge!(name, description),
+        }
+    }
+}
+
+/// The labels of a partition, a group, or a group's partition.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Key {
+    topic: Arc<str>,
+    group: Option<Arc<str>>,
+    partition: Option<usize>,
+}
+
+impl Key {
+    fn labels(&self, extra: &[Label]) -> Arc<[Label]> {
+        let topic = Some(Label::new("topic", self.topic.clone()));
+        let group = self.group.clone().map(|group| Label::new("group", group));
+        let partition = self.partition.map(|index| Label::new("partition", index.to_string()));
+        extra.iter().cloned().chain([topic, group, partition].into_iter().flatten()).collect()
+    }
+}
+
+/// What the reporter remembers about one [`Key`].
+struct Entry {
+    identity: Identity,
+    /// The number of the last report that included the key.
+    report: u64,
+    /// For each metric, the count of earlier topics or groups with this key, and the last total.
+    /// Recorders ignore a total that is lower than the previous one.
+    counts: Vec<(u64, u64)>,
+    samples: Samples,
+}
+
+#[derive(Default)]
+struct State {
+    reports: u64,
+    live: HashMap<Key, Entry>,
+    /// The counts of deleted keys, and their positions in `deletions`.
+    deleted: HashMap<Key, (u64, Vec<(u64, u64)>)>,
+    /// The deleted keys in the order of their deletion.
+    deletions: BTreeMap<u64, Key>,
+}
+
+impl State {
+    fn report_topic(&mut self, topic: TopicSnapshot, extra: &[Label]) {
+        let TopicSnapshot { identity, name, partitions, groups, time } = topic;
+        let key = |group, partition| Key { topic: name.clone(), group, partition };
+        for (index, log) in partitions.iter().enumerate() {
+            self.set(key(None, Some(index)), &identity, PARTITION, log, extra)
+                .samples
+                .push(log.end, time);
+        }
+        for group in groups {
+            let name = Some(Arc::from(&*group.stats.name));
+            self.set(key(name.clone(), None), &group.identity, GROUP, &group.stats, extra);
+            for (index, stats) in group.stats.partitions.into_iter().enumerate() {
+                let sampled = || {
+                    let log = self.live.get_mut(&key(None, Some(index)))?;
+                    log.samples.first_seen(stats.committed)
+                };
+                let since = (stats.unacked > 0).then(|| group.timestamps[index].or_else(sampled));
+                let age = time.saturating_duration_since(since.flatten().unwrap_or(time));
+                let key = key(name.clone(), Some(index));
+                self.set(key, &group.identity, GROUP_PARTITION, &(stats, age), extra);
+            }
+        }
+    }
+
+    /// Sets the metrics of one key.
+    fn set<S>(
+        &mut self,
+        key: Key,
+        identity: &Identity,
+        metrics: &[Metric<S>],
+        stats: &S,
+        extra: &[Label],
+    ) -> &mut Entry {
+        let labels = key.labels(extra);
+        if self.live.get(&key).is_some_and(|entry| !entry.identity.ptr_eq(identity)) {
+            self.retire(&key);
+        }
+        let entry = self.live.entry(key).or_insert_with_key(|key| {
+            let mut counts = vec![(0, 0); metrics.len()];
+            if let Some((position, earlier)) = self.deleted.remove(key) {
+                self.deletions.remove(&position);
+                counts = earlier.into_iter().map(|(_, total)| (total, total)).collect();
+            }
+            Entry { identity: identity.clone(), report: 0, counts, samples: Samples::default() }
+        });
+        entry.report = self.reports;
+        for (&(name, reason, _, ref value), (base, total)) in metrics.iter().zip(&mut entry.counts)
+        {
+            let labels = match reason {
+                Some(reason) => {
+                    labels.iter().cloned().chain([Label::new("reason", reason)]).collect()
+                }
+                None => labels.clone(),
+            };
+            match value {
+                Counter(read) => {
+                    *total = *base + read(stats);
+                    counter!(name, labels).absolute(*total);
+                }
+                Gauge(read) => gauge!(name, labels).set(read(stats)),
+            }
+        }
+        entry
+    }
+
+    /// Resets the gauges of the keys that the current report has not included.
+    fn retire_deleted(&mut self, extra: &[Label]) {
+        let stale = self.live.iter().filter(|(_, entry)| entry.report != self.reports);
+        for key in stale.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            match (&key.group, key.partition) {
+                (None, _) => reset_gauges(PARTITION, key.labels(extra)),
+                (Some(_), Some(_)) => reset_gauges(GROUP_PARTITION, key.labels(extra)),
+                (Some(_), None) => reset_gauges(GROUP, key.labels(extra)),
+            }
+            self.retire(&key);
+        }
+    }
+
+    /// Moves a key from the live ones to the deleted ones.
+    fn retire(&mut self, key: &Key) {
+        let Some(Entry { counts, .. }) = self.live.remove(key) else { return };
+        let position = self.deletions.last_key_value().map_or(0, |(last, _)| last + 1);
+        self.deletions.insert(position, key.clone());
+        self.deleted.insert(key.clone(), (position, counts));
+        if self.deletions.len() > MAX_DELETED {
+            self.deletions.pop_first().and_then(|(_, oldest)| self.deleted.remove(&oldest));
+        }
+    }
+}
+
+fn reset_gauges<S>(metrics: &[Metric<S>], labels: Arc<[Label]>) {
+    for &(name, ..) in metrics.iter().filter(|(.., value)| matches!(value, Gauge(_))) {
+        gauge!(name, labels.clone()).set(0.0);
+    }
+}
+
+/// The ends of a partition's log at earlier reports, in order.
+#[derive(Default)]
+struct Samples(Vec<Sample>);
+
+/// States that the records below `end` were published by `time`.
+struct Sample {
+    end: u64,
+    time: Timestamp,
+    /// Whether a group's age has been computed from this sample since the last one was added.
+    is_used: bool,
+}
+
+impl Samples {
+    fn push(&mut self, end: u64, time: Timestamp) {
+        if self.0.last().is_some_and(|last| last.end >= end) {
+            return;
+        }
+        self.0.push(Sample { end, time, is_used: false });
+        if self.0.len() > MAX_SAMPLES {
+            // The records of a removed sample pass to the next one, so ages remain lower bounds.
+            // Remove the sample that causes the least relative error. Prefer one that is not in
+            // use, so that the age of a stalled group does not decrease.
+            let cost = |&index: &usize| {
+                let [before, sample, after] = [index - 1, index, index + 1].map(|i| &self.0[i]);
+                let since = |time: Timestamp| time.saturating_duration_since(before.time);
+                let error = (since(after.time).as_nanos() << 32) / since(time).as_nanos().max(1);
+                (sample.is_used, error)
+            };
+            self.0.remove((1..MAX_SAMPLES).min_by_key(cost).expect("the range is not empty"));
+        }
+        self.0.iter_mut().for_each(|sample| sample.is_used = false);
+    }
+
+    /// Returns the earliest time by which a record is known to have been published.
+    fn first_seen(&mut self, offset: u64) -> Option<Timestamp> {
+        let index = self.0.partition_point(|sample| sample.end <= offset);
+        let sample = self.0.get_mut(index)?;
+        sample.is_used = true;
+        Some(sample.time)
+    }
+}
