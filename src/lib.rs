@@ -50,7 +50,8 @@
 //! | Shut down gracefully | [`Broker::close_timeout`], [`CloseReport`] |
 //! | Run thousands of handlers on a few threads | [`executor::Pool`] |
 //! | Reduce latency | [`Producer`], [`config::WaitStrategy`], [`executor::PinnedThreads`] |
-//! | Wait for several consumers, or in async code | [`select`], [`Consumer::poll_ready`] |
+//! | Publish and receive in async code | The `future` module (needs the `async` feature) |
+//! | Wait for several consumers on one thread | [`select`] |
 //! | Monitor groups, or explain a stall | [`stats`], [`Group::diagnose`] |
 //! | Find out why a topic is full | [`PublishError::Full`], [`Topic::describe`] |
 //! | Test without sleeping | `testing::Simulator` (needs the `testing` feature) |
@@ -75,6 +76,8 @@
 //!
 //! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
 //! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
+//! - `async`: futures and streams for any executor; see the `future` module.
+//! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time.
 //! - `testing`: the `testing` module, with a deterministic simulator and ready-made handlers.
 #![deny(unsafe_code)]
 
@@ -104,6 +107,8 @@ pub use broker::topic::{Output, Producer, Topic};
 pub use driver::batch::{Batch, BatchIter, Receipt};
 pub use driver::consumer::Consumer;
 pub use driver::record::Record;
+#[cfg(feature = "async")]
+pub use driver::stream::Delivery;
 pub use types::dead_letter::DeadLetter;
 pub use types::error::{Error, PublishError, RecvError, SettleError};
 pub use types::failure::Failure;
@@ -128,6 +133,28 @@ pub mod config {
     };
     pub use crate::types::policy::{Assignor, RetentionPolicy};
     pub use crate::wait::WaitStrategy;
+}
+
+/// The futures, streams and records of the `async` feature.
+///
+/// They work on any executor, and the library spawns no tasks. Threads and tasks can publish to one
+/// topic and be members of one group. The broker's timer thread wakes a task at the end of a
+/// backoff, a lease or a timeout.
+///
+/// | Task | API |
+/// |---|---|
+/// | Publish | [`Topic::publish_async`], [`Topic::publish_batch_async`] |
+/// | Run an async handler for each record | [`Consumer::run`] |
+/// | Receive borrowed batches, which is fastest | [`Consumer::recv_async`] |
+/// | Use stream combinators | [`Consumer::into_stream`] |
+/// | Shut down | [`Broker::close_async`], [`Broker::drain_async`] |
+///
+/// Settling records, reading stats, and the `try_` methods wait for no other party, so async code
+/// calls them directly.
+#[cfg(feature = "async")]
+pub mod future {
+    pub use crate::broker::publish_async::Publish;
+    pub use crate::driver::stream::{Deliveries, OwnedRecord};
 }
 
 #[cfg(doctest)]

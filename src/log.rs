@@ -9,6 +9,7 @@
 //! it reports stats.
 
 use std::sync::{Arc, Weak};
+use std::task::Waker;
 use std::time::Duration;
 
 use crate::ring::{
@@ -23,7 +24,7 @@ use crate::types::LogStart;
 use crate::types::error::Error;
 use crate::types::policy::{RetentionPolicy, WhenFull};
 use crate::types::stats::{PartitionStats, PartitionStatus};
-use crate::wait::{Interrupted, Parker, Sleep, Wait, WaitList};
+use crate::wait::{Interrupted, Parker, Registration, Sleep, Wait, WaitList};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogConfig {
@@ -42,6 +43,15 @@ pub(crate) enum AppendError {
     Sealed,
     Cancelled,
     WouldDeadlock,
+}
+
+impl From<Interrupted> for AppendError {
+    fn from(interrupted: Interrupted) -> Self {
+        match interrupted {
+            Interrupted::TimedOut => Self::Full,
+            Interrupted::Cancelled => Self::Cancelled,
+        }
+    }
 }
 
 /// Whether a publisher would wait for capacity that only it can free.
@@ -179,23 +189,33 @@ impl Log {
     ) -> Result<u64, AppendError> {
         let mut result = self.try_append(push, false).unwrap_or(Err(AppendError::Full));
         if let Some(wait) = (result == Err(AppendError::Full)).then(wait).flatten() {
-            self.counters.blocked.fetch_add(1, Relaxed);
-            let waited = self.wait_for_commit(&wait, |synchronize| {
+            self.count_blocked();
+            let mut check = |synchronize| {
                 self.try_append(push, synchronize).or_else(|sleep| match check_deadlock() {
                     Deadlock::No => Err(sleep),
                     Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
                     Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
                 })
+            };
+            let mut registration = None;
+            let waited = wait.block_on(&mut Parker::default(), |waker| {
+                self.check_commits(&mut registration, waker, &mut check)
             });
-            result = waited.unwrap_or_else(|interrupted| match interrupted {
-                Interrupted::TimedOut => Err(AppendError::Full),
-                Interrupted::Cancelled => Err(AppendError::Cancelled),
-            });
+            result = waited.unwrap_or_else(|interrupted| Err(interrupted.into()));
         }
-        if matches!(result, Err(AppendError::Full | AppendError::WouldDeadlock)) {
+        result.inspect_err(|&error| self.count_failure(error))
+    }
+
+    /// Counts an append that has to wait for capacity.
+    pub(crate) fn count_blocked(&self) {
+        self.counters.blocked.fetch_add(1, Relaxed);
+    }
+
+    /// Counts an append that has failed.
+    pub(crate) fn count_failure(&self, error: AppendError) {
+        if matches!(error, AppendError::Full | AppendError::WouldDeadlock) {
             self.counters.rejected.fetch_add(1, Relaxed);
         }
-        result
     }
 
     /// Raises the claim limit if the gating sequences allow that, without waiting.
@@ -205,7 +225,7 @@ impl Log {
     }
 
     /// Returns the result of an append, or how to sleep if the log is full.
-    fn try_append(
+    pub(crate) fn try_append(
         &self,
         push: &mut dyn FnMut() -> Option<u64>,
         synchronize: bool,
@@ -271,27 +291,24 @@ impl Log {
         sequence.offset().max(self.ring.retention_start()) + sequence.capacity
     }
 
-    /// Blocks until `check` succeeds. It runs again when a group commits, joins or leaves, when a
-    /// record expires, and when the log is sealed.
+    /// Runs `check`. If that fails, `waker` will be woken when a group commits, joins or leaves and
+    /// when the log is sealed, and the sleep ends when a record expires.
     ///
-    /// When `check` receives `true` the thread is about to sleep, so `check` must read the gating
+    /// When `check` receives `true` the caller is about to sleep, so `check` must read the gating
     /// sequence that it waits for with [`GatingSequence::synchronize`].
-    pub(crate) fn wait_for_commit<R>(
+    pub(crate) fn check_commits<R>(
         &self,
-        wait: &Wait<'_>,
-        mut check: impl FnMut(bool) -> Result<R, Sleep>,
-    ) -> Result<R, Interrupted> {
-        let mut registration = None;
-        wait.block_on(&mut Parker::default(), |waker| {
-            if let Some(waker) = waker {
-                let register = || self.commit_waiters.register(waker.clone());
-                registration.get_or_insert_with(register).arm_and_fence();
-            }
-            let expiry = self.expire_now();
-            check(waker.is_some()).map_err(|sleep| Sleep {
-                until: sleep.until.min(expiry.until),
-                recheck: sleep.recheck || expiry.recheck,
-            })
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+        check: impl FnOnce(bool) -> Result<R, Sleep>,
+    ) -> Result<R, Sleep> {
+        if let Some(waker) = waker {
+            self.commit_waiters.arm_and_fence(registration, waker);
+        }
+        let expiry = self.expire_now();
+        check(waker.is_some()).map_err(|sleep| Sleep {
+            until: sleep.until.min(expiry.until),
+            recheck: sleep.recheck || expiry.recheck,
         })
     }
 
@@ -302,7 +319,7 @@ impl Log {
         self.commit_waiters.wake();
     }
 
-    /// Makes the callers of [`wait_for_commit`](Self::wait_for_commit) check again.
+    /// Makes the callers of [`check_commits`](Self::check_commits) check again.
     pub(crate) fn wake_commit_waiters(&self) {
         self.commit_waiters.fence_and_wake();
     }

@@ -1,62 +1,149 @@
 //! Draining and closing a broker's topics.
+//!
+//! The blocking and the async calls share these functions, which wait as their [`Mode`] says. In
+//! blocking mode they never suspend, so [`complete`] runs them without an executor.
 
 use std::collections::HashSet;
 use std::mem;
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::Waker;
+use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
 use super::context::Context;
 use super::topic_state::TopicState;
 use crate::driver::push::current_member;
+#[cfg(feature = "async")]
+use crate::executor::TaskWait;
 use crate::executor::{Job, Runtime, Step};
 use crate::group::{Group, Member, MemberKind};
 use crate::sync::Mutex;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;
-use crate::wait::{CancellationToken, Wait};
+use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
 
 /// The time that offset stores get even if delivery has used the whole timeout.
 const MIN_SAVE_TIME: Duration = Duration::from_millis(100);
+
+/// How a drain or a close waits.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Mode {
+    /// It blocks the thread.
+    Block,
+    /// It suspends the task.
+    #[cfg(feature = "async")]
+    Suspend,
+    /// It does not wait, because its future is being dropped.
+    #[cfg(feature = "async")]
+    NoWait,
+}
+
+/// Runs a future that never suspends.
+pub(super) fn complete<F: Future>(future: F) -> F::Output {
+    match pin!(future).poll(&mut task::Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => output,
+        Poll::Pending => unreachable!("only `Mode::Suspend` suspends"),
+    }
+}
+
+/// The waits of one drain or close, which have a common deadline.
+#[derive(Clone, Copy)]
+pub(super) struct Waits<'a> {
+    runtime: &'a Arc<Runtime>,
+    mode: Mode,
+    wait: Wait<'a>,
+}
+
+impl<'a> Waits<'a> {
+    pub(super) fn new(runtime: &'a Arc<Runtime>, mode: Mode, timeout: Duration) -> Self {
+        Self { runtime, mode, wait: runtime.wait(timeout) }
+    }
+
+    /// Waits for a condition as [`Wait::block_on`] does.
+    async fn until(
+        self,
+        mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
+    ) -> Result<(), Interrupted> {
+        match self.mode {
+            Mode::Block => self.wait.block_on(&mut Parker::default(), &mut check),
+            #[cfg(feature = "async")]
+            _ if check(None).is_ok() => Ok(()),
+            #[cfg(feature = "async")]
+            Mode::Suspend => {
+                let mut wait = TaskWait::new(self.runtime, self.wait);
+                std::future::poll_fn(|cx| wait.poll(cx.waker(), check(Some(cx.waker())))).await
+            }
+            #[cfg(feature = "async")]
+            Mode::NoWait => Err(Interrupted::TimedOut),
+        }
+    }
+
+    /// Waits for `token` to be cancelled. Returns `false` if the deadline passes first.
+    pub(super) async fn until_cancelled(mut self, token: &'a CancellationToken) -> bool {
+        self.wait.tokens[0] = Some(token);
+        let _ = self.until(|_| Err(Sleep::UNTIL_WOKEN)).await;
+        token.is_cancelled()
+    }
+}
 
 /// Waits until the groups have committed everything and nothing more was published meanwhile. It
 /// does not wait for a partition of a group while `skip` is true. Returns `false` on timeout.
 ///
 /// A stage publishes its output before it commits its input. So if a pass finds every group caught
 /// up and no log has grown during it, no record is between two topics.
-pub(super) fn drain(
+pub(super) async fn drain(
     topics: &[Arc<TopicState>],
-    wait: &Wait<'_>,
+    waits: Waits<'_>,
     skip: impl Fn(&Group, u32) -> bool,
 ) -> bool {
     let published = || topics.iter().map(|topic| topic.published()).sum::<u64>();
     loop {
         let before = published();
-        for group in topics.iter().flat_map(|topic| topic.groups()) {
-            for partition in group.partitions() {
-                let end = group.log(partition).ring().end();
-                if group.wait_committed(partition, end, wait, || skip(&group, partition)).is_err() {
-                    return false;
+        for topic in topics {
+            for group in topic.groups() {
+                for partition in group.partitions() {
+                    let end = group.log(partition).ring().end();
+                    let condition = group.has_committed(partition, end, || skip(&group, partition));
+                    if waits.until(condition).await.is_err() {
+                        return false;
+                    }
                 }
             }
         }
         if published() == before {
             return true;
         }
-        if wait.clock.now() >= wait.deadline {
+        if waits.wait.clock.now() >= waits.wait.deadline {
             return false;
+        }
+        // Publishers on other threads can keep this loop running although it never has to wait.
+        #[cfg(feature = "async")]
+        if waits.mode == Mode::Suspend {
+            yield_to_executor().await;
         }
     }
 }
 
-/// Drains, seals and stops the topics. The caller has already cancelled `context.closing`.
-pub(super) fn close(
+#[cfg(feature = "async")]
+fn yield_to_executor() -> impl Future<Output = ()> {
+    let mut has_yielded = false;
+    std::future::poll_fn(move |cx| {
+        if mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+}
+
+/// Drains, seals and stops the topics. The caller has already cancelled `context.closing`. Calling
+/// this again completes a call whose future was dropped.
+pub(super) async fn close(
     context: &Context,
     all_topics: &[Arc<TopicState>],
-    timeout: Duration,
+    waits: Waits<'_>,
     wait_for_consumers: bool,
 ) -> CloseReport {
-    let wait = context.runtime.wait(timeout);
     let mut topics = all_topics.to_vec();
     let groups: Vec<_> = topics.iter().flat_map(|topic| topic.groups()).collect();
     // A handler that closes the broker cannot wait for its own member.
@@ -67,7 +154,7 @@ pub(super) fn close(
         readers.iter().any(|reader| is_caller(&reader.member))
             || readers.iter().all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
     };
-    drain(&topics, &wait, skip);
+    drain(&topics, waits, skip).await;
 
     // A publish that began before the broker was closing can still succeed until its topic is
     // sealed. Seal upstream topics first, so that stages can forward such a record.
@@ -80,7 +167,7 @@ pub(super) fn close(
             now = mem::take(&mut later);
         }
         now.iter().for_each(|topic| topic.seal());
-        drain(&now, &wait, skip);
+        drain(&now, waits, skip).await;
         topics = later;
     }
 
@@ -92,12 +179,13 @@ pub(super) fn close(
             stopping.push((group, member));
         }
     }
-    stopping.retain(|(_, member)| is_caller(member) || !wait.until_cancelled(&member.finished));
-    let running_members = stopping
-        .iter()
-        .map(|(group, member)| format!("{}/{}/{}", group.topic.name, group.name, member.name))
-        .collect();
-    let store_errors = save_offsets(&context.runtime, &groups, wait);
+    let mut running_members = Vec::new();
+    for (group, member) in stopping {
+        if is_caller(&member) || !waits.until_cancelled(&member.finished).await {
+            running_members.push(format!("{}/{}/{}", group.topic.name, group.name, member.name));
+        }
+    }
+    let store_errors = save_offsets(&groups, waits).await;
     let dropped = all_topics.iter().filter_map(|state| {
         let count = state.topic.logs.iter().map(|log| log.stats().dropped).sum();
         (count > 0).then(|| (state.topic.name.to_string(), count))
@@ -111,18 +199,18 @@ pub(super) fn close(
 }
 
 /// Saves offsets in a task, so that a store that blocks cannot keep `close` from returning.
-fn save_offsets(runtime: &Runtime, groups: &[Arc<Group>], wait: Wait<'_>) -> Vec<Error> {
+async fn save_offsets(groups: &[Arc<Group>], mut waits: Waits<'_>) -> Vec<Error> {
     let groups: Vec<_> = groups.iter().filter(|g| g.settings.store.is_some()).cloned().collect();
     if groups.is_empty() {
         return Vec::new();
     }
     let (errors, done) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
     let job = SaveOffsets { groups, errors: errors.clone(), done: done.clone() };
-    if let Err(error) = runtime.spawn("ringlog-offsets", job) {
+    if let Err(error) = waits.runtime.spawn("ringlog-offsets", job) {
         return vec![error];
     }
-    let deadline = wait.deadline.max(runtime.wait(MIN_SAVE_TIME).deadline);
-    let finished = Wait { deadline, ..wait }.until_cancelled(&done);
+    waits.wait.deadline = waits.wait.deadline.max(waits.runtime.wait(MIN_SAVE_TIME).deadline);
+    let finished = waits.until_cancelled(&done).await;
     let mut errors = mem::take(&mut *errors.lock());
     errors.extend((!finished).then(|| Error::Store(Arc::new(Error::TimedOut))));
     errors

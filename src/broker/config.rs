@@ -70,6 +70,8 @@ pub struct BrokerConfig {
     pub(crate) executor: Arc<dyn Executor>,
     /// Runs the timer and saves offsets. Only the simulator and the loom models replace it.
     pub(crate) system_executor: Arc<dyn Executor>,
+    /// Runs the timer in place of `system_executor`.
+    pub(super) timer_executor: Option<Arc<dyn Executor>>,
     /// The seed for retry jitter and log ids, or `None` for a random one.
     pub(crate) seed: Option<u64>,
     pub(super) ids: Arc<dyn IdGenerator>,
@@ -85,6 +87,7 @@ impl BrokerConfig {
             clock: Arc::new(SystemClock::new()),
             executor: Arc::new(Threads),
             system_executor: Arc::new(Threads),
+            timer_executor: None,
             seed: None,
             ids: Arc::new(SequentialIds::new()),
             strategy: WaitStrategy::default(),
@@ -95,7 +98,48 @@ impl BrokerConfig {
 
     /// Sets the clock for timeouts, leases, backoff and timestamps. The default is [`SystemClock`].
     pub fn clock(self, clock: impl Clock) -> Self {
-        Self { clock: Arc::new(clock), ..self }
+        Self { clock: Arc::new(clock), timer_executor: None, ..self }
+    }
+
+    /// Sets a [clock](Self::clock) that follows a tokio runtime's time, for tests that use
+    /// `tokio::time::pause`. This needs the `tokio` feature. Other async code does not need it.
+    ///
+    /// The broker's timer becomes a task on that runtime, so a paused runtime skips ahead to the
+    /// next backoff, lease or timeout of a task. It does not skip ahead for a blocked thread, so
+    /// end the test with [`close_async`](crate::Broker::close_async): a blocking close on the
+    /// runtime's only thread would never reach its timeout.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the runtime was built without its time driver.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// use ringlog::config::BrokerConfig;
+    /// use tokio::runtime::Handle;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// tokio::time::pause();
+    /// let broker = Broker::with_config(BrokerConfig::new().tokio_clock(Handle::current()));
+    /// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let mut consumer = jobs.group("workers", GroupConfig::earliest())?.consumer("worker")?;
+    /// jobs.publish_async(7).await?;
+    ///
+    /// let hour = Duration::from_secs(3600);
+    /// consumer.recv_async(1).await?.nack(Failure::retry_after(hour, "try later"))?;
+    /// consumer.recv_async(1).await?.ack()?; // This takes no real time.
+    /// broker.close_async().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[cfg(feature = "tokio")]
+    pub fn tokio_clock(self, runtime: tokio::runtime::Handle) -> Self {
+        let clock = crate::executor::tokio::TokioClock::new(runtime);
+        Self { timer_executor: Some(Arc::new(clock.clone())), ..self.clock(clock) }
     }
 
     /// Sets the source of message ids and subscription names. The default is [`SequentialIds`].

@@ -23,7 +23,7 @@ use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::{Order, StartAt, WhenFull};
 use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
-use crate::wait::Wait;
+use crate::wait::{Parker, Wait};
 
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns the group with this name, creating it if there is none. An existing group keeps its
@@ -777,7 +777,8 @@ impl Subscription {
             || (0..).zip(ends).all(|(partition, end)| {
                 let readers = || group.membership.readers(partition);
                 let moved = || readers().iter().all(|reader| reader.member.id != self.member.id);
-                group.wait_committed(partition, end, &wait, moved).is_ok()
+                let has_committed = group.has_committed(partition, end, moved);
+                wait.block_on(&mut Parker::default(), has_committed).is_ok()
             });
         if self.stop_and_wait(wait) && drained { Ok(()) } else { Err(Error::TimedOut) }
     }

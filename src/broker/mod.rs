@@ -1,6 +1,8 @@
 //! The broker, its registry of topics, and the public handles.
 
 mod close;
+#[cfg(feature = "async")]
+mod close_async;
 pub(crate) mod config;
 mod context;
 pub(crate) mod group;
@@ -8,6 +10,8 @@ pub(crate) mod group;
 pub(crate) mod monitor;
 pub(crate) mod presets;
 mod publish;
+#[cfg(feature = "async")]
+pub(crate) mod publish_async;
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests;
 pub(crate) mod topic;
@@ -29,6 +33,7 @@ use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
 use crate::types::error::Error;
 use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
 use crate::wait::CancellationToken;
+use close::{Mode, Waits, complete};
 use config::{BrokerConfig, TopicConfig, validate_name};
 use context::{Context, StageGraph};
 use publish::Router;
@@ -101,6 +106,7 @@ impl Broker {
             clock,
             executor,
             system_executor,
+            timer_executor,
             seed,
             ids,
             strategy,
@@ -108,8 +114,10 @@ impl Broker {
             auto_create,
         } = config;
         let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
+        let seed = rng.u64(..);
         let runtime =
-            Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
+            Runtime::new(clock, executor, system_executor, timer_executor, strategy, seed);
+        let runtime = Arc::new(runtime);
         let (closing, stages) = (CancellationToken::new(), StageGraph::default());
         Self(Arc::new(Inner {
             context: Arc::new(Context { runtime, ids, closing, stages }),
@@ -343,9 +351,13 @@ impl Broker {
     /// ```
     #[must_use = "the broker may not have drained"]
     pub fn drain(&self, timeout: Duration) -> bool {
+        complete(self.drain_in(Mode::Block, timeout))
+    }
+
+    async fn drain_in(&self, mode: Mode, timeout: Duration) -> bool {
         let runtime = &self.0.context.runtime;
         let timeout = if current_member(runtime).is_some() { Duration::ZERO } else { timeout };
-        close::drain(&self.0.topics(), &runtime.wait(timeout), |_, _| false)
+        close::drain(&self.0.topics(), Waits::new(runtime, mode, timeout), |_, _| false).await
     }
 
     /// Closes the broker, blocking for up to the [configured timeout](BrokerConfig::close_timeout)
@@ -387,16 +399,22 @@ impl Broker {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn close_timeout(&self, timeout: Duration) -> CloseReport {
-        self.0.close(timeout, true).unwrap_or_else(|| {
-            let runtime = &self.0.context.runtime;
-            // The first call may be waiting for the handler that makes this one.
-            if current_member(runtime).is_none() {
-                runtime.wait(timeout).until_cancelled(&self.0.stopped);
-            }
-            self.0.report.get().cloned().unwrap_or_else(|| {
-                let groups = self.stats().topics.into_iter().flat_map(|topic| topic.groups);
-                CloseReport { groups: groups.collect(), ..CloseReport::default() }
-            })
+        match self.0.begin_close() {
+            true => complete(self.0.finish_close(Mode::Block, timeout, true)),
+            false => complete(self.wait_for_report(Mode::Block, timeout)),
+        }
+    }
+
+    /// Waits for the call that has begun to close the broker, and returns its report.
+    async fn wait_for_report(&self, mode: Mode, timeout: Duration) -> CloseReport {
+        let runtime = &self.0.context.runtime;
+        // The first call may be waiting for the handler that makes this one.
+        if current_member(runtime).is_none() {
+            Waits::new(runtime, mode, timeout).until_cancelled(&self.0.stopped).await;
+        }
+        self.0.report.get().cloned().unwrap_or_else(|| {
+            let groups = self.stats().topics.into_iter().flat_map(|topic| topic.groups);
+            CloseReport { groups: groups.collect(), ..CloseReport::default() }
         })
     }
 
@@ -448,22 +466,34 @@ impl Inner {
         })
     }
 
-    /// Closes the broker, or returns `None` if another call has begun to.
-    fn close(&self, timeout: Duration, wait_for_consumers: bool) -> Option<CloseReport> {
-        if self.topics.update(|old| (Registry { closed: true, ..old.clone() }, old.closed)) {
-            return None;
-        }
+    /// Stops accepting records. Returns `true` for the first call, whose caller must then call
+    /// [`finish_close`](Self::finish_close).
+    fn begin_close(&self) -> bool {
+        let is_first =
+            !self.topics.update(|old| (Registry { closed: true, ..old.clone() }, old.closed));
         self.context.closing.cancel();
-        let report = close::close(&self.context, &self.topics(), timeout, wait_for_consumers);
+        is_first
+    }
+
+    async fn finish_close(
+        &self,
+        mode: Mode,
+        timeout: Duration,
+        wait_for_consumers: bool,
+    ) -> CloseReport {
+        let waits = Waits::new(&self.context.runtime, mode, timeout);
+        let report = close::close(&self.context, &self.topics(), waits, wait_for_consumers).await;
         self.report.get_or_init(|| report.clone());
         self.stopped.cancel();
-        Some(report)
+        report
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.close(self.close_timeout, false);
+        if self.begin_close() {
+            complete(self.finish_close(Mode::Block, self.close_timeout, false));
+        }
     }
 }
 

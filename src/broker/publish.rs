@@ -8,7 +8,7 @@ use super::context::Stage;
 use super::topic_state::TopicState;
 use crate::cursor::KeyHashes;
 use crate::driver::push::{current_member, current_worker};
-use crate::group::{Group, HashKeys};
+use crate::group::{Group, HashKeys, Member};
 use crate::log::{AppendError, Deadlock, Log};
 use crate::ring::{Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
@@ -87,6 +87,12 @@ impl<T> Router<T> {
     #[inline(always)]
     pub(super) fn route(&self, value: &T) -> u32 {
         self.by_key(value).unwrap_or_else(|| self.partitioner.without_key(self.partitions))
+    }
+
+    /// Returns the partition of the first of `len` values, and how many values may go with it.
+    #[inline(always)]
+    pub(super) fn route_batch(&self, first: &T, len: u64) -> (u32, u64) {
+        (self.route(first), if self.partitions == 1 { len } else { 1 })
     }
 }
 
@@ -249,8 +255,7 @@ impl Publisher {
     ) -> Result<(), PublishError<()>> {
         let mut values = ValueBatch::new(values);
         while let Some((first, len)) = values.peek() {
-            let (partition, max) =
-                (router.route(first), if router.partitions == 1 { len } else { 1 });
+            let (partition, max) = router.route_batch(first, len);
             let push = |log: &Log, time| writer.push((partition, log), &mut values, max, time);
             self.append(W::SINGLE, partition, Duration::MAX, push)
                 .map_err(|kind| self.error(kind, partition, Duration::MAX))?;
@@ -267,13 +272,7 @@ impl Publisher {
         timeout: Duration,
         mut push: impl FnMut(&Log, Option<Timestamp>) -> Option<u64>,
     ) -> Result<u64, PublishErrorKind> {
-        let log = self.logs.get(partition as usize).ok_or(PublishErrorKind::PartitionNotFound)?;
-        if !is_single_writer && self.single_producer {
-            return Err(PublishErrorKind::SingleProducer);
-        }
-        if self.closing.is_cancelled() && !self.may_publish_while_closing() {
-            return Err(PublishErrorKind::Closed);
-        }
+        let log = self.open_log(is_single_writer, partition)?;
         let timestamp = log.before_append();
         let offset = match push(log, timestamp) {
             Some(offset) => offset,
@@ -282,6 +281,23 @@ impl Publisher {
         log.wake_consumers();
         log.reclaim();
         Ok(offset)
+    }
+
+    /// Returns a partition's log if the caller may publish to it.
+    #[inline(always)]
+    pub(super) fn open_log(
+        &self,
+        is_single_writer: bool,
+        partition: u32,
+    ) -> Result<&Log, PublishErrorKind> {
+        let log = self.logs.get(partition as usize).ok_or(PublishErrorKind::PartitionNotFound)?;
+        if !is_single_writer && self.single_producer {
+            return Err(PublishErrorKind::SingleProducer);
+        }
+        if self.closing.is_cancelled() && !self.may_publish_while_closing() {
+            return Err(PublishErrorKind::Closed);
+        }
+        Ok(log)
     }
 
     #[cold]
@@ -299,6 +315,23 @@ impl Publisher {
         }
     }
 
+    /// Returns the settings of a wait for capacity, or `None` if the call may not wait. `member` is
+    /// the member whose handler is publishing, if any.
+    pub(super) fn wait<'a>(
+        &'a self,
+        log: &Log,
+        timeout: Duration,
+        member: Option<&'a Member>,
+    ) -> Option<Wait<'a>> {
+        let max_wait = Some(self.max_wait(log, timeout)).filter(|wait| !wait.is_zero())?;
+        let stop = match &self.stage {
+            Some(stage) => Some(&stage.group_deleted),
+            None => (!self.may_publish_while_closing()).then_some(&self.closing),
+        };
+        let tokens = [self.token.as_ref(), stop, member.map(|member| &member.stopping)];
+        Some(Wait { tokens, ..self.state.context.runtime.wait(max_wait) })
+    }
+
     #[cold]
     fn append_slow(
         &self,
@@ -308,16 +341,8 @@ impl Publisher {
     ) -> Result<u64, PublishErrorKind> {
         let (log, runtime) = (&self.logs[partition as usize], &self.state.context.runtime);
         let worker = current_worker(runtime);
-        let member = worker.as_ref().map(|worker| &worker.member);
-        let stop = match &self.stage {
-            Some(stage) => Some(&stage.group_deleted),
-            None => (!self.may_publish_while_closing()).then_some(&self.closing),
-        };
-        let tokens = [self.token.as_ref(), stop, member.map(|member| &member.stopping)];
-        let wait = || {
-            let max_wait = Some(self.max_wait(log, timeout)).filter(|wait| !wait.is_zero())?;
-            Some(Wait { tokens, ..runtime.wait(max_wait) })
-        };
+        let member = worker.as_ref().map(|worker| &*worker.member);
+        let wait = || self.wait(log, timeout, member);
         // The calling handler's group, if it reads this topic. It is looked up only for a wait.
         let own_group = OnceCell::new();
         let check_deadlock = || {
@@ -333,23 +358,32 @@ impl Publisher {
         if let Some((group, worker)) = own_group.into_inner().flatten().zip(worker.as_ref()) {
             group.membership.clear_blocked(worker);
         }
-        let kind = match result {
-            Ok(offset) => return Ok(offset),
-            Err(AppendError::WouldDeadlock) => return Err(PublishErrorKind::WouldDeadlock),
-            Err(AppendError::Full) => return Err(PublishErrorKind::Full),
-            Err(AppendError::Cancelled)
-                if tokens[0].is_some_and(CancellationToken::is_cancelled) =>
+        result.map_err(|error| self.on_append_error(error, member))
+    }
+
+    /// Converts the error of an append. If the broker or the publishing handler's `member` is
+    /// stopping, this also marks that member as interrupted.
+    pub(super) fn on_append_error(
+        &self,
+        error: AppendError,
+        member: Option<&Member>,
+    ) -> PublishErrorKind {
+        let kind = match error {
+            AppendError::WouldDeadlock => return PublishErrorKind::WouldDeadlock,
+            AppendError::Full => return PublishErrorKind::Full,
+            AppendError::Cancelled
+                if self.token.as_ref().is_some_and(CancellationToken::is_cancelled) =>
             {
                 PublishErrorKind::Cancelled
             }
-            Err(AppendError::Cancelled | AppendError::Sealed) => PublishErrorKind::Closed,
+            AppendError::Cancelled | AppendError::Sealed => PublishErrorKind::Closed,
         };
         if let Some(member) =
             member.filter(|m| m.stopping.is_cancelled() || self.closing.is_cancelled())
         {
             member.interrupted.store(true, Relaxed);
         }
-        Err(kind)
+        kind
     }
 
     #[cold]

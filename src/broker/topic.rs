@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use super::context::Stage;
 use super::publish::{MultiWriter, Publisher, Router, Writer};
+#[cfg(feature = "async")]
+use super::publish_async::{self, Publish};
 use super::topic_state::TopicState;
 use crate::log::Log;
 use crate::ring::{SingleWriter, Values};
@@ -296,6 +298,78 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 }
 
+/// These methods need the `async` feature. They never block the thread.
+#[cfg(feature = "async")]
+impl<T: Send + Sync + 'static> Topic<T> {
+    /// Publishes a record as [`publish`](Self::publish) does, but suspends the task while the
+    /// partition is full.
+    ///
+    /// The wait is limited by [`TopicConfig::block`](crate::TopicConfig::block), which is one
+    /// second by default. A publish that need not wait does not yield to other tasks.
+    ///
+    /// # Errors
+    ///
+    /// See [`publish`](Self::publish). A handler that waits for its own topic gets
+    /// [`PublishError::Full`] when the time is up, and never [`PublishError::WouldDeadlock`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    ///
+    /// # Cancel safety
+    ///
+    /// A cancelled publish stores nothing. See [`Publish`] for how to recover the value.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// assert_eq!(jobs.publish_async(7).await?, Position { partition: 0, offset: 0 });
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[inline]
+    pub fn publish_async(&self, value: T) -> Publish<'_, T> {
+        Publish::new(&self.publisher, None, self.router.route_owned(value))
+    }
+
+    /// Publishes a record to the given partition; see [`publish_to`](Self::publish_to) and
+    /// [`publish_async`](Self::publish_async).
+    #[inline]
+    pub fn publish_to_async(&self, partition: u32, value: T) -> Publish<'_, T> {
+        Publish::new(&self.publisher, None, (partition, value))
+    }
+
+    /// Publishes the values in order, and removes them from the vector; see
+    /// [`publish_batch`](Self::publish_batch) and [`publish_async`](Self::publish_async).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the vector contains exactly the values that were not published.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let mut buffer = vec![1, 2, 3];
+    /// jobs.publish_batch_async(&mut buffer).await?;
+    /// assert!(buffer.is_empty());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn publish_batch_async(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        publish_async::publish_batch(&self.publisher, None, &self.router, values).await
+    }
+}
+
 impl<P: Send + Sync + 'static> Topic<Message<P>> {
     /// Creates a message for this topic, with the broker's next id and the current time.
     pub fn message(&self, payload: P) -> Message<P> {
@@ -385,6 +459,26 @@ impl<T: Send + Sync + 'static> Output<T> {
     /// Publishes the values in order; see [`Topic::publish_batch`].
     pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
         self.0.publish_batch(values)
+    }
+}
+
+/// These methods need the `async` feature. They wait for capacity without a time limit, and are
+/// cancel safe as those of [`Topic`] are.
+#[cfg(feature = "async")]
+impl<T: Send + Sync + 'static> Output<T> {
+    /// Publishes a record; see [`Topic::publish_async`].
+    pub fn publish_async(&self, value: T) -> Publish<'_, T> {
+        self.0.publish_async(value)
+    }
+
+    /// Publishes a record to the given partition; see [`Topic::publish_to_async`].
+    pub fn publish_to_async(&self, partition: u32, value: T) -> Publish<'_, T> {
+        self.0.publish_to_async(partition, value)
+    }
+
+    /// Publishes the values in order; see [`Topic::publish_batch_async`].
+    pub async fn publish_batch_async(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        self.0.publish_batch_async(values).await
     }
 }
 
@@ -538,6 +632,35 @@ impl<T: Send + Sync + 'static> Producer<T> {
             Ok(offset) => Ok(Position { partition, offset }),
             Err(kind) => Err(publisher.error(kind, partition, Duration::MAX)),
         }
+    }
+}
+
+/// These methods need the `async` feature. They are cancel safe as those of [`Topic`] are.
+///
+/// Tasks go to sleep often, so create a single-producer topic for async consumers
+/// [without `membarrier`](crate::TopicConfig::without_membarrier).
+#[cfg(feature = "async")]
+impl<T: Send + Sync + 'static> Producer<T> {
+    /// Publishes a record; see [`Topic::publish_async`].
+    #[inline]
+    pub fn publish_async(&mut self, value: T) -> Publish<'_, T> {
+        let (partition, value) = self.topic.router.route_owned(value);
+        self.publish_to_async(partition, value)
+    }
+
+    /// Publishes a record to the given partition; see [`Topic::publish_to_async`].
+    #[inline]
+    pub fn publish_to_async(&mut self, partition: u32, value: T) -> Publish<'_, T> {
+        Publish::new(&self.topic.publisher, Some(&mut self.writers), (partition, value))
+    }
+
+    /// Publishes the values in order; see [`Topic::publish_batch_async`].
+    pub async fn publish_batch_async(
+        &mut self,
+        values: &mut Vec<T>,
+    ) -> Result<(), PublishError<()>> {
+        let Topic { publisher, router } = &self.topic;
+        publish_async::publish_batch(publisher, Some(&mut self.writers), router, values).await
     }
 }
 

@@ -2,12 +2,12 @@
 
 use std::marker::PhantomData;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, mem};
 
-use super::delivery::Delivery;
-use super::fetch::PartitionReader;
+use super::fetch::{Fetcher, PartitionReader};
+use super::in_flight::InFlightBatch;
 use super::record::Record;
 use crate::cursor::{Cursor, FastBatch};
 use crate::group::{Action, Group};
@@ -352,13 +352,13 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// [`max_in_flight`](crate::GroupConfig::max_in_flight). See [`Receipt`] for an example.
     pub fn detach(self) -> Receipt {
         let partition = self.source.partition;
-        let delivery = mem::replace(&mut self.source.delivery, Delivery::new(partition));
+        let delivery = mem::replace(&mut self.source.delivery, InFlightBatch::new(partition));
         self.source.member.detached = true;
         if self.source.on_fast_path {
             // Revoke the fast path, which reuses this delivery id for its next batch.
             self.source.group.update(partition, |_| ());
         }
-        Receipt { group: self.source.group.clone(), delivery }
+        Receipt { group: self.source.group.clone(), delivery, stream: None }
     }
 }
 
@@ -372,7 +372,7 @@ impl<T> Drop for Batch<'_, T> {
 
 impl<T> fmt::Debug for Batch<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Delivery { partition, offsets, .. } = &self.source.delivery;
+        let InFlightBatch { partition, offsets, .. } = &self.source.delivery;
         f.debug_struct("Batch").field("partition", partition).field("offsets", offsets).finish()
     }
 }
@@ -465,11 +465,18 @@ impl<T> fmt::Debug for BatchIter<'_, T> {
 /// ```
 #[must_use = "dropping a receipt nacks its records"]
 pub struct Receipt {
-    group: Arc<Group>,
-    delivery: Delivery,
+    pub(super) group: Arc<Group>,
+    delivery: InFlightBatch,
+    /// If the receipt came from a stream, this keeps the stream's member in the group.
+    #[cfg_attr(not(feature = "async"), expect(dead_code))]
+    pub(super) stream: Option<Arc<OnceLock<Fetcher>>>,
 }
 
 impl Receipt {
+    pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
+        self.delivery.settle_rest(&self.group, None, action)
+    }
+
     /// Returns the partition of the records.
     pub fn partition(&self) -> u32 {
         self.delivery.partition
@@ -482,7 +489,7 @@ impl Receipt {
 
     /// Acknowledges all records that are not settled yet.
     pub fn ack(self) -> Result<(), SettleError> {
-        self.delivery.settle_rest(&self.group, None, Action::Ack)
+        self.settle_rest(Action::Ack)
     }
 
     /// Acknowledges this receipt's records up to `offset`; see [`Batch::ack_through`].
@@ -499,18 +506,18 @@ impl Receipt {
 
     /// Fails all records that are not settled yet; see [`Batch::nack`].
     pub fn nack(self, failure: impl Into<Failure>) -> Result<(), SettleError> {
-        self.delivery.settle_rest(&self.group, None, Action::Fail(failure.into()))
+        self.settle_rest(Action::Fail(failure.into()))
     }
 
     /// Releases the unsettled records without using an attempt. In partition order this also
     /// releases every later record that is in flight.
     pub fn release(self) -> Result<(), SettleError> {
-        self.delivery.settle_rest(&self.group, None, Action::Release)
+        self.settle_rest(Action::Release)
     }
 
     /// Moves the lease's deadline to at least `by` from now. It does nothing without a lease.
     pub fn extend(&self, by: Duration) -> Result<(), SettleError> {
-        self.delivery.settle_rest(&self.group, None, Action::Extend(by))
+        self.settle_rest(Action::Extend(by))
     }
 }
 
@@ -522,7 +529,7 @@ impl Drop for Receipt {
 
 impl fmt::Debug for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Delivery { partition, offsets, .. } = &self.delivery;
+        let InFlightBatch { partition, offsets, .. } = &self.delivery;
         f.debug_struct("Receipt").field("partition", partition).field("offsets", offsets).finish()
     }
 }

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use super::batch::Batch;
 use super::fetch::{Fetcher, NoRecords};
-use crate::time::{Clock, Timestamp};
+use crate::executor::Alarm;
+use crate::time::Clock;
 use crate::types::Position;
 use crate::types::error::{RecvError, SettleError};
 use crate::wait::{CancellationToken, Interrupted, Parker, Wait, WaitStrategy};
@@ -42,19 +43,35 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Wait, WaitStrategy};
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct Consumer<T> {
-    fetcher: Fetcher,
+    pub(super) fetcher: Fetcher,
     strategy: WaitStrategy,
     parker: Parker,
     token: Option<CancellationToken>,
-    /// The time of the last wake-up that `poll_ready` scheduled with the timer.
-    alarm: Timestamp,
+    /// Ends the sleep of a caller that waits with its own waker.
+    alarm: Alarm,
+    /// The entry of an async receive in the token's list of waiters.
+    #[cfg(feature = "async")]
+    registration: Option<crate::wait::Registration>,
+    /// The async receives that have succeeded since the task last yielded.
+    #[cfg(feature = "async")]
+    receives: u32,
     payload: PhantomData<fn() -> T>,
 }
 
 impl<T: Send + Sync + 'static> Consumer<T> {
     pub(crate) fn new(fetcher: Fetcher, strategy: WaitStrategy) -> Self {
-        let (parker, alarm) = (Parker::default(), Timestamp::MAX);
-        Self { fetcher, strategy, parker, token: None, alarm, payload: PhantomData }
+        Self {
+            fetcher,
+            strategy,
+            parker: Parker::default(),
+            token: None,
+            alarm: Alarm::default(),
+            #[cfg(feature = "async")]
+            registration: None,
+            #[cfg(feature = "async")]
+            receives: 0,
+            payload: PhantomData,
+        }
     }
 
     /// Makes receives fail with [`RecvError::Cancelled`] instead of waiting, once `token` is
@@ -62,6 +79,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     #[must_use]
     pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
         self.token = Some(token);
+        #[cfg(feature = "async")]
+        self.registration.take();
         self
     }
 
@@ -188,6 +207,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// for example by a seek; poll again if `try_recv` returns `Empty`. The waker may be called on
     /// a publisher's thread or on the broker's timer thread, so it should return quickly.
     ///
+    /// This is for event loops and hand-written futures. With the `async` feature, `recv_async` is
+    /// simpler and also yields to other tasks.
+    ///
     /// # Examples
     ///
     /// ```
@@ -217,20 +239,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             Err(NoRecords::Empty(sleep)) => sleep,
             result => return Poll::Ready(result != Err(NoRecords::Closed)),
         };
-        let runtime = self.fetcher.group.runtime();
-        let needs_alarm = sleep.until != Timestamp::MAX && sleep.until != self.alarm;
-        if (needs_alarm || sleep.recheck) && runtime.start_timer().is_err() {
-            // Without a timer, polling repeatedly is the only way not to miss the time.
-            waker.wake_by_ref();
-            return Poll::Pending;
-        }
-        if needs_alarm {
-            self.alarm = sleep.until;
-            runtime.timer.wake_at(sleep.until, self.fetcher.forwarding_waker());
-        }
-        if sleep.recheck {
-            runtime.timer.wake_for_recheck(self.fetcher.forwarding_waker());
-        }
+        self.fetcher.group.runtime().set_alarm(&mut self.alarm, sleep, waker);
         Poll::Pending
     }
 
@@ -263,6 +272,91 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// ```
     pub fn ack_through(&self, position: Position) -> Result<(), SettleError> {
         self.fetcher.group.ack_through(self.fetcher.member().id, position)
+    }
+}
+
+/// These methods need the `async` feature. They never block the thread, and ignore the member's
+/// [`WaitStrategy`].
+#[cfg(feature = "async")]
+impl<T: Send + Sync + 'static> Consumer<T> {
+    /// The number of receives after which a task that has not had to wait yields.
+    const RECEIVES_PER_TURN: u32 = 32;
+
+    /// Waits until records are available, and returns from 1 to `max` of them; see
+    /// [`recv`](Self::recv).
+    ///
+    /// The batch can be held across an `await`. After 32 receives that did not have to wait, the
+    /// next one first yields to the executor, so a busy consumer does not starve other tasks.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`RecvError::Closed`] or [`RecvError::Cancelled`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Records are acquired only by the poll that returns them. Dropping the future earlier
+    /// acquires nothing, uses no attempt, and takes no wake-up away from another member.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// let mut consumer = workers.consumer("worker")?;
+    /// let adder = tokio::spawn(async move {
+    ///     let mut sum = 0;
+    ///     while let Ok(batch) = consumer.recv_async(64).await {
+    ///         sum += batch.iter().map(|job| *job).sum::<u32>();
+    ///         batch.ack().unwrap();
+    ///     }
+    ///     sum
+    /// });
+    /// jobs.publish_batch_async(&mut vec![1, 2, 3]).await?;
+    /// broker.close_async().await;
+    /// assert_eq!(adder.await.unwrap(), 6);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn recv_async(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
+        let max = max.max(1) as u64;
+        let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch(max, Some(waker));
+        let index = std::future::poll_fn(|cx| self.poll_fetch(cx.waker(), fetch)).await?;
+        Ok(Batch::new(&mut self.fetcher.partitions[index]))
+    }
+
+    /// The async counterpart of `wait_for_records`. `fetch` behaves as [`Fetcher::fetch`] does.
+    pub(super) fn poll_fetch(
+        &mut self,
+        waker: &Waker,
+        fetch: impl Fn(&mut Fetcher, &Waker) -> Result<usize, NoRecords>,
+    ) -> Poll<Result<usize, RecvError>> {
+        let receives = std::mem::take(&mut self.receives);
+        if receives == Self::RECEIVES_PER_TURN {
+            waker.wake_by_ref();
+            return Poll::Pending;
+        }
+        let result = match fetch(&mut self.fetcher, waker) {
+            Err(NoRecords::Empty(sleep)) => {
+                let token = self.token.as_ref();
+                if !token.is_some_and(|token| token.check(&mut self.registration, Some(waker))) {
+                    self.fetcher.group.runtime().set_alarm(&mut self.alarm, sleep, waker);
+                    return Poll::Pending;
+                }
+                // A record that was published before the cancellation may have missed the fetch.
+                fetch(&mut self.fetcher, waker).or(Err(RecvError::Cancelled))
+            }
+            result => result.or(Err(RecvError::Closed)),
+        };
+        self.receives = receives + 1;
+        Poll::Ready(result)
+    }
+
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.token.as_ref().is_some_and(CancellationToken::is_cancelled)
     }
 }
 

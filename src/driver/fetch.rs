@@ -1,9 +1,9 @@
 //! Acquiring batches from a worker's partitions, and arranging to be woken when there are none.
 
-use std::sync::{Arc, Weak};
-use std::task::{Wake, Waker};
+use std::sync::Arc;
+use std::task::Waker;
 
-use super::delivery::Delivery;
+use super::in_flight::InFlightBatch;
 use crate::cursor::{Cursor, MemberState};
 use crate::executor::{Scheduler, Waiter};
 use crate::group::{Group, Member, Worker};
@@ -68,20 +68,6 @@ impl Fetcher {
         &self.worker
     }
 
-    /// Returns a waker that forwards to the one last given to [`fetch`](Self::fetch). The worker
-    /// owns the timer, so a strong reference from the timer's entry would form a cycle.
-    pub(super) fn forwarding_waker(&self) -> Waker {
-        struct WeakWorker(Weak<Worker>);
-
-        impl Wake for WeakWorker {
-            fn wake(self: Arc<Self>) {
-                self.0.upgrade().into_iter().for_each(Wake::wake);
-            }
-        }
-
-        Arc::new(WeakWorker(Arc::downgrade(&self.worker))).into()
-    }
-
     /// Acquires up to `max` records from one partition, and returns its index in `partitions`. If
     /// there are none, `waker` will be woken when there may be.
     #[inline(always)]
@@ -90,6 +76,17 @@ impl Fetcher {
             None => self.try_fetch(max),
             Some(waker) => self.fetch_or_register(max, waker),
         }
+    }
+
+    /// Does what [`fetch`](Self::fetch) does for one record, but passes over the partitions for
+    /// which `is_busy` returns `true`. New records in those do not wake `waker`.
+    #[cfg(feature = "async")]
+    pub(super) fn fetch_one(
+        &mut self,
+        waker: &Waker,
+        is_busy: impl Fn(u32) -> bool,
+    ) -> Result<usize, NoRecords> {
+        self.register_unless(waker, |this| this.fetch_in_turn_except(1, &is_busy))
     }
 
     /// Returns `true` if the last batch suggests that a publisher is writing just ahead of this
@@ -117,6 +114,15 @@ impl Fetcher {
 
     #[inline(never)]
     fn fetch_in_turn(&mut self, max: u64) -> Result<usize, NoRecords> {
+        self.fetch_in_turn_except(max, |_| false)
+    }
+
+    #[inline(always)]
+    fn fetch_in_turn_except(
+        &mut self,
+        max: u64,
+        is_busy: impl Fn(u32) -> bool,
+    ) -> Result<usize, NoRecords> {
         if self.worker.has_changed() {
             self.update_assignment();
         }
@@ -125,7 +131,12 @@ impl Fetcher {
         for _ in 0..len {
             let index = if self.next < len { self.next } else { 0 };
             self.next = index + 1;
-            match self.partitions[index].acquire(max) {
+            let reader = &mut self.partitions[index];
+            if is_busy(reader.partition) {
+                (reader.awaiting, is_closed) = (None, false);
+                continue;
+            }
+            match reader.acquire(max) {
                 Err(NoRecords::Empty(sleep)) => {
                     (until, is_closed) = (until.min(sleep.until), false)
                 }
@@ -142,11 +153,25 @@ impl Fetcher {
 
     #[inline(never)]
     fn fetch_or_register(&mut self, max: u64, waker: &Waker) -> Result<usize, NoRecords> {
+        self.register_unless(
+            waker,
+            #[inline(always)]
+            |this| this.try_fetch(max),
+        )
+    }
+
+    /// Calls `fetch`, and arranges for `waker` to be woken if that finds no records.
+    #[inline(always)]
+    fn register_unless(
+        &mut self,
+        waker: &Waker,
+        fetch: impl Fn(&mut Self) -> Result<usize, NoRecords>,
+    ) -> Result<usize, NoRecords> {
         if !self.waker.as_ref().is_some_and(|current| current.will_wake(waker)) {
             self.worker.set_waker(Some(waker));
             self.waker = Some(waker.clone());
         }
-        let result = self.try_fetch(max);
+        let result = fetch(self);
         if !matches!(result, Err(NoRecords::Empty(_))) {
             return result;
         }
@@ -161,10 +186,19 @@ impl Fetcher {
             return result;
         }
         // A producer claimed the awaited offset before the registration, and may not notice it.
-        self.try_fetch(max).map_err(|reason| match reason {
+        fetch(self).map_err(|reason| match reason {
             NoRecords::Empty(sleep) => NoRecords::Empty(Sleep { recheck: true, ..sleep }),
             reason => reason,
         })
+    }
+
+    /// Gives up the worker's partitions. Its detached batches can be settled until it is dropped.
+    #[cfg(feature = "async")]
+    pub(super) fn stop(&mut self) {
+        self.partitions.clear();
+        self.worker.set_waker(None);
+        self.waker = None;
+        self.group.stop_member(&self.worker.member);
     }
 
     #[cold]
@@ -203,7 +237,7 @@ pub(super) struct PartitionReader {
     pub(super) worker: Arc<Worker>,
     pub(super) partition: u32,
     /// The last batch that was acquired.
-    pub(super) delivery: Delivery,
+    pub(super) delivery: InFlightBatch,
     pub(super) on_fast_path: bool,
     /// Whether records can leave the log before the group has committed them.
     is_lossy: bool,
@@ -223,7 +257,7 @@ impl PartitionReader {
             reader: Reader::new(log.ring().clone()),
             member: MemberState::new(worker.member.id),
             cursor: group.cursor(partition).clone(),
-            delivery: Delivery::new(partition),
+            delivery: InFlightBatch::new(partition),
             on_fast_path: false,
             is_lossy: group.is_lossy(),
             max_batch: 1,
@@ -294,7 +328,7 @@ impl PartitionReader {
                     return Ok(());
                 }
                 Some(Acquired::Exhausted(record)) => {
-                    let failure = Failure::internal("LeaseExpired", "the lease expired");
+                    let failure = Failure::lease_expired();
                     self.group.dead_letter(self.partition, &[record], failure, moment.now, None);
                 }
                 Some(Acquired::NeedsKeys) => {

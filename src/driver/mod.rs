@@ -1,13 +1,18 @@
-//! The push and pull drivers.
+//! The push, pull and async drivers.
 //!
-//! Both take batches from a [`Fetcher`] and settle them through [`Batch`](batch::Batch), so they
-//! share every delivery rule. A push task is a pull loop that calls a handler.
+//! All take batches from a [`Fetcher`] and settle them through [`Batch`](batch::Batch), so they
+//! share every delivery rule. A push task is a pull loop that calls a handler. The async drivers
+//! are a consumer that waits with a waker, and they detach a batch of one record for each delivery.
 
 pub(crate) mod batch;
 pub(crate) mod consumer;
-mod delivery;
 mod fetch;
+mod in_flight;
 pub(crate) mod push;
 pub(crate) mod record;
+#[cfg(feature = "async")]
+mod run;
+#[cfg(feature = "async")]
+pub(crate) mod stream;
 
 pub(crate) use fetch::Fetcher;

@@ -47,11 +47,11 @@ pub(crate) fn current_member(runtime: &Arc<Runtime>) -> Option<Arc<Member>> {
 }
 
 /// Makes a worker the current one for as long as it lives.
-struct Scope<'a>(&'a mut Option<Arc<Worker>>);
+pub(super) struct Scope<'a>(&'a mut Option<Arc<Worker>>);
 
 impl<'a> Scope<'a> {
     #[inline(always)]
-    fn enter(worker: &'a mut Option<Arc<Worker>>) -> Self {
+    pub(super) fn enter(worker: &'a mut Option<Arc<Worker>>) -> Self {
         *worker = replace_current(worker.take());
         Self(worker)
     }
@@ -66,7 +66,7 @@ impl Drop for Scope<'_> {
 
 /// Calls a handler, and turns a panic into a failure.
 #[inline(always)]
-pub(crate) fn call(handler: impl FnOnce() -> Result<(), Failure>) -> Result<(), Failure> {
+pub(crate) fn call<R>(handler: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
     catch_unwind(AssertUnwindSafe(handler)).unwrap_or_else(|payload| {
         let failure = Failure::from_panic(&*payload);
         unwind::drop_panic(payload);
@@ -120,7 +120,7 @@ where
 /// Nacks a failure, unless the handler failed because its member or the broker is stopping. Then
 /// the record is not to blame, so it is released and the member stops.
 #[cold]
-fn action_for(failure: Failure, group: &Group, member: &Member) -> Action {
+pub(super) fn action_for(failure: Failure, group: &Group, member: &Member) -> Action {
     if !member.interrupted.load(Relaxed) {
         return Action::Fail(failure);
     }

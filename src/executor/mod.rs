@@ -35,7 +35,11 @@
 mod pinned;
 mod pool;
 mod relay;
+#[cfg(feature = "async")]
+mod task_wait;
 mod timer;
+#[cfg(feature = "tokio")]
+pub(crate) mod tokio;
 
 use std::sync::{Arc, mpsc};
 use std::task::Waker;
@@ -47,7 +51,11 @@ pub use pinned::PinnedThreads;
 pub use pool::Pool;
 pub(crate) use pool::Scheduler;
 pub(crate) use relay::Waiter;
+#[cfg(feature = "async")]
+pub(crate) use task_wait::TaskWait;
+pub(crate) use timer::Alarm;
 
+use crate::sync::yield_now;
 use crate::time::Clock;
 use crate::types::error::Error;
 use crate::wait::{Parker, Wait, WaitStrategy};
@@ -207,6 +215,8 @@ pub(crate) struct Runtime {
     pub(crate) executor: Arc<dyn Executor>,
     /// Runs the broker's own jobs, which handlers must not be able to delay.
     system_executor: Arc<dyn Executor>,
+    /// Runs the timer, if the clock needs an executor of its own for that.
+    timer_executor: Option<Arc<dyn Executor>>,
     pub(crate) strategy: WaitStrategy,
     /// The seed for retry jitter.
     pub(crate) seed: u64,
@@ -218,10 +228,12 @@ impl Runtime {
         clock: Arc<dyn Clock>,
         executor: Arc<dyn Executor>,
         system_executor: Arc<dyn Executor>,
+        timer_executor: Option<Arc<dyn Executor>>,
         strategy: WaitStrategy,
         seed: u64,
     ) -> Self {
-        Self { timer: Timer::new(clock.clone()), clock, executor, system_executor, strategy, seed }
+        let timer = Timer::new(clock.clone());
+        Self { clock, executor, system_executor, timer_executor, strategy, seed, timer }
     }
 
     /// Returns the settings for a wait with the broker's clock and strategy.
@@ -231,6 +243,15 @@ impl Runtime {
 
     /// Starts one of the broker's own jobs.
     pub(crate) fn spawn(&self, name: &str, job: impl Job + 'static) -> Result<(), Error> {
+        self.spawn_on(&*self.system_executor, name, job)
+    }
+
+    fn spawn_on(
+        &self,
+        executor: &dyn Executor,
+        name: &str,
+        job: impl Job + 'static,
+    ) -> Result<(), Error> {
         let task = Task {
             name: name.to_owned(),
             payload_size: 0,
@@ -238,11 +259,26 @@ impl Runtime {
             strategy: WaitStrategy::Park,
             job: Box::new(job),
         };
-        self.system_executor.spawn(task).map_err(|error| Error::Spawn(error.into()))
+        executor.spawn(task).map_err(|error| Error::Spawn(error.into()))
     }
 
     /// Starts the timer unless it is running.
     pub(crate) fn start_timer(&self) -> Result<(), Error> {
-        self.timer.start(|job| self.spawn("ringlog-timer", job))
+        let executor = self.timer_executor.as_ref().unwrap_or(&self.system_executor);
+        self.timer.start(|job| self.spawn_on(&**executor, "ringlog-timer", job))
+    }
+
+    /// Replaces `alarm` with one that wakes `waker` at the end of `sleep`. This is how a waiter
+    /// without a thread of its own sleeps.
+    pub(crate) fn set_alarm(&self, alarm: &mut Alarm, sleep: Sleep, waker: &Waker) {
+        if sleep == Sleep::UNTIL_WOKEN {
+            *alarm = Alarm::default();
+        } else if self.start_timer().is_ok() {
+            self.timer.reset(alarm, sleep, waker);
+        } else {
+            // Without a timer, polling repeatedly is the only way not to miss the time.
+            yield_now();
+            waker.wake_by_ref();
+        }
     }
 }

@@ -32,11 +32,10 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use super::relay::Relays;
-use super::timer::Alarm;
-use super::{Executor, Job, Sleep, Step, Task};
+use super::{Alarm, Executor, Job, Step, Task};
 use crate::sync::atomic::AtomicUsize;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use crate::sync::{BlockingQueue, Condvar, Mutex, RaceDetector, unwind, yield_now};
+use crate::sync::{BlockingQueue, Condvar, Mutex, RaceDetector, unwind};
 use crate::types::error::Error;
 use crate::wait::hook::{self, BlockingHook};
 
@@ -228,7 +227,7 @@ impl Scheduler {
         self.users.fetch_add(1, Relaxed);
         Waker::from(Arc::new(PoolTask {
             state: AtomicUsize::new(0),
-            work: Mutex::new(Some(Work { job, alarm: Alarm::UNSET })),
+            work: Mutex::new(Some(Work { job, alarm: Alarm::default() })),
             handover: RaceDetector::default(),
             scheduler: self.clone(),
         }))
@@ -337,7 +336,6 @@ impl PoolTask {
         let waker = Waker::from(self.clone());
         let end = unwind::contain(|| work.poll(&waker, &self.scheduler)).unwrap_or(TurnEnd::Done);
         if end == TurnEnd::Done {
-            work.set_alarm(Sleep::UNTIL_WOKEN, &waker);
             unwind::drop_contained(work);
             return self.scheduler.remove_user();
         }
@@ -373,11 +371,11 @@ impl Work {
             polls = polls.saturating_add(1);
             match self.job.poll(Some(waker)) {
                 Step::Done => return TurnEnd::Done,
-                Step::Idle(sleep) if self.set_alarm(sleep, waker) => return TurnEnd::Idle,
-                Step::Idle(_) => {
-                    // Without a timer, polling repeatedly is the only way not to miss the time.
-                    yield_now();
-                    return TurnEnd::Yield;
+                Step::Idle(sleep) => {
+                    if let Some(runtime) = self.job.runtime() {
+                        runtime.set_alarm(&mut self.alarm, sleep, waker);
+                    }
+                    return TurnEnd::Idle;
                 }
                 // This thread has blocked during the poll, and another one has replaced it.
                 Step::Progress if !hook::is_set() => return TurnEnd::Yield,
@@ -388,20 +386,6 @@ impl Work {
             }
         }
     }
-
-    /// Replaces the task's alarm with one for the end of `sleep`. Returns `false` if the broker's
-    /// timer cannot start.
-    fn set_alarm(&mut self, sleep: Sleep, waker: &Waker) -> bool {
-        let Some(runtime) = self.job.runtime() else { return true };
-        if sleep != Sleep::UNTIL_WOKEN && runtime.start_timer().is_err() {
-            return false;
-        }
-        runtime.timer.reset(&mut self.alarm, sleep.until, waker);
-        if sleep.recheck {
-            runtime.timer.wake_for_recheck(waker.clone());
-        }
-        true
-    }
 }
 
 #[cfg(all(test, not(ringlog_loom)))]
@@ -410,7 +394,7 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::executor::{Runtime, Threads, Waiter};
+    use crate::executor::{Runtime, Sleep, Threads, Waiter};
     use crate::sync::LOCKS_TAKEN;
     use crate::time::ManualClock;
     use crate::wait::WaitList;
@@ -507,7 +491,7 @@ mod tests {
         }
 
         let (clock, threads) = (Arc::new(ManualClock::new()), Arc::new(Threads));
-        let runtime = Runtime::new(clock, threads.clone(), threads, Default::default(), 0);
+        let runtime = Runtime::new(clock, threads.clone(), threads, None, Default::default(), 0);
         let (pool, (sender, finished)) = (Pool::new(1).unwrap(), mpsc::channel());
         // A real job keeps its waker too.
         let waker = pool.0.0.add_idle_task(Box::new(Recheck(runtime, 0, sender)));

@@ -19,37 +19,54 @@ pub(crate) struct Timer {
     state: Arc<Mutex<State>>,
 }
 
-/// A scheduled wake-up. Alarms are ordered by time, and then by the order of scheduling.
+/// A waiter's scheduled wake-up, if it has one. Dropping this cancels the wake-up.
+#[derive(Default)]
+pub(crate) struct Alarm(Option<(Arc<Mutex<State>>, Key)>);
+
+impl Drop for Alarm {
+    fn drop(&mut self) {
+        if let Some((state, key)) = &self.0 {
+            let wakers = state.lock().remove(*key);
+            wakers.into_iter().for_each(unwind::drop_contained);
+        }
+    }
+}
+
+/// Identifies a wake-up. Keys are ordered by time, and then by the order of scheduling.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Alarm {
+struct Key {
     /// A time on the broker's clock.
     time: Timestamp,
     sequence: u64,
 }
 
-impl Alarm {
-    pub(super) const UNSET: Self = Self { time: Timestamp::MAX, sequence: 0 };
-}
-
+/// Wakers are user code, so they are cloned, woken and dropped without the lock on this state.
 #[derive(Default)]
 struct State {
-    alarms: BTreeMap<Alarm, Waker>,
+    alarms: BTreeMap<Key, Waker>,
     scheduled: u64,
     /// Wakers for [`Sleep::recheck`], and the real time at which they are due.
-    rechecks: Option<(Instant, Vec<Waker>)>,
-    /// The waker of the timer's own task, while that is idle.
-    task: Option<Waker>,
+    rechecks: Option<(Instant, BTreeMap<Key, Waker>)>,
+    /// The waker of the timer's own task while that is idle, and the end of its sleep.
+    task: Option<(Waker, Sleep)>,
     started: bool,
     stopped: bool,
 }
 
 impl State {
-    /// Returns the new alarm, and `true` if it is the earliest.
-    fn schedule(&mut self, time: Timestamp, waker: Waker) -> (Alarm, bool) {
+    fn new_key(&mut self, time: Timestamp) -> Key {
         self.scheduled += 1;
-        let alarm = Alarm { time, sequence: self.scheduled };
-        self.alarms.insert(alarm, waker);
-        (alarm, self.alarms.keys().next() == Some(&alarm))
+        Key { time, sequence: self.scheduled }
+    }
+
+    fn remove(&mut self, key: Key) -> [Option<Waker>; 2] {
+        [self.alarms.remove(&key), self.rechecks.as_mut().and_then(|(_, all)| all.remove(&key))]
+    }
+
+    /// Returns the sleep after which the timer's task has work to do.
+    fn next_sleep(&self) -> Sleep {
+        let until = self.alarms.keys().next().map_or(Timestamp::MAX, |key| key.time);
+        Sleep { until, recheck: self.rechecks.is_some() }
     }
 }
 
@@ -71,51 +88,50 @@ impl Timer {
 
     /// Wakes `waker` when the clock reaches `time`.
     pub(crate) fn wake_at(&self, time: Timestamp, waker: Waker) {
-        self.change(|state| state.schedule(time, waker).1);
+        self.change(|state| {
+            let key = state.new_key(time);
+            state.alarms.insert(key, waker);
+        });
     }
 
-    /// Cancels `alarm` and replaces it with one at `time`, or with none if that is
-    /// [`Timestamp::MAX`]. The waker is used under a lock, so it must not run user code.
-    pub(super) fn reset(&self, alarm: &mut Alarm, time: Timestamp, waker: &Waker) {
-        if *alarm == Alarm::UNSET && time == Timestamp::MAX {
-            return;
-        }
-        self.change(|state| {
-            if alarm.time == time && state.alarms.contains_key(alarm) {
-                return false;
+    /// Replaces `alarm` with one that wakes `waker` at the end of `sleep`.
+    pub(super) fn reset(&self, alarm: &mut Alarm, sleep: Sleep, waker: &Waker) {
+        let on_time = (sleep.until != Timestamp::MAX).then(|| waker.clone());
+        let on_recheck = sleep.recheck.then(|| waker.clone());
+        let old = alarm.0.as_ref().map(|&(_, key)| key);
+        let (key, replaced) = self.change(|state| {
+            let replaced = old.map(|key| state.remove(key));
+            // Polling again does not change the order of alarms that have the same time.
+            let key = old.filter(|key| key.time == sleep.until);
+            let key = key.unwrap_or_else(|| state.new_key(sleep.until));
+            state.alarms.extend(on_time.map(|waker| (key, waker)));
+            if let Some(waker) = on_recheck {
+                let due = Instant::now() + Sleep::RECHECK_INTERVAL;
+                state.rechecks.get_or_insert((due, BTreeMap::new())).1.insert(key, waker);
             }
-            state.alarms.remove(alarm);
-            let is_earliest;
-            (*alarm, is_earliest) = match time {
-                Timestamp::MAX => (Alarm::UNSET, false),
-                _ => state.schedule(time, waker.clone()),
-            };
-            is_earliest
+            (key, replaced)
         });
+        alarm.0.get_or_insert_with(|| (self.state.clone(), key)).1 = key;
+        replaced.into_iter().flatten().for_each(unwind::drop_contained);
     }
 
-    /// Wakes `waker` within about [`Sleep::RECHECK_INTERVAL`] of real time.
-    pub(crate) fn wake_for_recheck(&self, waker: Waker) {
-        self.change(|state| {
-            let due = Instant::now() + Sleep::RECHECK_INTERVAL;
-            let (_, wakers) = state.rechecks.get_or_insert((due, Vec::new()));
-            wakers.push(waker);
-            wakers.len() == 1
-        });
-    }
-
-    /// Applies a change, and wakes the timer's task if the change returns `true`.
-    fn change(&self, change: impl FnOnce(&mut State) -> bool) {
+    /// Applies a change, and wakes the timer's task if that would now sleep for too long.
+    fn change<R>(&self, change: impl FnOnce(&mut State) -> R) -> R {
         let mut state = self.state.lock();
-        let task = if change(&mut state) { state.task.take() } else { None };
+        let result = change(&mut state);
+        let (next, stopped) = (state.next_sleep(), state.stopped);
+        let task = state.task.take_if(|(_, sleep)| {
+            stopped || next.until < sleep.until || (next.recheck && !sleep.recheck)
+        });
         drop(state);
-        task.into_iter().for_each(Waker::wake);
+        task.into_iter().for_each(|(waker, _)| waker.wake());
+        result
     }
 }
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        self.change(|state| !mem::replace(&mut state.stopped, true));
+        self.change(|state| state.stopped = true);
     }
 }
 
@@ -132,14 +148,14 @@ impl Job for TimerJob {
             return Step::Done;
         }
         let rechecks = state.rechecks.take_if(|(due, _)| *due <= Instant::now());
-        let mut due = rechecks.map_or(Vec::new(), |(_, wakers)| wakers);
+        let mut due = Vec::from_iter(rechecks.into_iter().flat_map(|(_, all)| all.into_values()));
         while let Some(alarm) = state.alarms.first_entry().filter(|alarm| alarm.key().time <= now) {
             due.push(alarm.remove());
         }
         if due.is_empty() {
-            state.task = waker.cloned();
-            let until = state.alarms.keys().next().map_or(Timestamp::MAX, |alarm| alarm.time);
-            return Step::Idle(Sleep { until, recheck: state.rechecks.is_some() });
+            let sleep = state.next_sleep();
+            state.task = waker.map(|waker| (waker.clone(), sleep));
+            return Step::Idle(sleep);
         }
         drop(state);
         for waker in due {
@@ -155,14 +171,19 @@ mod tests {
     use crate::time::ManualClock;
 
     #[test]
-    fn reset_keeps_at_most_one_alarm() {
-        let (timer, mut alarm) = (Timer::new(Arc::new(ManualClock::new())), Alarm::UNSET);
-        let times = || Vec::from_iter(timer.state.lock().alarms.keys().map(|alarm| alarm.time));
-        for time in [5, 5, 9, 2].map(Timestamp::from_nanos) {
-            timer.reset(&mut alarm, time, Waker::noop());
-            assert_eq!(times(), [time]);
+    fn alarm_has_at_most_one_wake_up_of_each_kind() {
+        let (timer, mut alarm) = (Timer::new(Arc::new(ManualClock::new())), Alarm::default());
+        let scheduled = || {
+            let state = timer.state.lock();
+            let times = Vec::from_iter(state.alarms.keys().map(|key| key.time));
+            (times, state.rechecks.as_ref().map_or(0, |(_, all)| all.len()))
+        };
+        for (nanos, recheck) in [(5, true), (5, true), (9, false), (2, true)] {
+            let until = Timestamp::from_nanos(nanos);
+            timer.reset(&mut alarm, Sleep { until, recheck }, Waker::noop());
+            assert_eq!(scheduled(), (vec![until], usize::from(recheck)));
         }
-        timer.reset(&mut alarm, Timestamp::MAX, Waker::noop());
-        assert_eq!(times(), []);
+        drop(alarm);
+        assert_eq!(scheduled(), (vec![], 0));
     }
 }

@@ -10,6 +10,7 @@ mod membership;
 use std::iter;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::task::Waker;
 
 pub(crate) use copies::CopyRecords;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
@@ -31,7 +32,7 @@ use crate::types::policy::{Assignor, Overflow, StartAt};
 use crate::types::stats::{Counters, DeliveryState, Diagnosis, GroupPartitionStats, GroupStats};
 use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
-use crate::wait::{CancellationToken, Interrupted, Sleep, Wait};
+use crate::wait::{CancellationToken, Sleep};
 use crate::window::{
     DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig,
 };
@@ -449,22 +450,25 @@ impl Group {
         }
     }
 
-    /// Waits until the group has committed everything below `end` in a partition, or is deleted, or
-    /// `give_up` returns `true`. `give_up` is checked again when a member joins or stops.
-    pub(crate) fn wait_committed(
+    /// Returns a condition for a wait. It holds when the group has committed everything below `end`
+    /// in a partition, or is deleted, or `give_up` returns `true`. `give_up` is checked again when
+    /// a member joins or stops.
+    pub(crate) fn has_committed(
         &self,
         partition: u32,
         end: u64,
-        wait: &Wait<'_>,
         give_up: impl Fn() -> bool,
-    ) -> Result<(), Interrupted> {
-        let sequence = self.cursor(partition).sequence();
-        self.log(partition).wait_for_commit(wait, |synchronize| {
-            self.trim(partition);
-            let committed = if synchronize { sequence.synchronize() } else { sequence.offset() };
-            let is_done = committed >= end || self.deleted.is_cancelled() || give_up();
-            is_done.then_some(()).ok_or(Sleep::UNTIL_WOKEN)
-        })
+    ) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
+        let (sequence, mut registration) = (self.cursor(partition).sequence(), None);
+        move |waker| {
+            self.log(partition).check_commits(&mut registration, waker, |synchronize| {
+                self.trim(partition);
+                let committed =
+                    if synchronize { sequence.synchronize() } else { sequence.offset() };
+                let is_done = committed >= end || self.deleted.is_cancelled() || give_up();
+                is_done.then_some(()).ok_or(Sleep::UNTIL_WOKEN)
+            })
+        }
     }
 
     /// Checks whether a partition stays full until the handler of `worker` returns.

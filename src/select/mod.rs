@@ -2,7 +2,7 @@
 //!
 //! [`Select`] blocks until one of several consumers has records. On Linux, `EventFd` turns a
 //! consumer's wake-ups into a readable file descriptor for `poll` or `epoll`. Async code needs
-//! neither, because it can await [`Consumer::poll_ready`].
+//! neither, because it can select over the futures of the `async` feature.
 
 #[cfg(target_os = "linux")]
 mod eventfd;

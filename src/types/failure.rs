@@ -87,6 +87,10 @@ impl Failure {
         Self(Box::new(Inner { disposition: Disposition::Retry, kind, error: message.into() }))
     }
 
+    pub(crate) fn lease_expired() -> Failure {
+        Self::internal("LeaseExpired", "the lease expired")
+    }
+
     /// Creates a retryable failure from the payload of a caught panic.
     ///
     /// Pass `&*payload` for a boxed payload. `&payload` also compiles, but refers to the box.

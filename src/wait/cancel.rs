@@ -1,4 +1,4 @@
-//! Cancellation of blocking calls.
+//! Cancellation of calls that wait.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use super::list::{Registration, WaitList};
 use crate::sync::atomic::AtomicBool;
 use crate::sync::atomic::Ordering::{Acquire, Release};
 
-/// Interrupts blocking calls from another thread.
+/// Interrupts blocking and async calls from another thread or task.
 ///
 /// Attach a token to a handle with [`Topic::with_cancellation`](crate::Topic::with_cancellation) or
 /// [`Consumer::with_cancellation`](crate::Consumer::with_cancellation). Once the token is
@@ -60,11 +60,17 @@ impl CancellationToken {
         self.0.cancelled.load(Acquire)
     }
 
-    /// Arranges for `cancel` to wake `waker`. The caller must then check `is_cancelled`.
-    pub(super) fn register(&self, waker: &Waker) -> Registration {
-        let mut registration = self.0.waiters.register(waker.clone());
-        registration.arm_and_fence();
-        registration
+    /// Returns `true` if the token is cancelled, and otherwise arranges for `cancel` to wake
+    /// `waker`, if there is one.
+    pub(crate) fn check(
+        &self,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> bool {
+        if let Some(waker) = waker {
+            self.0.waiters.arm_and_fence(registration, waker);
+        }
+        self.is_cancelled()
     }
 }
 

@@ -17,6 +17,7 @@
 //! suspended halfway, the next one still finds the entry armed. Each arming has its own generation,
 //! so a late disarm cannot cancel a newer arming.
 
+use std::mem;
 use std::sync::Arc;
 use std::task::Waker;
 
@@ -41,12 +42,32 @@ struct Entry {
     waker: Waker,
 }
 
+impl Drop for Entry {
+    fn drop(&mut self) {
+        // A publisher can hold the last copy of the list that contains this entry.
+        unwind::drop_contained(mem::replace(&mut self.waker, Waker::noop().clone()));
+    }
+}
+
 impl WaitList {
     /// Adds a disarmed entry, which stays in the list until the registration is dropped.
     pub(crate) fn register(self: &Arc<Self>, waker: Waker) -> Registration {
         let entry = Arc::new(Entry { generation: AtomicU64::new(DISARMED), waker });
         let key = self.entries.update(|entries| entries.insert(entry.clone()));
         Registration { list: self.clone(), entry, key, generation: DISARMED }
+    }
+
+    /// Arms an entry for `waker`, for a condition whose changes are followed by `fence_and_wake`.
+    /// It reuses `registration` unless the waiter has changed its waker.
+    pub(crate) fn arm_and_fence(
+        self: &Arc<Self>,
+        registration: &mut Option<Registration>,
+        waker: &Waker,
+    ) {
+        registration.take_if(|registration| !registration.entry.waker.will_wake(waker));
+        registration.get_or_insert_with(|| self.register(waker.clone())).arm();
+        // Pairs with the fence in `fence_and_wake`.
+        fence(SeqCst);
     }
 
     /// Returns the number of entries, armed or not.
@@ -66,7 +87,7 @@ impl WaitList {
     /// Wakes all armed entries after any kind of change.
     pub(crate) fn fence_and_wake(&self) {
         // Either this thread sees the entry armed, or the waiter sees the change. Pairs with the
-        // fence in `Registration::arm_and_fence`.
+        // fence in `arm_and_fence`.
         fence(SeqCst);
         self.wake();
     }
@@ -110,13 +131,6 @@ impl Registration {
         // Count the entry first, so that the count never hides another armed entry.
         self.list.armed.fetch_add(1, Relaxed);
         self.replace_generation(self.generation);
-    }
-
-    /// Arms the entry for a condition whose changes are followed by `fence_and_wake`.
-    pub(crate) fn arm_and_fence(&mut self) {
-        self.arm();
-        // Pairs with the fence in `WaitList::fence_and_wake`.
-        fence(SeqCst);
     }
 
     fn replace_generation(&self, generation: u64) {

@@ -139,6 +139,24 @@ impl<'a> Wait<'a> {
         result == Err(Interrupted::Cancelled)
     }
 
+    /// Fails if the wait must end. Otherwise the tokens will wake `waker`, if there is one.
+    #[inline(always)]
+    pub(crate) fn check_interrupted(
+        &self,
+        registrations: &mut [Option<Registration>; 3],
+        waker: Option<&Waker>,
+    ) -> Result<(), Interrupted> {
+        for (token, registration) in self.tokens.iter().zip(registrations) {
+            if token.is_some_and(|token| token.check(registration, waker)) {
+                return Err(Interrupted::Cancelled);
+            }
+        }
+        if self.deadline != Timestamp::MAX && self.clock.now() >= self.deadline {
+            return Err(Interrupted::TimedOut);
+        }
+        Ok(())
+    }
+
     /// Calls `check` until it succeeds.
     ///
     /// When `check` receives a waker and fails, it must have arranged for the waker to be woken
@@ -158,18 +176,7 @@ impl<'a> Wait<'a> {
                 Ok(result) => return Ok(result),
                 Err(sleep) => sleep,
             };
-            for (token, registration) in self.tokens.iter().zip(&mut registrations) {
-                let Some(token) = token else { continue };
-                if let Some(waker) = waker {
-                    registration.get_or_insert_with(|| token.register(waker));
-                }
-                if token.is_cancelled() {
-                    return Err(Interrupted::Cancelled);
-                }
-            }
-            if self.deadline != Timestamp::MAX && self.clock.now() >= self.deadline {
-                return Err(Interrupted::TimedOut);
-            }
+            self.check_interrupted(&mut registrations, waker)?;
             let until = sleep.until.min(self.deadline);
             if self.clock.simulate_wait(until, &mut simulated_steps) {
                 continue;

@@ -16,7 +16,7 @@ use crate::types::failure::{Disposition, Failure};
 use crate::window::{DeliveryId, SettleErrorKind};
 
 /// Consecutive records that a member has acquired.
-pub(super) struct Delivery {
+pub(super) struct InFlightBatch {
     pub(super) partition: u32,
     pub(super) id: DeliveryId,
     pub(super) offsets: Range<u64>,
@@ -26,7 +26,7 @@ pub(super) struct Delivery {
     kept_end: AtomicU64,
 }
 
-impl Delivery {
+impl InFlightBatch {
     /// Returns a delivery without records.
     pub(super) fn new(partition: u32) -> Self {
         let (is_open, kept_end) = (AtomicBool::new(false), AtomicU64::new(0));

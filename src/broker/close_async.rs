@@ -1,0 +1,96 @@
+//! Draining and closing a broker from async code.
+
+use std::time::Duration;
+
+use super::close::{Mode, complete};
+use super::{Broker, Inner};
+use crate::sync::unwind;
+use crate::types::stats::CloseReport;
+
+/// These methods need the `async` feature. They never block the thread.
+impl Broker {
+    /// Waits as [`drain`](Self::drain) does.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect on the broker.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// tokio::spawn(workers.consumer("worker")?.run(1, async |_| Ok(())));
+    /// jobs.publish_async(1).await?;
+    /// assert!(broker.drain_async(Duration::from_secs(60)).await);
+    /// assert_eq!(workers.lag(), 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use = "the broker may not have drained"]
+    pub async fn drain_async(&self, timeout: Duration) -> bool {
+        self.drain_in(Mode::Suspend, timeout).await
+    }
+
+    /// Closes the broker with the [configured timeout](crate::config::BrokerConfig::close_timeout)
+    /// (2 seconds by default).
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`close_timeout_async`](Self::close_timeout_async).
+    pub async fn close_async(&self) -> CloseReport {
+        self.close_timeout_async(self.0.close_timeout).await
+    }
+
+    /// Closes the broker as [`close_timeout`](Self::close_timeout) does.
+    ///
+    /// Async code should close the broker before it drops the last clone. Dropping an open broker
+    /// blocks for its push members, and does not wait for tasks, which are pull consumers.
+    ///
+    /// # Cancel safety
+    ///
+    /// Closing begins when the future is first polled, and cannot be undone. Dropping the future
+    /// after that ends the wait, as if the timeout had passed: all publishes fail, push members
+    /// stop, and offsets are saved in the background. A later call returns the report.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// tokio::spawn(workers.consumer("worker")?.run(1, async |_| Ok(())));
+    /// jobs.publish_async(1).await?;
+    /// let report = broker.close_timeout_async(Duration::from_secs(60)).await;
+    /// assert!(report.is_drained(), "{report}");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn close_timeout_async(&self, timeout: Duration) -> CloseReport {
+        if !self.0.begin_close() {
+            return self.wait_for_report(Mode::Suspend, timeout).await;
+        }
+        let _guard = FinishOnDrop(&self.0);
+        self.0.finish_close(Mode::Suspend, timeout, true).await
+    }
+}
+
+/// Finishes a close whose future is dropped. No other call would, because this one has begun it.
+struct FinishOnDrop<'a>(&'a Inner);
+
+impl Drop for FinishOnDrop<'_> {
+    fn drop(&mut self) {
+        if !self.0.stopped.is_cancelled() {
+            unwind::contain(|| complete(self.0.finish_close(Mode::NoWait, Duration::ZERO, false)));
+        }
+    }
+}

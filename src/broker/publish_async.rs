@@ -1,0 +1,208 @@
+//! The publish path of async code.
+//!
+//! A future claims a slot and writes its value in one poll, the one that returns `Ready`. While it
+//! waits it holds no claim, so dropping it leaves the log unchanged.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use super::publish::{PublishErrorKind, Publisher, Router};
+use crate::driver::push::current_member;
+use crate::executor::TaskWait;
+use crate::log::{AppendError, Log};
+use crate::ring::{SingleWriter, ValueBatch, Values};
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::error::PublishError;
+use crate::wait::Registration;
+
+/// The future of [`Topic::publish_async`](crate::Topic::publish_async) and related methods.
+///
+/// # Cancel safety
+///
+/// The record is stored only by the poll that returns `Ok`. If the future is dropped before that,
+/// nothing is published and the value is dropped with it. To keep the value, await the future by
+/// `&mut`, which needs no pinning, and then call [`into_inner`](Self::into_inner).
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # use std::time::Duration;
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Error> {
+/// # let broker = Broker::new();
+/// let jobs = broker.create_topic("jobs", TopicConfig::new().capacity(1).block(Duration::MAX))?;
+/// jobs.group("idle", GroupConfig::earliest())?;
+/// jobs.publish_async("first").await?;
+///
+/// let mut publish = jobs.publish_async("second");
+/// tokio::select! {
+///     _ = &mut publish => unreachable!("the topic is full"),
+///     _ = tokio::time::sleep(Duration::from_millis(1)) => {}
+/// }
+/// assert_eq!(publish.into_inner(), Some("second"));
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "futures do nothing unless they are awaited or polled"]
+pub struct Publish<'a, T> {
+    append: Append<'a, T>,
+    /// `None` once the future has completed.
+    value: Option<T>,
+}
+
+impl<'a, T> Publish<'a, T> {
+    #[inline]
+    pub(super) fn new(
+        publisher: &'a Publisher,
+        writers: Option<&'a mut [SingleWriter<T>]>,
+        (partition, value): (u32, T),
+    ) -> Self {
+        Self { append: Append { publisher, writers, partition, waiting: None }, value: Some(value) }
+    }
+
+    /// Cancels the publish and returns its value. Returns `None` if the future has completed,
+    /// because the value is then in the topic or in the error.
+    pub fn into_inner(self) -> Option<T> {
+        self.value
+    }
+}
+
+// The value is never pinned.
+impl<T> Unpin for Publish<'_, T> {}
+
+impl<T: 'static> Future for Publish<'_, T> {
+    type Output = Result<Position, PublishError<T>>;
+
+    #[inline]
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { append, value } = self.get_mut();
+        assert!(value.is_some(), "`Publish` was polled after it had completed");
+        Poll::Ready(match ready!(append.poll(cx.waker(), value, 1)) {
+            Ok(offset) => {
+                // The option now holds the value that the new one has displaced, if any.
+                unwind::drop_contained(value.take());
+                Ok(Position { partition: append.partition, offset })
+            }
+            Err(kind) => {
+                let value = value.take().expect("a failed publish does not take the value");
+                Err(append.error(kind).replace_value(value).0)
+            }
+        })
+    }
+}
+
+impl<T> fmt::Debug for Publish<'_, T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Publish")
+            .field("topic", &self.append.publisher.state.topic.name)
+            .field("partition", &self.append.partition)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The async counterpart of [`Publisher::publish_batch`].
+pub(super) async fn publish_batch<T: 'static>(
+    publisher: &Publisher,
+    writers: Option<&mut [SingleWriter<T>]>,
+    router: &Router<T>,
+    values: &mut Vec<T>,
+) -> Result<(), PublishError<()>> {
+    let mut append = Append { publisher, writers, partition: 0, waiting: None };
+    let mut values = ValueBatch::new(values);
+    while let Some((first, len)) = values.peek() {
+        let max;
+        (append.partition, max) = router.route_batch(first, len);
+        let result = poll_fn(|cx| append.poll(cx.waker(), &mut values, max)).await;
+        result.map_err(|kind| append.error(kind))?;
+    }
+    Ok(())
+}
+
+/// The async counterpart of [`Publisher::append`].
+struct Append<'a, T> {
+    publisher: &'a Publisher,
+    /// Present if the publisher is a single producer.
+    writers: Option<&'a mut [SingleWriter<T>]>,
+    partition: u32,
+    waiting: Option<Box<Waiting>>,
+}
+
+/// The state of an append that has found its partition full.
+struct Waiting {
+    wait: TaskWait,
+    registration: Option<Registration>,
+    timestamp: Option<Timestamp>,
+}
+
+impl<T: 'static> Append<'_, T> {
+    /// Publishes up to `max` of `values`, and returns the offset of the first.
+    #[inline]
+    fn poll(
+        &mut self,
+        waker: &Waker,
+        values: &mut impl Values<T>,
+        max: u64,
+    ) -> Poll<Result<u64, PublishErrorKind>> {
+        let Self { publisher, writers, partition, waiting } = self;
+        let earlier = waiting.take();
+        let log = publisher.open_log(writers.is_some(), *partition)?;
+        let timestamp = earlier.as_ref().map_or_else(|| log.before_append(), |w| w.timestamp);
+        let mut push = || match writers {
+            Some(writers) => writers[*partition as usize].push(values, max, timestamp),
+            None => log.ring().push(values, max, timestamp),
+        };
+        let offset = match push() {
+            Some(offset) => offset,
+            None => {
+                *waiting = earlier;
+                ready!(poll_capacity(publisher, log, waiting, waker, timestamp, &mut push))?
+            }
+        };
+        log.wake_consumers();
+        log.reclaim();
+        Poll::Ready(Ok(offset))
+    }
+
+    fn error(&self, kind: PublishErrorKind) -> PublishError<()> {
+        self.publisher.error(kind, self.partition, Duration::MAX)
+    }
+}
+
+/// The async counterpart of [`Log::append_slow`]. It does not check for a deadlock, because the
+/// other handlers of the caller's member keep running while this one waits.
+#[cold]
+fn poll_capacity(
+    publisher: &Publisher,
+    log: &Log,
+    waiting: &mut Option<Box<Waiting>>,
+    waker: &Waker,
+    timestamp: Option<Timestamp>,
+    push: &mut dyn FnMut() -> Option<u64>,
+) -> Poll<Result<u64, PublishErrorKind>> {
+    let runtime = &publisher.state.context.runtime;
+    let member = current_member(runtime);
+    let mut result = log.try_append(push, false).unwrap_or(Err(AppendError::Full));
+    if result == Err(AppendError::Full) && waiting.is_none() {
+        *waiting = publisher.wait(log, Duration::MAX, member.as_deref()).map(|wait| {
+            log.count_blocked();
+            Box::new(Waiting { wait: TaskWait::new(runtime, wait), registration: None, timestamp })
+        });
+    }
+    if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
+        let check = |synchronize| log.try_append(push, synchronize);
+        let checked = log.check_commits(&mut waiting.registration, Some(waker), check);
+        let waited = ready!(waiting.wait.poll(waker, checked));
+        result = waited.unwrap_or_else(|interrupted| Err(interrupted.into()));
+    }
+    *waiting = None;
+    Poll::Ready(result.map_err(|error| {
+        log.count_failure(error);
+        publisher.on_append_error(error, member.as_deref())
+    }))
+}

@@ -1,0 +1,170 @@
+//! Running async handlers concurrently on one task.
+//!
+//! The window already delivers one record per key in key order. In partition order it would deliver
+//! further records of a partition, so the loop passes over partitions whose handler is running.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+
+use super::batch::Receipt;
+use super::consumer::Consumer;
+use super::push::{self, Scope, action_for};
+use super::stream::{Delivery, OwnedRecord};
+use crate::executor::Alarm;
+use crate::group::Action;
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::types::failure::Failure;
+use crate::wait::Sleep;
+
+impl<T: Clone + Send + Sync + 'static> Consumer<T> {
+    /// Calls an async `handler` for each record, with up to `concurrency` calls running at once.
+    /// This needs the `async` feature.
+    ///
+    /// Returning `Ok` acknowledges the record, and an error or a panic nacks it, as for
+    /// [`Group::subscribe`](crate::Group::subscribe). Like a push handler, the handler can publish
+    /// while the broker drains. If the group has a [lease](crate::GroupConfig::lease), a call that
+    /// is still running when its lease expires is dropped, and its record is nacked.
+    ///
+    /// The group's [`Order`](crate::Order) decides which calls can overlap:
+    ///
+    /// | Order | Calls that run at once |
+    /// |---|---|
+    /// | `Partition` | One for each partition, so a topic with one partition has no concurrency |
+    /// | `Key` | One for each key |
+    /// | `Shared` | Any |
+    ///
+    /// A `concurrency` of 0 is treated as 1. All calls run on the task that awaits this future, so
+    /// add members on other tasks to use more cores. The future yields to other tasks as
+    /// [`recv_async`](Self::recv_async) does, and is `Send` if the handler and its futures are.
+    ///
+    /// It starts no more calls once the consumer is [closed](crate::RecvError::Closed), its token
+    /// is cancelled, or a handler has failed to publish because the broker has finished closing. It
+    /// completes when the running calls have finished.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the running calls and leaves the group. Their records are
+    /// released, and are redelivered without having used an attempt.
+    ///
+    /// # Examples
+    ///
+    /// A stage that forwards its results to another topic:
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// let lines = broker.create_topic("lines", TopicConfig::<String>::new().partitions(4))?;
+    /// let lengths = broker.create_topic("lengths", TopicConfig::<usize>::new())?;
+    /// let measure = lines.group("measure", GroupConfig::earliest())?;
+    /// let output = measure.output(&lengths)?;
+    ///
+    /// let stage = tokio::spawn(measure.consumer("worker")?.run(4, move |line| {
+    ///     let output = output.clone();
+    ///     async move {
+    ///         output.publish_async(line.len()).await?;
+    ///         Ok(())
+    ///     }
+    /// }));
+    /// lines.publish_async("hello".into()).await?;
+    /// broker.close_timeout_async(std::time::Duration::from_secs(60)).await;
+    /// stage.await.unwrap();
+    /// assert_eq!(lengths.stats().partitions[0].end, 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn run<F, Fut>(mut self, concurrency: usize, mut handler: F)
+    where
+        F: FnMut(OwnedRecord<T>) -> Fut,
+        Fut: Future<Output = Result<(), Failure>>,
+    {
+        let (group, worker) = (self.fetcher.group.clone(), self.fetcher.worker().clone());
+        let (mut scope, window) = (Some(worker.clone()), &group.settings.window);
+        let mut is_busy = vec![false; group.partitions().len()];
+        let (mut calls, mut has_ended) = (FuturesUnordered::<Call<Fut>>::new(), false);
+        poll_fn(|cx| {
+            let _scope = Scope::enter(&mut scope);
+            loop {
+                while let Poll::Ready(Some((receipt, result))) = calls.poll_next_unpin(cx) {
+                    let on_failure = |failure| action_for(failure, &group, &worker.member);
+                    // If the receipt is fenced, the group has already decided what happens.
+                    let _ = receipt.settle_rest(result.map_or_else(on_failure, |()| Action::Ack));
+                    is_busy[receipt.partition() as usize] = false;
+                }
+                if has_ended || calls.len() >= concurrency.max(1) {
+                    return if calls.is_empty() { Poll::Ready(()) } else { Poll::Pending };
+                }
+                // The clock is read first, so that a call is never polled after the group has
+                // found its lease expired.
+                let after = |lease| group.runtime().clock.now().saturating_add(lease);
+                let deadline = window.lease.map_or(Timestamp::MAX, after);
+                let next = ready!(self.poll_delivery(cx.waker(), |p| is_busy[p as usize]));
+                let Some(Delivery { record, receipt }) = next else {
+                    has_ended = true;
+                    continue;
+                };
+                match push::call(|| Ok(Box::pin(handler(record)))) {
+                    Ok(future) => {
+                        is_busy[receipt.partition() as usize] = window.is_partition_order();
+                        let running = Some((future, receipt));
+                        calls.push(Call { running, deadline, alarm: Alarm::default() });
+                    }
+                    Err(failure) => _ = receipt.nack(failure),
+                }
+            }
+        })
+        .await;
+    }
+}
+
+/// One call of the handler. It completes with the receipt and the handler's result.
+struct Call<Fut> {
+    running: Option<(Pin<Box<Fut>>, Receipt)>,
+    /// The end of the lease, or `Timestamp::MAX`.
+    deadline: Timestamp,
+    alarm: Alarm,
+}
+
+impl<Fut> Call<Fut> {
+    /// Drops the handler's future, and returns the receipt.
+    fn finish(&mut self) -> Option<Receipt> {
+        let (future, receipt) = self.running.take()?;
+        unwind::drop_contained(future);
+        Some(receipt)
+    }
+}
+
+impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
+    type Output = (Receipt, Result<(), Failure>);
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.get_mut();
+        let (future, receipt) = this.running.as_mut().expect("the call has not completed");
+        let runtime = receipt.group.runtime();
+        let result = if this.deadline != Timestamp::MAX && runtime.clock.now() >= this.deadline {
+            Err(Failure::lease_expired())
+        } else {
+            match push::call(|| Ok(future.as_mut().poll(cx))) {
+                Ok(Poll::Ready(result)) => result,
+                Ok(Poll::Pending) => {
+                    runtime.set_alarm(&mut this.alarm, Sleep::until(this.deadline), cx.waker());
+                    return Poll::Pending;
+                }
+                Err(panic) => Err(panic),
+            }
+        };
+        Poll::Ready((this.finish().expect("the call was running"), result))
+    }
+}
+
+impl<Fut> Drop for Call<Fut> {
+    fn drop(&mut self) {
+        // The record is not to blame if the whole loop is cancelled.
+        let _ = self.finish().map(Receipt::release);
+    }
+}

@@ -1,0 +1,300 @@
+//! A stream of owned records, each with its own receipt.
+
+use std::fmt;
+use std::ops::Deref;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use futures_util::stream::{FusedStream, Stream};
+
+use super::batch::{Batch, Receipt};
+use super::consumer::Consumer;
+use super::fetch::Fetcher;
+use super::push;
+use super::record::Record;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::error::SettleError;
+use crate::types::failure::Failure;
+
+impl<T: Clone + Send + Sync + 'static> Consumer<T> {
+    /// Turns the consumer into a stream of deliveries. This needs the `async` feature.
+    ///
+    /// Each [`Delivery`] has a clone of its value and can be settled at any time, on any task. The
+    /// stream does not wait for one to be settled before it yields the next, up to the group's
+    /// [`max_in_flight`](crate::GroupConfig::max_in_flight). In partition order, a nack therefore
+    /// also redelivers the later records that are not settled. In shared order it affects only its
+    /// own record. To process records concurrently and keep their order, use [`run`](Self::run).
+    ///
+    /// The stream ends when the consumer is [closed](crate::RecvError::Closed) or its token is
+    /// cancelled, even if records are available. It yields to other tasks as
+    /// [`recv_async`](Self::recv_async) does, which is several times as fast. If `T::clone` panics,
+    /// the stream nacks that record and continues.
+    ///
+    /// # Cancel safety
+    ///
+    /// The stream has no buffer, and acquires a record only in the poll that yields it. Deliveries
+    /// can still be settled after the stream is dropped. The member leaves when they all have been.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// use futures::StreamExt;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let workers = jobs.group("workers", GroupConfig::earliest().order(Order::Shared))?;
+    /// jobs.publish_batch_async(&mut vec![1, 2, 3]).await?;
+    ///
+    /// let deliveries = workers.consumer("worker")?.into_stream().take(3);
+    /// deliveries
+    ///     .for_each_concurrent(8, async |job| {
+    ///         println!("attempt {} of job {}", job.attempt(), job.value());
+    ///         job.ack().unwrap();
+    ///     })
+    ///     .await;
+    /// assert_eq!(workers.lag(), 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn into_stream(self) -> Deliveries<T> {
+        Deliveries(Some((self, Arc::default())))
+    }
+
+    /// Acquires and clones one record of a partition for which `is_busy` returns `false`. Returns
+    /// `None` if the consumer is closed or cancelled.
+    pub(super) fn poll_delivery(
+        &mut self,
+        waker: &Waker,
+        is_busy: impl Fn(u32) -> bool,
+    ) -> Poll<Option<Delivery<T>>> {
+        while !self.is_cancelled() {
+            let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch_one(waker, &is_busy);
+            let Ok(index) = ready!(self.poll_fetch(waker, fetch)) else { break };
+            let topic = self.fetcher.group.topic.name.clone();
+            let batch = Batch::<T>::new(&mut self.fetcher.partitions[index]);
+            let Record { value, position, attempt, gap, timestamp, .. } =
+                batch.iter().next().expect("a batch is never empty");
+            match push::call(|| Ok(value.clone())) {
+                Ok(value) => {
+                    let record = OwnedRecord { value, topic, position, attempt, gap, timestamp };
+                    return Poll::Ready(Some(Delivery { record, receipt: batch.detach() }));
+                }
+                Err(failure) => _ = batch.nack(failure),
+            }
+        }
+        Poll::Ready(None)
+    }
+}
+
+/// The stream of [`Consumer::into_stream`].
+#[must_use = "streams do nothing unless they are polled"]
+pub struct Deliveries<T>(Option<(Consumer<T>, Arc<OnceLock<Fetcher>>)>);
+
+impl<T> Deliveries<T> {
+    /// Ends the stream, and moves its fetcher to the cell that the receipts share.
+    ///
+    /// Dropping the fetcher would fence the receipts, and `for_each_concurrent` drops a stream
+    /// while its last items are being processed.
+    fn stop(&mut self) {
+        if let Some((Consumer { mut fetcher, .. }, shared)) = self.0.take() {
+            fetcher.stop();
+            shared.get_or_init(|| fetcher);
+        }
+    }
+}
+
+impl<T: Clone + Send + Sync + 'static> Stream for Deliveries<T> {
+    type Item = Delivery<T>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Delivery<T>>> {
+        let Some((consumer, shared)) = &mut self.0 else { return Poll::Ready(None) };
+        let mut next = ready!(consumer.poll_delivery(cx.waker(), |_| false));
+        match &mut next {
+            Some(delivery) => delivery.receipt.stream = Some(shared.clone()),
+            None => self.stop(),
+        }
+        Poll::Ready(next)
+    }
+}
+
+impl<T: Clone + Send + Sync + 'static> FusedStream for Deliveries<T> {
+    fn is_terminated(&self) -> bool {
+        self.0.is_none()
+    }
+}
+
+impl<T> Drop for Deliveries<T> {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl<T> fmt::Debug for Deliveries<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Deliveries").field(&self.0.as_ref().map(|(consumer, _)| consumer)).finish()
+    }
+}
+
+/// A record from a [stream](Consumer::into_stream), with the right to settle it. This needs the
+/// `async` feature.
+///
+/// A delivery dereferences to its [`OwnedRecord`]. Its methods behave as those of a [`Receipt`] do,
+/// and fail with [`SettleError::Fenced`] if the group has taken the record back. **Dropping a
+/// delivery nacks its record**, so a record whose processing always times out becomes a
+/// dead letter.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// use futures::StreamExt;
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Error> {
+/// # let broker = Broker::new();
+/// # let names = broker.create_topic("names", TopicConfig::<String>::new())?;
+/// # let greeters = names.group("greeters", GroupConfig::earliest())?;
+/// let mut deliveries = greeters.consumer("greeter")?.into_stream();
+/// names.publish_async("Ada".into()).await?;
+///
+/// let (name, receipt) = deliveries.next().await.unwrap().split();
+/// assert_eq!(name, "Ada");
+/// receipt.ack()?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "dropping a delivery nacks its record"]
+pub struct Delivery<T> {
+    pub(super) record: OwnedRecord<T>,
+    pub(super) receipt: Receipt,
+}
+
+impl<T> Delivery<T> {
+    /// Acknowledges the record.
+    pub fn ack(self) -> Result<(), SettleError> {
+        self.receipt.ack()
+    }
+
+    /// Fails the record, which is then retried or dead-lettered as `failure` and the group's
+    /// [`RetryPolicy`](crate::RetryPolicy) say.
+    pub fn nack(self, failure: impl Into<Failure>) -> Result<(), SettleError> {
+        self.receipt.nack(failure)
+    }
+
+    /// [Acknowledges](Self::ack) the record if `result` is `Ok`, and otherwise
+    /// [fails](Self::nack) it.
+    pub fn settle(self, result: Result<(), Failure>) -> Result<(), SettleError> {
+        self.receipt.settle_rest(result.into())
+    }
+
+    /// Releases the record for immediate redelivery, without using an attempt.
+    pub fn release(self) -> Result<(), SettleError> {
+        self.receipt.release()
+    }
+
+    /// Moves the lease's deadline to at least `by` from now. It does nothing without a lease.
+    pub fn extend(&self, by: Duration) -> Result<(), SettleError> {
+        self.receipt.extend(by)
+    }
+
+    /// Separates the value from the right to settle it.
+    pub fn split(self) -> (T, Receipt) {
+        (self.record.value, self.receipt)
+    }
+}
+
+impl<T> Deref for Delivery<T> {
+    type Target = OwnedRecord<T>;
+
+    fn deref(&self) -> &OwnedRecord<T> {
+        &self.record
+    }
+}
+
+/// A [`Record`] that has its own clone of the value, so that a future can keep it.
+///
+/// It dereferences to its value, and displays as `topic/partition@offset value`. See
+/// [`Consumer::run`] for an example.
+#[derive(Clone, Debug)]
+pub struct OwnedRecord<T> {
+    value: T,
+    topic: Arc<str>,
+    position: Position,
+    attempt: u32,
+    gap: u64,
+    timestamp: Option<Timestamp>,
+}
+
+impl<T> OwnedRecord<T> {
+    /// Returns the value.
+    pub fn value(&self) -> &T {
+        &self.value
+    }
+
+    /// Consumes the record and returns the value.
+    pub fn into_value(self) -> T {
+        self.value
+    }
+
+    /// Borrows the record, for code that also serves push handlers and batches.
+    pub fn as_record(&self) -> Record<'_, T> {
+        let Self { ref value, ref topic, position, attempt, gap, timestamp } = *self;
+        Record { value, topic, position, attempt, gap, timestamp }
+    }
+
+    /// Returns the topic's name.
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the partition and the offset; see [`Record::position`].
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// Returns the partition.
+    pub fn partition(&self) -> u32 {
+        self.position.partition
+    }
+
+    /// Returns the offset in the partition.
+    pub fn offset(&self) -> u64 {
+        self.position.offset
+    }
+
+    /// Returns the number of this attempt, starting at 1; see [`Record::attempt`].
+    pub fn attempt(&self) -> u32 {
+        self.attempt
+    }
+
+    /// Returns the number of records that were lost before this one; see [`Record::gap`].
+    pub fn gap(&self) -> u64 {
+        self.gap
+    }
+
+    /// Returns the time at which the publish began; see [`Record::timestamp`].
+    pub fn timestamp(&self) -> Option<Timestamp> {
+        self.timestamp
+    }
+}
+
+impl<T> Deref for OwnedRecord<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T: fmt::Display> fmt::Display for OwnedRecord<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.as_record().fmt(f)
+    }
+}
