@@ -9,16 +9,19 @@ use std::process::{Command, Output};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize};
 use std::sync::{Arc, OnceLock, mpsc};
-use std::task::Waker;
+use std::task::{Context, Wake, Waker};
 use std::time::{Duration, Instant};
 use std::{env, fs, hint, thread};
 
+use futures::{FutureExt, StreamExt};
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::executor::Step;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
-use ringlog::{Broker, Failure, GroupConfig, PublishError, StartAt, Topic, TopicConfig};
+use ringlog::{
+    Broker, CancellationToken, Failure, GroupConfig, PublishError, StartAt, Topic, TopicConfig,
+};
 
 /// Runs the calling test again in a child process, which calls `body` and has 60 seconds to do so.
 fn run_in_child(body: impl FnOnce()) -> Output {
@@ -139,6 +142,48 @@ mod allocation {
         let [_warm_up, early, _, late] = [(); 4].map(|()| least_in_use());
         // This allows 4 bytes for each cycle, and a leaked `Arc` has at least 16.
         assert!(late - early <= 4 * 2 * CYCLES, "{early} bytes grew to {late}");
+    }
+
+    #[test]
+    fn pending_futures_use_no_more_memory_when_polled_again_or_recreated() {
+        struct NewWaker;
+
+        impl Wake for NewWaker {
+            fn wake(self: Arc<Self>) {}
+        }
+
+        isolated(|| {
+            let (simulator, token) = (Simulator::new(0), CancellationToken::new());
+            let broker = simulator.broker();
+            let topic = broker.create_topic("t", config().capacity(1)).unwrap();
+            let topic = topic.with_cancellation(token.clone());
+            topic.publish(1).unwrap();
+            // Each consumer waits for a retry, so that it needs the timer as well as its token.
+            let [mut first, mut second, streamed, running] = ["a", "b", "c", "d"].map(|name| {
+                let group = topic.group(name, GroupConfig::earliest()).unwrap();
+                let mut consumer = group.consumer("m").unwrap().with_cancellation(token.clone());
+                consumer.recv(1).unwrap().nack("failed").unwrap();
+                consumer
+            });
+            let mut kept = [
+                topic.publish_async(2).map(drop).boxed(),
+                broker.drain_async(Duration::from_secs(1)).map(drop).boxed(),
+                first.recv_async(1).map(drop).boxed(),
+                streamed.into_stream().into_future().map(drop).boxed(),
+                running.run(2, async |_| Ok(())).boxed(),
+            ];
+            assert_leaks_nothing(|| {
+                let waker = Waker::from(Arc::new(NewWaker));
+                let mut recreated = [
+                    topic.publish_async(2).map(drop).boxed(),
+                    broker.drain_async(Duration::from_secs(1)).map(drop).boxed(),
+                    second.recv_async(1).map(drop).boxed(),
+                ];
+                let mut cx = Context::from_waker(&waker);
+                assert!(kept.iter_mut().all(|future| future.poll_unpin(&mut cx).is_pending()));
+                assert!(recreated.iter_mut().all(|future| future.poll_unpin(&mut cx).is_pending()));
+            });
+        });
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Tests of the public API, organized by topic.
 
 mod affinity;
+mod asynchronous;
 mod close;
 mod dedup;
 mod delivery;
