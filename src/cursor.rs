@@ -44,10 +44,11 @@ use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use crate::sync::{Mutex, preemption_point};
 use crate::time::Timestamp;
+use crate::trace;
 use crate::types::policy::Overflow;
 use crate::types::{LogStart, MemberId};
 use crate::window::{
-    Acquired, Available, DeliveryId, FailedAttempts, Moment, Window, WindowConfig,
+    Acquired, Available, DeliveryId, ExpiredLease, FailedAttempts, Moment, Window, WindowConfig,
 };
 
 const FAST: u64 = 1;
@@ -156,6 +157,7 @@ pub(crate) struct Effects {
     pub(crate) wake: bool,
     /// This member let a lease expire.
     pub(crate) stalled: Option<MemberId>,
+    pub(crate) expired: trace::List<ExpiredLease>,
     /// The timer must call [`Cursor::check_lease`] at this time.
     pub(crate) timer: Option<Timestamp>,
 }
@@ -446,6 +448,7 @@ impl Cursor {
             sequence_moved,
             wake: notifications.wake,
             stalled: notifications.stalled,
+            expired: notifications.expired,
             timer: state.schedule(state.window.next_deadline()),
         }
     }

@@ -74,11 +74,41 @@
 //!
 //! # Features
 //!
-//! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
-//! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
 //! - `async`: futures and streams for any executor; see the `future` module.
 //! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time.
+//! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
+//! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
+//! - `tracing`: the events and spans below.
 //! - `testing`: the `testing` module, with a deterministic simulator and ready-made handlers.
+//!
+//! # Tracing
+//!
+//! With the `tracing` feature, ringlog reports these events to the subscriber of the `tracing`
+//! crate. The first four also have the fields `topic`, `group` and `partition`.
+//!
+//! | Target | Level | Occurs when | Fields |
+//! |---|---|---|---|
+//! | `ringlog::dead_letter` | `WARN` | A record has become a [`DeadLetter`]. | `offset`, `attempts`, `kind`, `error` |
+//! | `ringlog::gap` | `WARN` for a member's first gap in a partition, then `DEBUG` | A member receives the record that follows a [gap](Record::gap). | `member`, `offset` of that record, `count` of lost records |
+//! | `ringlog::lease` | `WARN` | A delivery's lease has expired. | `member`, the first `offset` and the `count` of its unsettled records |
+//! | `ringlog::rebalance` | `INFO` between two members, otherwise `DEBUG` | In partition order, a partition gets another member, or none. | the members `from` and `to`, if any |
+//! | `ringlog::publish` | `DEBUG` | A blocking or async publish begins to wait for capacity. | `topic`, `partition`, and the gating `group` and its `reason`, if any |
+//! | `ringlog::close` | `INFO` | The broker begins to close, and when it has closed cleanly. | |
+//! | `ringlog::close` | `WARN` | The broker has closed with unfinished work. | the counts `unacked`, `running_members` and `store_errors` |
+//!
+//! To run each call of a push handler, or of a handler of `Consumer::run`, in a span named
+//! `delivery`, enable the target `ringlog::delivery` at the level `TRACE`. The span has the fields
+//! `topic`, `group`, `partition`, `member`, `count`, and the `offset` and `attempt` of the first
+//! record. While no subscriber wants that level, it costs one check for each call.
+//!
+//! The subscriber is called with no lock held, and its panics are caught. It may use the broker;
+//! any events that this causes are discarded. A subscriber that publishes while it holds a lock of
+//! its own should ignore ringlog's targets, because such an event can still occur while it handles
+//! one of your program's events.
+//!
+//! Events occur on the thread that caused them, including the broker's threads, so install the
+//! subscriber globally. The timer thread passes its events to another thread, so that a slow
+//! subscriber cannot delay leases and timeouts. It discards an event if 1,024 are waiting.
 #![deny(unsafe_code)]
 
 mod broker;
@@ -96,6 +126,7 @@ mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod time;
+mod trace;
 mod types;
 mod wait;
 mod window;

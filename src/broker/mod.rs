@@ -30,6 +30,7 @@ use crate::group::{GroupList, TopicLogs};
 use crate::log::Log;
 use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
+use crate::trace;
 use crate::types::error::Error;
 use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
 use crate::wait::CancellationToken;
@@ -472,6 +473,9 @@ impl Inner {
         let is_first =
             !self.topics.update(|old| (Registry { closed: true, ..old.clone() }, old.closed));
         self.context.closing.cancel();
+        if is_first {
+            trace::closing();
+        }
         is_first
     }
 
@@ -485,6 +489,7 @@ impl Inner {
         let report = close::close(&self.context, &self.topics(), waits, wait_for_consumers).await;
         self.report.get_or_init(|| report.clone());
         self.stopped.cancel();
+        trace::closed(&report);
         report
     }
 }

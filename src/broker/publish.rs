@@ -14,6 +14,7 @@ use crate::ring::{Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
+use crate::trace;
 use crate::types::Position;
 use crate::types::error::PublishError;
 use crate::types::partitioner::{Partitioner, RecordKey, xxh3_partition};
@@ -332,6 +333,13 @@ impl Publisher {
         Some(Wait { tokens, ..self.state.context.runtime.wait(max_wait) })
     }
 
+    /// Reports that a publish begins to wait for capacity.
+    pub(super) fn trace_blocked(&self, partition: u32) {
+        trace::publisher_blocked(&self.state.topic.name, partition, || {
+            self.logs[partition as usize].gating_group().map(|group| (group.name, group.status))
+        });
+    }
+
     #[cold]
     fn append_slow(
         &self,
@@ -342,7 +350,7 @@ impl Publisher {
         let (log, runtime) = (&self.logs[partition as usize], &self.state.context.runtime);
         let worker = current_worker(runtime);
         let member = worker.as_ref().map(|worker| &*worker.member);
-        let wait = || self.wait(log, timeout, member);
+        let wait = || self.wait(log, timeout, member).inspect(|_| self.trace_blocked(partition));
         // The calling handler's group, if it reads this topic. It is looked up only for a wait.
         let own_group = OnceCell::new();
         let check_deadlock = || {

@@ -161,7 +161,9 @@ impl<T: 'static> Append<'_, T> {
             Some(offset) => offset,
             None => {
                 *waiting = earlier;
-                ready!(poll_capacity(publisher, log, waiting, waker, timestamp, &mut push))?
+                ready!(poll_capacity(
+                    publisher, *partition, log, waiting, waker, timestamp, &mut push
+                ))?
             }
         };
         log.wake_consumers();
@@ -179,6 +181,7 @@ impl<T: 'static> Append<'_, T> {
 #[cold]
 fn poll_capacity(
     publisher: &Publisher,
+    partition: u32,
     log: &Log,
     waiting: &mut Option<Box<Waiting>>,
     waker: &Waker,
@@ -191,6 +194,7 @@ fn poll_capacity(
     if result == Err(AppendError::Full) && waiting.is_none() {
         *waiting = publisher.wait(log, Duration::MAX, member.as_deref()).map(|wait| {
             log.count_blocked();
+            publisher.trace_blocked(partition);
             Box::new(Waiting { wait: TaskWait::new(runtime, wait), registration: None, timestamp })
         });
     }

@@ -10,6 +10,7 @@ use crate::group::{Group, Member, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::time::{Clock, Timestamp};
+use crate::trace;
 use crate::types::LogStart;
 use crate::types::failure::Failure;
 use crate::wait::Sleep;
@@ -247,6 +248,7 @@ pub(super) struct PartitionReader {
     registration: Waiter,
     /// The unpublished offset that the last empty acquire was waiting for.
     awaiting: Option<u64>,
+    gaps: trace::Gaps,
 }
 
 impl PartitionReader {
@@ -268,6 +270,7 @@ impl PartitionReader {
                 fetcher.scheduler.as_ref(),
             ),
             awaiting: None,
+            gaps: trace::Gaps::default(),
             worker: worker.clone(),
             log,
             group,
@@ -322,7 +325,11 @@ impl PartitionReader {
                     Some(Err(reason)) => break reason,
                     None => {}
                 },
-                Some(Acquired::Records { id, offsets, .. }) => {
+                Some(Acquired::Records { id, offsets, gap }) => {
+                    if gap > 0 {
+                        let origin = self.group.membership.origin(self.partition);
+                        self.gaps.report(origin, &self.worker.member.name, offsets.start, gap);
+                    }
                     self.delivery.open(id, offsets);
                     self.on_fast_path = false;
                     return Ok(());

@@ -14,6 +14,7 @@ use crate::executor::{Job, Runtime, Scheduler, Step};
 use crate::group::{Action, Group, Member, Worker};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
+use crate::trace::{self, Origin};
 use crate::types::failure::Failure;
 
 /// A worker, or none. It has no destructor, so using it in a thread-local variable needs no checks.
@@ -74,13 +75,29 @@ pub(crate) fn call<R>(handler: impl FnOnce() -> Result<R, Failure>) -> Result<R,
     })
 }
 
+/// Returns the fields for the span of a handler call with `count` records.
+pub(super) fn describe<'a, T>(
+    member: &'a Member,
+    first: Record<'a, T>,
+    count: usize,
+) -> trace::Call<'a> {
+    let origin = Origin { topic: first.topic, group: &member.group, partition: first.partition() };
+    let (offset, attempt) = (first.offset(), first.attempt);
+    trace::Call { origin, member: &member.name, offset, count, attempt }
+}
+
 /// Processes and settles a batch.
 pub(crate) trait Handler<T>: Send + 'static {
     /// Whether the handler is called once for each record.
     const PER_RECORD: bool;
 
     /// `on_failure` decides what happens to records for which the handler fails.
-    fn handle(&mut self, batch: Batch<'_, T>, on_failure: impl Fn(Failure) -> Action);
+    fn handle(
+        &mut self,
+        batch: Batch<'_, T>,
+        member: &Member,
+        on_failure: impl Fn(Failure) -> Action,
+    );
 }
 
 pub(crate) struct PerRecord<F>(pub(crate) F);
@@ -92,9 +109,15 @@ where
     const PER_RECORD: bool = true;
 
     #[inline(always)]
-    fn handle(&mut self, batch: Batch<'_, T>, on_failure: impl Fn(Failure) -> Action) {
+    fn handle(
+        &mut self,
+        batch: Batch<'_, T>,
+        member: &Member,
+        on_failure: impl Fn(Failure) -> Action,
+    ) {
         batch.settle_each(|record| {
-            call(|| (self.0)(record)).map_or_else(&on_failure, |()| Action::Ack)
+            let span = trace::Span::new(|| describe(member, record, 1));
+            span.in_scope(|| call(|| (self.0)(record))).map_or_else(&on_failure, |()| Action::Ack)
         });
     }
 }
@@ -108,9 +131,16 @@ where
     const PER_RECORD: bool = false;
 
     #[inline(always)]
-    fn handle(&mut self, batch: Batch<'_, T>, on_failure: impl Fn(Failure) -> Action) {
+    fn handle(
+        &mut self,
+        batch: Batch<'_, T>,
+        member: &Member,
+        on_failure: impl Fn(Failure) -> Action,
+    ) {
+        let first = || batch.iter().next().expect("a batch has a record");
+        let span = trace::Span::new(|| describe(member, first(), batch.len()));
         // If the batch is fenced, the group has already decided what happens to its records.
-        let _ = match call(|| (self.0)(&batch)) {
+        let _ = match span.in_scope(|| call(|| (self.0)(&batch))) {
             Ok(()) => batch.ack(),
             Err(failure) => batch.settle_rest(on_failure(failure)),
         };
@@ -167,7 +197,8 @@ impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
             Err(_) => return Step::Done,
         };
         let batch = Batch::new(&mut self.fetcher.partitions[index]);
-        handler.handle(batch, |failure| action_for(failure, &self.group, &self.member));
+        handler
+            .handle(batch, &self.member, |failure| action_for(failure, &self.group, &self.member));
         Step::Progress
     }
 

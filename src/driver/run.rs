@@ -17,6 +17,7 @@ use crate::executor::Alarm;
 use crate::group::Action;
 use crate::sync::unwind;
 use crate::time::Timestamp;
+use crate::trace;
 use crate::types::failure::Failure;
 use crate::wait::Sleep;
 
@@ -90,10 +91,19 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         poll_fn(|cx| {
             let _scope = Scope::enter(&mut scope);
             loop {
-                while let Poll::Ready(Some((receipt, result))) = calls.poll_next_unpin(cx) {
+                while let Poll::Ready(Some((receipt, result, is_overdue))) =
+                    calls.poll_next_unpin(cx)
+                {
                     let on_failure = |failure| action_for(failure, &group, &worker.member);
                     // If the receipt is fenced, the group has already decided what happens.
-                    let _ = receipt.settle_rest(result.map_or_else(on_failure, |()| Action::Ack));
+                    let settled =
+                        receipt.settle_rest(result.map_or_else(on_failure, |()| Action::Ack));
+                    // The window has not seen this lease expire, so it has not reported that.
+                    if is_overdue && settled.is_ok() {
+                        let origin = group.membership.origin(receipt.partition());
+                        let member = Some(&*worker.member.name);
+                        trace::lease_expired(origin, member, receipt.offsets().start, 1);
+                    }
                     is_busy[receipt.partition() as usize] = false;
                 }
                 if has_ended || calls.len() >= concurrency.max(1) {
@@ -108,11 +118,13 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
                     has_ended = true;
                     continue;
                 };
-                match push::call(|| Ok(Box::pin(handler(record)))) {
+                let span =
+                    trace::Span::new(|| push::describe(&worker.member, record.as_record(), 1));
+                match span.in_scope(|| push::call(|| Ok(Box::pin(handler(record))))) {
                     Ok(future) => {
                         is_busy[receipt.partition() as usize] = window.is_partition_order();
                         let running = Some((future, receipt));
-                        calls.push(Call { running, deadline, alarm: Alarm::default() });
+                        calls.push(Call { running, deadline, alarm: Alarm::default(), span });
                     }
                     Err(failure) => _ = receipt.nack(failure),
                 }
@@ -128,6 +140,7 @@ struct Call<Fut> {
     /// The end of the lease, or `Timestamp::MAX`.
     deadline: Timestamp,
     alarm: Alarm,
+    span: trace::Span,
 }
 
 impl<Fut> Call<Fut> {
@@ -140,16 +153,18 @@ impl<Fut> Call<Fut> {
 }
 
 impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
-    type Output = (Receipt, Result<(), Failure>);
+    /// The last field is `true` if the call was ended by its deadline.
+    type Output = (Receipt, Result<(), Failure>, bool);
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let (future, receipt) = this.running.as_mut().expect("the call has not completed");
         let runtime = receipt.group.runtime();
-        let result = if this.deadline != Timestamp::MAX && runtime.clock.now() >= this.deadline {
+        let is_overdue = this.deadline != Timestamp::MAX && runtime.clock.now() >= this.deadline;
+        let result = if is_overdue {
             Err(Failure::lease_expired())
         } else {
-            match push::call(|| Ok(future.as_mut().poll(cx))) {
+            match this.span.in_scope(|| push::call(|| Ok(future.as_mut().poll(cx)))) {
                 Ok(Poll::Ready(result)) => result,
                 Ok(Poll::Pending) => {
                     runtime.set_alarm(&mut this.alarm, Sleep::until(this.deadline), cx.waker());
@@ -158,7 +173,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
                 Err(panic) => Err(panic),
             }
         };
-        Poll::Ready((this.finish().expect("the call was running"), result))
+        Poll::Ready((this.finish().expect("the call was running"), result, is_overdue))
     }
 }
 

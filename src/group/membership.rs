@@ -22,12 +22,13 @@ use crate::executor::Runtime;
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicBool, AtomicUsize, fence};
 use crate::sync::{ArcCell, Mutex, unwind};
+use crate::trace::{self, Origin};
 use crate::types::MemberId;
 use crate::types::error::Error;
 use crate::types::policy::Assignor;
 use crate::types::stats::MemberStats;
 use crate::wait::CancellationToken;
-use crate::window::Moment;
+use crate::window::{ExpiredLease, Moment};
 
 /// The value of `Worker::blocked_on` while the worker is not blocked.
 const NOT_BLOCKED: usize = usize::MAX;
@@ -123,6 +124,7 @@ pub(crate) struct Assignment {
 }
 
 pub(crate) struct Membership {
+    topic: Arc<str>,
     group: Arc<str>,
     cursors: Box<[Arc<Cursor>]>,
     /// `None` in shared and key order.
@@ -188,6 +190,7 @@ impl State {
 
 impl Membership {
     pub(super) fn new(
+        topic: Arc<str>,
         group: Arc<str>,
         cursors: Box<[Arc<Cursor>]>,
         assignor: Option<Assignor>,
@@ -199,11 +202,16 @@ impl Membership {
         let state = State { members, owners, next_id: 0, closed: false, deleted: false };
         let state = Mutex::new(state);
         let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
-        Arc::new(Self { group, cursors, assignor, runtime, jitter_seed, state })
+        Arc::new(Self { topic, group, cursors, assignor, runtime, jitter_seed, state })
     }
 
     fn partitions(&self) -> Range<u32> {
         0..self.cursors.len() as u32
+    }
+
+    #[inline(always)]
+    pub(crate) fn origin(&self, partition: u32) -> Origin<'_> {
+        Origin { topic: &self.topic, group: &self.group, partition }
     }
 
     /// Returns `true` if `worker` may acquire from a partition.
@@ -257,7 +265,8 @@ impl Membership {
         self: &Arc<Self>,
         change: impl FnOnce(&mut State, &mut Vec<Arc<Worker>>) -> R,
     ) -> R {
-        let (mut changed, mut effects) = (Vec::new(), Vec::new());
+        let (mut changed, mut effects, mut moves) =
+            (Vec::new(), Vec::new(), trace::List::default());
         let mut state = self.state.lock();
         let result = change(&mut state, &mut changed);
         // In shared and key order any reader can be the owner, so any assignor will do.
@@ -273,6 +282,9 @@ impl Membership {
                 let member = new.as_ref().map(|worker| worker.member.id);
                 let ((), effect) = self.cursors[partition].update(|window| window.assign(member));
                 effects.push((partition as u32, effect));
+                if self.assignor.is_some() {
+                    moves.push_with(|| (partition as u32, [old.clone(), new.clone()]));
+                }
                 changed.extend(mem::replace(old, new.clone()).into_iter().chain(new));
             }
         }
@@ -280,6 +292,10 @@ impl Membership {
         drop(state);
         changed.iter().for_each(Worker::notify);
         effects.into_iter().for_each(|(partition, effects)| self.apply(partition, effects));
+        moves.for_each(|(partition, workers)| {
+            let [from, to] = workers.each_ref().map(|w| w.as_ref().map(|w| &*w.member.name));
+            trace::partition_assigned(self.origin(partition), from, to);
+        });
         result
     }
 
@@ -300,6 +316,12 @@ impl Membership {
         if effects.wake {
             self.readers(partition).iter().for_each(Worker::notify);
         }
+        // Events come last, so that a slow subscriber does not delay the redelivery.
+        effects.expired.for_each(|ExpiredLease { member: id, offset, count }| {
+            let member = self.members().into_iter().find(|member| member.id == id);
+            let name = member.as_ref().map(|member| &*member.name);
+            trace::lease_expired(self.origin(partition), name, offset, count);
+        });
     }
 
     /// Adds a member and returns its workers. Each of them must eventually leave.

@@ -25,6 +25,7 @@ use crate::sync::atomic::AtomicBool;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
+use crate::trace;
 use crate::types::dead_letter::Details;
 use crate::types::error::{Error, SettleError};
 use crate::types::failure::{Disposition, Failure};
@@ -172,7 +173,13 @@ impl Group {
         let cursors = partitions.iter().map(|partition| partition.cursor.clone()).collect();
         let assignor = settings.window.is_partition_order().then_some(settings.assignor);
         Ok(Self {
-            membership: Membership::new(name.clone(), cursors, assignor, runtime),
+            membership: Membership::new(
+                topic.name.clone(),
+                name.clone(),
+                cursors,
+                assignor,
+                runtime,
+            ),
             dead_letters: DeadLetterQueue::new(settings.dead_letters.capacity),
             deleted: CancellationToken::new(),
             paused: AtomicBool::new(false),
@@ -337,11 +344,16 @@ impl Group {
             let dead_letter = self.settings.dead_letters.build(reader, details);
             // The dead letter is stored in the critical section that commits the record, so a
             // thread that sees the commit also finds the dead letter.
-            let discarded = self.update(partition, |window| match window.dead_letter(record) {
-                true => self.dead_letters.push(dead_letter),
-                false => Some(dead_letter),
-            });
+            let (is_stored, discarded) =
+                self.update(partition, |window| match window.dead_letter(record) {
+                    true => (true, self.dead_letters.push(dead_letter)),
+                    false => (false, Some(dead_letter)),
+                });
             drop(discarded);
+            if is_stored {
+                let origin = self.membership.origin(partition);
+                trace::dead_letter(origin, record.offset, record.attempts, kind, &*error);
+            }
         }
         if own_reader.is_some_and(|mut reader| reader.release()) {
             log.reclaim();

@@ -42,6 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::time::Timestamp;
+use crate::trace;
 use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
 use crate::types::stats::{
@@ -194,6 +195,17 @@ pub(crate) struct Notifications {
     pub(crate) wake: bool,
     /// This member let a lease expire, so its partitions should go to other members.
     pub(crate) stalled: Option<MemberId>,
+    pub(crate) expired: trace::List<ExpiredLease>,
+}
+
+/// A delivery whose lease has expired.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExpiredLease {
+    pub(crate) member: MemberId,
+    /// The lowest offset that was still in flight.
+    pub(crate) offset: u64,
+    /// The number of records that were still in flight.
+    pub(crate) count: u64,
 }
 
 /// Lost records that no delivery has reported yet.
@@ -714,7 +726,12 @@ impl Window {
     pub(crate) fn expire(&mut self, moment: Moment) {
         loop {
             let overdue = self.spans.in_flight().find(|(_, d)| d.is_overdue(moment.now));
-            let Some((_, InFlight { id, member, .. })) = overdue else { return };
+            let Some((first, InFlight { id, member, .. })) = overdue else { return };
+            self.notifications.expired.push_with(|| {
+                let own = self.spans.in_flight().filter(|(_, delivery)| delivery.id == id);
+                let count = own.map(|(span, _)| span.end - span.start).sum();
+                ExpiredLease { member, offset: first.start, count }
+            });
             let settled = self.settle(id, 0..u64::MAX, Outcome::Nack(None), moment);
             for Exhausted { offset, .. } in settled.map_or(Vec::new(), |settled| settled.exhausted)
             {

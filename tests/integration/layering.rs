@@ -4,13 +4,14 @@ use std::fs;
 use std::path::Path;
 
 /// Every module may import these.
-const BASE: [&str; 3] = ["sync", "time", "types"];
+const BASE: [&str; 4] = ["sync", "time", "types", "trace"];
 
 /// Each module and its other imports. A module imports only earlier ones, which rules out cycles.
 const LAYERS: &[(&str, &[&str])] = &[
     ("sync", &[]),
     ("time", &[]),
     ("types", &[]),
+    ("trace", &[]),
     ("ring", &[]),
     ("wait", &[]),
     ("log", &["ring", "wait"]),
