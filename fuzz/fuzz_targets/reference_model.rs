@@ -9,6 +9,8 @@ mod harness;
 mod model;
 #[path = "../../tests/integration/reference_model/scenario.rs"]
 mod scenario;
+#[path = "../../tests/integration/tasks.rs"]
+mod tasks;
 
 use std::sync::LazyLock;
 
@@ -19,5 +21,5 @@ static COMBINATIONS: LazyLock<Vec<Combination>> = LazyLock::new(Combination::all
 libfuzzer_sys::fuzz_target!(|input: (u16, [Chunk; 2], &[u8])| {
     let (index, setup, steps) = input;
     let combination = COMBINATIONS[usize::from(index) % COMBINATIONS.len()];
-    harness::run(&Scenario::decode(combination, &setup, steps));
+    harness::run(&Scenario::decode(combination, &setup, steps), tasks::LOCAL_POOL);
 });

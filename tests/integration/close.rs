@@ -32,6 +32,38 @@ fn drain_returns_at_the_last_commit_or_at_its_timeout() -> TestResult {
     Ok(())
 }
 
+//
+#[test]
+fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
+    each_driver_order_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let retry = RetryPolicy::fixed(2, millis(3));
+        let group = f.group(&topic, "g", GroupConfig::earliest().retry(retry))?;
+        let member = f.join_with(&group, "m", |record| match record.attempt() {
+            1 => Err("unavailable".into()),
+            _ => Ok(()),
+        });
+        let drain = |timeout| {
+            let broker = f.simulator.broker().clone();
+            let is_drained = f.complete(async move { broker.drain_async(timeout).await });
+            (is_drained, f.simulator.now().as_nanos() / 1_000_000)
+        };
+        f.publish(&topic, [0]);
+        assert_eq!((drain(millis(2)), group.lag()), ((false, 2), 1));
+        assert_eq!((drain(secs(1)), group.lag()), ((true, 3), 0));
+
+        f.publish(&topic, [1]);
+        let broker = f.simulator.broker().clone();
+        assert!(f.complete(async move { broker.close_async().await }).is_drained());
+        assert_eq!(member.calls(), [(0, 1), (0, 2), (1, 1), (1, 2)]);
+        // An async member ends by itself. A pull member stays until its owner drops it.
+        f.run();
+        let is_pull = matches!(f.driver, Driver::Pull | Driver::PullReceipts);
+        assert_eq!(group.stats().members.len(), usize::from(is_pull));
+        Ok(())
+    });
+}
+
 // A-T17, X17
 #[test]
 fn close_delivers_accepted_records_and_refuses_new_work() {

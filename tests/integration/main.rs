@@ -36,6 +36,7 @@ mod stages;
 mod stress;
 mod subscriptions;
 mod support;
+mod tasks;
 mod test_handlers;
 mod threads;
 mod user_code;

@@ -211,7 +211,7 @@ fn failure_or_panic_delays_only_the_records_that_are_ordered_after_it() {
         // The prefetch puts other records into the failing record's batch.
         let config = MemberConfig::new("m").prefetch(4);
         let member = match f.driver {
-            Driver::Push => f.join_with(&group, config, panics_once),
+            Driver::Push | Driver::Run => f.join_with(&group, config, panics_once),
             _ => f.join_with(&group, config, zero_fails_once),
         };
         f.publish(&topic, [0, 1, 10, 2, 11, 20]);
@@ -258,7 +258,9 @@ fn failing_key_delays_other_keys_only_once_it_fills_the_window() {
         assert_eq!(member.values(), [0, 1, 2, 11]);
         assert_eq!(group.delivery_state(at(0, 1))?, DeliveryState::Pending);
         f.advance(1);
-        assert_eq!(member.values()[4..], [0, 10, 20, 30, 3]);
+        // `run` starts record 3 as soon as it enters the window, beside the handler for key 0.
+        let rest = if f.driver == Driver::Run { [0, 10, 3, 20, 30] } else { [0, 10, 20, 30, 3] };
+        assert_eq!(member.values()[4..], rest);
         assert_eq!((group.lag(), group.dead_letters().len()), (0, 0));
         Ok(())
     });
@@ -463,7 +465,12 @@ fn seek_frees_every_key_and_resets_attempts() {
             group.seek(0, StartAt::Offset(offset))?;
             f.publish(&topic, [30]);
             f.run();
-            assert_eq!(member.calls(), Vec::from_iter(expected.iter().map(|&value| (value, 1))));
+            let mut expected = Vec::from_iter(expected.iter().map(|&value| (value, 1)));
+            // `run` starts record 1 while record 10 waits for its key.
+            if f.driver == Driver::Run && offset == 0 {
+                expected.swap(1, 2);
+            }
+            assert_eq!(member.calls(), expected);
             Ok(())
         });
     }

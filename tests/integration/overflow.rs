@@ -544,7 +544,7 @@ fn close_reports_the_queued_and_the_dropped_records() {
             let (group, end) = (c.group(policy)?, 4 * c.capacity);
             let mut consumer = group.consumer("m")?;
             c.log.publish(0..end);
-            let report = c.f.simulator.broker().close_timeout(secs(0));
+            let report = c.f.close_now();
             assert_eq!((report.unacked(), report.groups[0].counters.dropped), (c.n, end - c.n));
             assert!(report.to_string().contains(&format!("{} dropped, ", end - c.n)), "{report}");
             assert_eq!(consume(&mut consumer).len() as u64, c.n);

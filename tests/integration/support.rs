@@ -3,17 +3,22 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
 use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::stats::CloseReport;
 use ringlog::testing::Simulator;
 use ringlog::{
     Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Position, PublishError, Record,
     Subscription, Topic, TopicConfig,
 };
+use tokio::runtime::{Builder, Runtime};
+
+use crate::tasks::{self, Executor, LOCAL_POOL, Task, Tasks};
 
 pub(crate) type TestResult = Result<(), Error>;
 
@@ -78,6 +83,27 @@ impl Wake for CountingWaker {
     }
 }
 
+thread_local! {
+    static CURRENT_THREAD: Runtime = Builder::new_current_thread().build().unwrap();
+}
+
+static MULTI_THREAD: LazyLock<Runtime> =
+    LazyLock::new(|| Builder::new_multi_thread().worker_threads(2).build().unwrap());
+
+pub(crate) const EXECUTORS: [Executor; 3] = [
+    LOCAL_POOL,
+    Executor {
+        name: "tokio's current-thread scheduler",
+        spawn: |task| drop(CURRENT_THREAD.with(|runtime| runtime.spawn(task))),
+        block_on: |future| CURRENT_THREAD.with(|runtime| runtime.block_on(future)),
+    },
+    Executor {
+        name: "tokio's multi-thread scheduler",
+        spawn: |task| drop(MULTI_THREAD.spawn(task)),
+        block_on: |future| MULTI_THREAD.block_on(future),
+    },
+];
+
 /// The ways in which a member can receive and settle records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Driver {
@@ -86,6 +112,16 @@ pub(crate) enum Driver {
     PushPerPartition,
     Pull,
     PullReceipts,
+    RecvAsync,
+    Stream,
+    /// `Consumer::run` with up to four handlers at once.
+    Run,
+}
+
+impl Driver {
+    fn is_async(self) -> bool {
+        matches!(self, Self::RecvAsync | Self::Stream | Self::Run)
+    }
 }
 
 pub(crate) const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
@@ -125,29 +161,54 @@ pub(crate) fn each_driver(test: impl Fn(&Fixture) -> TestResult) {
 }
 
 /// Runs `test` with every driver and with every combination of `orders` and `capacities`.
+///
+/// Each async driver runs on every executor. If there are enough combinations, they take the
+/// executors in turn, which saves time.
 pub(crate) fn each_driver_with(
     orders: &[Order],
     capacities: &[u64],
     test: impl Fn(&Fixture) -> TestResult,
 ) {
-    for &order in orders {
-        capacities.iter().for_each(|&capacity| run_drivers(order, capacity, &test));
+    let takes_turns = orders.len().max(capacities.len()) >= EXECUTORS.len();
+    for (row, &order) in orders.iter().enumerate() {
+        for (column, &capacity) in capacities.iter().enumerate() {
+            let turn = (row + column) % EXECUTORS.len();
+            let executors = if takes_turns { &EXECUTORS[turn..=turn] } else { &EXECUTORS };
+            run_drivers(order, capacity, executors, &test);
+        }
     }
 }
 
-fn run_drivers(order: Order, capacity: u64, test: &dyn Fn(&Fixture) -> TestResult) {
+fn run_drivers(
+    order: Order,
+    capacity: u64,
+    executors: &[Executor],
+    test: &dyn Fn(&Fixture) -> TestResult,
+) {
     use Driver::*;
-    for driver in [Push, PushBatch, PushPerPartition, Pull, PullReceipts] {
-        // The test harness shows this line if the case fails.
-        println!("{driver:?} in {order:?} order with capacity {capacity}");
-        let simulator = Simulator::new(capacity);
-        test(&Fixture { simulator, driver, order, capacity, consumers: RefCell::default() })
-            .unwrap();
+    for driver in [Push, PushBatch, PushPerPartition, Pull, PullReceipts, RecvAsync, Stream, Run] {
+        for &executor in if driver.is_async() { executors } else { &[LOCAL_POOL] } {
+            // The test harness shows this line if the case fails.
+            println!("{driver:?} in {order:?} order with capacity {capacity}, on {executor:?}");
+            let (simulator, tasks) = (Simulator::new(capacity), Tasks::new(executor, capacity));
+            let (members, tasks) = (RefCell::default(), RefCell::new(tasks));
+            test(&Fixture { simulator, driver, order, capacity, members, tasks }).unwrap();
+        }
     }
 }
 
-/// Processes at most one batch and returns whether there was one. It is `None` after leaving.
-type PullLoop = Rc<RefCell<Option<Box<dyn FnMut() -> bool>>>>;
+/// The owner of a member's subscription or consumer.
+enum Runner {
+    Push(Subscription),
+    /// Processes at most one batch and returns whether there was one.
+    Pull(Box<dyn FnMut() -> bool>),
+    Task {
+        _abort_on_drop: Arc<Task>,
+    },
+}
+
+/// A runner, or `None` after its member has left.
+type SharedRunner = Rc<RefCell<Option<Runner>>>;
 
 /// A simulated broker whose members all use one driver.
 pub(crate) struct Fixture {
@@ -155,7 +216,8 @@ pub(crate) struct Fixture {
     pub(crate) driver: Driver,
     pub(crate) order: Order,
     pub(crate) capacity: u64,
-    consumers: RefCell<Vec<PullLoop>>,
+    members: RefCell<Vec<SharedRunner>>,
+    tasks: RefCell<Tasks>,
 }
 
 impl Fixture {
@@ -196,30 +258,44 @@ impl Fixture {
             log.lock().unwrap().push((*record, record.attempt()));
             handler(record)
         };
-        let pull_loop = PullLoop::default();
-        let subscription = match self.driver {
-            Driver::Push => Some(group.subscribe(member, handler)),
-            Driver::PushPerPartition => Some(group.subscribe_with(member, |_| handler.clone())),
-            Driver::PushBatch => Some(group.subscribe_batch(member, move |batch| {
-                batch.iter().try_for_each(|r| batch.settle(r.offset(), handler(r)))?;
-                Ok(())
-            })),
-            Driver::Pull | Driver::PullReceipts => {
-                let mut consumer = group.consumer(member).unwrap();
+        let runner = match self.driver {
+            Driver::Push => group.subscribe(member, handler).map(Runner::Push),
+            Driver::PushPerPartition => {
+                group.subscribe_with(member, |_| handler.clone()).map(Runner::Push)
+            }
+            Driver::PushBatch => group
+                .subscribe_batch(member, move |batch| {
+                    batch.iter().try_for_each(|r| batch.settle(r.offset(), handler(r)))?;
+                    Ok(())
+                })
+                .map(Runner::Push),
+            Driver::Pull | Driver::PullReceipts => group.consumer(member).map(|mut consumer| {
                 let detach = self.driver == Driver::PullReceipts;
-                pull_loop.replace(Some(Box::new(move || pull(&mut consumer, detach, &handler))));
-                self.consumers.borrow_mut().push(pull_loop.clone());
-                None
+                Runner::Pull(Box::new(move || pull(&mut consumer, detach, &handler)))
+            }),
+            Driver::RecvAsync | Driver::Stream | Driver::Run => {
+                group.consumer(member).map(|consumer| {
+                    let future = consume_async(consumer, self.driver, handler);
+                    Runner::Task { _abort_on_drop: self.tasks.borrow_mut().spawn(future) }
+                })
             }
         };
-        Member { calls, subscription: subscription.transpose().unwrap(), pull_loop }
+        let runner = Rc::new(RefCell::new(Some(runner.unwrap())));
+        self.members.borrow_mut().push(runner.clone());
+        Member { calls, runner }
     }
 
     /// Runs all members until they are idle, without moving the clock.
     pub(crate) fn run_members(&self) {
-        let pull = |pull_loop: &PullLoop| pull_loop.borrow_mut().as_mut().is_some_and(|f| f());
+        let pull = |runner: &SharedRunner| match &mut *runner.borrow_mut() {
+            Some(Runner::Pull(pull)) => pull(),
+            _ => false,
+        };
         let mut steps = 0;
-        while self.simulator.step() | self.consumers.borrow().iter().any(pull) {
+        while self.simulator.step()
+            | self.members.borrow().iter().any(pull)
+            | self.tasks.borrow_mut().step()
+        {
             steps += 1;
             assert!(steps < 100_000, "the members do not become idle");
         }
@@ -252,6 +328,14 @@ impl Fixture {
 
     /// Publishes the values. The members run only while a partition is full.
     pub(crate) fn publish(&self, topic: &Topic<u64>, values: impl IntoIterator<Item = u64>) {
+        if self.driver.is_async() {
+            let (topic, values) = (topic.clone(), Vec::from_iter(values));
+            return self.complete(async move {
+                for value in values {
+                    topic.publish_async(value).await.unwrap();
+                }
+            });
+        }
         for value in values {
             let deadline = self.simulator.now().saturating_add(secs(1));
             while let Err(error) = topic.try_publish(value) {
@@ -259,6 +343,61 @@ impl Fixture {
                 assert!(self.simulator.now() < deadline, "{error}");
                 self.advance(1);
             }
+        }
+    }
+
+    /// Closes the broker without waiting for its members.
+    pub(crate) fn close_now(&self) -> CloseReport {
+        let broker = self.simulator.broker().clone();
+        match self.driver.is_async() {
+            true => self.complete(async move { broker.close_timeout_async(Duration::ZERO).await }),
+            false => broker.close_timeout(Duration::ZERO),
+        }
+    }
+
+    /// Runs `future` as a task. The members run and the clock moves only while it waits.
+    pub(crate) fn complete<T: Send + 'static>(
+        &self,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        let executor = self.tasks.borrow().executor;
+        tasks::complete(executor, future, |milliseconds| {
+            // This is less than the default timeouts, whose alarms would hide a lost wake-up.
+            assert!(milliseconds < 500, "the task is not woken");
+            self.advance(1);
+        })
+    }
+}
+
+async fn consume_async(
+    mut consumer: Consumer<u64>,
+    driver: Driver,
+    handler: impl Fn(Record<'_, u64>) -> Result<(), Failure> + Clone,
+) {
+    match driver {
+        Driver::RecvAsync => {
+            while let Ok(batch) = consumer.recv_async(7).await {
+                batch.iter().for_each(|r| batch.settle(r.offset(), handler(r)).unwrap());
+            }
+        }
+        Driver::Stream => {
+            let mut deliveries = consumer.into_stream();
+            while let Some(delivery) = deliveries.next().await {
+                let result = handler(delivery.as_record());
+                delivery.settle(result).unwrap();
+            }
+        }
+        _ => {
+            let run = consumer.run(4, move |record| {
+                let handler = handler.clone();
+                async move {
+                    let result = handler(record.as_record());
+                    // This lets `run` start every other record that the group's order allows.
+                    tasks::yield_now().await;
+                    result
+                }
+            });
+            run.await;
         }
     }
 }
@@ -289,8 +428,7 @@ fn pull(
 /// A member of any driver. Dropping this handle leaves the member running.
 pub(crate) struct Member {
     calls: Arc<Mutex<Vec<(u64, u32)>>>,
-    subscription: Option<Subscription>,
-    pull_loop: PullLoop,
+    runner: SharedRunner,
 }
 
 impl Member {
@@ -306,7 +444,8 @@ impl Member {
 
     /// Leaves the group without draining.
     pub(crate) fn leave(&self) {
-        self.subscription.iter().for_each(Subscription::stop);
-        self.pull_loop.take();
+        if let Some(Runner::Push(subscription)) = self.runner.take() {
+            subscription.stop();
+        }
     }
 }

@@ -3,7 +3,10 @@
 //! The simulator decides the order in which push members run. Their handlers therefore record each
 //! call, and the model checks that it allows those calls and that it allows no further one. A
 //! handler can also run the scenario's next steps before it returns, so that those steps happen
-//! while its records are in flight.
+//! while its records are in flight. `async_members` does the same for members that are tasks.
+
+#[path = "async_members.rs"]
+mod async_members;
 
 use std::collections::{HashSet, VecDeque};
 use std::mem;
@@ -23,11 +26,14 @@ use super::model::{self, BatchSize, Event, Model, Refusal, Stored, Unsettled, Ve
 use super::scenario::{
     Driver, Fault, GroupSpec, MemberSpec, Operation, Policy, Scenario, Script, Settle, Step,
 };
+use crate::tasks::{self, Executor, Task, Tasks};
+use async_members::{AsyncCall, Report, Suspended};
 
 /// Runs a scenario, and panics if the broker and the model disagree. Returns the events of its
 /// first group.
-pub(super) fn run(scenario: &Scenario) -> HashSet<Event> {
-    let harness = Arc::new_cyclic(|this| Mutex::new(Harness::new(scenario, this.clone())));
+pub(super) fn run(scenario: &Scenario, executor: Executor) -> HashSet<Event> {
+    let harness =
+        Arc::new_cyclic(|this| Mutex::new(Harness::new(scenario, executor, this.clone())));
     run_steps(&harness, usize::MAX);
     let mut harness = Arc::into_inner(harness).unwrap().into_inner().unwrap();
     harness.compare(true);
@@ -48,6 +54,7 @@ fn run_steps(harness: &Mutex<Harness>, count: usize) {
     let simulator = lock().simulator.clone();
     let finish_step = |skips_stats| {
         simulator.run_until_idle();
+        lock().run_tasks();
         lock().finish_step(skips_stats);
     };
     // A handler has interrupted the previous step.
@@ -56,6 +63,9 @@ fn run_steps(harness: &Mutex<Harness>, count: usize) {
         let Some(Step { operation, skips_stats }) = lock().steps.pop_front() else { break };
         lock().apply(operation);
         finish_step(skips_stats);
+        if lock().resume_handlers() {
+            finish_step(skips_stats);
+        }
     }
 }
 
@@ -124,8 +134,16 @@ impl Seen {
     }
 }
 
+/// What the members have done since the last comparison, in order.
+type Calls = Arc<Mutex<Vec<Call>>>;
+
+enum Call {
+    Push(PushCall),
+    Async { group: usize, member: usize, report: Report },
+}
+
 /// The start or the return of a push handler.
-struct Call {
+struct PushCall {
     group: usize,
     member: usize,
     records: Vec<Seen>,
@@ -150,6 +168,7 @@ enum Handle {
     /// A consumer with a batch, and the index of that delivery in the model.
     Busy(Borrowed, usize),
     Push(Subscription),
+    Async(Arc<Task>),
 }
 
 struct Member {
@@ -169,9 +188,13 @@ struct Harness {
     groups: Vec<Group<Payload>>,
     topic: Topic<Payload>,
     producer: Option<Producer<Payload>>,
-    calls: Arc<Mutex<Vec<Call>>>,
+    calls: Calls,
     /// The deliveries that push members are working on, and the first offset not yet handled.
     running: Vec<(usize, u64)>,
+    async_calls: Vec<AsyncCall>,
+    suspended: Suspended,
+    tasks: Tasks,
+    is_async: bool,
     drops: Drops,
     simulator: Arc<Simulator>,
 }
@@ -194,6 +217,13 @@ fn outcome(fault: Option<Fault>) -> Result<(), Failure> {
 
 fn verdict(fault: Option<Fault>) -> Verdict {
     fault.map_or(Verdict::Ack, |fault| Verdict::Fail(fault, "Error"))
+}
+
+/// Returns the number of steps that pass while a handler has these records, and how it then fails.
+fn follow_scripts(records: &[Record<'_, Payload>]) -> (usize, Option<Fault>) {
+    let steps = records.iter().filter(|r| r.attempt() == 1).map(|r| r.script.steps).max();
+    let failing = records.iter().find(|record| record.attempt() <= record.script.failures);
+    (steps.unwrap_or(0), failing.map(|record| record.script.fault))
 }
 
 fn refusal(error: impl Into<Error>) -> Refusal {
@@ -240,7 +270,7 @@ macro_rules! settle {
 }
 
 impl Harness {
-    fn new(scenario: &Scenario, this: Weak<Mutex<Self>>) -> Self {
+    fn new(scenario: &Scenario, executor: Executor, this: Weak<Mutex<Self>>) -> Self {
         let (simulator, spec) = (Arc::new(Simulator::new(scenario.seed)), scenario.topic);
         let mut config = TopicConfig::new()
             .partitions(spec.partitions as u32)
@@ -275,6 +305,10 @@ impl Harness {
             producer,
             calls: Arc::default(),
             running: Vec::new(),
+            async_calls: Vec::new(),
+            suspended: Suspended::default(),
+            tasks: Tasks::new(executor, scenario.seed),
+            is_async: scenario.is_async,
             drops: Drops::default(),
             simulator,
         }
@@ -355,16 +389,26 @@ impl Harness {
                 for _ in 0..millis {
                     self.simulator.advance(ms(1));
                     self.model.tick();
+                    self.run_tasks();
                     self.finish_step(true);
                 }
             }
             Operation::Close => {
-                let report = self.simulator.broker().close_timeout(Duration::ZERO);
+                let broker = self.simulator.broker().clone();
+                let report = match self.is_async {
+                    true => self.complete(async move { broker.close_timeout_async(ms(0)).await }),
+                    false => broker.close_timeout(ms(0)),
+                };
                 assert!(report.groups.iter().all(GroupStats::is_consistent));
                 self.model.close();
             }
         }
         Some(())
+    }
+
+    /// Runs a future that has no reason to wait as a task.
+    fn complete<T: Send + 'static>(&self, future: impl Future<Output = T> + Send + 'static) -> T {
+        tasks::complete(self.tasks.executor, future, |_| panic!("the task must not wait"))
     }
 
     fn committed(&self, group: usize, partition: usize) -> u64 {
@@ -379,9 +423,19 @@ impl Harness {
     fn publish(&mut self, partition: usize, script: Script) {
         let payload = Payload::new(&self.drops, script);
         let expected = self.publish_in_model(partition, &payload);
-        let actual = match &mut self.producer {
-            Some(producer) => producer.publish_to(partition as u32, payload),
-            None => self.topic.publish_to(partition as u32, payload),
+        let (topic, mut producer, to) =
+            (self.topic.clone(), self.producer.take(), partition as u32);
+        let actual;
+        (actual, self.producer) = match &mut producer {
+            _ if self.is_async => self.complete(async move {
+                let result = match &mut producer {
+                    Some(producer) => producer.publish_to_async(to, payload).await,
+                    None => topic.publish_to_async(to, payload).await,
+                };
+                (result, producer)
+            }),
+            Some(single) => (single.publish_to(to, payload), producer),
+            None => (topic.publish_to(to, payload), None),
         };
         if let Err(PublishError::Full { gating_group, capacity, .. }) = &actual {
             let group = gating_group.as_ref().map(|name| name[1..].parse().unwrap());
@@ -407,9 +461,18 @@ impl Harness {
             unpublished.remove(0);
             Ok(())
         });
-        let actual = match &mut self.producer {
-            Some(producer) => producer.publish_batch(&mut values),
-            None => self.topic.publish_batch(&mut values),
+        let (topic, mut producer) = (self.topic.clone(), self.producer.take());
+        let actual;
+        (actual, values, self.producer) = match &mut producer {
+            _ if self.is_async => self.complete(async move {
+                let result = match &mut producer {
+                    Some(producer) => producer.publish_batch_async(&mut values).await,
+                    None => topic.publish_batch_async(&mut values).await,
+                };
+                (result, values, producer)
+            }),
+            Some(single) => (single.publish_batch(&mut values), values, producer),
+            None => (topic.publish_batch(&mut values), values, None),
         };
         assert_eq!(actual.map_err(refusal), expected);
         assert_eq!(values.iter().map(Payload::id).collect::<Vec<_>>(), unpublished);
@@ -465,29 +528,17 @@ impl Harness {
                 stats.map(|s| s.partitions[records[0].partition() as usize].in_flight as usize);
             let log = |returned| {
                 let records = records.iter().copied().map(Seen::new).collect();
-                calls.lock().unwrap().push(Call {
-                    group,
-                    member: id,
-                    records,
-                    in_flight,
-                    returned,
-                });
+                let call = PushCall { group, member: id, records, in_flight, returned };
+                calls.lock().unwrap().push(Call::Push(call));
             };
             log(None);
-            let steps = records
-                .iter()
-                .filter(|r| r.attempt() == 1)
-                .map(|r| r.script.steps)
-                .max()
-                .unwrap_or(0);
+            let (steps, fault) = follow_scripts(records);
             // The harness is locked if an operation has run this handler.
             if let Some(harness) =
                 harness.upgrade().filter(|h| runs_steps && steps > 0 && h.try_lock().is_ok())
             {
                 run_steps(&harness, steps);
             }
-            let failing = records.iter().find(|record| record.attempt() <= record.script.failures);
-            let fault = failing.map(|record| record.script.fault);
             log(Some(verdict(fault)));
             outcome(fault)
         };
@@ -507,6 +558,9 @@ impl Harness {
                 };
                 real.subscribe_with(config, factory).map(Handle::Push)
             }
+            Driver::RecvAsync | Driver::Stream | Driver::Run => {
+                real.consumer(config).map(|consumer| self.spawn_member(group, id, spec, consumer))
+            }
         };
         let actual = joined.map(|handle| self.members.push(Member { group, id, handle }));
         assert_eq!(actual.map_err(refusal), self.model.join(group, id, spec));
@@ -517,8 +571,13 @@ impl Harness {
             self.settle_batch(member, Settle::Detach);
         }
         let Member { group, id, handle } = self.members.remove(member);
-        if let Handle::Push(subscription) = handle {
-            subscription.stop();
+        match handle {
+            Handle::Push(subscription) => subscription.stop(),
+            Handle::Async(task) => {
+                drop(task);
+                self.replay_calls();
+            }
+            _ => drop(handle),
         }
         self.model.leave(group, id);
     }
@@ -624,6 +683,7 @@ impl Harness {
 
     fn compare(&mut self, reads_stats: bool) {
         self.replay_calls();
+        self.check_idle_tasks();
         self.check_idle_members();
         if reads_stats {
             (0..self.groups.len()).for_each(|group| self.check_group(group));
@@ -633,41 +693,44 @@ impl Harness {
         }
     }
 
-    /// Applies the recorded starts and returns of push handlers to the model.
+    /// Applies the recorded starts and returns of handlers to the model.
     fn replay_calls(&mut self) {
         let calls = mem::take(&mut *self.calls.lock().unwrap());
-        for Call { group, member, records, in_flight, returned } in calls {
-            let (partition, first, end) =
-                (records[0].partition, records[0].offset, records[records.len() - 1].offset + 1);
-            let (id, next) = self.take_running(member).unwrap_or_else(|| {
-                self.model.groups[group].member(member).stalled = false;
-                let max = self.model.prefetch(group, member);
-                let others = self.model.groups[group].partitions[partition].in_flight().len();
-                let actual = in_flight.map_or(records.len(), |all| all - others);
-                let id = self.model.acquire(group, member, partition, BatchSize { max, actual });
-                let id = id.unwrap_or_else(|| panic!("{member} must not receive {records:?}"));
-                (id, self.model.deliveries[id].offsets.start)
-            });
-            let is_batch =
-                self.model.groups[group].member(member).spec.driver == Driver::PushBatches;
-            let expected = self.records(id).into_iter().filter(|record| record.offset >= next);
-            assert_eq!(
-                records,
-                Vec::from_iter(expected.take(if is_batch { usize::MAX } else { 1 }))
-            );
-            let Some(verdict) = returned else {
-                self.running.push((id, next));
-                continue;
-            };
-            let is_accepted = self.model.settle(id, first, end - 1, verdict).is_ok();
-            let has_more = is_accepted && !self.model.live(id).is_empty();
-            if has_more && self.model.may_deliver(group, member, partition) {
-                self.running.push((id, end));
-            } else {
-                let _ = self.model.settle_rest(id, Verdict::Release);
-                self.model.deliveries[id].is_borrowed = false;
-                self.model.groups[group].member(member).stalled = false;
+        for call in calls {
+            match call {
+                Call::Push(call) => self.replay_push(call),
+                Call::Async { group, member, report } => self.replay_async(group, member, report),
             }
+        }
+    }
+
+    fn replay_push(&mut self, PushCall { group, member, records, in_flight, returned }: PushCall) {
+        let (partition, first, end) =
+            (records[0].partition, records[0].offset, records[records.len() - 1].offset + 1);
+        let (id, next) = self.take_running(member).unwrap_or_else(|| {
+            self.model.groups[group].member(member).stalled = false;
+            let max = self.model.prefetch(group, member);
+            let others = self.model.groups[group].partitions[partition].in_flight().len();
+            let actual = in_flight.map_or(records.len(), |all| all - others);
+            let id = self.model.acquire(group, member, partition, BatchSize { max, actual });
+            let id = id.unwrap_or_else(|| panic!("{member} must not receive {records:?}"));
+            (id, self.model.deliveries[id].offsets.start)
+        });
+        let is_batch = self.model.groups[group].member(member).spec.driver == Driver::PushBatches;
+        let expected = self.records(id).into_iter().filter(|record| record.offset >= next);
+        assert_eq!(records, Vec::from_iter(expected.take(if is_batch { usize::MAX } else { 1 })));
+        let Some(verdict) = returned else {
+            self.running.push((id, next));
+            return;
+        };
+        let is_accepted = self.model.settle(id, first, end - 1, verdict).is_ok();
+        let has_more = is_accepted && !self.model.live(id).is_empty();
+        if has_more && self.model.may_deliver(group, member, partition) {
+            self.running.push((id, end));
+        } else {
+            let _ = self.model.settle_rest(id, Verdict::Release);
+            self.model.deliveries[id].is_borrowed = false;
+            self.model.groups[group].member(member).stalled = false;
         }
     }
 

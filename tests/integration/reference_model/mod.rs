@@ -2,7 +2,8 @@
 //!
 //! The tests enumerate every combination of order, overflow policy, lease, driver and topic
 //! capacity. The model has no fast path, so the comparison also shows that the cursor's fast path
-//! changes no behavior. The fuzz target in `fuzz/` includes the three submodules.
+//! changes no behavior. The scenarios of a combination take the async executors in turn. The fuzz
+//! target in `fuzz/` includes the submodules.
 //!
 //! `PROPTEST_CASES` sets the total number of scenarios, and `PROPTEST_RNG_SEED` chooses others.
 
@@ -18,6 +19,8 @@ use proptest::prelude::*;
 use proptest::test_runner::{RngSeed, TestRunner, contextualize_config};
 use ringlog::{Order, StartAt};
 
+use crate::support::EXECUTORS;
+use crate::tasks::LOCAL_POOL;
 use model::Event;
 use scenario::{Combination, Driver, GroupSpec, Operation, Policy, Scenario, Step, TopicSpec};
 
@@ -52,6 +55,8 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
         (Event::Lapped, policy != Some(Policy::Block)),
         (Event::OverwrittenInWindow, policy == Some(Policy::DropOldest)),
         (Event::ExpiredByAge, true),
+        (Event::Overlapped, order != Order::Partition),
+        (Event::Ended, true),
         (Event::Sought, policy != Some(Policy::DropNewest)),
     ];
     events.into_iter().filter_map(|(event, applies)| applies.then_some(event))
@@ -61,7 +66,7 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
 /// has reached its required events.
 fn check_combinations(order: Order) {
     let mut runner = TestRunner::new(contextualize_config(ProptestConfig {
-        cases: 1000,
+        cases: 1750,
         failure_persistence: None,
         rng_seed: RngSeed::Fixed(0),
         max_shrink_iters: 5000,
@@ -70,7 +75,7 @@ fn check_combinations(order: Order) {
     let mut all = Combination::all();
     // An overflow policy needs a capacity below the topic's.
     all.retain(|combination| combination.policy.is_none() || combination.capacity != Some(1));
-    let share = runner.config().cases as usize / all.len();
+    let share = (runner.config().cases as usize / all.len()).max(EXECUTORS.len());
     all.retain(|combination| combination.order == order);
     let mut reached = HashSet::new();
     for &combination in &all {
@@ -82,11 +87,12 @@ fn check_combinations(order: Order) {
             }
             assert!(count < share.max(MAX_SCENARIOS), "{combination:?} never reached {missing:?}");
             let case = scenarios(combination).new_tree(&mut runner).unwrap();
+            let executor = EXECUTORS[count % EXECUTORS.len()];
             let result = runner.run_one(case, |scenario| {
-                events.borrow_mut().extend(harness::run(&scenario));
+                events.borrow_mut().extend(harness::run(&scenario, executor));
                 Ok(())
             });
-            result.unwrap_or_else(|error| panic!("{combination:?}: {error:?}"));
+            result.unwrap_or_else(|error| panic!("{combination:?} on {executor:?}: {error:?}"));
         }
         reached.extend(events.take().into_iter().map(|event| (combination.policy, event)));
     }
@@ -116,7 +122,8 @@ fn key_order_matches_model() {
 fn invalid_combinations_are_refused() {
     let mut problems = HashSet::new();
     for combination in Combination::all().into_iter().filter(|c| c.driver == Driver::Pull) {
-        let Scenario { seed, topic, steps } = Scenario::decode(combination, &[[0; 16]; 2], &[]);
+        let Scenario { seed, is_async, topic, steps } =
+            Scenario::decode(combination, &[[0; 16]; 2], &[]);
         let Operation::CreateGroup(group) = steps[0].operation else { unreachable!() };
         let variants = [
             (topic, group),
@@ -129,7 +136,7 @@ fn invalid_combinations_are_refused() {
         ];
         for (topic, group) in variants {
             let step = Step { operation: Operation::CreateGroup(group), skips_stats: false };
-            harness::run(&Scenario { seed, topic, steps: vec![step] });
+            harness::run(&Scenario { seed, is_async, topic, steps: vec![step] }, LOCAL_POOL);
             problems.extend(group.problem(&topic));
         }
     }

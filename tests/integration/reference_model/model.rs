@@ -24,6 +24,10 @@ pub(super) enum Event {
     /// Two members had records of one partition in flight.
     SharedPartition,
     WaitedForKey,
+    /// A member ran several async handlers at once.
+    Overlapped,
+    /// An async member ended, because the broker was closed or the group was deleted.
+    Ended,
     /// The overflow policy made a publish fail, or dropped a record.
     Overflowed,
     GapReported,
@@ -181,7 +185,7 @@ pub(super) struct Delivery {
     pub(super) offsets: Range<u64>,
     pub(super) gap: u64,
     pub(super) since: u64,
-    deadline: u64,
+    pub(super) deadline: u64,
     pub(super) attempts: Vec<u32>,
     pub(super) is_borrowed: bool,
     /// In partition order, the lowest offset that a call on this delivery has nacked.
@@ -548,7 +552,7 @@ impl Model {
         }
         let group = &mut self.groups[group];
         group.deleted = true;
-        group.members.retain(|member| member.spec.driver == Driver::Pull);
+        group.members.retain(|member| !member.spec.driver.is_push());
         let entries = group.partitions.iter_mut().flat_map(|p| p.window.values_mut());
         entries.for_each(|entry| entry.state = State::Ready);
         self.apply_retention();
@@ -564,7 +568,7 @@ impl Model {
         let fixed = spec.fixed_partition;
         let is_taken =
             fixed.is_some() && group.members.iter().any(|m| m.spec.fixed_partition == fixed);
-        let prefetch = spec.prefetch.filter(|_| spec.driver != Driver::Pull).unwrap_or(1);
+        let prefetch = spec.prefetch.filter(|_| spec.driver.is_push()).unwrap_or(1);
         if group.spec.policy.is_some()
             && (group.spec.capacity + prefetch) as u64 > self.spec.capacity
         {
@@ -596,7 +600,7 @@ impl Model {
         self.closed = true;
         for group in &mut self.groups {
             group.final_owners = Some((0..self.spec.partitions).map(|p| group.owner(p)).collect());
-            while let Some(push) = group.members.iter().find(|m| m.spec.driver != Driver::Pull) {
+            while let Some(push) = group.members.iter().find(|m| m.spec.driver.is_push()) {
                 group.remove_member(push.id);
             }
         }
@@ -666,10 +670,14 @@ impl Model {
                 return Ok(delivery);
             }
         }
+        Err(if self.is_finished(group, member) { Refusal::Closed } else { Refusal::Empty })
+    }
+
+    /// Returns whether a consumer will receive no more records.
+    pub(super) fn is_finished(&self, group: usize, member: usize) -> bool {
         let group = &self.groups[group];
         let is_settled = |&p: &usize| group.partitions[p].unacked() == 0;
-        let is_closed = group.deleted || (self.closed && partitions.iter().all(is_settled));
-        Err(if is_closed { Refusal::Closed } else { Refusal::Empty })
+        group.deleted || (self.closed && group.partitions_of(member).iter().all(is_settled))
     }
 
     /// Returns how many records a push member acquires at once.
@@ -770,7 +778,8 @@ impl Model {
     ) -> Vec<u64> {
         let Group { spec, partitions, events, .. } = &mut self.groups[group];
         let (progress, log) = (&mut partitions[partition], &self.logs[partition]);
-        let page_len = self.spec.capacity.next_power_of_two().min(256);
+        let max_page_len = if self.spec.single_producer { 1024 } else { 256 };
+        let page_len = self.spec.capacity.next_power_of_two().min(max_page_len);
         let (mut batch, mut busy_keys) = (Vec::new(), Vec::new());
         for offset in Vec::from_iter(progress.unsettled().take(spec.max_in_flight)) {
             let Entry { state, failures } =

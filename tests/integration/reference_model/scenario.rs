@@ -13,8 +13,15 @@ pub(super) type Chunk = [u8; 16];
 const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
 const POLICIES: [Option<Policy>; 4] =
     [None, Some(Policy::Block), Some(Policy::DropOldest), Some(Policy::DropNewest)];
-const DRIVERS: [Driver; 4] =
-    [Driver::Pull, Driver::PushRecords, Driver::PushBatches, Driver::PushPerPartition];
+const DRIVERS: [Driver; 7] = [
+    Driver::Pull,
+    Driver::PushRecords,
+    Driver::PushBatches,
+    Driver::PushPerPartition,
+    Driver::RecvAsync,
+    Driver::Stream,
+    Driver::Run,
+];
 
 /// The settings of a scenario's first group that the tests enumerate. The bytes decide the others.
 #[derive(Clone, Copy, Debug)]
@@ -66,6 +73,8 @@ impl Policy {
 #[derive(Debug)]
 pub(super) struct Scenario {
     pub(super) seed: u64,
+    /// Whether tasks publish and close, instead of the blocking calls.
+    pub(super) is_async: bool,
     pub(super) topic: TopicSpec,
     pub(super) steps: Vec<Step>,
 }
@@ -102,6 +111,7 @@ pub(super) struct GroupSpec {
 pub(super) struct MemberSpec {
     pub(super) driver: Driver,
     pub(super) fixed_partition: Option<usize>,
+    /// For `recv_async` this is also the largest batch, and for `run` the concurrency.
     pub(super) prefetch: Option<usize>,
 }
 
@@ -111,6 +121,31 @@ pub(super) enum Driver {
     PushRecords,
     PushBatches,
     PushPerPartition,
+    RecvAsync,
+    Stream,
+    Run,
+}
+
+impl Driver {
+    pub(super) fn is_push(self) -> bool {
+        matches!(self, Self::PushRecords | Self::PushBatches | Self::PushPerPartition)
+    }
+
+    pub(super) fn is_async(self) -> bool {
+        matches!(self, Self::RecvAsync | Self::Stream | Self::Run)
+    }
+}
+
+impl MemberSpec {
+    /// Returns the number of handlers that an async member runs at once.
+    pub(super) fn concurrency(&self) -> usize {
+        if self.driver == Driver::Run { self.prefetch.unwrap_or(8) } else { 1 }
+    }
+
+    /// Returns the number of records that an async member acquires at once.
+    pub(super) fn max_batch(&self) -> usize {
+        if self.driver == Driver::RecvAsync { self.prefetch.unwrap_or(usize::MAX) } else { 1 }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -120,7 +155,7 @@ pub(super) enum Fault {
     Reject,
 }
 
-/// A record's key, and what push handlers do with the record.
+/// A record's key, and what handlers do with the record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Script {
     pub(super) key: Option<u8>,
@@ -247,7 +282,12 @@ impl Scenario {
             let operation = operation(u, &topic, combination.driver)?;
             steps.push(Step { operation, skips_stats: !chance(u, 3)? });
         }
-        Ok(Self { seed: setup[1][15].into(), topic, steps })
+        Ok(Self {
+            seed: setup[1][15].into(),
+            is_async: combination.driver.is_async(),
+            topic,
+            steps,
+        })
     }
 }
 

@@ -1,0 +1,256 @@
+//! The members that are tasks: a loop around `recv_async`, a loop over a stream, and `run`.
+//!
+//! Their handlers report each start and end, and the model checks that it allows them. A handler
+//! can stay suspended for some of the scenario's steps, so that those steps happen while its
+//! records are in flight. Once all tasks are idle, the model must allow no further start. A lost
+//! wake-up or alarm fails that check.
+
+use std::sync::{Arc, Mutex};
+
+use futures::StreamExt;
+use futures::channel::oneshot;
+use ringlog::{Consumer, Failure, Order, Record};
+
+use super::super::model::{BatchSize, Event, Verdict};
+use super::super::scenario::{Driver, Fault, MemberSpec};
+use super::{
+    Call, Calls, Handle, Harness, Member, Payload, Seen, follow_scripts, outcome, verdict,
+};
+use crate::tasks::yield_now;
+
+/// The number of steps that each suspended handler still waits for, and a sender that resumes it.
+pub(super) type Suspended = Arc<Mutex<Vec<(usize, oneshot::Sender<()>)>>>;
+
+/// What an async member has done. Each member numbers its handler calls.
+pub(super) enum Report {
+    Started(usize, Vec<Seen>),
+    /// A handler has returned a verdict, or its future has been dropped.
+    Finished(usize, Option<Verdict>),
+    /// The member's future has completed.
+    Ended,
+}
+
+/// A handler that has started and not finished.
+pub(super) struct AsyncCall {
+    member: usize,
+    number: usize,
+    /// The index of its delivery in the model.
+    delivery: usize,
+}
+
+#[derive(Clone)]
+struct Reporter {
+    calls: Calls,
+    group: usize,
+    member: usize,
+}
+
+impl Reporter {
+    fn report(&self, report: Report) {
+        let Self { group, member, .. } = *self;
+        self.calls.lock().unwrap().push(Call::Async { group, member, report });
+    }
+}
+
+/// Reports the end of a handler when it is dropped.
+struct Finish {
+    reporter: Reporter,
+    number: usize,
+    verdict: Option<Verdict>,
+}
+
+impl Finish {
+    fn with(mut self, fault: Option<Fault>) -> Result<(), Failure> {
+        self.verdict = Some(verdict(fault));
+        outcome(fault)
+    }
+}
+
+impl Drop for Finish {
+    fn drop(&mut self) {
+        self.reporter.report(Report::Finished(self.number, self.verdict));
+    }
+}
+
+struct Handler {
+    reporter: Reporter,
+    calls: usize,
+    /// This is `None` if handlers only yield, and do not wait for steps.
+    suspended: Option<Suspended>,
+}
+
+impl Handler {
+    fn call(
+        &mut self,
+        records: &[Record<'_, Payload>],
+    ) -> impl Future<Output = Result<(), Failure>> + use<> {
+        let (steps, fault) = follow_scripts(records);
+        self.calls += 1;
+        let records = records.iter().copied().map(Seen::new).collect();
+        self.reporter.report(Report::Started(self.calls, records));
+        let finish = Finish { reporter: self.reporter.clone(), number: self.calls, verdict: None };
+        let suspended = self.suspended.clone();
+        async move {
+            match suspended {
+                _ if steps == 0 => {}
+                None => yield_now().await,
+                Some(suspended) => {
+                    let (resume, resumed) = oneshot::channel();
+                    suspended.lock().unwrap().push((steps, resume));
+                    resumed.await.unwrap();
+                }
+            }
+            finish.with(fault)
+        }
+    }
+}
+
+/// Runs a member until it ends. The model's stats show whether each settle has had its effect.
+async fn consume(mut consumer: Consumer<Payload>, spec: MemberSpec, mut handler: Handler) {
+    match spec.driver {
+        Driver::RecvAsync => {
+            while let Ok(batch) = consumer.recv_async(spec.max_batch()).await {
+                let call = handler.call(&Vec::from_iter(&batch));
+                let _ = match call.await {
+                    Ok(()) => batch.ack(),
+                    Err(failure) => batch.nack(failure),
+                };
+            }
+        }
+        Driver::Stream => {
+            let mut deliveries = consumer.into_stream();
+            while let Some(delivery) = deliveries.next().await {
+                let result = handler.call(&[delivery.as_record()]).await;
+                let _ = delivery.settle(result);
+            }
+        }
+        _ => consumer.run(spec.concurrency(), |record| handler.call(&[record.as_record()])).await,
+    }
+}
+
+impl Harness {
+    pub(super) fn spawn_member(
+        &mut self,
+        group: usize,
+        member: usize,
+        spec: MemberSpec,
+        consumer: Consumer<Payload>,
+    ) -> Handle {
+        let reporter = Reporter { calls: self.calls.clone(), group, member };
+        // The model does not know which other partitions a task has tried before a handler starts.
+        let suspended = (self.model.spec.partitions == 1).then(|| self.suspended.clone());
+        let handler = Handler { reporter: reporter.clone(), calls: 0, suspended };
+        Handle::Async(self.tasks.spawn(async move {
+            consume(consumer, spec, handler).await;
+            reporter.report(Report::Ended);
+        }))
+    }
+
+    /// Runs the tasks, and the push members that they wake, until all of them are idle.
+    pub(super) fn run_tasks(&mut self) {
+        let mut steps = 0;
+        while self.tasks.step() {
+            self.simulator.run_until_idle();
+            steps += 1;
+            assert!(steps < 100_000, "the tasks do not become idle");
+        }
+    }
+
+    /// Counts one step for the suspended handlers. Returns `true` if that has resumed any.
+    pub(super) fn resume_handlers(&mut self) -> bool {
+        let mut is_resumed = false;
+        let mut suspended = self.suspended.lock().unwrap();
+        for (steps, resume) in std::mem::take(&mut *suspended) {
+            match steps {
+                0 => is_resumed |= resume.send(()).is_ok(),
+                _ => suspended.push((steps - 1, resume)),
+            }
+        }
+        is_resumed
+    }
+
+    /// Returns the deliveries that a member's handlers are working on.
+    fn deliveries_of(&self, member: usize) -> Vec<usize> {
+        self.async_calls.iter().filter(|c| c.member == member).map(|c| c.delivery).collect()
+    }
+
+    /// Returns whether a member's concurrency and its group's order allow one more handler. The
+    /// model itself lets a consumer have several deliveries from one partition in flight.
+    fn may_start(&mut self, group: usize, member: usize, partition: usize) -> bool {
+        let running = self.deliveries_of(member);
+        let is_busy = running.iter().any(|&id| self.model.deliveries[id].partition == partition);
+        let group = &mut self.model.groups[group];
+        running.len() < group.member(member).spec.concurrency()
+            && !(is_busy && group.spec.order == Order::Partition)
+    }
+
+    pub(super) fn replay_async(&mut self, group: usize, member: usize, report: Report) {
+        let spec = self.model.groups[group].member(member).spec;
+        match report {
+            Report::Started(number, records) => {
+                let partition = records[0].partition;
+                assert!(self.may_start(group, member, partition), "{member} is busy: {records:?}");
+                self.model.groups[group].member(member).stalled = false;
+                let size = BatchSize { max: spec.max_batch(), actual: records.len() };
+                let delivery = self.model.acquire(group, member, partition, size);
+                let delivery =
+                    delivery.unwrap_or_else(|| panic!("{member} must not receive {records:?}"));
+                assert_eq!(records, self.records(delivery));
+                self.model.deliveries[delivery].is_borrowed = spec.driver == Driver::RecvAsync;
+                if !self.deliveries_of(member).is_empty() {
+                    self.model.groups[group].events.insert(Event::Overlapped);
+                }
+                self.async_calls.push(AsyncCall { member, number, delivery });
+            }
+            Report::Finished(number, verdict) => {
+                let is_this = |call: &AsyncCall| (call.member, call.number) == (member, number);
+                let index = self.async_calls.iter().position(is_this).unwrap();
+                let id = self.async_calls.remove(index).delivery;
+                let has_left = self.members.iter().all(|other| other.id != member);
+                let is_expired = self.model.deliveries[id].deadline <= self.model.now;
+                assert!(verdict.is_some() || has_left || is_expired, "a handler was dropped");
+                let verdict = verdict.unwrap_or(match spec.driver {
+                    Driver::Run => Verdict::Release,
+                    _ => Verdict::Fail(Fault::Retry, "Unsettled"),
+                });
+                let _ = self.model.settle_rest(id, verdict);
+                self.model.deliveries[id].is_borrowed = false;
+            }
+            Report::Ended => {
+                assert!(self.model.is_finished(group, member), "{member} has ended too early");
+                self.model.groups[group].events.insert(Event::Ended);
+                self.members.retain(|other| other.id != member);
+                self.model.leave(group, member);
+            }
+        }
+    }
+
+    /// Checks that no task could start a handler, has outlived a lease in `run`, or should end.
+    pub(super) fn check_idle_tasks(&mut self) {
+        let members = self.select_members(|handle| matches!(handle, Handle::Async(_)));
+        for &index in &members {
+            let Member { group, id, .. } = self.members[index];
+            // A member without a handler has asked for records again, which ends a stall.
+            if self.deliveries_of(id).is_empty() {
+                self.model.groups[group].member(id).stalled = false;
+                assert!(!self.model.is_finished(group, id), "async member {id} has not ended");
+            }
+        }
+        for index in members {
+            let Member { group, id, .. } = self.members[index];
+            if self.model.groups[group].member(id).spec.driver == Driver::Run {
+                let is_expired = |&d: &usize| self.model.deliveries[d].deadline <= self.model.now;
+                let has_expired = self.deliveries_of(id).iter().any(is_expired);
+                assert!(!has_expired, "a handler of member {id} has outlived its lease");
+            }
+            for partition in self.model.groups[group].partitions_of(id) {
+                if self.may_start(group, id, partition) {
+                    let size = BatchSize { max: 1, actual: 0 };
+                    let missed = self.model.acquire(group, id, partition, size);
+                    let missed = missed.map(|delivery| self.records(delivery));
+                    assert_eq!(missed, None, "async member {id} is idle although it has records");
+                }
+            }
+        }
+    }
+}
