@@ -211,7 +211,16 @@ impl Fixture {
 
     /// Returns the oldest task that the broker has spawned and the model has not taken yet.
     pub(crate) fn take_task(&self) -> Task {
-        self.tasks.lock().unwrap().try_recv().unwrap()
+        self.try_take_task().unwrap()
+    }
+
+    pub(crate) fn try_take_task(&self) -> Option<Task> {
+        self.tasks.lock().unwrap().try_recv().ok()
+    }
+
+    /// Returns the producer of a single-producer topic. The fixture cannot publish afterwards.
+    pub(crate) fn take_producer(&mut self) -> Producer<Payload> {
+        self.producer.take().unwrap().into_inner().unwrap()
     }
 
     /// Makes the broker fail to spawn any further task, including its timer.

@@ -13,6 +13,7 @@ mod backpressure;
 mod claim_limit;
 mod close;
 mod fixture;
+mod futures;
 mod harness;
 mod overflow;
 mod page_reuse;
