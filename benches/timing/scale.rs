@@ -14,7 +14,7 @@ use anyhow::Result;
 use indicatif::ProgressBar;
 use ringlog::config::{BrokerConfig, mailbox};
 use ringlog::executor::Pool;
-use ringlog::{Broker, GroupConfig, Overflow, Topic, TopicConfig};
+use ringlog::{Broker, Consumer, GroupConfig, Overflow, RecvError, Topic, TopicConfig};
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
 use ringlog_benches::workload::{Publish, Receive, Report, Workload};
 use ringlog_benches::{Payload, payload, progress_bar, verify};
@@ -31,7 +31,7 @@ fn main() -> Result<()> {
     let is_measuring = env::args().any(|arg| arg == "--bench");
     let subscriptions = if is_measuring { 100_000 } else { 1_000 };
     let records = 10 * subscriptions as u64;
-    let progress = progress_bar(7);
+    let progress = progress_bar(8);
     let step = |name: &'static str| {
         progress.set_message(name);
         progress.inc(1);
@@ -44,6 +44,7 @@ fn main() -> Result<()> {
     one_topic(step(name), name, subscriptions, config, GroupConfig::latest)?;
     let (name, group) = ("mailbox preset", || mailbox::group(Overflow::Block(100)));
     one_topic(step(name), name, subscriptions, mailbox::topic(), group)?;
+    task_each(step("a task each"), subscriptions)?;
     let rows = vec![topic_each(step("a topic each"), subscriptions)?];
 
     step("groups");
@@ -155,6 +156,11 @@ fn heap_bytes() -> usize {
     stats.bytes_allocated - stats.bytes_deallocated
 }
 
+/// Frees the lists that the previous scenario has left to epoch-based reclamation.
+fn free_garbage() {
+    (0..10_000).for_each(|_| crossbeam_epoch::pin().flush());
+}
+
 /// Delivers one record to each subscription, which is then idle, and returns how long that took.
 fn deliver_one(broker: &Broker, topics: &[Topic<Payload>]) -> Result<Duration> {
     let start = Instant::now();
@@ -201,8 +207,7 @@ fn one_topic(
 ) -> Result<()> {
     let broker = pooled(BrokerConfig::new())?;
     let topic = broker.create_topic("topic", config)?;
-    // This frees the lists that the previous scenario has left to epoch-based reclamation.
-    (0..10_000).for_each(|_| crossbeam_epoch::pin().flush());
+    free_garbage();
     let (before, start) = (heap_bytes(), Instant::now());
     (0..count).try_for_each(|_| topic.subscribe_with_config(group(), |_| Ok(())).map(drop))?;
     let (subscribe, deliver) = (start.elapsed(), deliver_one(&broker, &[topic])?);
@@ -214,6 +219,51 @@ fn one_topic(
         );
     });
     Ok(())
+}
+
+/// Runs a tokio task with a group and a consumer of its own for each subscription. The times and
+/// the heap bytes include the tasks.
+fn task_each(progress: &ProgressBar, count: usize) -> Result<()> {
+    async fn receive_until_closed(mut consumer: Consumer<Payload>) {
+        let batch = consumer.recv_async(usize::MAX).await.unwrap();
+        assert!(batch.iter().map(|record| *record).eq([payload(0)]));
+        batch.ack().unwrap();
+        assert_eq!(consumer.recv_async(1).await.unwrap_err(), RecvError::Closed);
+    }
+
+    let broker = Broker::new();
+    let topic = broker.create_topic("topic", TopicConfig::new())?;
+    let mut tasks = Vec::with_capacity(count);
+    tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
+        free_garbage();
+        let (before, start) = (heap_bytes(), Instant::now());
+        for index in 0..count {
+            let group = topic.group(&index.to_string(), GroupConfig::latest())?;
+            tasks.push(tokio::spawn(receive_until_closed(group.consumer("member")?)));
+        }
+        // This scheduler polls new tasks in order, so all others are waiting when this one ends.
+        tokio::spawn(async {}).await?;
+        let (subscribe, start) = (start.elapsed(), Instant::now());
+
+        topic.publish_async(payload(0)).await?;
+        assert!(broker.drain_async(WATCHDOG).await);
+        let (deliver, start) = (start.elapsed(), Instant::now());
+        let bytes = (heap_bytes() - before) / count;
+
+        let groups = broker.close_timeout_async(WATCHDOG).await.groups;
+        for task in tasks {
+            task.await?;
+        }
+        let close = start.elapsed();
+        assert_eq!(groups.iter().filter(|group| group.counters.acked == 1).count(), count);
+        progress.suspend(|| {
+            println!(
+                "{count} async subscriptions on one topic, a task each: {bytes} heap bytes each; \
+                 subscribe {subscribe:.2?}, deliver {deliver:.2?}, close {close:.2?}"
+            );
+        });
+        Ok(())
+    })
 }
 
 fn topic_each(progress: &ProgressBar, count: usize) -> Result<Row> {

@@ -11,6 +11,7 @@ mod harness;
 mod queues;
 mod scenarios;
 mod subscriptions;
+mod tasks;
 
 use std::env;
 

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use Metric::{Cpu, Percentile, Time, TimePerDelivery};
 use Placement::{BusyMachine, OneCore, Unpinned};
+use Scheduler::{CurrentThread, MultiThread};
 use ringlog_benches::workload::Receive;
 
 use crate::harness::{Placement, Receivers, Sample, Setup, Traffic};
 use crate::queues::ringlog::Options;
 use crate::queues::{self, Wait};
 use crate::subscriptions;
+use crate::tasks::{self, Budget, Scheduler};
 
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
@@ -153,7 +155,7 @@ fn scenario<const N: usize>(
 }
 
 pub(crate) fn all() -> Vec<Scenario> {
-    [latency(), throughput(), few_cores()].into_iter().flatten().collect()
+    [latency(), throughput(), async_tasks(), few_cores()].into_iter().flatten().collect()
 }
 
 fn latency() -> Vec<Scenario> {
@@ -362,6 +364,63 @@ fn throughput() -> Vec<Scenario> {
                 compare(Time, &["tokio"]).of(PUBLISH_BATCH),
             ],
         ),
+    ]
+}
+
+fn async_tasks() -> Vec<Scenario> {
+    use Budget::Unconstrained;
+
+    const STREAM: &str = "ringlog, stream";
+    const RUN: &str = "ringlog, run";
+    const ONE_TO_ONE: Setup = Setup { records: 1 << 21, placement: Unpinned, ..THROUGHPUT };
+    const BY_RECORD: Setup = Setup { records: 1 << 19, ..ONE_TO_ONE };
+    const ONE_TO_EIGHT: Setup = Setup { receivers: Receivers::FanOut(8), ..BY_RECORD };
+
+    let batches = |on| Queue::new("ringlog", move |s| tasks::ringlog(s, on, tasks::recv_async));
+    let one_to_one = |name, on| {
+        let mpsc =
+            |name, budget| Queue::new(name, move |s| tasks::mpsc(s, on, budget, tasks::recv_many));
+        let queues = [
+            batches(on),
+            mpsc("tokio mpsc, recv_many", Budget::Default),
+            mpsc("tokio mpsc, recv_many, no budget", Unconstrained),
+        ];
+        scenario(name, ONE_TO_ONE, queues, [compare(Time, &["tokio"]).required(1.0).goal(0.5)])
+    };
+    let one_to_eight = |name, on| {
+        let paced =
+            |name, budget| Queue::new(name, move |s| tasks::broadcast(s, on, budget, s.capacity));
+        // This channel holds all records of a run.
+        let large = |name, budget| {
+            Queue::new(name, move |s| tasks::broadcast(s, on, budget, s.records as usize))
+        };
+        let queues = [
+            batches(on),
+            paced("tokio broadcast, paced", Budget::Default),
+            paced("tokio broadcast, paced, no budget", Unconstrained),
+            large("tokio broadcast, large", Budget::Default),
+            large("tokio broadcast, large, no budget", Unconstrained),
+        ];
+        scenario(name, ONE_TO_EIGHT, queues, [compare(Time, &["tokio"]).required(0.5).goal(0.2)])
+    };
+    let by_record = |name, on| {
+        let mpsc =
+            |name, budget| Queue::new(name, move |s| tasks::mpsc(s, on, budget, tasks::recv));
+        let queues = [
+            Queue::new(STREAM, move |s| tasks::ringlog(s, on, tasks::stream)),
+            Queue::new(RUN, move |s| tasks::ringlog(s, on, tasks::run)),
+            mpsc("tokio mpsc, recv", Budget::Default),
+            mpsc("tokio mpsc, recv, no budget", Unconstrained),
+        ];
+        scenario(name, BY_RECORD, queues, [STREAM, RUN].map(|q| compare(Time, &["tokio"]).of(q)))
+    };
+    vec![
+        one_to_one("Async 1 to 1, current-thread", CurrentThread),
+        one_to_one("Async 1 to 1, multi-thread", MultiThread),
+        one_to_eight("Async 1 to 8, current-thread", CurrentThread),
+        one_to_eight("Async 1 to 8, multi-thread", MultiThread),
+        by_record("Async by record, current-thread", CurrentThread),
+        by_record("Async by record, multi-thread", MultiThread),
     ]
 }
 

@@ -1,0 +1,187 @@
+//! One tokio task sends to other tasks, record by record and as fast as it can.
+
+use std::future::ready;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use ringlog::{Broker, Consumer, GroupConfig, TopicConfig};
+use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio::task::{JoinHandle, coop};
+
+use crate::harness::{Sample, Setup, Stopwatch};
+
+#[derive(Clone, Copy)]
+pub(crate) enum Scheduler {
+    CurrentThread,
+    /// Two worker threads.
+    MultiThread,
+}
+
+/// Whether tokio's channels make a task yield after it has used up its cooperative budget. ringlog
+/// does not use that budget, so the channels also run without it.
+#[derive(Clone, Copy)]
+pub(crate) enum Budget {
+    Default,
+    Unconstrained,
+}
+
+struct Tasks(Runtime, Budget);
+
+impl Tasks {
+    fn new(scheduler: Scheduler, budget: Budget) -> Self {
+        let runtime = match scheduler {
+            Scheduler::CurrentThread => Builder::new_current_thread().build(),
+            Scheduler::MultiThread => Builder::new_multi_thread().worker_threads(2).build(),
+        };
+        Self(runtime.unwrap(), budget)
+    }
+
+    fn spawn<F: Future<Output: Send> + Send + 'static>(&self, task: F) -> JoinHandle<F::Output> {
+        match self.1 {
+            Budget::Default => self.0.spawn(task),
+            Budget::Unconstrained => self.0.spawn(coop::unconstrained(task)),
+        }
+    }
+
+    /// Measures the tasks until all have finished, and checks that each receiver got every record.
+    fn run(
+        self,
+        setup: &Setup,
+        sender: impl Future<Output = ()> + Send + 'static,
+        receivers: Vec<impl Future<Output = Verifier> + Send + 'static>,
+    ) -> Sample {
+        assert_eq!(receivers.len(), setup.receivers.count());
+        let stopwatch = Stopwatch::start();
+        let receivers = Vec::from_iter(receivers.into_iter().map(|task| self.spawn(task)));
+        self.0.block_on(self.spawn(sender)).unwrap();
+        let received = Vec::from_iter(receivers.into_iter().map(|t| self.0.block_on(t).unwrap()));
+        let sample = stopwatch.stop(setup.records);
+        received.chunks(1).for_each(|receiver| verify(receiver, setup.records, 0));
+        sample
+    }
+}
+
+/// `Topic::publish_async`, and a group with one consumer for each receiver.
+pub(crate) fn ringlog<F: Future<Output = Verifier> + Send + 'static>(
+    setup: &Setup,
+    scheduler: Scheduler,
+    receive: fn(Consumer<Payload>) -> F,
+) -> Sample {
+    let (broker, records) = (Broker::new(), setup.records);
+    let config = TopicConfig::new().capacity(setup.capacity).block(WATCHDOG);
+    let topic = broker.create_topic("topic", config).unwrap();
+    let receivers = Vec::from_iter((0..setup.receivers.count()).map(|index| {
+        let group = topic.group(&format!("group{index}"), GroupConfig::earliest()).unwrap();
+        receive(group.consumer("member").unwrap())
+    }));
+    let sender = async move {
+        for n in 0..records {
+            assert!(topic.publish_async(payload(n)).await.is_ok());
+        }
+        assert!(broker.close_timeout_async(WATCHDOG).await.is_drained());
+    };
+    Tasks::new(scheduler, Budget::Default).run(setup, sender, receivers)
+}
+
+pub(crate) async fn recv_async(mut consumer: Consumer<Payload>) -> Verifier {
+    let mut verifier = Verifier::new(1);
+    while let Ok(batch) = consumer.recv_async(usize::MAX).await {
+        batch.iter().for_each(|record| verifier.check(&record));
+        batch.ack().unwrap();
+    }
+    verifier
+}
+
+pub(crate) async fn stream(consumer: Consumer<Payload>) -> Verifier {
+    let (mut deliveries, mut verifier) = (consumer.into_stream(), Verifier::new(1));
+    while let Some(delivery) = deliveries.next().await {
+        verifier.check(&delivery);
+        delivery.ack().unwrap();
+    }
+    verifier
+}
+
+pub(crate) async fn run(consumer: Consumer<Payload>) -> Verifier {
+    let mut verifier = Verifier::new(1);
+    let handler = consumer.run(1, |record| {
+        verifier.check(&record);
+        ready(Ok(()))
+    });
+    handler.await;
+    verifier
+}
+
+/// A bounded channel with one receiver.
+pub(crate) fn mpsc<F: Future<Output = Verifier> + Send + 'static>(
+    setup: &Setup,
+    scheduler: Scheduler,
+    budget: Budget,
+    receive: fn(mpsc::Receiver<Payload>) -> F,
+) -> Sample {
+    let ((sender, receiver), records) = (mpsc::channel(setup.capacity), setup.records);
+    let sender = async move {
+        for n in 0..records {
+            assert!(sender.send(payload(n)).await.is_ok());
+        }
+    };
+    Tasks::new(scheduler, budget).run(setup, sender, vec![receive(receiver)])
+}
+
+pub(crate) async fn recv_many(mut receiver: mpsc::Receiver<Payload>) -> Verifier {
+    let (mut verifier, limit) = (Verifier::new(1), receiver.max_capacity());
+    let mut batch = Vec::with_capacity(limit);
+    while receiver.recv_many(&mut batch, limit).await > 0 {
+        batch.iter().for_each(|value| verifier.check(value));
+        batch.clear();
+    }
+    verifier
+}
+
+pub(crate) async fn recv(mut receiver: mpsc::Receiver<Payload>) -> Verifier {
+    let mut verifier = Verifier::new(1);
+    while let Some(value) = receiver.recv().await {
+        verifier.check(&value);
+    }
+    verifier
+}
+
+/// A broadcast channel that loses nothing.
+///
+/// The channel has no backpressure, so the sender needs a permit from every receiver for each half
+/// of `capacity`. A receiver returns the permit when it has read that half. If the channel can hold
+/// all records of the run, the sender never waits.
+pub(crate) fn broadcast(
+    setup: &Setup,
+    scheduler: Scheduler,
+    budget: Budget,
+    capacity: usize,
+) -> Sample {
+    let (sender, records) = (broadcast::Sender::new(capacity), setup.records);
+    let half = capacity.next_power_of_two() as u64 / 2;
+    let permits = Vec::from_iter((0..setup.receivers.count()).map(|_| Arc::new(Semaphore::new(2))));
+    let receivers = Vec::from_iter(permits.iter().cloned().map(|permits| {
+        let (mut receiver, mut verifier) = (sender.subscribe(), Verifier::new(1));
+        async move {
+            // A receiver that has lagged stops and closes its semaphore, which fails the run.
+            while let Ok(value) = receiver.recv().await {
+                verifier.check(&value);
+                if verifier.count() & (half - 1) == 0 {
+                    permits.add_permits(1);
+                }
+            }
+            permits.close();
+            verifier
+        }
+    }));
+    let sender = async move {
+        for first in (0..records).step_by(half as usize) {
+            for permits in &permits {
+                permits.acquire().await.unwrap().forget();
+            }
+            (first..records.min(first + half)).for_each(|n| _ = sender.send(payload(n)).unwrap());
+        }
+    };
+    Tasks::new(scheduler, budget).run(setup, sender, receivers)
+}
