@@ -199,3 +199,11 @@ struct Guide;
 #[cfg(doctest)]
 #[doc = include_str!("../docs/monitoring.md")]
 struct Monitoring;
+
+#[cfg(all(doctest, feature = "tokio"))]
+#[doc = include_str!("../docs/async.md")]
+struct AsyncGuide;
+
+#[cfg(all(doctest, feature = "async"))]
+#[doc = include_str!("../docs/migrating-from-tokio.md")]
+struct MigrationGuide;
