@@ -99,7 +99,7 @@
 //! To run each call of a push handler, or of a handler of `Consumer::run`, in a span named
 //! `delivery`, enable the target `ringlog::delivery` at the level `TRACE`. The span has the fields
 //! `topic`, `group`, `partition`, `member`, `count`, and the `offset` and `attempt` of the first
-//! record. While no subscriber wants that level, it costs one check for each call.
+//! record. While no subscriber wants that level, each batch only checks the level.
 //!
 //! The subscriber is called with no lock held, and its panics are caught. It may use the broker;
 //! any events that this causes are discarded. A subscriber that publishes while it holds a lock of

@@ -192,12 +192,21 @@ pub(crate) struct Span {
 }
 
 impl Span {
+    /// Returns `false` if no subscriber wants the level of these spans.
+    #[inline(always)]
+    pub(crate) fn may_be_enabled() -> bool {
+        #[cfg(feature = "tracing")]
+        return is_enabled(Level::TRACE);
+        #[cfg(not(feature = "tracing"))]
+        false
+    }
+
     /// Calls `describe` only if a subscriber may want the span.
     #[inline(always)]
     pub(crate) fn new<'a>(describe: impl FnOnce() -> Call<'a>) -> Self {
         Self {
             #[cfg(feature = "tracing")]
-            inner: if is_enabled(Level::TRACE) { new_span(describe()) } else { Contained(None) },
+            inner: if Self::may_be_enabled() { new_span(describe()) } else { Contained(None) },
         }
     }
 

@@ -115,11 +115,28 @@ where
         member: &Member,
         on_failure: impl Fn(Failure) -> Action,
     ) {
+        // Even a disabled span in the loop would nearly double the cost of each record.
+        if trace::Span::may_be_enabled() {
+            return handle_in_spans(&mut self.0, batch, member, on_failure);
+        }
         batch.settle_each(|record| {
-            let span = trace::Span::new(|| describe(member, record, 1));
-            span.in_scope(|| call(|| (self.0)(record))).map_or_else(&on_failure, |()| Action::Ack)
+            call(|| (self.0)(record)).map_or_else(&on_failure, |()| Action::Ack)
         });
     }
+}
+
+#[cold]
+#[inline(never)]
+fn handle_in_spans<T: 'static>(
+    handler: &mut dyn FnMut(Record<'_, T>) -> Result<(), Failure>,
+    batch: Batch<'_, T>,
+    member: &Member,
+    on_failure: impl Fn(Failure) -> Action,
+) {
+    batch.settle_each(|record| {
+        let span = trace::Span::new(|| describe(member, record, 1));
+        span.in_scope(|| call(|| handler(record))).map_or_else(&on_failure, |()| Action::Ack)
+    });
 }
 
 pub(crate) struct PerBatch<F>(pub(crate) F);
