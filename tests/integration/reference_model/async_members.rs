@@ -182,6 +182,7 @@ impl Harness {
         let group = &mut self.model.groups[group];
         running.len() < group.member(member).spec.concurrency()
             && !(is_busy && group.spec.order == Order::Partition)
+            && !self.ending.contains(&member)
     }
 
     pub(super) fn replay_async(&mut self, group: usize, member: usize, report: Report) {
@@ -217,11 +218,32 @@ impl Harness {
                 self.model.deliveries[id].is_borrowed = false;
             }
             Report::Ended => {
-                assert!(self.model.is_finished(group, member), "{member} has ended too early");
+                self.ask_in_model(group, member);
+                assert!(self.ending.contains(&member), "{member} has ended too early");
                 self.model.groups[group].events.insert(Event::Ended);
                 self.members.retain(|other| other.id != member);
                 self.model.leave(group, member);
             }
+        }
+    }
+
+    /// Repeats a member's last receive, which has returned no record. Such a receive still has
+    /// effects: it builds dead letters, and it can report that the member is finished.
+    fn ask_in_model(&mut self, group: usize, member: usize) {
+        let concurrency = self.model.groups[group].member(member).spec.concurrency();
+        let mut has_asked_all = self.deliveries_of(member).len() < concurrency;
+        for partition in self.model.groups[group].partitions_of(member) {
+            if !self.may_start(group, member, partition) {
+                has_asked_all = false;
+                continue;
+            }
+            let size = BatchSize { max: 1, actual: 0 };
+            let missed = self.model.acquire(group, member, partition, size);
+            let missed = missed.map(|delivery| self.records(delivery));
+            assert_eq!(missed, None, "async member {member} is idle although it has records");
+        }
+        if has_asked_all && self.model.is_finished(group, member) {
+            self.ending.insert(member);
         }
     }
 
@@ -233,23 +255,16 @@ impl Harness {
             // A member without a handler has asked for records again, which ends a stall.
             if self.deliveries_of(id).is_empty() {
                 self.model.groups[group].member(id).stalled = false;
-                assert!(!self.model.is_finished(group, id), "async member {id} has not ended");
             }
         }
         for index in members {
             let Member { group, id, .. } = self.members[index];
+            self.ask_in_model(group, id);
+            let running = self.deliveries_of(id);
+            assert!(!(self.ending.contains(&id) && running.is_empty()), "{id} has not ended");
             if self.model.groups[group].member(id).spec.driver == Driver::Run {
                 let is_expired = |&d: &usize| self.model.deliveries[d].deadline <= self.model.now;
-                let has_expired = self.deliveries_of(id).iter().any(is_expired);
-                assert!(!has_expired, "a handler of member {id} has outlived its lease");
-            }
-            for partition in self.model.groups[group].partitions_of(id) {
-                if self.may_start(group, id, partition) {
-                    let size = BatchSize { max: 1, actual: 0 };
-                    let missed = self.model.acquire(group, id, partition, size);
-                    let missed = missed.map(|delivery| self.records(delivery));
-                    assert_eq!(missed, None, "async member {id} is idle although it has records");
-                }
+                assert!(!running.iter().any(is_expired), "a handler of {id} outlives its lease");
             }
         }
     }

@@ -193,6 +193,8 @@ struct Harness {
     running: Vec<(usize, u64)>,
     async_calls: Vec<AsyncCall>,
     suspended: Suspended,
+    /// The async members that have received `Closed`. They end once their handlers have finished.
+    ending: HashSet<usize>,
     tasks: Tasks,
     is_async: bool,
     drops: Drops,
@@ -307,6 +309,7 @@ impl Harness {
             running: Vec::new(),
             async_calls: Vec::new(),
             suspended: Suspended::default(),
+            ending: HashSet::new(),
             tasks: Tasks::new(executor, scenario.seed),
             is_async: scenario.is_async,
             drops: Drops::default(),
