@@ -49,8 +49,11 @@ impl Broker {
 
     /// Closes the broker as [`close_timeout`](Self::close_timeout) does.
     ///
-    /// Async code should close the broker before it drops the last clone. Dropping an open broker
-    /// blocks for its push members, and does not wait for tasks, which are pull consumers.
+    /// Tasks are pull consumers. Keep them running during the close, which waits for them to settle
+    /// their records. If it times out, they continue with their backlog until you drop them.
+    ///
+    /// Close the broker before you drop its last clone. Dropping an open broker blocks the thread
+    /// for push members, and does not wait for tasks.
     ///
     /// # Cancel safety
     ///

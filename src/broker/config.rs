@@ -586,7 +586,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     ///
     /// The hook runs on the thread that settles the record, before the record is committed, so a
     /// drain waits for it and it can publish while the broker closes. The dead letter is queued
-    /// afterwards, even if the hook panics.
+    /// afterwards, even if the hook panics. If tasks settle the group's records, the hook must not
+    /// block, so publish from it with [`try_publish`](crate::Topic::try_publish).
     ///
     /// # Examples
     ///

@@ -125,6 +125,42 @@ impl<T: Send + Sync + 'static> Topic<T> {
         config: GroupConfig<T>,
         handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
     ) -> Result<Subscription, Error> {
+        self.join_new_group(config, |group| group.subscribe(group.name(), handler))
+    }
+
+    /// Returns a consumer that is the only member of a new group, like a receiver of a broadcast
+    /// channel.
+    ///
+    /// The group gets a generated name such as `s1`, and is deleted when the consumer is dropped.
+    /// Its stats and dead letters are deleted with it.
+    ///
+    /// # Errors
+    ///
+    /// See [`group`](Self::group).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let news = broker.create_topic("news", TopicConfig::<&str>::new())?;
+    /// let mut first = news.consumer(GroupConfig::latest())?;
+    /// let mut second = news.consumer(GroupConfig::latest())?;
+    /// news.publish("both consumers receive this")?;
+    /// first.recv(1)?.ack()?;
+    /// second.recv(1)?.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn consumer(&self, config: GroupConfig<T>) -> Result<Consumer<T>, Error> {
+        self.join_new_group(config, |group| group.consumer(group.name()))
+    }
+
+    /// Creates an ephemeral group with a generated name, and deletes it again if `join` fails.
+    fn join_new_group<M>(
+        &self,
+        config: GroupConfig<T>,
+        join: impl FnOnce(&Group<T>) -> Result<M, Error>,
+    ) -> Result<M, Error> {
         let (state, settings) = (self.state(), self.settings_for(config.ephemeral())?);
         let mut name = state.context.ids.next_id("s");
         validate_name("subscription name", &name)?;
@@ -135,7 +171,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
                 (_, false) => name.push('\''),
             }
         };
-        group.subscribe(name, handler).inspect_err(|_| state.delete_group(&group.inner))
+        join(&group).inspect_err(|_| state.delete_group(&group.inner))
     }
 
     /// Checks a group's settings against the topic's, and completes them.

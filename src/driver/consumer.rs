@@ -16,8 +16,9 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Wait, WaitStrategy};
 
 /// A member of a group that asks for records and settles them itself.
 ///
-/// Create one with [`Group::consumer`](crate::Group::consumer). Dropping it leaves the group and
-/// releases the records that it has not settled. The group keeps its offsets.
+/// Create one with [`Group::consumer`](crate::Group::consumer), or with a group of its own with
+/// [`Topic::consumer`](crate::Topic::consumer). Dropping it leaves the group and releases the
+/// records that it has not settled. The group keeps its offsets.
 ///
 /// # Examples
 ///

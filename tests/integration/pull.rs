@@ -297,3 +297,17 @@ fn forgotten_batch_stays_in_flight_and_keeps_no_payload_alive() -> TestResult {
     }
     Ok(())
 }
+
+#[test]
+fn topic_consumer_has_a_group_of_its_own_until_it_is_dropped() -> TestResult {
+    let broker = threaded_broker();
+    let topic = keyed_topic(&broker);
+    topic.publish(1)?;
+    let mut first = topic.consumer(GroupConfig::earliest())?;
+    let mut second = topic.consumer(GroupConfig::latest())?;
+    topic.publish(2)?;
+    assert_eq!((consume(&mut first), consume(&mut second)), (vec![1, 2], vec![2]));
+    drop(first);
+    assert_eq!(topic.group_names(), [second.name()]);
+    Ok(())
+}
