@@ -128,7 +128,8 @@ pub(crate) enum Acquired {
         awaiting: Option<u64>,
         /// When the next retry is due, or `Timestamp::MAX`.
         until: Timestamp,
-        /// Whether the loss of a record that waits for a retry or a key could let another through.
+        /// Whether the loss of a record that waits for a retry or a key could let another through,
+        /// or a loss could finish a sealed partition.
         awaits_loss: bool,
     },
     /// This record no longer exists. The caller must `trim` the window, supply a copy of the record
@@ -342,7 +343,9 @@ impl Window {
         if self.final_end.is_some_and(|end| self.committed() >= end) {
             return Acquired::Closed;
         }
-        let nothing = Acquired::Empty { awaiting: None, until: Timestamp::MAX, awaits_loss: false };
+        // If the last records of a sealed log expire, even a member of a paused group is finished.
+        let awaits_loss = self.final_end.is_some();
+        let nothing = Acquired::Empty { awaiting: None, until: Timestamp::MAX, awaits_loss };
         if !self.may_deliver_to(member) {
             return nothing;
         }

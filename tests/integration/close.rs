@@ -64,6 +64,23 @@ fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
     });
 }
 
+#[test]
+fn consumer_of_a_paused_group_is_woken_when_its_last_record_expires_after_close() -> TestResult {
+    let (simulator, waker) = (Simulator::new(0), Arc::<CountingWaker>::default());
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().max_age(secs(10)))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut consumer = group.consumer("m")?;
+    group.pause();
+    topic.publish(0)?;
+    assert!(!simulator.broker().close_timeout(Duration::ZERO).is_drained());
+    assert!(waker.poll(&mut consumer).is_pending());
+    waker.take();
+    simulator.advance(secs(11));
+    assert!(waker.take());
+    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+    Ok(())
+}
+
 // A-T17, X17
 #[test]
 fn close_delivers_accepted_records_and_refuses_new_work() {
