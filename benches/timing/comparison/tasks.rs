@@ -2,6 +2,8 @@
 
 use std::future::ready;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::StreamExt;
 use ringlog::{Broker, Consumer, GroupConfig, TopicConfig};
@@ -10,12 +12,13 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Semaphore, broadcast, mpsc};
 use tokio::task::{JoinHandle, coop};
 
-use crate::harness::{Sample, Setup, Stopwatch};
+use crate::harness::{Sample, Setup, Stopwatch, cores};
 
 #[derive(Clone, Copy)]
 pub(crate) enum Scheduler {
     CurrentThread,
-    /// Two worker threads.
+    /// Two worker threads, pinned to a core each. Otherwise the operating system often runs both on
+    /// one core, and the result is that of `CurrentThread`.
     MultiThread,
 }
 
@@ -33,7 +36,14 @@ impl Tasks {
     fn new(scheduler: Scheduler, budget: Budget) -> Self {
         let runtime = match scheduler {
             Scheduler::CurrentThread => Builder::new_current_thread().build(),
-            Scheduler::MultiThread => Builder::new_multi_thread().worker_threads(2).build(),
+            Scheduler::MultiThread => {
+                let started = AtomicUsize::new(0);
+                let pin = move || {
+                    let core = cores().get(started.fetch_add(1, Relaxed));
+                    core.map(|&core| core_affinity::set_for_current(core));
+                };
+                Builder::new_multi_thread().worker_threads(2).on_thread_start(pin).build()
+            }
         };
         Self(runtime.unwrap(), budget)
     }
