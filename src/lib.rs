@@ -168,9 +168,9 @@ pub mod config {
 
 /// The futures, streams and records of the `async` feature.
 ///
-/// They work on any executor, and the library spawns no tasks. Threads and tasks can publish to one
-/// topic and be members of one group. The broker's timer thread wakes a task at the end of a
-/// backoff, a lease or a timeout.
+/// They work on any executor, and you spawn the tasks. Threads and tasks can publish to one topic
+/// and be members of one group. The broker's timer thread wakes a task at the end of a backoff, a
+/// lease or a timeout.
 ///
 /// | Task | API |
 /// |---|---|
@@ -180,8 +180,8 @@ pub mod config {
 /// | Use stream combinators | [`Consumer::into_stream`] |
 /// | Shut down | [`Broker::close_async`], [`Broker::drain_async`] |
 ///
-/// Settling records, reading stats, and the `try_` methods wait for no other party, so async code
-/// calls them directly.
+/// Async code calls the `try_` methods, settles records and reads stats directly. These take at
+/// most a short lock, but a nack can run the group's dead-letter hook.
 #[cfg(feature = "async")]
 pub mod future {
     pub use crate::broker::publish_async::Publish;

@@ -50,15 +50,14 @@
 //! to zero. Its counters keep the values of the last report before that. The `metrics` crate cannot
 //! remove a series, so configure the exporter's idle timeout if groups are short-lived.
 //!
-//! If the name is used again, the counters continue from those values. The reporter remembers them
-//! for the last 10,000 deleted label sets.
+//! If the name is used again, the counters continue from those values.
 //!
 //! [`overwritten`]: crate::stats::PartitionStats::dropped
 //! [`expired`]: crate::stats::PartitionStats::expired
 //! [`overflow`]: crate::stats::Counters::dropped
 //! [`skipped`]: crate::stats::Counters::skipped
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, TryLockError};
 use std::time::Duration;
@@ -72,9 +71,6 @@ use crate::types::stats::{GroupPartitionStats, GroupStats, PartitionStats};
 
 /// The most samples that the reporter keeps for a partition.
 const MAX_SAMPLES: usize = 64;
-
-/// The most deleted label sets whose counters the reporter remembers.
-const MAX_DELETED: usize = 10_000;
 
 /// A metric's name, its `reason` label if it has one, its description and its value in an `S`.
 type Metric<S> = (&'static str, Option<&'static str>, &'static str, Value<S>);
@@ -136,8 +132,9 @@ const GROUP: &[Metric<GroupStats>] = &[
 
 /// Copies a broker's stats to the current [`metrics`] recorder.
 ///
-/// Create one reporter for each broker and keep it, because ages and the handling of deleted groups
-/// depend on earlier reports. It does not keep the broker open.
+/// Install the recorder first, and then create one reporter for each broker and keep it. Each report
+/// adds what has been counted since the previous one, so a second reporter would count everything
+/// twice. A reporter does not keep the broker open.
 ///
 /// # Examples
 ///
@@ -166,8 +163,8 @@ impl Reporter {
         Self { monitor: Monitor::new(broker), labels: Vec::new(), state: Mutex::default() }
     }
 
-    /// Adds a label to every metric. Brokers that report to the same recorder, at the same time or
-    /// one after another, need different labels if they use the same topic names.
+    /// Adds a label to every metric. Brokers that report to the same recorder need different
+    /// labels if they use the same topic names.
     ///
     /// # Examples
     ///
@@ -182,7 +179,7 @@ impl Reporter {
         self
     }
 
-    /// Reads the stats and sets every metric. Counters are set to absolute values.
+    /// Reads the stats and updates every metric.
     ///
     /// Like [`Broker::stats`], this locks each group briefly and never waits for a handler, so an
     /// async task can call it. If another call is in progress, this one returns at once.
@@ -245,9 +242,8 @@ struct Entry {
     identity: Identity,
     /// The number of the last report that included the key.
     report: u64,
-    /// For each metric, the count of earlier topics or groups with this key, and the last total.
-    /// Recorders ignore a total that is lower than the previous one.
-    counts: Vec<(u64, u64)>,
+    /// The last reported value of each metric that is a counter.
+    counts: Vec<u64>,
     samples: Samples,
 }
 
@@ -255,10 +251,6 @@ struct Entry {
 struct State {
     reports: u64,
     live: HashMap<Key, Entry>,
-    /// The counts of deleted keys, and their positions in `deletions`.
-    deleted: HashMap<Key, (u64, Vec<(u64, u64)>)>,
-    /// The deleted keys in the order of their deletion.
-    deletions: BTreeMap<u64, Key>,
 }
 
 impl State {
@@ -297,19 +289,14 @@ impl State {
     ) -> &mut Entry {
         let labels = key.labels(extra);
         if self.live.get(&key).is_some_and(|entry| !entry.identity.ptr_eq(identity)) {
-            self.retire(&key);
+            self.live.remove(&key);
         }
-        let entry = self.live.entry(key).or_insert_with_key(|key| {
-            let mut counts = vec![(0, 0); metrics.len()];
-            if let Some((position, earlier)) = self.deleted.remove(key) {
-                self.deletions.remove(&position);
-                counts = earlier.into_iter().map(|(_, total)| (total, total)).collect();
-            }
+        let entry = self.live.entry(key).or_insert_with(|| {
+            let counts = vec![0; metrics.len()];
             Entry { identity: identity.clone(), report: 0, counts, samples: Samples::default() }
         });
         entry.report = self.reports;
-        for (&(name, reason, _, ref value), (base, total)) in metrics.iter().zip(&mut entry.counts)
-        {
+        for (&(name, reason, _, ref value), last) in metrics.iter().zip(&mut entry.counts) {
             let labels = match reason {
                 Some(reason) => {
                     labels.iter().cloned().chain([Label::new("reason", reason)]).collect()
@@ -318,8 +305,9 @@ impl State {
             };
             match value {
                 Counter(read) => {
-                    *total = *base + read(stats);
-                    counter!(name, labels).absolute(*total);
+                    let increase = read(stats).saturating_sub(*last);
+                    counter!(name, labels).increment(increase);
+                    *last += increase;
                 }
                 Gauge(read) => gauge!(name, labels).set(read(stats)),
             }
@@ -336,18 +324,7 @@ impl State {
                 (Some(_), Some(_)) => reset_gauges(GROUP_PARTITION, key.labels(extra)),
                 (Some(_), None) => reset_gauges(GROUP, key.labels(extra)),
             }
-            self.retire(&key);
-        }
-    }
-
-    /// Moves a key from the live ones to the deleted ones.
-    fn retire(&mut self, key: &Key) {
-        let Some(Entry { counts, .. }) = self.live.remove(key) else { return };
-        let position = self.deletions.last_key_value().map_or(0, |(last, _)| last + 1);
-        self.deletions.insert(position, key.clone());
-        self.deleted.insert(key.clone(), (position, counts));
-        if self.deletions.len() > MAX_DELETED {
-            self.deletions.pop_first().and_then(|(_, oldest)| self.deleted.remove(&oldest));
+            self.live.remove(&key);
         }
     }
 }

@@ -19,6 +19,9 @@ use {
 
 use crate::types::stats::{CloseReport, PartitionStatus};
 
+/// The name of the timer's thread, on which no subscriber is called.
+pub(crate) const TIMER_THREAD: &str = "ringlog-timer";
+
 /// The partition of a group that an event is about.
 #[derive(Clone, Copy)]
 pub(crate) struct Origin<'a> {
@@ -241,7 +244,7 @@ mod subscriber {
     use tracing::Level;
     use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 
-    use super::Origin;
+    use super::{Origin, TIMER_THREAD};
     use crate::sync::unwind;
 
     /// The most events from one timer thread that can wait for a slow subscriber.
@@ -286,7 +289,7 @@ mod subscriber {
         if !is_enabled(level) {
             return;
         }
-        if unwind::contain(thread::current).is_none_or(|t| t.name() != Some("ringlog-timer")) {
+        if unwind::contain(thread::current).is_none_or(|t| t.name() != Some(TIMER_THREAD)) {
             emit(|| event(origin, members));
             return;
         }

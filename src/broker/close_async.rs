@@ -57,9 +57,10 @@ impl Broker {
     ///
     /// # Cancel safety
     ///
-    /// Closing begins when the future is first polled, and cannot be undone. Dropping the future
-    /// after that ends the wait, as if the timeout had passed: all publishes fail, push members
-    /// stop, and offsets are saved in the background. A later call returns the report.
+    /// Closing begins when the future is first polled, and cannot be undone. If this call began the
+    /// close, dropping its future ends the wait: all publishes fail, push members stop, and offsets
+    /// are saved in the background. A later call returns the report, which lists an unfinished save
+    /// as timed out.
     ///
     /// # Examples
     ///

@@ -547,7 +547,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// fails with [`SettleError::Fenced`](crate::SettleError::Fenced). A handler that always
     /// returns too late therefore turns its records into dead letters, even if it returns `Ok`. A
     /// per-record handler cannot extend its lease, so choose one that is longer than the slowest
-    /// call.
+    /// call. `Consumer::run` drops a call whose lease has expired.
     ///
     /// In shared and key order each batch has its own deadline. In partition order an expiry also
     /// moves the member's partitions to other members until it asks for records again, and a

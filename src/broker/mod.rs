@@ -369,8 +369,8 @@ impl Broker {
 
     /// Stops accepting records, delivers those already accepted, and stops all push members.
     ///
-    /// 1. Publishes fail with `Closed`, except from a push handler or a dead-letter hook, or
-    ///    through an [`Output`](crate::Output).
+    /// 1. Publishes fail with `Closed`, except from a push handler, a handler of `Consumer::run` or
+    ///    a dead-letter hook, or through an [`Output`](crate::Output).
     /// 2. The call waits until the members have settled all records of their partitions, for at
     ///    most `timeout` on the broker's clock.
     /// 3. All publishes fail, push members stop, and offsets are saved. Offset stores get at least

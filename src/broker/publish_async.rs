@@ -1,7 +1,7 @@
 //! The publish path of async code.
 //!
-//! A future claims a slot and writes its value in one poll, the one that returns `Ready`. While it
-//! waits it holds no claim, so dropping it leaves the log unchanged.
+//! A future claims a slot and writes its value within one poll. While it waits it holds no claim,
+//! so dropping it leaves no unpublished slot.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -22,6 +22,10 @@ use crate::wait::Registration;
 
 /// The future of [`Topic::publish_async`](crate::Topic::publish_async) and related methods.
 ///
+/// # Panics
+///
+/// Polling the future after it has completed panics.
+///
 /// # Cancel safety
 ///
 /// The record is stored only by the poll that returns `Ok`. If the future is dropped before that,
@@ -33,7 +37,7 @@ use crate::wait::Registration;
 /// ```
 /// # use ringlog::*;
 /// # use std::time::Duration;
-/// # #[tokio::main(flavor = "current_thread")]
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Error> {
 /// # let broker = Broker::new();
 /// let jobs = broker.create_topic("jobs", TopicConfig::new().capacity(1).block(Duration::MAX))?;

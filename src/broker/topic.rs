@@ -309,8 +309,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// # Errors
     ///
-    /// See [`publish`](Self::publish). A handler that waits for its own topic gets
-    /// [`PublishError::Full`] when the time is up, and never [`PublishError::WouldDeadlock`].
+    /// See [`publish`](Self::publish). This never returns [`PublishError::WouldDeadlock`]. A
+    /// handler that waits for its own topic waits for the whole limit, which may be forever.
     ///
     /// # Panics
     ///
@@ -337,15 +337,30 @@ impl<T: Send + Sync + 'static> Topic<T> {
         Publish::new(&self.publisher, None, self.router.route_owned(value))
     }
 
-    /// Publishes a record to the given partition; see [`publish_to`](Self::publish_to) and
-    /// [`publish_async`](Self::publish_async).
+    /// Publishes a record to the given partition; see [`publish_async`](Self::publish_async).
+    ///
+    /// # Errors
+    ///
+    /// See [`publish_to`](Self::publish_to).
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Publish`].
     #[inline]
     pub fn publish_to_async(&self, partition: u32, value: T) -> Publish<'_, T> {
         Publish::new(&self.publisher, None, (partition, value))
     }
 
     /// Publishes the values in order, and removes them from the vector; see
-    /// [`publish_batch`](Self::publish_batch) and [`publish_async`](Self::publish_async).
+    /// [`publish_async`](Self::publish_async).
+    ///
+    /// # Errors
+    ///
+    /// See [`publish_batch`](Self::publish_batch).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
     ///
     /// # Cancel safety
     ///
@@ -462,21 +477,32 @@ impl<T: Send + Sync + 'static> Output<T> {
     }
 }
 
-/// These methods need the `async` feature. They wait for capacity without a time limit, and are
-/// cancel safe as those of [`Topic`] are.
+/// These methods need the `async` feature. They wait for capacity without a time limit.
 #[cfg(feature = "async")]
 impl<T: Send + Sync + 'static> Output<T> {
     /// Publishes a record; see [`Topic::publish_async`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Publish`].
     pub fn publish_async(&self, value: T) -> Publish<'_, T> {
         self.0.publish_async(value)
     }
 
     /// Publishes a record to the given partition; see [`Topic::publish_to_async`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Publish`].
     pub fn publish_to_async(&self, partition: u32, value: T) -> Publish<'_, T> {
         self.0.publish_to_async(partition, value)
     }
 
     /// Publishes the values in order; see [`Topic::publish_batch_async`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Topic::publish_batch_async`].
     pub async fn publish_batch_async(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
         self.0.publish_batch_async(values).await
     }
@@ -635,13 +661,17 @@ impl<T: Send + Sync + 'static> Producer<T> {
     }
 }
 
-/// These methods need the `async` feature. They are cancel safe as those of [`Topic`] are.
+/// These methods need the `async` feature. They never block the thread.
 ///
 /// Tasks go to sleep often, so create a single-producer topic for async consumers
 /// [without `membarrier`](crate::TopicConfig::without_membarrier).
 #[cfg(feature = "async")]
 impl<T: Send + Sync + 'static> Producer<T> {
     /// Publishes a record; see [`Topic::publish_async`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Publish`].
     #[inline]
     pub fn publish_async(&mut self, value: T) -> Publish<'_, T> {
         let (partition, value) = self.topic.router.route_owned(value);
@@ -649,12 +679,20 @@ impl<T: Send + Sync + 'static> Producer<T> {
     }
 
     /// Publishes a record to the given partition; see [`Topic::publish_to_async`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Publish`].
     #[inline]
     pub fn publish_to_async(&mut self, partition: u32, value: T) -> Publish<'_, T> {
         Publish::new(&self.topic.publisher, Some(&mut self.writers), (partition, value))
     }
 
     /// Publishes the values in order; see [`Topic::publish_batch_async`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Topic::publish_batch_async`].
     pub async fn publish_batch_async(
         &mut self,
         values: &mut Vec<T>,

@@ -76,7 +76,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     }
 
     /// Makes receives fail with [`RecvError::Cancelled`] instead of waiting, once `token` is
-    /// cancelled. Records that are available are still returned.
+    /// cancelled. Records that are available are still returned, except by a stream or by `run`,
+    /// which stop at once.
     #[must_use]
     pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
         self.token = Some(token);
@@ -208,28 +209,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// for example by a seek; poll again if `try_recv` returns `Empty`. The waker may be called on
     /// a publisher's thread or on the broker's timer thread, so it should return quickly.
     ///
-    /// This is for event loops and hand-written futures. With the `async` feature, `recv_async` is
-    /// simpler and also yields to other tasks.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use ringlog::{Consumer, Error, RecvError};
-    ///
-    /// async fn print_all(mut consumer: Consumer<String>) -> Result<(), Error> {
-    ///     loop {
-    ///         std::future::poll_fn(|cx| consumer.poll_ready(cx)).await;
-    ///         match consumer.try_recv(64) {
-    ///             Ok(batch) => {
-    ///                 batch.iter().for_each(|record| println!("{record}"));
-    ///                 batch.ack()?;
-    ///             }
-    ///             Err(RecvError::Empty) => {}
-    ///             Err(_) => return Ok(()),
-    ///         }
-    ///     }
-    /// }
-    /// ```
+    /// This is for event loops; see `select::EventFd` for an example. Async code should use
+    /// `recv_async`, from the `async` feature, which also yields to other tasks.
     pub fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll_has_records(cx.waker()).map(drop)
     }

@@ -26,9 +26,12 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// This needs the `async` feature.
     ///
     /// Returning `Ok` acknowledges the record, and an error or a panic nacks it, as for
-    /// [`Group::subscribe`](crate::Group::subscribe). Like a push handler, the handler can publish
-    /// while the broker drains. If the group has a [lease](crate::GroupConfig::lease), a call that
-    /// is still running when its lease expires is dropped, and its record is nacked.
+    /// [`Group::subscribe`](crate::Group::subscribe). If the group has a
+    /// [lease](crate::GroupConfig::lease), a call that is still running when its lease expires is
+    /// dropped, and its record is nacked.
+    ///
+    /// Like a push handler, the handler can publish while the broker drains. A task that the
+    /// handler spawns needs an [`Output`](crate::Output) for that.
     ///
     /// The group's [`Order`](crate::Order) decides which calls can overlap:
     ///
@@ -53,29 +56,20 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     ///
     /// # Examples
     ///
-    /// A stage that forwards its results to another topic:
-    ///
     /// ```
     /// # use ringlog::*;
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Error> {
     /// # let broker = Broker::new();
-    /// let lines = broker.create_topic("lines", TopicConfig::<String>::new().partitions(4))?;
-    /// let lengths = broker.create_topic("lengths", TopicConfig::<usize>::new())?;
-    /// let measure = lines.group("measure", GroupConfig::earliest())?;
-    /// let output = measure.output(&lengths)?;
-    ///
-    /// let stage = tokio::spawn(measure.consumer("worker")?.run(4, move |line| {
-    ///     let output = output.clone();
-    ///     async move {
-    ///         output.publish_async(line.len()).await?;
-    ///         Ok(())
-    ///     }
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let workers = jobs.group("workers", GroupConfig::earliest().order(Order::Shared))?;
+    /// tokio::spawn(workers.consumer("worker")?.run(8, |job| async move {
+    ///     println!("attempt {} of job {}", job.attempt(), job.value());
+    ///     Ok(())
     /// }));
-    /// lines.publish_async("hello".into()).await?;
+    /// jobs.publish_async(7).await?;
     /// broker.close_timeout_async(std::time::Duration::from_secs(60)).await;
-    /// stage.await.unwrap();
-    /// assert_eq!(lengths.stats().partitions[0].end, 1);
+    /// assert_eq!(workers.stats().counters.acked, 1);
     /// # Ok(())
     /// # }
     /// ```
@@ -179,7 +173,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
 
 impl<Fut> Drop for Call<Fut> {
     fn drop(&mut self) {
-        // The record is not to blame if the whole loop is cancelled.
+        // Cancelling the loop must not use an attempt, so release the record.
         let _ = self.finish().map(Receipt::release);
     }
 }

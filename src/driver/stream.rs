@@ -30,8 +30,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     ///
     /// The stream ends when the consumer is [closed](crate::RecvError::Closed) or its token is
     /// cancelled, even if records are available. It yields to other tasks as
-    /// [`recv_async`](Self::recv_async) does, which is several times as fast. If `T::clone` panics,
-    /// the stream nacks that record and continues.
+    /// [`recv_async`](Self::recv_async) does. If `T::clone` panics, the stream nacks
+    /// that record and continues.
     ///
     /// # Cancel safety
     ///
@@ -182,8 +182,8 @@ impl<T> Delivery<T> {
         self.receipt.ack()
     }
 
-    /// Fails the record, which is then retried or dead-lettered as `failure` and the group's
-    /// [`RetryPolicy`](crate::RetryPolicy) say.
+    /// Fails the record, which is then retried or dead-lettered according to `failure` and the
+    /// group's [`RetryPolicy`](crate::RetryPolicy).
     pub fn nack(self, failure: impl Into<Failure>) -> Result<(), SettleError> {
         self.receipt.nack(failure)
     }

@@ -57,6 +57,7 @@ pub(crate) use timer::Alarm;
 
 use crate::sync::yield_now;
 use crate::time::Clock;
+use crate::trace::TIMER_THREAD;
 use crate::types::error::Error;
 use crate::wait::{Parker, Wait, WaitStrategy};
 use timer::Timer;
@@ -265,7 +266,7 @@ impl Runtime {
     /// Starts the timer unless it is running.
     pub(crate) fn start_timer(&self) -> Result<(), Error> {
         let executor = self.timer_executor.as_ref().unwrap_or(&self.system_executor);
-        self.timer.start(|job| self.spawn_on(&**executor, "ringlog-timer", job))
+        self.timer.start(|job| self.spawn_on(&**executor, TIMER_THREAD, job))
     }
 
     /// Replaces `alarm` with one that wakes `waker` at the end of `sleep`. This is how a waiter

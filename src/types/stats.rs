@@ -21,7 +21,7 @@ use crate::time::Timestamp;
 pub enum BrokerState {
     /// The broker accepts publishes, topics, groups and members.
     Running,
-    /// The broker is closing. It delivers what it has accepted, and only push handlers, dead-letter
+    /// The broker is closing. It delivers what it has accepted, and only handlers, dead-letter
     /// hooks and outputs can publish.
     Draining,
     /// The broker is closed. Pull consumers can still read their backlog.

@@ -13,7 +13,8 @@ use crate::sync::atomic::Ordering::{Acquire, Release};
 /// Attach a token to a handle with [`Topic::with_cancellation`](crate::Topic::with_cancellation) or
 /// [`Consumer::with_cancellation`](crate::Consumer::with_cancellation). Once the token is
 /// cancelled, calls on that handle return a `Cancelled` error instead of waiting. Calls that do not
-/// need to wait still succeed. Clones share one state, and cancellation is permanent.
+/// need to wait still succeed, but a stream and `Consumer::run` stop even if records are available.
+/// Clones share one state, and cancellation is permanent.
 ///
 /// # Examples
 ///

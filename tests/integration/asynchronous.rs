@@ -1,5 +1,5 @@
-//! What only the async API has: cancellation, yielding, streams, concurrent handlers and tokio's
-//! clock. The behaviour tables and the reference model cover its delivery rules.
+//! Tests that apply only to the async API: cancellation, yielding, streams, concurrent handlers and
+//! tokio's clock. The behaviour tables and the reference model cover its delivery rules.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -7,7 +7,6 @@ use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Waker};
-use std::thread;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, future, poll};
@@ -21,7 +20,7 @@ use ringlog::{
     RetryPolicy, StartAt, Topic, TopicConfig,
 };
 use tokio::runtime::Handle;
-use tokio::task::yield_now;
+use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::support::{
@@ -35,24 +34,19 @@ fn paused_broker() -> Broker {
     Broker::with_config(config.close_timeout(secs(100_000)))
 }
 
-/// Runs `future` and panics if it does not finish. With paused time, a lost wake-up fails at once.
-async fn finish<F: Future>(future: F) -> F::Output {
-    let watchdog = sleep(secs(10_000_000));
-    // The watchdog is checked first, because its wake-up would otherwise replace the lost one.
+/// Runs `future`, and panics if it does not finish within `limit`.
+async fn finish_within<F: Future>(limit: Duration, future: F) -> F::Output {
+    // The watchdog is checked first, because its wake-up would otherwise replace a lost one.
     tokio::select! {
         biased;
-        () = watchdog => panic!("the future did not finish"),
+        () = sleep(limit) => panic!("the future did not finish"),
         output = future => output,
     }
 }
 
-/// Does what `finish` does on a runtime whose time is real.
-async fn finish_in_real_time<F: Future>(future: F) -> F::Output {
-    tokio::select! {
-        biased;
-        () = sleep(WATCHDOG) => panic!("the future did not finish"),
-        output = future => output,
-    }
+/// Runs `future` in paused time, where a lost wake-up fails at once.
+async fn finish<F: Future>(future: F) -> F::Output {
+    finish_within(secs(10_000_000), future).await
 }
 
 fn bounded_topic(broker: &Broker, name: &str, capacity: usize) -> Topic<u64> {
@@ -271,17 +265,20 @@ mod cancellation {
         Ok(())
     }
 
-    /// Completes at its first, second or third poll.
-    async fn interruption(rng: &mut fastrand::Rng) {
-        for _ in 0..rng.u8(0..3) {
+    /// Yields up to twice. Returns 1 if it has yielded, because the call that it interrupts has
+    /// then been polled and is pending, and otherwise 0.
+    async fn interruption(rng: &mut fastrand::Rng) -> u32 {
+        let yields = rng.u32(0..3);
+        for _ in 0..yields {
             yield_now().await;
         }
+        yields.min(1)
     }
 
     /// Two tasks publish, and two share the records. Half of the calls race with an interruption.
     /// The others have only the library to wake them.
     async fn cancel_at_random() -> TestResult {
-        const PER_PUBLISHER: u64 = if cfg!(miri) { 10 } else { 50_000 };
+        const PER_PUBLISHER: u64 = if cfg!(miri) { 100 } else { 50_000 };
         let broker = threaded_broker();
         let topic = bounded_topic(&broker, "t", 16);
         let group = group_with(&topic, Order::Shared);
@@ -295,7 +292,7 @@ mod cancellation {
                         let mut publish = topic.publish_async(value);
                         tokio::select! {
                             result = &mut publish => assert!(result.is_ok()),
-                            () = interruption(&mut rng), if rng.bool() => cancelled += 1,
+                            n = interruption(&mut rng), if rng.bool() => cancelled += n,
                         }
                         unpublished = publish.into_inner();
                     }
@@ -316,14 +313,13 @@ mod cancellation {
                             values.extend(batch.iter().map(|record| *record));
                             batch.ack().unwrap();
                         }
-                        () = interruption(&mut rng), if rng.bool() => cancelled += 1,
+                        n = interruption(&mut rng), if rng.bool() => cancelled += n,
                     }
                 }
             })
         });
-        for publisher in publishers {
-            assert!(publisher.await.unwrap() > 0);
-        }
+        let cancelled = future::try_join_all(publishers).await.unwrap();
+        assert!(cancelled.iter().sum::<u32>() > 0);
         assert!(broker.close_async().await.is_drained());
         let (mut all, mut cancelled) = (Vec::new(), 0);
         for consumer in consumers {
@@ -338,12 +334,12 @@ mod cancellation {
 
     #[tokio::test]
     async fn random_cancellation_on_one_thread_loses_and_duplicates_nothing() -> TestResult {
-        finish_in_real_time(cancel_at_random()).await
+        finish_within(WATCHDOG, cancel_at_random()).await
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn random_cancellation_on_two_threads_loses_and_duplicates_nothing() -> TestResult {
-        finish_in_real_time(cancel_at_random()).await
+        finish_within(WATCHDOG, cancel_at_random()).await
     }
 
     #[tokio::test(start_paused = true)]
@@ -446,32 +442,31 @@ mod scheduling {
         let _ = BrokerConfig::new().tokio_clock(runtime.handle().clone());
     }
 
-    #[test]
-    fn threads_and_tasks_share_a_topic_and_a_group() -> TestResult {
+    #[tokio::test]
+    async fn threads_and_tasks_share_a_topic_and_a_group() -> TestResult {
         const COUNT: u64 = if cfg!(miri) { 10 } else { 2000 };
         for order in ORDERS {
             let broker = threaded_broker();
             let config = TopicConfig::<u64>::new().partitions(2).capacity(4).key(|value| value);
             let topic = broker.create_topic("t", config.block(Duration::MAX))?;
             let group = group_with(&topic, order);
-            let (sender, received) = mpsc::channel();
-            let from_task = sender.clone();
-            group.subscribe("thread", move |record| Ok(sender.send(*record)?))?;
-            let member = group
-                .consumer("task")?
-                .run(2, |record| future::ready(from_task.send(*record).map_err(Failure::from)));
+            let ((to_test, by_thread), by_task) = (mpsc::channel(), RefCell::new(Vec::new()));
+            group.subscribe("thread", move |record| Ok(to_test.send(*record)?))?;
+            let member = group.consumer("task")?.run(2, |record| {
+                by_task.borrow_mut().push(*record);
+                future::ready(Ok(()))
+            });
             let publisher = topic.clone();
-            let thread = thread::spawn(move || publisher.publish_batch(&mut (0..COUNT).collect()));
+            let thread = spawn_blocking(move || publisher.publish_batch(&mut (0..COUNT).collect()));
             let publish = async {
                 topic.publish_batch_async(&mut (COUNT..2 * COUNT).collect()).await.unwrap();
-                // The thread may need this task's member to make room.
-                while !thread.is_finished() {
-                    yield_now().await;
-                }
+                thread.await.unwrap().unwrap();
                 assert!(broker.close_async().await.is_drained());
             };
-            futures::executor::block_on(future::join(member, publish));
-            let mut values: Vec<_> = received.try_iter().collect();
+            finish_within(WATCHDOG, future::join(member, publish)).await;
+            let shares = [by_thread.try_iter().collect(), by_task.into_inner()];
+            assert!(order != Order::Partition || shares.iter().all(|share| !share.is_empty()));
+            let mut values = shares.concat();
             values.sort_unstable();
             assert!(values.into_iter().eq(0..2 * COUNT));
         }
@@ -578,7 +573,7 @@ mod stream {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn delivery_has_the_records_details_and_can_be_extended_or_released() -> TestResult {
+    async fn delivery_has_details_and_can_be_released() -> TestResult {
         let broker = Broker::with_config(BrokerConfig::new().clock(ManualClock::new()));
         let config = TopicConfig::new().partitions(2).capacity(1).drop_oldest().timestamps();
         let topic = broker.create_topic("t", config)?;
@@ -590,7 +585,11 @@ mod stream {
         assert!(delivery.timestamp().is_some());
         delivery.release()?;
         assert_eq!(stream.next().await.unwrap().attempt(), 1);
+        Ok(())
+    }
 
+    #[tokio::test(start_paused = true)]
+    async fn extend_postpones_the_lease() -> TestResult {
         let broker = paused_broker();
         let topic = keyed_topic(&broker);
         let group = topic.group("g", GroupConfig::earliest().lease(secs(2)))?;
@@ -609,7 +608,8 @@ mod run {
     async fn concurrency_is_bounded_and_keeps_the_groups_order() -> TestResult {
         // Three partitions and six keys.
         let cases = [(Order::Partition, 3), (Order::Key, 6), (Order::Shared, 60)];
-        for ((order, most), limit) in cases.into_iter().flat_map(|c| [0, 2, 8].map(|n| (c, n))) {
+        for ((order, max_calls), limit) in cases.into_iter().flat_map(|c| [0, 2, 8].map(|n| (c, n)))
+        {
             let broker = paused_broker();
             let config = TopicConfig::<u64>::new().partitions(3).key_with(|value| value % 6);
             let topic = broker.create_topic("t", config)?;
@@ -627,12 +627,13 @@ mod run {
                 if *record % 7 == 0 && record.attempt() == 1 {
                     return Err("failed".into());
                 }
-                finished.borrow_mut().entry(*record % most).or_default().push(*record);
+                finished.borrow_mut().entry(*record % max_calls).or_default().push(*record);
                 Ok(())
             });
             finish(future::join(run, broker.close_async())).await;
-            assert_eq!(peak.get(), limit.clamp(1, most as usize), "{order:?} with {limit}");
-            let expected = (0..most).map(|n| (n, Vec::from_iter((n..60).step_by(most as usize))));
+            assert_eq!(peak.get(), limit.clamp(1, max_calls as usize), "{order:?} with {limit}");
+            let expected =
+                (0..max_calls).map(|n| (n, Vec::from_iter((n..60).step_by(max_calls as usize))));
             assert_eq!(finished.into_inner(), expected.collect(), "{order:?} with {limit}");
         }
         Ok(())

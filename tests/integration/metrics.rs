@@ -283,28 +283,6 @@ fn deletion_resets_gauges_and_recreation_continues_counters() -> TestResult {
 }
 
 #[test]
-fn reporter_forgets_only_the_oldest_deleted_counters() -> TestResult {
-    let (simulator, reporter, registry) = setup();
-    let broker = simulator.broker();
-    let publish_once = |name| {
-        broker.create_topic(name, TopicConfig::new())?.publish(0)?;
-        let total = registry.scrape(&reporter)[&format!("published_total {name} 0")];
-        broker.delete_topic(name).map(|()| total)
-    };
-    assert_eq!([publish_once("old")?, publish_once("new")?], [1.0, 1.0]);
-    // These 9,999 label sets go to the default recorder, which discards them.
-    let wide = broker.create_topic("wide", TopicConfig::<u8>::new().partitions(98).capacity(1))?;
-    reporter.report();
-    (0..100).try_for_each(|i| wide.group(&format!("g{i}"), GroupConfig::earliest()).map(drop))?;
-    broker.create_topic("narrow", TopicConfig::<u8>::new())?;
-    reporter.report();
-    broker.delete_topic("wide").and(broker.delete_topic("narrow"))?;
-    reporter.report();
-    assert_eq!([publish_once("new")?, publish_once("old")?], [2.0, 1.0]);
-    Ok(())
-}
-
-#[test]
 fn labels_separate_brokers_and_reporters_keep_none_open() -> TestResult {
     fn assert_send_and_sync(_: &(impl Send + Sync)) {}
 

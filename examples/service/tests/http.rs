@@ -275,7 +275,7 @@ fn interrupt_with_backlog() -> Service {
 }
 
 #[test]
-fn sigint_refuses_new_orders_and_drains_the_backlog() {
+fn sigint_rejects_new_orders_and_drains_the_backlog() {
     let service = interrupt_with_backlog();
     let response = service.order("valid");
     assert_eq!((response.status, &*response.body), (503, "the service is shutting down\n"));
