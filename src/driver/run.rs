@@ -82,13 +82,13 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         let (mut scope, window) = (Some(worker.clone()), &group.settings.window);
         let mut is_busy = vec![false; group.partitions().len()];
         let (mut calls, mut has_ended) = (FuturesUnordered::<Call<Fut>>::new(), false);
+        let on_failure = |failure| action_for(failure, &group, &worker.member);
         poll_fn(|cx| {
             let _scope = Scope::enter(&mut scope);
             loop {
                 while let Poll::Ready(Some((receipt, result, is_overdue))) =
                     calls.poll_next_unpin(cx)
                 {
-                    let on_failure = |failure| action_for(failure, &group, &worker.member);
                     // If the receipt is fenced, the group has already decided what happens.
                     let settled =
                         receipt.settle_rest(result.map_or_else(on_failure, |()| Action::Ack));
@@ -120,7 +120,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
                         let running = Some((future, receipt));
                         calls.push(Call { running, deadline, alarm: Alarm::default(), span });
                     }
-                    Err(failure) => _ = receipt.nack(failure),
+                    Err(failure) => _ = receipt.settle_rest(on_failure(failure)),
                 }
             }
         })

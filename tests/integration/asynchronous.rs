@@ -795,6 +795,23 @@ mod stages {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn panic_after_a_publish_to_a_closed_broker_releases_the_record() -> TestResult {
+        let broker = paused_broker();
+        let (from, to) = (bounded_topic(&broker, "from", 4), bounded_topic(&broker, "to", 4));
+        let group = group_with(&from, Order::Partition);
+        let (consumer, output) = (group.consumer("m")?, group.output(&to)?);
+        from.publish_batch(&mut vec![1, 2, 3])?;
+        broker.close_timeout_async(Duration::ZERO).await;
+        finish(consumer.run(1, |record| {
+            output.try_publish(*record).unwrap();
+            future::ok(())
+        }))
+        .await;
+        assert_eq!((dead_letters(&group), group.lag()), (vec![], 3));
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn handler_can_close_and_drain_its_own_broker() -> TestResult {
         let broker = paused_broker();
         let topic = keyed_topic(&broker);
