@@ -149,8 +149,15 @@ pub(super) async fn close(
     // A handler that closes the broker cannot wait for its own member.
     let caller = current_member(&context.runtime);
     let is_caller = |member: &Arc<Member>| caller.as_ref().is_some_and(|c| Arc::ptr_eq(c, member));
+    // A stream that has stopped reads no partition, but its deliveries can still be settled.
+    let is_settling = |member: &Arc<Member>| {
+        member.kind == MemberKind::Pull && member.stopping.is_cancelled() && !is_caller(member)
+    };
     let skip = |group: &Group, partition| {
         let readers = group.membership.readers(partition);
+        if readers.is_empty() && wait_for_consumers {
+            return !group.membership.members().iter().any(is_settling);
+        }
         readers.iter().any(|reader| is_caller(&reader.member))
             || readers.iter().all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
     };

@@ -464,7 +464,7 @@ impl Group {
 
     /// Returns a condition for a wait. It holds when the group has committed everything below `end`
     /// in a partition, or is deleted, or `give_up` returns `true`. `give_up` is checked again when
-    /// a member joins or stops.
+    /// a member joins, stops or leaves.
     pub(crate) fn has_committed(
         &self,
         partition: u32,
@@ -539,6 +539,8 @@ impl Group {
                 self.list.upgrade().inspect(|list| list.delete_group(self));
             }
             worker.member.finished.cancel();
+            // A close waits for a stopped consumer until it has left.
+            self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
         }
     }
 

@@ -782,6 +782,52 @@ mod stages {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn close_waits_for_the_deliveries_of_a_dropped_stream() -> TestResult {
+        for is_acked in [true, false] {
+            let broker = paused_broker();
+            let (from, to) = (bounded_topic(&broker, "from", 1), bounded_topic(&broker, "to", 1));
+            let group = group_with(&from, Order::Partition);
+            let output = group.output(&to)?;
+            from.publish(7)?;
+            let delivery = group.consumer("m")?.into_stream().next().await.unwrap();
+            let forward = async {
+                sleep(secs(1)).await;
+                output.publish_async(7).await.unwrap();
+                if is_acked { delivery.ack() } else { delivery.release() }.unwrap();
+            };
+            let start = Instant::now();
+            let (report, ()) = finish(future::join(broker.close_async(), forward)).await;
+            assert_eq!((report.is_drained(), start.elapsed()), (is_acked, secs(1)));
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn close_that_reacts_at_once_notices_that_a_consumer_has_left() -> TestResult {
+        /// Polls its future inside the wake-up, which is as early as another thread could.
+        struct Eager(std::sync::Mutex<future::Fuse<future::BoxFuture<'static, ()>>>);
+
+        impl std::task::Wake for Eager {
+            fn wake(self: Arc<Self>) {
+                if let Ok(mut future) = self.0.try_lock() {
+                    _ = future.poll_unpin(&mut Context::from_waker(&self.clone().into()));
+                }
+            }
+        }
+
+        let broker = Broker::new();
+        let (topic, closer) = (keyed_topic(&broker), broker.clone());
+        let consumer = group_with(&topic, Order::Partition).consumer("m")?;
+        topic.publish(7)?;
+        let close = async move { drop(closer.close_timeout_async(Duration::MAX).await) };
+        Waker::from(Arc::new(Eager(close.boxed().fuse().into()))).wake();
+        assert_ne!(broker.state(), BrokerState::Stopped);
+        drop(consumer);
+        assert_eq!(broker.state(), BrokerState::Stopped);
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn close_that_times_out_does_not_dead_letter_the_backlog() {
         for driver in ["run", "run with a plain topic"] {
             let broker = paused_broker();
