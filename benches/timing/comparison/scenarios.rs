@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use Metric::{Cpu, Percentile, Time, TimePerDelivery};
 use Placement::{BusyMachine, OneCore, Unpinned};
-use Scheduler::{CurrentThread, MultiThread};
+use Scheduler::{CurrentThread, MultiThread, TwoRuntimes};
 use ringlog_benches::workload::Receive;
 
 use crate::harness::{Placement, Receivers, Sample, Setup, Traffic};
@@ -417,8 +417,10 @@ fn async_tasks() -> Vec<Scenario> {
     vec![
         one_to_one("Async 1 to 1, current-thread", CurrentThread),
         one_to_one("Async 1 to 1, multi-thread", MultiThread),
+        one_to_one("Async 1 to 1, two runtimes", TwoRuntimes),
         one_to_eight("Async 1 to 8, current-thread", CurrentThread),
         one_to_eight("Async 1 to 8, multi-thread", MultiThread),
+        one_to_eight("Async 1 to 8, two runtimes", TwoRuntimes),
         by_record("Async by record, current-thread", CurrentThread),
         by_record("Async by record, multi-thread", MultiThread),
     ]

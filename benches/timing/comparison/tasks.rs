@@ -1,6 +1,7 @@
 //! One tokio task sends to other tasks, record by record and as fast as it can.
 
 use std::future::ready;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,9 +18,10 @@ use crate::harness::{Sample, Setup, Stopwatch, cores};
 #[derive(Clone, Copy)]
 pub(crate) enum Scheduler {
     CurrentThread,
-    /// Two worker threads, pinned to a core each. Otherwise the operating system often runs both on
-    /// one core, and the result is that of `CurrentThread`.
+    /// Two worker threads. If waking the idle one is slow, the tasks mostly take turns on the other.
     MultiThread,
+    /// One runtime for the sender and one for the receivers, so that they always run in parallel.
+    TwoRuntimes,
 }
 
 /// Whether tokio's channels make a task yield after it has used up its cooperative budget. ringlog
@@ -30,28 +32,36 @@ pub(crate) enum Budget {
     Unconstrained,
 }
 
-struct Tasks(Runtime, Budget);
+/// Returns a runtime with a worker thread on each of these cores.
+fn pinned_runtime(indices: Range<usize>) -> Runtime {
+    let next = AtomicUsize::new(indices.start);
+    let pin = move || {
+        cores().get(next.fetch_add(1, Relaxed)).map(|&core| core_affinity::set_for_current(core));
+    };
+    Builder::new_multi_thread().worker_threads(indices.len()).on_thread_start(pin).build().unwrap()
+}
+
+/// The sender runs on the first runtime, and the receivers on the last.
+struct Tasks(Vec<Runtime>, Budget);
 
 impl Tasks {
     fn new(scheduler: Scheduler, budget: Budget) -> Self {
-        let runtime = match scheduler {
-            Scheduler::CurrentThread => Builder::new_current_thread().build(),
-            Scheduler::MultiThread => {
-                let started = AtomicUsize::new(0);
-                let pin = move || {
-                    let core = cores().get(started.fetch_add(1, Relaxed));
-                    core.map(|&core| core_affinity::set_for_current(core));
-                };
-                Builder::new_multi_thread().worker_threads(2).on_thread_start(pin).build()
-            }
+        let runtimes = match scheduler {
+            Scheduler::CurrentThread => vec![Builder::new_current_thread().build().unwrap()],
+            Scheduler::MultiThread => vec![pinned_runtime(0..2)],
+            Scheduler::TwoRuntimes => vec![pinned_runtime(0..1), pinned_runtime(1..2)],
         };
-        Self(runtime.unwrap(), budget)
+        Self(runtimes, budget)
     }
 
-    fn spawn<F: Future<Output: Send> + Send + 'static>(&self, task: F) -> JoinHandle<F::Output> {
+    fn spawn<F: Future<Output: Send> + Send + 'static>(
+        &self,
+        runtime: &Runtime,
+        task: F,
+    ) -> JoinHandle<F::Output> {
         match self.1 {
-            Budget::Default => self.0.spawn(task),
-            Budget::Unconstrained => self.0.spawn(coop::unconstrained(task)),
+            Budget::Default => runtime.spawn(task),
+            Budget::Unconstrained => runtime.spawn(coop::unconstrained(task)),
         }
     }
 
@@ -63,10 +73,11 @@ impl Tasks {
         receivers: Vec<impl Future<Output = Verifier> + Send + 'static>,
     ) -> Sample {
         assert_eq!(receivers.len(), setup.receivers.count());
+        let (first, last) = (&self.0[0], &self.0[self.0.len() - 1]);
         let stopwatch = Stopwatch::start();
-        let receivers = Vec::from_iter(receivers.into_iter().map(|task| self.spawn(task)));
-        self.0.block_on(self.spawn(sender)).unwrap();
-        let received = Vec::from_iter(receivers.into_iter().map(|t| self.0.block_on(t).unwrap()));
+        let receivers = Vec::from_iter(receivers.into_iter().map(|task| self.spawn(last, task)));
+        first.block_on(self.spawn(first, sender)).unwrap();
+        let received = Vec::from_iter(receivers.into_iter().map(|t| last.block_on(t).unwrap()));
         let sample = stopwatch.stop(setup.records);
         received.chunks(1).for_each(|receiver| verify(receiver, setup.records, 0));
         sample
