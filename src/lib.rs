@@ -84,11 +84,12 @@
 //! # Tracing
 //!
 //! With the `tracing` feature, ringlog reports these events to the subscriber of the `tracing`
-//! crate. The first four also have the fields `topic`, `group` and `partition`.
+//! crate. The first five also have the fields `topic`, `group` and `partition`.
 //!
 //! | Target | Level | Occurs when | Fields |
 //! |---|---|---|---|
 //! | `ringlog::dead_letter` | `WARN` | A record has become a [`DeadLetter`]. | `offset`, `attempts`, `kind`, `error` |
+//! | `ringlog::retry` | `DEBUG` | A member has nacked a record or a batch that has attempts left. | `offset` of the record or the start of the batch, `error` |
 //! | `ringlog::gap` | `WARN` for a member's first gap in a partition, then `DEBUG` | A member receives the record that follows a [gap](Record::gap). | `member`, `offset` of that record, `count` of lost records |
 //! | `ringlog::lease` | `WARN` | A delivery's lease has expired. | `member`, the first `offset` and the `count` of its unsettled records |
 //! | `ringlog::rebalance` | `INFO` between two members, otherwise `DEBUG` | In partition order, a partition gets another member, or none. | the members `from` and `to`, if any |
@@ -178,6 +179,7 @@ pub mod config {
 /// | Run an async handler for each record | [`Consumer::run`] |
 /// | Receive borrowed batches, which is fastest | [`Consumer::recv_async`] |
 /// | Use stream combinators | [`Consumer::into_stream`] |
+/// | Process dead letters again | [`Group::redrive_async`] |
 /// | Shut down | [`Broker::close_async`], [`Broker::drain_async`] |
 ///
 /// Async code calls the `try_` methods, settles records and reads stats directly. These take at

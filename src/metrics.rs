@@ -266,11 +266,13 @@ impl State {
             let name = Some(Arc::from(&*group.stats.name));
             self.set(key(name.clone(), None), &group.identity, GROUP, &group.stats, extra);
             for (index, stats) in group.stats.partitions.into_iter().enumerate() {
-                let sampled = || {
+                let mut sampled = || {
                     let log = self.live.get_mut(&key(None, Some(index)))?;
                     log.samples.first_seen(stats.committed)
                 };
-                let since = (stats.unacked > 0).then(|| group.timestamps[index].or_else(sampled));
+                // If the record has been overwritten, the timestamp is that of a later one.
+                let earliest = || group.timestamps[index].into_iter().chain(sampled()).min();
+                let since = (stats.unacked > 0).then(earliest);
                 let age = time.saturating_duration_since(since.flatten().unwrap_or(time));
                 let key = key(name.clone(), Some(index));
                 self.set(key, &group.identity, GROUP_PARTITION, &(stats, age), extra);

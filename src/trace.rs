@@ -17,6 +17,7 @@ use {
     tracing::{Level, debug, info, trace_span, warn},
 };
 
+use crate::types::failure::Failure;
 use crate::types::stats::{CloseReport, PartitionStatus};
 
 /// The name of the timer's thread, on which no subscriber is called.
@@ -72,6 +73,15 @@ pub(crate) fn dead_letter(
             target: "ringlog::dead_letter",
             topic, group, partition, offset, attempts, kind, error, "record dead-lettered"
         );
+    });
+}
+
+/// Reports that the unsettled records from `offset` on have failed and will be retried.
+#[inline]
+pub(crate) fn retry(Origin { topic, group, partition }: Origin<'_>, offset: u64, error: &Failure) {
+    #[cfg(feature = "tracing")]
+    emit(|| {
+        debug!(target: "ringlog::retry", topic, group, partition, offset, %error, "retry scheduled");
     });
 }
 

@@ -162,6 +162,18 @@ fn dead_letter_is_reported_once_it_is_stored() -> TestResult {
 }
 
 #[test]
+fn failure_is_reported_if_it_leads_to_a_retry() -> TestResult {
+    let (capture, simulator) = (Capture::new("ringlog::retry"), Simulator::new(1));
+    let topic = topic(simulator.broker(), TopicConfig::new());
+    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::immediate(2)))?;
+    group.subscribe("m", |r| Ok(["1", "x"][*r as usize].parse::<u8>().map(drop)?))?;
+    topic.publish_batch(&mut vec![0, 1])?;
+    simulator.run_until_idle();
+    capture.expect(&["DEBUG retry scheduled: @ offset=1 error=invalid digit found in string"]);
+    Ok(())
+}
+
+#[test]
 fn only_first_gap_is_a_warning() -> TestResult {
     let capture = Capture::new("ringlog::gap");
     for (order, own_policy) in ORDERS.into_iter().flat_map(|order| [(order, true), (order, false)])

@@ -68,10 +68,8 @@ pub(super) fn validate_capacity(
 pub struct BrokerConfig {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) executor: Arc<dyn Executor>,
-    /// Runs the timer and saves offsets. Only the simulator and the loom models replace it.
+    /// Runs the timer and saves offsets. A clock that is not real time may need its own.
     pub(crate) system_executor: Arc<dyn Executor>,
-    /// Runs the timer in place of `system_executor`.
-    pub(super) timer_executor: Option<Arc<dyn Executor>>,
     /// The seed for retry jitter and log ids, or `None` for a random one.
     pub(crate) seed: Option<u64>,
     pub(super) ids: Arc<dyn IdGenerator>,
@@ -87,7 +85,6 @@ impl BrokerConfig {
             clock: Arc::new(SystemClock::new()),
             executor: Arc::new(Threads),
             system_executor: Arc::new(Threads),
-            timer_executor: None,
             seed: None,
             ids: Arc::new(SequentialIds::new()),
             strategy: WaitStrategy::default(),
@@ -98,16 +95,17 @@ impl BrokerConfig {
 
     /// Sets the clock for timeouts, leases, backoff and timestamps. The default is [`SystemClock`].
     pub fn clock(self, clock: impl Clock) -> Self {
-        Self { clock: Arc::new(clock), timer_executor: None, ..self }
+        Self { clock: Arc::new(clock), system_executor: Arc::new(Threads), ..self }
     }
 
     /// Sets a [clock](Self::clock) that follows a tokio runtime's time, for tests that use
     /// `tokio::time::pause`. This needs the `tokio` feature. Other async code does not need it.
     ///
-    /// The broker's timer becomes a task on that runtime, so a paused runtime skips ahead to the
-    /// next backoff, lease or timeout of a task. It does not skip ahead for a blocked thread, so
-    /// end the test with [`close_async`](crate::Broker::close_async): a blocking close on the
-    /// runtime's only thread would never reach its timeout.
+    /// The broker's timer becomes a task on that runtime, which must therefore outlive the broker.
+    /// A paused runtime skips ahead to the next backoff, lease or timeout of a task. It does not
+    /// skip ahead for a blocked thread, so end the test with
+    /// [`close_async`](crate::Broker::close_async): a blocking close on the runtime's only thread
+    /// would never reach its timeout.
     ///
     /// # Panics
     ///
@@ -139,7 +137,7 @@ impl BrokerConfig {
     #[cfg(feature = "tokio")]
     pub fn tokio_clock(self, runtime: tokio::runtime::Handle) -> Self {
         let clock = crate::executor::tokio::TokioClock::new(runtime);
-        Self { timer_executor: Some(Arc::new(clock.clone())), ..self.clock(clock) }
+        Self { system_executor: Arc::new(clock.clone()), ..self.clock(clock) }
     }
 
     /// Sets the source of message ids and subscription names. The default is [`SequentialIds`].

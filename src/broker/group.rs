@@ -15,6 +15,7 @@ use crate::driver::batch::Batch;
 use crate::driver::consumer::Consumer;
 use crate::driver::push::{self, Handler, PerBatch, PerRecord, PushJob, current_member};
 use crate::driver::record::Record;
+use crate::driver::redrive::Redrive;
 use crate::executor::Task;
 use crate::group::{self, GroupList, Member, MemberKind};
 use crate::types::Position;
@@ -599,24 +600,54 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn redrive(&self, mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>) -> usize {
-        let queue = &self.inner.dead_letters;
         let mut succeeded = 0;
-        for mut dead_letter in (0..queue.counts().0).map_while(|_| queue.pop()) {
-            let AnyDeadLetter { payload, details } = &mut dead_letter;
-            if let Some(value) = payload.as_deref().and_then(|payload| payload.downcast_ref()) {
-                let attempt = details.attempts.saturating_add(1);
-                let (position, timestamp) = (details.position, details.timestamp);
-                let topic = &details.topic;
-                let record = Record { value, topic, position, attempt, gap: 0, timestamp };
-                let Err(failure) = push::call(|| handler(record)) else {
-                    succeeded += 1;
-                    continue;
-                };
-                let (kind, error) = failure.into_parts();
-                (details.kind, details.error, details.attempts) = (kind, error.into(), attempt);
-                details.failed_at = self.inner.runtime().clock.now();
-            }
-            drop(queue.push(dead_letter));
+        for redrive in Redrive::all(&self.inner) {
+            let Some(record) = redrive.record::<T>() else { continue };
+            let result = push::call(|| handler(record));
+            succeeded += usize::from(redrive.finish(result));
+        }
+        succeeded
+    }
+
+    /// Does what [`redrive`](Self::redrive) does with an async handler, such as the one given to
+    /// [`Consumer::run`]. The calls run one after another. This needs the `async` feature.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the dead letter of the running call returns to the end of the
+    /// queue, unchanged.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_async(7).await?;
+    /// consumer.recv_async(1).await?.nack(Failure::reject("unknown job"))?;
+    /// assert_eq!(workers.redrive_async(async |job| Ok(println!("{job}"))).await, 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[cfg(feature = "async")]
+    pub async fn redrive_async<F, Fut>(&self, mut handler: F) -> usize
+    where
+        T: Clone,
+        F: FnMut(crate::driver::stream::OwnedRecord<T>) -> Fut,
+        Fut: Future<Output = Result<(), Failure>>,
+    {
+        let mut succeeded = 0;
+        for redrive in Redrive::all(&self.inner) {
+            let Some(record) = redrive.record::<T>() else { continue };
+            let mut call = Box::pin(async { handler(record.into()).await });
+            let poll = |cx: &mut std::task::Context<'_>| push::poll_call(call.as_mut(), cx);
+            let result = std::future::poll_fn(poll).await;
+            crate::sync::unwind::drop_contained(call);
+            succeeded += usize::from(redrive.finish(result));
         }
         succeeded
     }

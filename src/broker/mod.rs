@@ -107,7 +107,6 @@ impl Broker {
             clock,
             executor,
             system_executor,
-            timer_executor,
             seed,
             ids,
             strategy,
@@ -115,10 +114,8 @@ impl Broker {
             auto_create,
         } = config;
         let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
-        let seed = rng.u64(..);
         let runtime =
-            Runtime::new(clock, executor, system_executor, timer_executor, strategy, seed);
-        let runtime = Arc::new(runtime);
+            Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
         let (closing, stages) = (CancellationToken::new(), StageGraph::default());
         Self(Arc::new(Inner {
             context: Arc::new(Context { runtime, ids, closing, stages }),

@@ -24,7 +24,8 @@ pub(crate) struct TopicSnapshot {
 pub(crate) struct GroupSnapshot {
     pub(crate) identity: Identity,
     pub(crate) stats: GroupStats,
-    /// For each partition, the timestamp of the record at the committed offset, if it has one.
+    /// For each partition, the timestamp of the first record that exists from the committed
+    /// offset on, if it has one.
     pub(crate) timestamps: Vec<Option<Timestamp>>,
 }
 

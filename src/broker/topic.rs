@@ -307,6 +307,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// The wait is limited by [`TopicConfig::block`](crate::TopicConfig::block), which is one
     /// second by default. A publish that need not wait does not yield to other tasks.
     ///
+    /// Waiting publishers are not served in order, and each commit wakes all of them. If thousands
+    /// of tasks can wait for one partition, limit their number with a semaphore.
+    ///
     /// # Errors
     ///
     /// See [`publish`](Self::publish). This never returns [`PublishError::WouldDeadlock`]. A

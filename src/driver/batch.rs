@@ -473,6 +473,13 @@ pub struct Receipt {
 }
 
 impl Receipt {
+    /// Returns the end of the lease, which is in the past if the receipt is fenced.
+    #[cfg(feature = "async")]
+    pub(super) fn deadline(&self) -> crate::time::Timestamp {
+        let cursor = self.group.cursor(self.delivery.partition);
+        cursor.inspect(|window| window.deadline_of(self.delivery.id)).unwrap_or_default()
+    }
+
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
         self.delivery.settle_rest(&self.group, None, action)
     }

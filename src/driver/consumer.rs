@@ -268,7 +268,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// [`recv`](Self::recv).
     ///
     /// The batch can be held across an `await`. After 32 receives that did not have to wait, the
-    /// next one first yields to the executor, so a busy consumer does not starve other tasks.
+    /// next one first yields to the executor, so a busy consumer does not starve other tasks. It
+    /// also yields after a short batch of several records, so that the next batch is longer.
     ///
     /// # Errors
     ///
@@ -305,6 +306,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// ```
     pub async fn recv_async(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
         let max = max.max(1) as u64;
+        if self.receives > 0 && self.fetcher.trails_publisher(max) {
+            // Otherwise the publisher would have to wake this task for every few records.
+            self.receives = Self::RECEIVES_PER_TURN;
+        }
         let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch(max, Some(waker));
         let index = std::future::poll_fn(|cx| self.poll_fetch(cx.waker(), fetch)).await?;
         Ok(Batch::new(&mut self.fetcher.partitions[index]))

@@ -10,6 +10,7 @@ mod fetch;
 mod in_flight;
 pub(crate) mod push;
 pub(crate) mod record;
+pub(crate) mod redrive;
 #[cfg(feature = "async")]
 mod run;
 #[cfg(feature = "async")]

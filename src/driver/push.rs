@@ -86,6 +86,15 @@ pub(super) fn describe<'a, T>(
     trace::Call { origin, member: &member.name, offset, count, attempt }
 }
 
+/// Polls a handler's future, and turns a panic into a failure.
+#[cfg(feature = "async")]
+pub(crate) fn poll_call(
+    future: std::pin::Pin<&mut impl Future<Output = Result<(), Failure>>>,
+    cx: &mut std::task::Context<'_>,
+) -> std::task::Poll<Result<(), Failure>> {
+    call(|| Ok(future.poll(cx))).unwrap_or_else(|panic| Err(panic).into())
+}
+
 /// Processes and settles a batch.
 pub(crate) trait Handler<T>: Send + 'static {
     /// Whether the handler is called once for each record.

@@ -41,13 +41,22 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// | `Key` | One for each key |
     /// | `Shared` | Any |
     ///
-    /// A `concurrency` of 0 is treated as 1. All calls run on the task that awaits this future, so
-    /// add members on other tasks to use more cores. The future yields to other tasks as
-    /// [`recv_async`](Self::recv_async) does, and is `Send` if the handler and its futures are.
+    /// A seek does not interrupt calls, so in key order a replayed record can overlap with one.
     ///
-    /// It starts no more calls once the consumer is [closed](crate::RecvError::Closed), its token
-    /// is cancelled, or a handler has failed to publish because the broker has finished closing. It
-    /// completes when the running calls have finished.
+    /// A `concurrency` of 0 is treated as 1. The group's
+    /// [`max_in_flight`](crate::GroupConfig::max_in_flight) also limits the calls for each
+    /// partition, and the cost of settling a record grows with their number. All calls run on the
+    /// task that awaits this future, so add members on other tasks to use more cores. The future
+    /// yields to other tasks as [`recv_async`](Self::recv_async) does, and is `Send` if the handler
+    /// and its futures are.
+    ///
+    /// A call's future cannot borrow from the handler. If the compiler reports that an "async
+    /// closure does not implement `FnMut`", write a plain closure that clones what the call needs
+    /// and returns an `async move` block.
+    ///
+    /// `run` starts no more calls once the consumer is [closed](crate::RecvError::Closed), its
+    /// token is cancelled, or a handler has failed to publish because the broker has finished
+    /// closing. It keeps its partitions until the running calls have finished, and then completes.
     ///
     /// # Cancel safety
     ///
@@ -103,15 +112,12 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
                 if has_ended || calls.len() >= concurrency.max(1) {
                     return if calls.is_empty() { Poll::Ready(()) } else { Poll::Pending };
                 }
-                // The clock is read first, so that a call is never polled after the group has
-                // found its lease expired.
-                let after = |lease| group.runtime().clock.now().saturating_add(lease);
-                let deadline = window.lease.map_or(Timestamp::MAX, after);
                 let next = ready!(self.poll_delivery(cx.waker(), |p| is_busy[p as usize]));
                 let Some(Delivery { record, receipt }) = next else {
                     has_ended = true;
                     continue;
                 };
+                let deadline = window.lease.map_or(Timestamp::MAX, |_| receipt.deadline());
                 let span =
                     trace::Span::new(|| push::describe(&worker.member, record.as_record(), 1));
                 match span.in_scope(|| push::call(|| Ok(Box::pin(handler(record))))) {
@@ -155,17 +161,13 @@ impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
         let (future, receipt) = this.running.as_mut().expect("the call has not completed");
         let runtime = receipt.group.runtime();
         let is_overdue = this.deadline != Timestamp::MAX && runtime.clock.now() >= this.deadline;
-        let result = if is_overdue {
-            Err(Failure::lease_expired())
-        } else {
-            match this.span.in_scope(|| push::call(|| Ok(future.as_mut().poll(cx)))) {
-                Ok(Poll::Ready(result)) => result,
-                Ok(Poll::Pending) => {
-                    runtime.set_alarm(&mut this.alarm, Sleep::until(this.deadline), cx.waker());
-                    return Poll::Pending;
-                }
-                Err(panic) => Err(panic),
-            }
+        let progress = match is_overdue {
+            true => Poll::Ready(Err(Failure::lease_expired())),
+            false => this.span.in_scope(|| push::poll_call(future.as_mut(), cx)),
+        };
+        let Poll::Ready(result) = progress else {
+            runtime.set_alarm(&mut this.alarm, Sleep::until(this.deadline), cx.waker());
+            return Poll::Pending;
         };
         Poll::Ready((this.finish().expect("the call was running"), result, is_overdue))
     }

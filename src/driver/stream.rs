@@ -285,6 +285,13 @@ impl<T> OwnedRecord<T> {
     }
 }
 
+impl<T: Clone> From<Record<'_, T>> for OwnedRecord<T> {
+    /// Clones the record's value.
+    fn from(Record { value, topic, position, attempt, gap, timestamp }: Record<'_, T>) -> Self {
+        Self { value: value.clone(), topic: topic.into(), position, attempt, gap, timestamp }
+    }
+}
+
 impl<T> Deref for OwnedRecord<T> {
     type Target = T;
 

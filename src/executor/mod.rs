@@ -216,8 +216,6 @@ pub(crate) struct Runtime {
     pub(crate) executor: Arc<dyn Executor>,
     /// Runs the broker's own jobs, which handlers must not be able to delay.
     system_executor: Arc<dyn Executor>,
-    /// Runs the timer, if the clock needs an executor of its own for that.
-    timer_executor: Option<Arc<dyn Executor>>,
     pub(crate) strategy: WaitStrategy,
     /// The seed for retry jitter.
     pub(crate) seed: u64,
@@ -229,12 +227,11 @@ impl Runtime {
         clock: Arc<dyn Clock>,
         executor: Arc<dyn Executor>,
         system_executor: Arc<dyn Executor>,
-        timer_executor: Option<Arc<dyn Executor>>,
         strategy: WaitStrategy,
         seed: u64,
     ) -> Self {
         let timer = Timer::new(clock.clone());
-        Self { clock, executor, system_executor, timer_executor, strategy, seed, timer }
+        Self { clock, executor, system_executor, strategy, seed, timer }
     }
 
     /// Returns the settings for a wait with the broker's clock and strategy.
@@ -244,15 +241,6 @@ impl Runtime {
 
     /// Starts one of the broker's own jobs.
     pub(crate) fn spawn(&self, name: &str, job: impl Job + 'static) -> Result<(), Error> {
-        self.spawn_on(&*self.system_executor, name, job)
-    }
-
-    fn spawn_on(
-        &self,
-        executor: &dyn Executor,
-        name: &str,
-        job: impl Job + 'static,
-    ) -> Result<(), Error> {
         let task = Task {
             name: name.to_owned(),
             payload_size: 0,
@@ -260,13 +248,12 @@ impl Runtime {
             strategy: WaitStrategy::Park,
             job: Box::new(job),
         };
-        executor.spawn(task).map_err(|error| Error::Spawn(error.into()))
+        self.system_executor.spawn(task).map_err(|error| Error::Spawn(error.into()))
     }
 
     /// Starts the timer unless it is running.
     pub(crate) fn start_timer(&self) -> Result<(), Error> {
-        let executor = self.timer_executor.as_ref().unwrap_or(&self.system_executor);
-        self.timer.start(|job| self.spawn_on(&**executor, TIMER_THREAD, job))
+        self.timer.start(|job| self.spawn(TIMER_THREAD, job))
     }
 
     /// Replaces `alarm` with one that wakes `waker` at the end of `sleep`. This is how a waiter

@@ -491,7 +491,7 @@ mod tests {
         }
 
         let (clock, threads) = (Arc::new(ManualClock::new()), Arc::new(Threads));
-        let runtime = Runtime::new(clock, threads.clone(), threads, None, Default::default(), 0);
+        let runtime = Runtime::new(clock, threads.clone(), threads, Default::default(), 0);
         let (pool, (sender, finished)) = (Pool::new(1).unwrap(), mpsc::channel());
         // A real job keeps its waker too.
         let waker = pool.0.0.add_idle_task(Box::new(Recheck(runtime, 0, sender)));

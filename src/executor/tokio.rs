@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Executor, Step, Task};
 use crate::time::{Clock, SystemClock, Timestamp};
+use crate::trace::TIMER_THREAD;
 
 /// How often a blocked thread reads the clock. Tokio reports a jump in time only to its own timers.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -71,7 +72,12 @@ impl Clock for TokioClock {
 
 impl Executor for TokioClock {
     fn spawn(&self, task: Task) -> io::Result<()> {
-        self.handle.spawn(self.clone().run(task));
+        if task.name() == TIMER_THREAD {
+            self.handle.spawn(self.clone().run(task));
+        } else {
+            // A paused runtime does not advance its time while a blocking task is running.
+            self.handle.spawn_blocking(|| task.run());
+        }
         Ok(())
     }
 }

@@ -274,11 +274,15 @@ impl Group {
                 Disposition::Reject => Outcome::Reject,
             },
         };
-        let moment = self.membership.moment(partition);
+        let (moment, first) = (self.membership.moment(partition), offsets.start);
         let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
         match (action, &result) {
             (Action::Fail(failure), Ok(settled)) if !settled.exhausted.is_empty() => {
                 self.dead_letter(partition, &settled.exhausted, failure, moment.now, reader);
+            }
+            (Action::Fail(failure), Ok(_)) => {
+                trace::retry(self.membership.origin(partition), first, &failure);
+                unwind::drop_contained(failure);
             }
             (action, _) => unwind::drop_contained(action),
         }

@@ -754,6 +754,12 @@ impl Window {
         self.config.lease.and_then(|_| deadlines.min()).unwrap_or(Timestamp::MAX)
     }
 
+    /// Returns the deadline of a delivery, unless that has been settled or fenced.
+    #[cfg(feature = "async")]
+    pub(crate) fn deadline_of(&self, id: DeliveryId) -> Option<Timestamp> {
+        self.spans.in_flight().find(|(_, delivery)| delivery.id == id).map(|(_, d)| d.deadline)
+    }
+
     /// Gives the partition to `member`. The previous member can still settle what it has.
     pub(crate) fn assign(&mut self, member: Option<MemberId>) {
         self.assigned = member;

@@ -398,6 +398,22 @@ mod scheduling {
         Ok(())
     }
 
+    #[test]
+    fn receive_yields_once_after_a_short_batch() -> TestResult {
+        let broker = threaded_broker();
+        let topic = keyed_topic(&broker);
+        let mut consumer = group_with(&topic, Order::Partition).consumer("m")?;
+        topic.publish_batch(&mut vec![1, 2])?;
+        consumer.recv_async(8).now_or_never().unwrap()?.ack()?;
+
+        topic.publish(3)?;
+        let waker = Arc::default();
+        assert!(
+            poll_with(&mut consumer.recv_async(8).boxed(), &waker).is_pending() && waker.take()
+        );
+        Ok(consumer.recv_async(8).now_or_never().unwrap()?.ack()?)
+    }
+
     #[tokio::test(start_paused = true)]
     async fn backoff_lease_and_drain_follow_paused_time() -> TestResult {
         let broker = paused_broker();
@@ -432,6 +448,17 @@ mod scheduling {
         tokio::time::advance(secs(3600)).await;
         wait_until(|| group.lag() == 0);
         broker.close_async().await;
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn paused_time_does_not_skip_past_the_saving_of_offsets() -> TestResult {
+        for _ in 0..100 {
+            let broker = paused_broker();
+            let config = GroupConfig::earliest().offset_store(MemoryOffsetStore::new());
+            keyed_topic(&broker).group("g", config)?;
+            assert!(broker.close_async().await.store_errors.is_empty());
+        }
         Ok(())
     }
 
@@ -693,6 +720,26 @@ mod run {
         Ok(())
     }
 
+    #[tokio::test]
+    async fn slow_hook_does_not_use_up_the_lease_of_the_next_call() -> TestResult {
+        let clock = ManualClock::new();
+        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+        let topic = keyed_topic(&broker);
+        let config = GroupConfig::earliest().lease(secs(1)).retry(RetryPolicy::immediate(1));
+        let in_hook = clock.clone();
+        let group = topic.group("g", config.on_dead_letter(move |_| in_hook.advance(secs(2))))?;
+        topic.publish_batch(&mut vec![1, 2])?;
+        let mut consumer = group.consumer("m")?;
+        let _expired = consumer.try_recv(1)?.detach();
+        clock.advance(secs(1));
+
+        // The first fetch builds a dead letter and then acquires the second record.
+        assert!(poll!(pin!(consumer.run(1, async |_| Ok(())))).is_pending());
+        assert_eq!(dead_letters(&group), [(1, 1, "LeaseExpired")]);
+        assert_eq!(group.stats().counters.acked, 1);
+        Ok(())
+    }
+
     #[tokio::test(start_paused = true)]
     async fn token_lets_running_calls_finish_and_drop_releases_them() -> TestResult {
         for is_graceful in [true, false] {
@@ -712,6 +759,30 @@ mod run {
             let expected: &[u64] = if is_graceful { &[3] } else { &[1, 2, 3] };
             assert_eq!(consume(&mut group.consumer("m")?), expected);
         }
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn redrive_keeps_dead_letters_that_fail_panic_or_are_cancelled() -> TestResult {
+        let broker = paused_broker();
+        let topic = keyed_topic(&broker);
+        let group = group_with(&topic, Order::Partition);
+        topic.publish_batch(&mut (1..=5).collect())?;
+        group.consumer("m")?.recv(5)?.nack(Failure::reject(std::fmt::Error))?;
+        let handler = async |record: OwnedRecord<u64>| {
+            sleep(secs(10)).await;
+            match *record {
+                2 => Err("x".parse::<u8>().unwrap_err().into()),
+                3 => std::panic::resume_unwind(Box::new("failed")),
+                _ => Ok(()),
+            }
+        };
+        assert!(timeout(secs(35), group.redrive_async(handler)).await.is_err());
+        let expected = [(5, 1, "Error"), (2, 2, "ParseIntError"), (3, 2, "Panic"), (4, 1, "Error")];
+        assert_eq!(dead_letters(&group), expected);
+
+        let redrive = tokio::spawn(async move { group.redrive_async(handler).await });
+        assert_eq!(finish(redrive).await.unwrap(), 2);
         Ok(())
     }
 

@@ -222,6 +222,22 @@ fn age_covers_records_that_only_a_drop_newest_group_keeps() -> TestResult {
 }
 
 #[test]
+fn age_keeps_growing_after_a_record_in_flight_is_overwritten() -> TestResult {
+    let (simulator, reporter, registry) = setup();
+    let config = TopicConfig::new().capacity(2).drop_oldest().timestamps();
+    let topic = simulator.broker().create_topic("t", config)?;
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+    topic.publish(0)?;
+    let _never_settled = consumer.try_recv(1)?.detach();
+    for seconds in 0..200 {
+        assert_eq!(registry.scrape(&reporter)[AGE], seconds as f64);
+        simulator.advance(secs(1));
+        topic.publish(seconds)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn sampled_age_stays_a_close_lower_bound_over_many_reports() -> TestResult {
     const REPORTS: u64 = 500;
     let (simulator, reporter, registry) = setup();

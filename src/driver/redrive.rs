@@ -1,0 +1,50 @@
+//! Passing dead letters to a handler again.
+
+use super::record::Record;
+use crate::group::Group;
+use crate::types::dead_letter::{AnyDeadLetter, Details};
+use crate::types::failure::Failure;
+
+/// A dead letter that has been taken from its group's queue. Dropping this queues it again.
+pub(crate) struct Redrive<'a> {
+    group: &'a Group,
+    /// `None` once the handler has succeeded.
+    dead_letter: Option<AnyDeadLetter>,
+}
+
+impl<'a> Redrive<'a> {
+    /// Takes the dead letters one at a time, and at most as many as are queued now.
+    pub(crate) fn all(group: &'a Group) -> impl Iterator<Item = Self> + Send {
+        let queue = &group.dead_letters;
+        (0..queue.counts().0)
+            .map_while(move |_| Some(Self { group, dead_letter: Some(queue.pop()?) }))
+    }
+
+    /// Returns the record for the next attempt, unless the dead letter has no payload.
+    pub(crate) fn record<T: 'static>(&self) -> Option<Record<'_, T>> {
+        let AnyDeadLetter { payload, details } = self.dead_letter.as_ref()?;
+        let Details { ref topic, position, timestamp, attempts, .. } = *details;
+        let (value, attempt) = (payload.as_deref()?.downcast_ref()?, attempts.saturating_add(1));
+        Some(Record { value, topic, position, attempt, gap: 0, timestamp })
+    }
+
+    /// Records the result of the attempt, and returns `true` if it has succeeded.
+    pub(crate) fn finish(mut self, result: Result<(), Failure>) -> bool {
+        let (Err(failure), Some(AnyDeadLetter { details, .. })) = (result, &mut self.dead_letter)
+        else {
+            self.dead_letter = None;
+            return true;
+        };
+        let (kind, error) = failure.into_parts();
+        (details.kind, details.error) = (kind, error.into());
+        details.attempts = details.attempts.saturating_add(1);
+        details.failed_at = self.group.runtime().clock.now();
+        false
+    }
+}
+
+impl Drop for Redrive<'_> {
+    fn drop(&mut self) {
+        drop(self.dead_letter.take().map(|dead_letter| self.group.dead_letters.push(dead_letter)));
+    }
+}
