@@ -284,7 +284,8 @@ impl Group {
                 trace::retry(self.membership.origin(partition), first, &failure);
                 unwind::drop_contained(failure);
             }
-            (action, _) => unwind::drop_contained(action),
+            (Action::Fail(failure), Err(_)) => unwind::drop_contained(failure),
+            (Action::Ack | Action::Release | Action::Extend(_), _) => {}
         }
         result
     }

@@ -344,16 +344,19 @@ impl Window {
             return Acquired::Closed;
         }
         // If the last records of a sealed log expire, even a member of a paused group is finished.
-        let awaits_loss = self.final_end.is_some();
-        let nothing = Acquired::Empty { awaiting: None, until: Timestamp::MAX, awaits_loss };
+        let nothing = |final_end: Option<u64>| Acquired::Empty {
+            awaiting: None,
+            until: Timestamp::MAX,
+            awaits_loss: final_end.is_some(),
+        };
         if !self.may_deliver_to(member) {
-            return nothing;
+            return nothing(self.final_end);
         }
         if self.is_partition_order()
             && self.spans.in_flight().any(|(_, other)| other.member != member)
         {
             self.awaiting_ack = true;
-            return nothing;
+            return nothing(self.final_end);
         }
         if let Some(exhausted) = self.claim_exhausted() {
             return Acquired::Exhausted(exhausted);
