@@ -8,6 +8,10 @@
 //!
 //! Names that end in `_total` are counters, and the others are gauges.
 //!
+//! | With the label `topic` | Meaning |
+//! |---|---|
+//! | `ringlog_delayed_records` | Delayed records that are not in a partition yet |
+//!
 //! | With the labels `topic` and `partition` | Meaning |
 //! |---|---|
 //! | `ringlog_published_total` | Records that were published |
@@ -81,6 +85,12 @@ enum Value<S> {
 }
 
 use Value::{Counter, Gauge};
+
+#[rustfmt::skip]
+const TOPIC: &[Metric<u64>] = &[
+    ("ringlog_delayed_records", None,
+        "Delayed records that are not in a partition yet.", Gauge(|&delayed| delayed as f64)),
+];
 
 #[rustfmt::skip]
 const PARTITION: &[Metric<PartitionStats>] = &[
@@ -194,6 +204,7 @@ impl Reporter {
             Err(TryLockError::WouldBlock) => return,
         };
         state.reports += 1;
+        describe(TOPIC);
         describe(PARTITION);
         describe(GROUP_PARTITION);
         describe(GROUP);
@@ -220,7 +231,7 @@ fn describe<S>(metrics: &[Metric<S>]) {
     }
 }
 
-/// The labels of a partition, a group, or a group's partition.
+/// The labels of a topic, a partition, a group, or a group's partition.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Key {
     topic: Arc<str>,
@@ -255,8 +266,9 @@ struct State {
 
 impl State {
     fn report_topic(&mut self, topic: TopicSnapshot, extra: &[Label]) {
-        let TopicSnapshot { identity, name, partitions, groups, time } = topic;
+        let TopicSnapshot { identity, name, delayed, partitions, groups, time } = topic;
         let key = |group, partition| Key { topic: name.clone(), group, partition };
+        self.set(key(None, None), &identity, TOPIC, &delayed, extra);
         for (index, log) in partitions.iter().enumerate() {
             self.set(key(None, Some(index)), &identity, PARTITION, log, extra)
                 .samples
@@ -322,7 +334,8 @@ impl State {
         let stale = self.live.iter().filter(|(_, entry)| entry.report != self.reports);
         for key in stale.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             match (&key.group, key.partition) {
-                (None, _) => reset_gauges(PARTITION, key.labels(extra)),
+                (None, None) => reset_gauges(TOPIC, key.labels(extra)),
+                (None, Some(_)) => reset_gauges(PARTITION, key.labels(extra)),
                 (Some(_), Some(_)) => reset_gauges(GROUP_PARTITION, key.labels(extra)),
                 (Some(_), None) => reset_gauges(GROUP, key.labels(extra)),
             }

@@ -22,6 +22,8 @@ use crate::types::stats::{CloseReport, PartitionStatus};
 
 /// The name of the timer's thread, on which no subscriber is called.
 pub(crate) const TIMER_THREAD: &str = "ringlog-timer";
+/// The name of the task that appends a topic's delayed records.
+pub(crate) const DELAY_THREAD: &str = "ringlog-delay";
 
 /// The partition of a group that an event is about.
 #[derive(Clone, Copy)]

@@ -86,14 +86,42 @@ impl<'a> Waits<'a> {
     }
 }
 
+/// The delayed records that a drain includes.
+#[derive(Clone, Copy)]
+pub(super) enum Delayed {
+    All,
+    /// Those that are due and fit in their partitions.
+    Due,
+}
+
+/// Waits until the delayed records are in their logs. Returns `false` on timeout.
+async fn append_delayed(topics: &[Arc<TopicState>], waits: Waits<'_>, which: Delayed) -> bool {
+    let mut is_done = true;
+    for queue in topics.iter().filter_map(|topic| topic.delay_queue()) {
+        is_done &= match which {
+            Delayed::All => waits.until(queue.is_empty()).await.is_ok(),
+            Delayed::Due => waits.until(queue.flush()).await.is_ok(),
+        };
+    }
+    is_done
+}
+
+/// Returns the topics that have delayed records, with the number of those.
+pub(super) fn count_delayed(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
+    let counts = topics.iter().map(|state| (state.topic.name.to_string(), state.delayed()));
+    counts.filter(|&(_, count)| count > 0).collect()
+}
+
 /// Waits until the groups have committed everything and nothing more was published meanwhile. It
 /// does not wait for a partition of a group while `skip` is true. Returns `false` on timeout.
 ///
 /// A stage publishes its output before it commits its input. So if a pass finds every group caught
-/// up and no log has grown during it, no record is between two topics.
+/// up and no log has grown during it, no record is between two topics. The delay queues are checked
+/// after the groups for the same reason.
 pub(super) async fn drain(
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
+    delayed: Delayed,
     skip: impl Fn(&Group, u32) -> bool,
 ) -> bool {
     let published = || topics.iter().map(|topic| topic.published()).sum::<u64>();
@@ -109,6 +137,9 @@ pub(super) async fn drain(
                     }
                 }
             }
+        }
+        if !append_delayed(topics, waits, delayed).await {
+            return false;
         }
         if published() == before {
             return true;
@@ -161,7 +192,7 @@ pub(super) async fn close(
         readers.iter().any(|reader| is_caller(&reader.member))
             || readers.iter().all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
     };
-    drain(&topics, waits, skip).await;
+    drain(&topics, waits, Delayed::Due, skip).await;
 
     // A publish that began before the broker was closing can still succeed until its topic is
     // sealed. Seal upstream topics first, so that stages can forward such a record.
@@ -173,8 +204,9 @@ pub(super) async fn close(
         if now.is_empty() {
             now = mem::take(&mut later);
         }
+        append_delayed(&now, waits, Delayed::Due).await;
         now.iter().for_each(|topic| topic.seal());
-        drain(&now, waits, skip).await;
+        drain(&now, waits, Delayed::Due, skip).await;
         topics = later;
     }
 
@@ -199,6 +231,7 @@ pub(super) async fn close(
     });
     CloseReport {
         dropped: dropped.collect(),
+        delayed: count_delayed(all_topics),
         groups: groups.iter().map(|g| g.stats()).collect(),
         running_members,
         store_errors,

@@ -68,7 +68,7 @@ pub(super) fn validate_capacity(
 pub struct BrokerConfig {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) executor: Arc<dyn Executor>,
-    /// Runs the timer and saves offsets. A clock that is not real time may need its own.
+    /// Runs the broker's own jobs. A clock that is not real time may need its own.
     pub(crate) system_executor: Arc<dyn Executor>,
     /// The seed for retry jitter and log ids, or `None` for a random one.
     pub(crate) seed: Option<u64>,
@@ -102,8 +102,8 @@ impl BrokerConfig {
     /// `tokio::time::pause`. This needs the `tokio` feature. Other async code does not need it.
     ///
     /// The broker's timer becomes a task on that runtime, which must therefore outlive the broker.
-    /// A paused runtime skips ahead to the next backoff, lease or timeout of a task. It does not
-    /// skip ahead for a blocked thread, so end the test with
+    /// A paused runtime skips ahead to the next delayed record, backoff, lease or timeout of a
+    /// task. It does not skip ahead for a blocked thread, so end the test with
     /// [`close_async`](crate::Broker::close_async): a blocking close on the runtime's only thread
     /// would never reach its timeout.
     ///
@@ -177,8 +177,8 @@ impl BrokerConfig {
     /// Sets the executor of the push members that [choose none](MemberConfig::executor). The
     /// default is [`Threads`]; see [`Pool`](crate::executor::Pool) for an example.
     ///
-    /// The broker's timer and the saving of offsets during close always have their own threads, so
-    /// a handler cannot delay them.
+    /// The broker's timer, delayed publishing and the saving of offsets during close always have
+    /// their own threads, so a handler cannot delay them.
     pub fn executor(self, executor: impl Executor) -> Self {
         Self { executor: Arc::new(executor), ..self }
     }
@@ -232,6 +232,7 @@ pub struct TopicConfig<T> {
     /// `None` for the default, which each topic creates for itself.
     pub(super) partitioner: Option<ContainedArc<dyn Partitioner>>,
     pub(super) membarrier: bool,
+    pub(super) delay_capacity: usize,
 }
 
 impl<T> TopicConfig<T> {
@@ -245,7 +246,14 @@ impl<T> TopicConfig<T> {
             max_age: None,
             timestamps: false,
         };
-        Self { partitions: 1, log, key: None, partitioner: None, membarrier: true }
+        Self {
+            partitions: 1,
+            log,
+            key: None,
+            partitioner: None,
+            membarrier: true,
+            delay_capacity: 8192,
+        }
     }
 
     /// Sets the number of partitions, from 1 to 65,536. Order is kept within a partition, and not
@@ -346,6 +354,13 @@ impl<T> TopicConfig<T> {
         self.timestamps()
     }
 
+    /// Sets how many [delayed](crate::Topic::publish_after) records the topic can hold in addition
+    /// to those in its partitions. It must be at least 1, and the default is 8,192. Memory is
+    /// allocated for each record as it is added.
+    pub fn delay_capacity(self, delay_capacity: usize) -> Self {
+        Self { delay_capacity, ..self }
+    }
+
     /// Stores the time of each publish, which costs one clock read per call.
     pub fn timestamps(mut self) -> Self {
         self.log.timestamps = true;
@@ -366,18 +381,20 @@ impl<T> TopicConfig<T> {
         Error::require(partitions, "partitions", "must be from 1 to 65,536")?;
         let capacity = (1..=1 << 30).contains(&self.log.capacity);
         Error::require(capacity, "capacity", "must be from 1 to 1,073,741,824")?;
+        Error::require(self.delay_capacity > 0, "delay_capacity", "must be at least 1")?;
         Error::require(self.log.max_age != Some(Duration::ZERO), "max_age", "must not be zero")
     }
 
     /// Returns these settings for another payload type, without the key function.
     pub(super) fn without_key<U>(&self) -> TopicConfig<U> {
-        let Self { partitions, log, membarrier, .. } = *self;
+        let Self { partitions, log, membarrier, delay_capacity, .. } = *self;
         TopicConfig {
             partitions,
             log,
             key: None,
             partitioner: self.partitioner.clone(),
             membarrier,
+            delay_capacity,
         }
     }
 

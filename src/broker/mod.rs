@@ -5,6 +5,7 @@ mod close;
 mod close_async;
 pub(crate) mod config;
 mod context;
+mod delay;
 pub(crate) mod group;
 #[cfg(feature = "metrics")]
 pub(crate) mod monitor;
@@ -34,7 +35,7 @@ use crate::trace;
 use crate::types::error::Error;
 use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
 use crate::wait::CancellationToken;
-use close::{Mode, Waits, complete};
+use close::{Delayed, Mode, Waits, complete};
 use config::{BrokerConfig, TopicConfig, validate_name};
 use context::{Context, StageGraph};
 use publish::Router;
@@ -238,7 +239,9 @@ impl Broker {
         };
         let logs = (0..config.partitions).map(new_log).collect::<Result<_, _>>()?;
         let logs = TopicLogs { name: name.into(), log_id: self.0.log_ids.lock().u64(..), logs };
-        let state = Arc::new(TopicState::new(context.clone(), logs, single_producer.is_some()));
+        let is_single = single_producer.is_some();
+        let state =
+            Arc::new(TopicState::new(context.clone(), logs, is_single, config.delay_capacity));
         let (partitioner, has_custom_partitioner) =
             (config.partitioner_or_default(), config.partitioner.is_some());
         let router = Router {
@@ -300,7 +303,8 @@ impl Broker {
     }
 
     /// Deletes a topic and [its groups](crate::Group::delete) without waiting for delivery. Later
-    /// publishes through existing handles fail with `Closed`.
+    /// publishes through existing handles fail with `Closed`. Delayed records are never published,
+    /// and [`Topic::take_delayed`] still returns them.
     ///
     /// # Errors
     ///
@@ -328,7 +332,8 @@ impl Broker {
     }
 
     /// Blocks until every group has settled every record, including those that stages publish in
-    /// the meantime. Returns `false` if `timeout` passes first.
+    /// the meantime and [delayed](Topic::publish_after) ones. Returns `false` if `timeout` passes
+    /// first.
     ///
     /// Publishers are not stopped. A group that has records and is paused or has no members keeps
     /// this waiting. Called from a handler of this broker, it does not block, because it would wait
@@ -355,7 +360,8 @@ impl Broker {
     async fn drain_in(&self, mode: Mode, timeout: Duration) -> bool {
         let runtime = &self.0.context.runtime;
         let timeout = if current_member(runtime).is_some() { Duration::ZERO } else { timeout };
-        close::drain(&self.0.topics(), Waits::new(runtime, mode, timeout), |_, _| false).await
+        let waits = Waits::new(runtime, mode, timeout);
+        close::drain(&self.0.topics(), waits, Delayed::All, |_, _| false).await
     }
 
     /// Closes the broker, blocking for up to the [configured timeout](BrokerConfig::close_timeout)
@@ -378,7 +384,8 @@ impl Broker {
     /// first.
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
-    /// records as unacknowledged.
+    /// records as unacknowledged. It publishes the [delayed](Topic::publish_after) records that are
+    /// due, and reports the others without waiting for them.
     ///
     /// A later call waits up to `timeout` for the first one and returns its report. If the first
     /// call has not finished by then, the report contains only the current stats.
@@ -412,7 +419,8 @@ impl Broker {
         }
         self.0.report.get().cloned().unwrap_or_else(|| {
             let groups = self.stats().topics.into_iter().flat_map(|topic| topic.groups);
-            CloseReport { groups: groups.collect(), ..CloseReport::default() }
+            let delayed = close::count_delayed(&self.0.topics());
+            CloseReport { groups: groups.collect(), delayed, ..CloseReport::default() }
         })
     }
 

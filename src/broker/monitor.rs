@@ -15,6 +15,7 @@ pub(crate) type Identity = Weak<dyn Send + Sync>;
 pub(crate) struct TopicSnapshot {
     pub(crate) identity: Identity,
     pub(crate) name: Arc<str>,
+    pub(crate) delayed: u64,
     pub(crate) partitions: Vec<PartitionStats>,
     pub(crate) groups: Vec<GroupSnapshot>,
     /// The broker's time after the stats were read.
@@ -50,6 +51,7 @@ fn read_topic(state: Arc<TopicState>) -> TopicSnapshot {
     TopicSnapshot {
         identity: Arc::<TopicState>::downgrade(&state),
         name: state.topic.name.clone(),
+        delayed: state.delayed(),
         partitions: state.topic.logs.iter().map(|log| log.stats()).collect(),
         groups: state.groups().iter().map(read_group).collect(),
         time: state.context.runtime.clock.now(),

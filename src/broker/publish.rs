@@ -170,6 +170,8 @@ pub(super) enum PublishErrorKind {
     WouldDeadlock,
     PartitionNotFound,
     SingleProducer,
+    DelayQueueFull,
+    Spawn,
 }
 
 /// A topic, and the rules under which one handle waits for it.
@@ -262,6 +264,28 @@ impl Publisher {
                 .map_err(|kind| self.error(kind, partition, Duration::MAX))?;
         }
         Ok(())
+    }
+
+    /// Adds a value to the topic's delay queue.
+    pub(super) fn publish_at<T: Send + 'static>(
+        &self,
+        partition: u32,
+        value: T,
+        due: Timestamp,
+    ) -> Result<(), PublishError<T>> {
+        let mut value = Some(value);
+        let result = self.open_log(false, partition).and_then(|_| {
+            let queue = self.state.start_delay_queue(size_of::<T>())?;
+            queue.insert((partition, due), &mut value, self.state.delay_capacity)
+        });
+        result.map_err(|mut kind| {
+            if matches!(kind, PublishErrorKind::Closed) {
+                let member = current_member(&self.state.context.runtime);
+                kind = self.on_append_error(AppendError::Sealed, member.as_deref());
+            }
+            let value = value.expect("a failed publish does not take the value");
+            self.error(kind, partition, Duration::ZERO).replace_value(value).0
+        })
     }
 
     /// Calls `push` until it succeeds, waiting for capacity for at most `timeout`.
@@ -421,6 +445,11 @@ impl Publisher {
                 let topic = self.state.topic.name.clone();
                 PublishError::WouldDeadlock { value: (), topic, partition, group }
             }
+            PublishErrorKind::DelayQueueFull => {
+                let (topic, capacity) = (self.state.topic.name.clone(), self.state.delay_capacity);
+                PublishError::DelayQueueFull { value: (), topic, capacity: capacity as u64 }
+            }
+            PublishErrorKind::Spawn => PublishError::Spawn { value: () },
             PublishErrorKind::Closed => PublishError::Closed { value: () },
             PublishErrorKind::Cancelled => PublishError::Cancelled { value: () },
             PublishErrorKind::PartitionNotFound => {

@@ -211,6 +211,74 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self.publisher.publish_batch(&mut MultiWriter, &self.router, values)
     }
 
+    /// Publishes a record once `delay` has passed on the broker's clock. This never blocks.
+    ///
+    /// The call chooses the partition. The record then waits in the topic's delay queue, where it
+    /// has no offset and holds up no other record. The delayed records of a partition are published
+    /// in the order of their times, and in the order of the calls if those are equal. A due record
+    /// whose partition is full waits for capacity without a time limit, and ordinary publishes can
+    /// overtake it. Its timestamp, and so its age, counts from when it enters the partition.
+    ///
+    /// The first call starts a thread for the topic. [`drain`](crate::Broker::drain) waits for
+    /// delayed records, but [`close`](crate::Broker::close) does not wait for them to become due.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`PublishError::DelayQueueFull`] at the topic's
+    /// [`delay_capacity`](crate::TopicConfig::delay_capacity), [`PublishError::Spawn`] if the
+    /// thread cannot be started, or an error of [`publish`](Self::publish) other than `Full`. A
+    /// single-producer topic cannot delay records, because that thread would be a second producer.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the key function or the partitioner panics.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let mut consumer = jobs.group("workers", GroupConfig::earliest())?.consumer("worker")?;
+    /// jobs.publish_after(7, Duration::from_millis(5))?;
+    /// consumer.recv(1)?.ack()?; // This blocks until the record is due.
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn publish_after(&self, value: T, delay: Duration) -> Result<(), PublishError<T>> {
+        self.publish_at(value, self.state().context.runtime.clock.now().saturating_add(delay))
+    }
+
+    /// Publishes a record once the broker's clock has reached `time`, which may be in the past; see
+    /// [`publish_after`](Self::publish_after).
+    pub fn publish_at(&self, value: T, time: Timestamp) -> Result<(), PublishError<T>> {
+        self.publisher.publish_at(self.router.route(&value), value, time)
+    }
+
+    /// Removes the delayed records that have not been published, and returns them with their times,
+    /// earliest first.
+    ///
+    /// This also works after the broker has closed or the topic has been deleted. It blocks only
+    /// while another thread is appending one of the records.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use ringlog::time::Timestamp;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let time = Timestamp::from_nanos(10_000_000_000_000_000_000); // In the year 2286.
+    /// jobs.publish_at(7, time)?;
+    /// assert!(!broker.close().is_drained());
+    /// assert_eq!(jobs.take_delayed(), [(time, 7)]);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn take_delayed(&self) -> Vec<(Timestamp, T)> {
+        let wait = self.state().context.runtime.wait(Duration::MAX);
+        self.state().delay_queue().map_or_else(Vec::new, |queue| queue.take(wait))
+    }
+
     /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic
     /// has several and the value is not routed by a key.
     ///
@@ -477,6 +545,16 @@ impl<T: Send + Sync + 'static> Output<T> {
     /// Publishes the values in order; see [`Topic::publish_batch`].
     pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
         self.0.publish_batch(values)
+    }
+
+    /// Publishes a record after a delay, without waiting; see [`Topic::publish_after`].
+    pub fn publish_after(&self, value: T, delay: Duration) -> Result<(), PublishError<T>> {
+        self.0.publish_after(value, delay)
+    }
+
+    /// Publishes a record at a time, without waiting; see [`Topic::publish_at`].
+    pub fn publish_at(&self, value: T, time: Timestamp) -> Result<(), PublishError<T>> {
+        self.0.publish_at(value, time)
     }
 }
 

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::context::Context;
+use super::delay::DelayQueue;
+use super::publish::PublishErrorKind;
 use crate::group::{Group, GroupList, GroupSettings, TopicLogs};
 use crate::sync::Mutex;
 use crate::types::error::Error;
@@ -14,6 +16,9 @@ pub(super) struct TopicState {
     pub(super) context: Arc<Context>,
     pub(super) topic: Arc<TopicLogs>,
     pub(super) single_producer: bool,
+    pub(super) delay_capacity: usize,
+    /// It is set under the lock on `groups`, so that `seal` cannot miss it.
+    delay_queue: OnceLock<Arc<DelayQueue>>,
     groups: Mutex<Groups>,
 }
 
@@ -24,8 +29,38 @@ struct Groups {
 }
 
 impl TopicState {
-    pub(super) fn new(context: Arc<Context>, topic: TopicLogs, single_producer: bool) -> Self {
-        Self { context, topic: topic.into(), single_producer, groups: Mutex::default() }
+    pub(super) fn new(
+        context: Arc<Context>,
+        topic: TopicLogs,
+        single_producer: bool,
+        delay_capacity: usize,
+    ) -> Self {
+        let (delay_queue, groups) = Default::default();
+        Self { context, topic: topic.into(), single_producer, delay_capacity, delay_queue, groups }
+    }
+
+    pub(super) fn delay_queue(&self) -> Option<&DelayQueue> {
+        self.delay_queue.get().map(|queue| &**queue)
+    }
+
+    /// Returns the delay queue, and creates it if there is none.
+    pub(super) fn start_delay_queue(
+        &self,
+        payload_size: usize,
+    ) -> Result<&DelayQueue, PublishErrorKind> {
+        if self.delay_queue.get().is_none() {
+            let groups = self.groups.lock();
+            if !groups.sealed && self.delay_queue.get().is_none() {
+                let (logs, runtime) = (self.topic.logs.clone(), &self.context.runtime);
+                let _ = self.delay_queue.set(DelayQueue::start(logs, runtime, payload_size)?);
+            }
+        }
+        self.delay_queue().ok_or(PublishErrorKind::Closed)
+    }
+
+    /// Returns the number of delayed records.
+    pub(super) fn delayed(&self) -> u64 {
+        self.delay_queue().map_or(0, DelayQueue::len)
     }
 
     pub(super) fn find_group(&self, name: &str) -> Option<Arc<Group>> {
@@ -64,6 +99,7 @@ impl TopicState {
     /// Makes all later publishes fail, and refuses new groups and members.
     pub(super) fn seal(&self) {
         self.groups.lock().sealed = true;
+        self.delay_queue().inspect(|queue| queue.seal());
         let ends: Vec<_> = self.topic.logs.iter().map(|log| log.seal()).collect();
         self.groups().iter().for_each(|group| group.seal(&ends));
     }
@@ -76,6 +112,7 @@ impl TopicState {
     pub(super) fn stats(&self) -> TopicStats {
         TopicStats {
             name: self.topic.name.to_string(),
+            delayed: self.delayed(),
             partitions: self.topic.logs.iter().map(|log| log.stats()).collect(),
             groups: self.groups().iter().map(|group| group.stats()).collect(),
         }

@@ -119,6 +119,11 @@ pub(crate) trait Job: Send {
         false
     }
 
+    /// Returns the size of the payloads that one of the broker's own jobs moves.
+    fn payload_size(&self) -> usize {
+        0
+    }
+
     /// Returns the runtime whose timer ends the job's sleeps on a pool.
     fn runtime(&self) -> Option<&Runtime> {
         None
@@ -243,7 +248,7 @@ impl Runtime {
     pub(crate) fn spawn(&self, name: &str, job: impl Job + 'static) -> Result<(), Error> {
         let task = Task {
             name: name.to_owned(),
-            payload_size: 0,
+            payload_size: job.payload_size(),
             clock: self.clock.clone(),
             strategy: WaitStrategy::Park,
             job: Box::new(job),

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Executor, Step, Task};
 use crate::time::{Clock, SystemClock, Timestamp};
-use crate::trace::TIMER_THREAD;
+use crate::trace::{DELAY_THREAD, TIMER_THREAD};
 
 /// How often a blocked thread reads the clock. Tokio reports a jump in time only to its own timers.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -72,7 +72,7 @@ impl Clock for TokioClock {
 
 impl Executor for TokioClock {
     fn spawn(&self, task: Task) -> io::Result<()> {
-        if task.name() == TIMER_THREAD {
+        if matches!(task.name(), TIMER_THREAD | DELAY_THREAD) {
             self.handle.spawn(self.clone().run(task));
         } else {
             // A paused runtime does not advance its time while a blocking task is running.

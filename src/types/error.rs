@@ -218,6 +218,21 @@ pub enum PublishError<T> {
         /// The partition that was chosen.
         partition: u32,
     },
+    /// The topic has as many [delayed](crate::Topic::publish_after) records as it allows.
+    #[non_exhaustive]
+    DelayQueueFull {
+        /// The value that was not published.
+        value: T,
+        /// The topic's name.
+        topic: Arc<str>,
+        /// The topic's [`delay_capacity`](crate::TopicConfig::delay_capacity).
+        capacity: u64,
+    },
+    /// The thread that publishes the topic's delayed records could not be started.
+    Spawn {
+        /// The value that was not published.
+        value: T,
+    },
     /// Only the topic's [`Producer`](crate::Producer) can publish to it.
     SingleProducer {
         /// The value that was not published.
@@ -240,6 +255,10 @@ impl<T> PublishError<T> {
             WouldDeadlock { value: old, topic, partition, group } => {
                 (WouldDeadlock { value, topic, partition, group }, old)
             }
+            DelayQueueFull { value: old, topic, capacity } => {
+                (DelayQueueFull { value, topic, capacity }, old)
+            }
+            Spawn { value: old } => (Spawn { value }, old),
             Closed { value: old } => (Closed { value }, old),
             Cancelled { value: old } => (Cancelled { value }, old),
             PartitionNotFound { value: old, partition } => {
@@ -266,6 +285,12 @@ impl<T> fmt::Display for PublishError<T> {
             Self::WouldDeadlock { topic, partition, group, .. } => {
                 write!(f, "publish would deadlock: {topic}/{partition} is full, ")?;
                 write!(f, "and only the calling handler of group `{group}` can free capacity")
+            }
+            Self::DelayQueueFull { topic, capacity, .. } => {
+                write!(f, "the delay queue of {topic} is full (capacity {capacity})")
+            }
+            Self::Spawn { .. } => {
+                f.write_str("publish failed: the thread for delayed records could not be started")
             }
             Self::Closed { .. } => f.write_str(
                 "publish failed: the broker is closed or dropped, or the topic is deleted",

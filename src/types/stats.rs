@@ -143,6 +143,9 @@ pub struct BrokerStats {
 pub struct TopicStats {
     /// The topic's name.
     pub name: String,
+    /// The [delayed](crate::Topic::publish_after) records that are not in a partition yet, because
+    /// they are not due or it is full.
+    pub delayed: u64,
     /// The partitions in index order.
     pub partitions: Vec<PartitionStats>,
     /// The groups in name order.
@@ -330,6 +333,9 @@ pub struct CloseReport {
     pub groups: Vec<GroupStats>,
     /// The topics that have [dropped](PartitionStats::dropped) records, with the number of those.
     pub dropped: Vec<(String, u64)>,
+    /// The topics that have unpublished [delayed](TopicStats::delayed) records, with the number of
+    /// those. [`Topic::take_delayed`](crate::Topic::take_delayed) returns their values.
+    pub delayed: Vec<(String, u64)>,
     /// The push members, as `topic/group/member`, that had not finished when the timeout passed.
     /// They stop when their current handler call returns. After a timeout, this can include an idle
     /// member whose thread has not exited yet.
@@ -350,10 +356,10 @@ impl CloseReport {
         self.groups.iter().map(|group| group.unacked).sum()
     }
 
-    /// Returns `true` if every group, with or without members, has settled all of its records.
-    /// Dead-lettered records count as settled.
+    /// Returns `true` if every group, with or without members, has settled all of its records,
+    /// and no delayed record is left. Dead-lettered records count as settled.
     pub fn is_drained(&self) -> bool {
-        self.unacked() == 0
+        self.unacked() == 0 && self.delayed.is_empty()
     }
 }
 
@@ -379,6 +385,9 @@ impl fmt::Display for CloseReport {
         }
         for (topic, count) in &self.dropped {
             write!(f, "\n{topic}: {count} dropped from the log unacknowledged")?;
+        }
+        for (topic, count) in &self.delayed {
+            write!(f, "\n{topic}: {count} delayed and not published")?;
         }
         for member in &self.running_members {
             write!(f, "\n{member} is still running")?;

@@ -4,6 +4,7 @@ mod affinity;
 mod asynchronous;
 mod close;
 mod dedup;
+mod delay;
 mod delivery;
 mod diagnosis;
 mod fairness;

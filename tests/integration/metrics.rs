@@ -130,6 +130,16 @@ fn reports_each_partition_and_group() -> TestResult {
 }
 
 #[test]
+fn reports_delayed_records_until_the_topic_is_deleted() -> TestResult {
+    let (simulator, reporter, registry) = setup();
+    keyed_topic(simulator.broker()).publish_after(1, secs(1))?;
+    registry.expect(&reporter, &[("delayed_records t", 1)]);
+    simulator.broker().delete_topic("t")?;
+    registry.expect(&reporter, &[]);
+    Ok(())
+}
+
+#[test]
 fn every_metric_is_described_and_documented_with_its_labels() -> TestResult {
     let (simulator, reporter, registry) = setup();
     keyed_topic(simulator.broker()).group("g", GroupConfig::earliest())?;
@@ -137,7 +147,7 @@ fn every_metric_is_described_and_documented_with_its_labels() -> TestResult {
     let (mut documented, mut header) = (BTreeMap::new(), "");
     let rows = include_str!("../../src/metrics.rs").lines().filter(|l| l.starts_with("//! | "));
     for row in rows {
-        header = if row.contains("With the labels") { row } else { header };
+        header = if row.contains("With the label") { row } else { header };
         let name = row.split('`').nth(1).filter(|name| name.starts_with("ringlog_"));
         documented.extend(name.map(|name| (name, format!("{header}{row}"))));
     }

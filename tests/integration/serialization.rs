@@ -36,7 +36,8 @@ fn stats_round_trip() -> TestResult {
         "start": 0, "end": 4, "capacity": 8, "min_committed": 1, "backlog": 3, "peak_backlog": 3,
         "dropped": 0, "expired": 0, "blocked": 0, "rejected": 0,
     });
-    let topics = json!([{ "name": "t", "partitions": [partition], "groups": [group] }]);
+    let topics =
+        json!([{ "name": "t", "delayed": 0, "partitions": [partition], "groups": [group] }]);
     let expected = json!({ "state": "running", "topics": topics });
     let stats = simulator.broker().stats();
     assert_eq!(json!(stats), expected);
@@ -76,7 +77,7 @@ fn close_report_has_errors_as_messages() -> TestResult {
     report.store_errors.push(Error::Store(Arc::new(std::io::Error::other("disk full"))));
 
     let expected = json!({
-        "groups": [group.stats()], "dropped": [["t", 2]], "running_members": [],
+        "groups": [group.stats()], "dropped": [["t", 2]], "delayed": [], "running_members": [],
         "store_errors": ["the offset store failed: disk full"],
     });
     assert_eq!(json!(report), expected);
