@@ -48,7 +48,7 @@ struct Reporter {
 impl Reporter {
     fn report(&self, report: Report) {
         let Self { group, member, .. } = *self;
-        self.calls.lock().unwrap().push(Call::Async { group, member, report });
+        self.calls.push(Call::Async { group, member, report });
     }
 }
 

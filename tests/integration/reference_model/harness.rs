@@ -7,6 +7,8 @@
 
 #[path = "async_members.rs"]
 mod async_members;
+#[path = "delays.rs"]
+mod delays;
 
 use std::collections::{HashSet, VecDeque};
 use std::mem;
@@ -135,9 +137,29 @@ impl Seen {
 }
 
 /// What the members have done since the last comparison, in order.
-type Calls = Arc<Mutex<Vec<Call>>>;
+#[derive(Clone)]
+struct Calls {
+    list: Arc<Mutex<Vec<Call>>>,
+    /// The topic, if it can have delayed records.
+    delaying: Option<Topic<Payload>>,
+}
+
+impl Calls {
+    fn push(&self, call: Call) {
+        self.push_ends();
+        self.list.lock().unwrap().push(call);
+    }
+
+    fn push_ends(&self) {
+        if let Some(topic) = &self.delaying {
+            let ends = topic.stats().partitions.iter().map(|log| log.end).collect();
+            self.list.lock().unwrap().push(Call::LogEnds(ends));
+        }
+    }
+}
 
 enum Call {
+    LogEnds(Vec<u64>),
     Push(PushCall),
     Async { group: usize, member: usize, report: Report },
 }
@@ -189,6 +211,8 @@ struct Harness {
     topic: Topic<Payload>,
     producer: Option<Producer<Payload>>,
     calls: Calls,
+    /// The model's delayed records, in the order of their times and then of their calls.
+    delayed: Vec<delays::Delayed>,
     /// The deliveries that push members are working on, and the first offset not yet handled.
     running: Vec<(usize, u64)>,
     async_calls: Vec<AsyncCall>,
@@ -236,7 +260,9 @@ fn refusal(error: impl Into<Error>) -> Refusal {
         Error::PartitionNotFound(_) | Error::Publish(PublishError::PartitionNotFound { .. }) => {
             Refusal::NoPartition
         }
-        Error::Publish(PublishError::Full { .. }) => Refusal::Full,
+        Error::Publish(PublishError::Full { .. } | PublishError::DelayQueueFull { .. }) => {
+            Refusal::Full
+        }
         Error::Recv(RecvError::Empty) => Refusal::Empty,
         Error::InvalidConfig { .. } => Refusal::Invalid,
         Error::OffsetOutOfRange { .. } => Refusal::OutOfRange,
@@ -278,6 +304,7 @@ impl Harness {
             .partitions(spec.partitions as u32)
             .capacity(spec.capacity as usize)
             .retention(spec.retention)
+            .delay_capacity(spec.delay_capacity.unwrap_or(1))
             .timestamps()
             .without_membarrier();
         if spec.has_keys {
@@ -295,6 +322,8 @@ impl Harness {
         } else {
             (simulator.broker().create_topic("t", config).unwrap(), None)
         };
+        let calls =
+            Calls { list: Arc::default(), delaying: spec.delay_capacity.map(|_| topic.clone()) };
         Self {
             this,
             steps: scenario.steps.iter().copied().collect(),
@@ -305,7 +334,8 @@ impl Harness {
             groups: Vec::new(),
             topic,
             producer,
-            calls: Arc::default(),
+            calls,
+            delayed: Vec::new(),
             running: Vec::new(),
             async_calls: Vec::new(),
             suspended: Suspended::default(),
@@ -332,6 +362,8 @@ impl Harness {
         match operation {
             Operation::Publish { partition, script } => self.publish(partition, script),
             Operation::PublishBatch { len, keys, script } => self.publish_batch(len, keys, script),
+            Operation::PublishDelayed { delay, script } => self.publish_delayed(delay, script),
+            Operation::TakeDelayed => self.take_delayed(),
             // These operations would wait for a handler, which is waiting for this step.
             Operation::DeleteGroup { .. } | Operation::Close if !self.running.is_empty() => {}
             Operation::CreateGroup(spec) => self.create_group(spec),
@@ -403,6 +435,10 @@ impl Harness {
                     false => broker.close_timeout(ms(0)),
                 };
                 assert!(report.groups.iter().all(GroupStats::is_consistent));
+                let delayed: u64 = report.delayed.iter().map(|(_, count)| count).sum();
+                if !self.model.closed {
+                    assert_eq!(delayed, self.delayed.len() as u64);
+                }
                 self.model.close();
             }
         }
@@ -507,7 +543,12 @@ impl Harness {
         assert_eq!(actual.map_err(refusal), self.model.create_group(spec));
     }
 
-    fn join(&mut self, group: usize, spec: MemberSpec) {
+    fn join(&mut self, group: usize, mut spec: MemberSpec) {
+        if self.model.spec.delay_capacity.is_some()
+            && self.model.groups[group].spec.has_unreported_effects()
+        {
+            spec.driver = Driver::Pull;
+        }
         let id = self.next_member;
         self.next_member += 1;
         let mut config = MemberConfig::new(id.to_string());
@@ -532,7 +573,7 @@ impl Harness {
             let log = |returned| {
                 let records = records.iter().copied().map(Seen::new).collect();
                 let call = PushCall { group, member: id, records, in_flight, returned };
-                calls.lock().unwrap().push(Call::Push(call));
+                calls.push(Call::Push(call));
             };
             log(None);
             let (steps, fault) = follow_scripts(records);
@@ -688,7 +729,9 @@ impl Harness {
         self.replay_calls();
         self.check_idle_tasks();
         self.check_idle_members();
+        self.check_idle_delays();
         if reads_stats {
+            assert_eq!(self.topic.stats().delayed, self.delayed.len() as u64);
             (0..self.groups.len()).for_each(|group| self.check_group(group));
             for (partition, stats) in self.topic.stats().partitions.iter().enumerate() {
                 self.check_log(partition, stats);
@@ -698,9 +741,11 @@ impl Harness {
 
     /// Applies the recorded starts and returns of handlers to the model.
     fn replay_calls(&mut self) {
-        let calls = mem::take(&mut *self.calls.lock().unwrap());
+        self.calls.push_ends();
+        let calls = mem::take(&mut *self.calls.list.lock().unwrap());
         for call in calls {
             match call {
+                Call::LogEnds(ends) => self.replay_appends(&ends),
                 Call::Push(call) => self.replay_push(call),
                 Call::Async { group, member, report } => self.replay_async(group, member, report),
             }

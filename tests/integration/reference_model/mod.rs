@@ -57,6 +57,8 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
         (Event::ExpiredByAge, true),
         (Event::Overlapped, order != Order::Partition),
         (Event::Ended, true),
+        (Event::Due, true),
+        (Event::DueWhileFull, matches!(policy, None | Some(Policy::Block))),
         (Event::Sought, policy != Some(Policy::DropNewest)),
     ];
     events.into_iter().filter_map(|(event, applies)| applies.then_some(event))

@@ -37,6 +37,10 @@ pub(super) enum Event {
     OverwrittenInWindow,
     ExpiredByAge,
     Sought,
+    /// A delayed record was published when it became due.
+    Due,
+    /// A delayed record was published after it had waited for capacity.
+    DueWhileFull,
 }
 
 /// The reason why an operation on the topic or a group fails.

@@ -88,6 +88,8 @@ pub(super) struct TopicSpec {
     pub(super) max_age: Option<u64>,
     pub(super) single_producer: bool,
     pub(super) has_keys: bool,
+    /// `None` if the scenario delays no records.
+    pub(super) delay_capacity: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -105,6 +107,16 @@ pub(super) struct GroupSpec {
     pub(super) max_in_flight: usize,
     pub(super) assignor: Assignor,
     pub(super) dead_letter_capacity: usize,
+}
+
+impl GroupSpec {
+    /// Returns whether a receive that returns nothing can change the effect of the next append, by
+    /// settling a record or by taking one from the queue. A handler cannot report such a receive,
+    /// so these groups have only pull members in a scenario that delays records.
+    pub(super) fn has_unreported_effects(&self) -> bool {
+        (self.lease.is_some() && self.max_attempts.is_some())
+            || (self.order == Order::Key && self.policy.is_some())
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -199,6 +211,11 @@ pub(super) enum Operation {
         keys: u64,
         script: Script,
     },
+    PublishDelayed {
+        delay: i64,
+        script: Script,
+    },
+    TakeDelayed,
     CreateGroup(GroupSpec),
     DeleteGroup {
         group: usize,
@@ -257,7 +274,7 @@ impl Scenario {
         use RetentionPolicy::{Backlog, Recent, Unacked};
         let u = &mut Unstructured::new(setup.as_flattened());
         let partitions = *u.choose(&[1, 1, 1, 2, 3])?;
-        let topic = TopicSpec {
+        let mut topic = TopicSpec {
             partitions,
             capacity: combination.capacity.unwrap_or(*u.choose(&[4, 7, 8, 8, 20, 20, 300])?),
             drop_oldest: chance(u, 3)? && combination.policy != Some(Policy::Block),
@@ -266,7 +283,11 @@ impl Scenario {
             single_producer: chance(u, 3)?,
             // Without keys, the model could not tell which partitions a batch is published to.
             has_keys: !chance(u, 2)? || partitions > 1 || combination.order == Order::Key,
+            delay_capacity: None,
         };
+        if !topic.single_producer && chance(u, 3)? {
+            topic.delay_capacity = Some(*u.choose(&[2, 5, 100])?);
+        }
         let mut steps = Vec::new();
         if !chance(u, 16)? {
             let Combination { order, policy, has_lease, driver, .. } = combination;
@@ -396,6 +417,13 @@ fn settle(u: &mut Unstructured<'_>) -> Result<Settle> {
 
 fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Result<Operation> {
     Ok(match u.arbitrary::<u8>()? {
+        0 if topic.delay_capacity.is_some() => Operation::TakeDelayed,
+        1..=20 | 35..=45 if topic.delay_capacity.is_some() => {
+            // The model can tell the partition only of a record that has a key.
+            let script = script(u)?;
+            let script = Script { key: script.key.or(Some(3)), ..script };
+            Operation::PublishDelayed { delay: *u.choose(&[-2, 0, 1, 1, 2, 3, 7])?, script }
+        }
         0..=34 => Operation::Publish { partition: partition(u, topic)?, script: script(u)? },
         35..=59 => {
             // The longest batch laps the ring several times, if no group applies backpressure.
