@@ -40,6 +40,7 @@
 //! |---|---|
 //! | Build a work queue | [`Order::Shared`], [`GroupConfig::lease`] |
 //! | Process keys in parallel, each in order | [`Order::Key`], [`TopicConfig::key`] |
+//! | Process urgent records first | [`TopicConfig::priorities`] |
 //! | Let a slow subscriber drop records | [`Overflow`], [`Record::gap`] |
 //! | Acknowledge later, or on another thread | [`Receipt`] |
 //! | Take records back from a member that hangs | [`GroupConfig::lease`] |

@@ -152,7 +152,7 @@ impl BrokerConfig {
     }
 
     /// Makes [`Broker::topic`](crate::Broker::topic) create a missing topic with these settings.
-    /// Such a topic has no key function.
+    /// Such a topic has no key function, and the settings must not have priorities.
     ///
     /// # Examples
     ///
@@ -205,6 +205,9 @@ impl fmt::Debug for BrokerConfig {
     }
 }
 
+/// The weights of a topic's priority levels, and its level function.
+type Priorities<T> = (Box<[u32]>, ContainedArc<RouteByKey<T>>);
+
 /// The settings of a [`Topic`](crate::Topic) whose payload type is `T`.
 ///
 /// The settings are checked when the topic is created. Name the payload type, as the example does,
@@ -226,7 +229,9 @@ impl fmt::Debug for BrokerConfig {
 /// ```
 #[must_use]
 pub struct TopicConfig<T> {
-    pub(super) partitions: u32,
+    /// `None` for one partition, or for one per priority level.
+    partitions: Option<u32>,
+    pub(super) priorities: Option<Priorities<T>>,
     pub(super) log: LogConfig,
     pub(super) key: Option<ContainedArc<RouteByKey<T>>>,
     /// `None` for the default, which each topic creates for itself.
@@ -247,7 +252,8 @@ impl<T> TopicConfig<T> {
             timestamps: false,
         };
         Self {
-            partitions: 1,
+            partitions: None,
+            priorities: None,
             log,
             key: None,
             partitioner: None,
@@ -259,7 +265,57 @@ impl<T> TopicConfig<T> {
     /// Sets the number of partitions, from 1 to 65,536. Order is kept within a partition, and not
     /// across partitions.
     pub fn partitions(self, partitions: u32) -> Self {
-        Self { partitions, ..self }
+        Self { partitions: Some(partitions), ..self }
+    }
+
+    /// Gives the topic a partition for each priority level, and routes each record to the one that
+    /// `level` returns for it, counting from 0.
+    ///
+    /// While several levels have records, a member receives records from them in proportion to
+    /// their `weights`, to within one batch of each level, so no level starves. A level that has no
+    /// records leaves its share to the others and cannot claim it later. A member finishes its
+    /// current batch before it chooses again, and the lowest level wins a tie. Each level has its
+    /// own [capacity](Self::capacity).
+    ///
+    /// Each member applies the weights to the levels that it reads. In [shared](Order::Shared) and
+    /// [key order](Order::Key) those are all levels, so the weights hold for the whole group. In
+    /// [partition order](Order::Partition) a level has one member and one call at a time, so levels
+    /// that have separate members, threads or concurrent calls run in parallel instead of
+    /// competing.
+    ///
+    /// Order holds only within a level. A [key](Self::key) then serves key order and does not
+    /// choose the partition, so an urgent record can overtake an earlier one with the same key, or
+    /// be processed at the same time. If that is not acceptable, derive the level from the key.
+    ///
+    /// There must be from 2 to 256 weights, each at least 1. The topic must not have a
+    /// [partitioner](Self::partitioner) or another number of [partitions](Self::partitions). If
+    /// `level` returns a level that has no weight, the publish returns the value in
+    /// [`PartitionNotFound`](crate::PublishError::PartitionNotFound). If it panics, so does the
+    /// publish.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<&str>::new().priorities([4, 1], |job| match *job {
+    ///     "alert" => 0,
+    ///     _ => 1,
+    /// });
+    /// let jobs = broker.create_topic("jobs", config)?;
+    /// let mut consumer = jobs.consumer(GroupConfig::latest())?;
+    /// jobs.publish_batch(&mut vec!["report", "report", "alert"])?;
+    /// assert_eq!(*consumer.recv(1)?.iter().next().unwrap(), "alert");
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn priorities(
+        self,
+        weights: impl IntoIterator<Item = u32>,
+        level: impl Fn(&T) -> u32 + Send + Sync + 'static,
+    ) -> Self {
+        let route = move |value: &T, _: Option<&dyn Partitioner>, _| Some(level(value));
+        let route = ContainedArc::<RouteByKey<T>>::new(Arc::new(route));
+        Self { priorities: Some((weights.into_iter().collect(), route)), ..self }
     }
 
     /// Sets the exact number of records that each partition holds, from 1 to 2<sup>30</sup>.
@@ -376,8 +432,22 @@ impl<T> TopicConfig<T> {
         Self { membarrier: false, ..self }
     }
 
+    pub(super) fn partition_count(&self) -> u32 {
+        let levels = self.priorities.as_ref().map(|(weights, _)| weights.len() as u32);
+        self.partitions.or(levels).unwrap_or(1)
+    }
+
     pub(super) fn validate(&self) -> Result<(), Error> {
-        let partitions = (1..=1 << 16).contains(&self.partitions);
+        if let Some((weights, _)) = &self.priorities {
+            let has_levels = (2..=256).contains(&weights.len());
+            Error::require(has_levels, "priorities", "must have from 2 to 256 weights")?;
+            Error::require(!weights.contains(&0), "priorities", "a weight must not be zero")?;
+            let agrees = self.partition_count() as usize == weights.len();
+            Error::require(agrees, "partitions", "must equal the number of priority levels")?;
+            let reason = "a topic with priorities is partitioned by level";
+            Error::require(self.partitioner.is_none(), "partitioner", reason)?;
+        }
+        let partitions = (1..=1 << 16).contains(&self.partition_count());
         Error::require(partitions, "partitions", "must be from 1 to 65,536")?;
         let capacity = (1..=1 << 30).contains(&self.log.capacity);
         Error::require(capacity, "capacity", "must be from 1 to 1,073,741,824")?;
@@ -391,6 +461,7 @@ impl<T> TopicConfig<T> {
         TopicConfig {
             partitions,
             log,
+            priorities: None,
             key: None,
             partitioner: self.partitioner.clone(),
             membarrier,
@@ -418,14 +489,19 @@ impl<T> Default for TopicConfig<T> {
 
 impl<T> Clone for TopicConfig<T> {
     fn clone(&self) -> Self {
-        Self { key: self.key.clone(), partitioner: self.partitioner.clone(), ..*self }
+        Self {
+            priorities: self.priorities.clone(),
+            key: self.key.clone(),
+            partitioner: self.partitioner.clone(),
+            ..*self
+        }
     }
 }
 
 impl<T> fmt::Debug for TopicConfig<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TopicConfig")
-            .field("partitions", &self.partitions)
+            .field("partitions", &self.partition_count())
             .field("log", &self.log)
             .finish_non_exhaustive()
     }

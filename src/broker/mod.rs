@@ -237,15 +237,20 @@ impl Broker {
             let clock = context.runtime.clock.clone();
             Log::new(config.log, SlotLayout::of::<T>(), single_producer, clock).map(Arc::new)
         };
-        let logs = (0..config.partitions).map(new_log).collect::<Result<_, _>>()?;
-        let logs = TopicLogs { name: name.into(), log_id: self.0.log_ids.lock().u64(..), logs };
+        let partitions = config.partition_count();
+        let logs = (0..partitions).map(new_log).collect::<Result<_, _>>()?;
+        let (weights, level) = config.priorities.clone().unzip();
+        let log_id = self.0.log_ids.lock().u64(..);
+        let logs =
+            TopicLogs { name: name.into(), log_id, logs, weights: weights.unwrap_or_default() };
         let is_single = single_producer.is_some();
         let state =
             Arc::new(TopicState::new(context.clone(), logs, is_single, config.delay_capacity));
         let (partitioner, has_custom_partitioner) =
             (config.partitioner_or_default(), config.partitioner.is_some());
         let router = Router {
-            partitions: config.partitions,
+            partitions,
+            route: level.or_else(|| config.key.clone()),
             key: config.key,
             partitioner,
             has_custom_partitioner,
@@ -279,6 +284,8 @@ impl Broker {
         loop {
             let result = match (self.find_topic(name), &self.0.auto_create) {
                 (Err(Error::TopicNotFound(_)), Some(config)) => {
+                    let reason = "`auto_create` cannot apply a level function to another type";
+                    Error::require(config.priorities.is_none(), "priorities", reason)?;
                     self.create_topic(name, config.without_key())
                 }
                 (found, _) => found,

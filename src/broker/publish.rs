@@ -54,6 +54,8 @@ pub(super) fn partition_of(
 /// Chooses the partition of a value.
 pub(super) struct Router<T> {
     pub(super) partitions: u32,
+    /// The level function if the topic has priorities, and otherwise `key`.
+    pub(super) route: Option<ContainedArc<RouteByKey<T>>>,
     pub(super) key: Option<ContainedArc<RouteByKey<T>>>,
     pub(super) partitioner: ContainedArc<dyn Partitioner>,
     /// Whether the user has chosen the partitioner. If not, it is a `KeyHash`.
@@ -67,7 +69,7 @@ impl<T> Router<T> {
         if self.partitions == 1 {
             return Some(0);
         }
-        self.key.as_ref()?(
+        self.route.as_ref()?(
             value,
             self.has_custom_partitioner.then(|| &*self.partitioner),
             self.partitions,
@@ -121,7 +123,12 @@ impl<T: 'static> Router<T> {
 
 impl<T> Clone for Router<T> {
     fn clone(&self) -> Self {
-        Self { key: self.key.clone(), partitioner: self.partitioner.clone(), ..*self }
+        Self {
+            route: self.route.clone(),
+            key: self.key.clone(),
+            partitioner: self.partitioner.clone(),
+            ..*self
+        }
     }
 }
 

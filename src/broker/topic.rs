@@ -93,8 +93,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// Returns [`PublishError::Full`] if the partition stays full, and [`PublishError::Closed`] if
     /// the broker is closing or the topic is deleted. The other [`PublishError`]s arise only with a
-    /// cancellation token, a custom partitioner or a single-producer topic, or when a handler
-    /// publishes to its own topic. Every error contains the value.
+    /// cancellation token, a custom partitioner, priorities or a single-producer topic, or when a
+    /// handler publishes to its own topic. Every error contains the value.
     ///
     /// # Panics
     ///
@@ -280,7 +280,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic
-    /// has several and the value is not routed by a key.
+    /// has several and the value is not routed by a key or a priority level.
     ///
     /// # Examples
     ///

@@ -94,9 +94,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// Blocks until records are available, and returns from 1 to `max` of them.
     ///
     /// A `max` of 0 is treated as 1. A batch comes from one partition, and successive calls take
-    /// the consumer's partitions in turn. A batch can be shorter than what is available, because it
-    /// ends at a page boundary; a page has at most 256 records, or 1,024 on a single-producer
-    /// topic.
+    /// the consumer's partitions in turn, or by [weight](crate::TopicConfig::priorities). A batch
+    /// can be shorter than what is available, because it ends at a page boundary; a page has at
+    /// most 256 records, or 1,024 on a single-producer topic.
     ///
     /// # Errors
     ///

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::in_flight::InFlightBatch;
+use super::priorities::FairQueue;
 use crate::cursor::{Cursor, MemberState};
 use crate::executor::{Scheduler, Waiter};
 use crate::group::{Group, Member, Worker};
@@ -34,6 +35,8 @@ pub(crate) struct Fetcher {
     pub(super) partitions: Vec<PartitionReader>,
     /// The partition to try first. Taking turns keeps any partition from starving.
     next: usize,
+    /// Replaces `next` if the topic has priorities.
+    levels: FairQueue,
     /// Whether the worker is finished once its partitions are.
     is_final: bool,
     /// The most records to acquire at once, or `None` to choose by the number of partitions.
@@ -52,6 +55,7 @@ impl Fetcher {
         Self {
             partitions,
             next: 0,
+            levels: FairQueue::new(&group.topic.weights),
             is_final: false,
             prefetch,
             waker: None,
@@ -127,11 +131,52 @@ impl Fetcher {
         if self.worker.has_changed() {
             self.update_assignment();
         }
+        if !self.levels.is_empty() {
+            return self.fetch_by_weight(max, is_busy);
+        }
+        self.fetch_first(max, is_busy, |this| {
+            let index = if this.next < this.partitions.len() { this.next } else { 0 };
+            this.next = index + 1;
+            index
+        })
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn fetch_by_weight(
+        &mut self,
+        max: u64,
+        is_busy: impl Fn(u32) -> bool,
+    ) -> Result<usize, NoRecords> {
+        let mut tried = 0;
+        let index = self.fetch_first(max, is_busy, |this| {
+            loop {
+                let partition = this.levels.partition(tried);
+                tried += 1;
+                // The level may be assigned to another worker.
+                if let Ok(index) = this.partitions.binary_search_by_key(&partition, |r| r.partition)
+                {
+                    break index;
+                }
+            }
+        })?;
+        let offsets = &self.partitions[index].delivery.offsets;
+        self.levels.charge(tried - 1, offsets.end - offsets.start);
+        Ok(index)
+    }
+
+    /// Acquires from the first partition that has records. `next_index` must return the index of
+    /// each partition once.
+    #[inline(always)]
+    fn fetch_first(
+        &mut self,
+        max: u64,
+        is_busy: impl Fn(u32) -> bool,
+        mut next_index: impl FnMut(&mut Self) -> usize,
+    ) -> Result<usize, NoRecords> {
         let (mut until, mut is_closed) = (Timestamp::MAX, self.is_final);
-        let len = self.partitions.len();
-        for _ in 0..len {
-            let index = if self.next < len { self.next } else { 0 };
-            self.next = index + 1;
+        for _ in 0..self.partitions.len() {
+            let index = next_index(self);
             let reader = &mut self.partitions[index];
             if is_busy(reader.partition) {
                 (reader.awaiting, is_closed) = (None, false);

@@ -126,6 +126,8 @@ pub(crate) struct TopicLogs {
     pub(crate) name: Arc<str>,
     pub(crate) log_id: u64,
     pub(crate) logs: Arc<[Arc<Log>]>,
+    /// The weight of each partition, or nothing if the topic has no priorities.
+    pub(crate) weights: Box<[u32]>,
 }
 
 /// What a member does with records that it has received.

@@ -211,7 +211,7 @@ pub enum PublishError<T> {
         /// The value that was not published.
         value: T,
     },
-    /// The caller or the partitioner chose a partition that the topic does not have.
+    /// The caller, the partitioner or the level function chose a partition that does not exist.
     PartitionNotFound {
         /// The value that was not published.
         value: T,

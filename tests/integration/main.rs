@@ -21,6 +21,7 @@ mod orders;
 mod overflow;
 mod pool;
 mod presets;
+mod priorities;
 mod publish;
 mod pull;
 mod rebalance;
