@@ -41,6 +41,7 @@
 //! | Build a work queue | [`Order::Shared`], [`GroupConfig::lease`] |
 //! | Process keys in parallel, each in order | [`Order::Key`], [`TopicConfig::key`] |
 //! | Process urgent records first | [`TopicConfig::priorities`] |
+//! | Subscribe to all topics that match a pattern | [`Broker::subscribe_matching`] |
 //! | Let a slow subscriber drop records | [`Overflow`], [`Record::gap`] |
 //! | Acknowledge later, or on another thread | [`Receipt`] |
 //! | Take records back from a member that hangs | [`GroupConfig::lease`] |
@@ -137,6 +138,7 @@ pub use broker::Broker;
 pub use broker::config::{GroupConfig, TopicConfig};
 pub use broker::group::{Group, Subscription};
 pub use broker::topic::{Output, Producer, Topic};
+pub use broker::wildcard::WildcardSubscription;
 pub use driver::batch::{Batch, BatchIter, Receipt};
 pub use driver::consumer::Consumer;
 pub use driver::record::Record;

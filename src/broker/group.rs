@@ -176,7 +176,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     /// Checks a group's settings against the topic's, and completes them.
-    fn settings_for(&self, config: GroupConfig<T>) -> Result<group::GroupSettings, Error> {
+    pub(super) fn settings_for(
+        &self,
+        config: GroupConfig<T>,
+    ) -> Result<group::GroupSettings, Error> {
         config.validate(self.state().topic.logs[0].config())?;
         let mut settings = config.settings;
         if settings.window.order == Order::Key {
@@ -186,7 +189,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
         Ok(settings)
     }
 
-    fn handle(&self, inner: Arc<group::Group>) -> Group<T> {
+    pub(super) fn handle(&self, inner: Arc<group::Group>) -> Group<T> {
         Group { topic: self.state().clone(), inner, payload: PhantomData }
     }
 }
@@ -226,6 +229,11 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Returns the group's name.
     pub fn name(&self) -> &str {
         &self.inner.name
+    }
+
+    /// Returns the name of the group's topic.
+    pub fn topic_name(&self) -> &str {
+        &self.inner.topic.name
     }
 
     /// Adds a push member that calls `handler` for each record of its partitions, on one thread.

@@ -17,6 +17,7 @@ pub(crate) mod publish_async;
 mod tests;
 pub(crate) mod topic;
 mod topic_state;
+pub(crate) mod wildcard;
 
 use std::any::{Any, type_name};
 use std::fmt;
@@ -27,7 +28,7 @@ use rpds::RedBlackTreeMapSync;
 
 use crate::driver::push::current_member;
 use crate::executor::Runtime;
-use crate::group::{GroupList, TopicLogs};
+use crate::group::TopicLogs;
 use crate::log::Log;
 use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
@@ -41,6 +42,7 @@ use context::{Context, StageGraph};
 use publish::Router;
 use topic::{Producer, Topic};
 use topic_state::TopicState;
+use wildcard::{Rollback, Wildcard};
 
 static GLOBAL: std::sync::Mutex<Option<Broker>> = std::sync::Mutex::new(None);
 
@@ -84,7 +86,11 @@ struct Inner {
 #[derive(Clone, Default)]
 struct Registry {
     by_name: RedBlackTreeMapSync<Arc<str>, Entry>,
-    /// Set by the first call to close. No topic is added afterwards.
+    /// The wildcard subscriptions, in the order of their ids.
+    wildcards: Vec<Wildcard>,
+    /// The id of the last wildcard that was added.
+    last_wildcard: u64,
+    /// Set by the first call to close. No topic or wildcard is added afterwards.
     closed: bool,
 }
 
@@ -158,7 +164,8 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Error::TopicExists`] if the name is taken, [`Error::InvalidConfig`] for an empty
-    /// name or a bad setting, and [`Error::Closed`] if the broker is closing.
+    /// name or a bad setting, and [`Error::Closed`] if the broker is closing. It also fails if a
+    /// [wildcard subscription](Self::group_matching) cannot add its group to the topic.
     ///
     /// # Examples
     ///
@@ -329,12 +336,10 @@ impl Broker {
     /// ```
     pub fn delete_topic(&self, name: &str) -> Result<(), Error> {
         let removed = self.0.topics.update(|registry| {
-            let new = Registry { by_name: registry.by_name.remove(name), ..*registry };
+            let new = Registry { by_name: registry.by_name.remove(name), ..registry.clone() };
             (new, registry.by_name.get(name).map(|entry| entry.state.clone()))
         });
-        let state = removed.ok_or_else(|| Error::TopicNotFound(name.into()))?;
-        state.seal();
-        state.groups().iter().for_each(|group| state.delete_group(group));
+        removed.ok_or_else(|| Error::TopicNotFound(name.into()))?.delete();
         Ok(())
     }
 
@@ -465,18 +470,31 @@ impl Inner {
         self.topics.read(|registry| registry.by_name.values().map(|e| e.state.clone()).collect())
     }
 
+    /// Attaches the matching wildcards to a new topic, and then makes the topic visible.
     fn register(&self, entry: Entry) -> Result<(), Error> {
-        let name = &entry.state.topic.name;
-        self.topics.update(|registry| {
-            if registry.closed {
-                (registry.clone(), Err(Error::Closed))
-            } else if registry.by_name.contains_key(name) {
-                (registry.clone(), Err(Error::TopicExists(name.to_string())))
-            } else {
-                let by_name = registry.by_name.insert(name.clone(), entry.clone());
-                (Registry { by_name, closed: false }, Ok(()))
-            }
-        })
+        let (name, mut attached) = (&entry.state.topic.name, 0);
+        let rollback = Rollback(Some(|| entry.state.delete()));
+        loop {
+            let missing = self.topics.update(|old| {
+                let mut new = old.clone();
+                if old.closed {
+                    return (new, Err(Error::Closed));
+                } else if old.by_name.contains_key(name) {
+                    return (new, Err(Error::TopicExists(name.to_string())));
+                }
+                let is_missing = |w: &&Wildcard| w.id > attached && w.applies_to(&entry);
+                let missing: Vec<_> = old.wildcards.iter().filter(is_missing).cloned().collect();
+                if missing.is_empty() {
+                    new.by_name.insert_mut(name.clone(), entry.clone());
+                }
+                (new, Ok(missing))
+            })?;
+            let Some(last) = missing.last() else { break };
+            attached = last.id;
+            wildcard::attach(missing.iter().map(|wildcard| (wildcard, &entry)))?;
+        }
+        rollback.cancel();
+        Ok(())
     }
 
     /// Stops accepting records. Returns `true` for the first call, whose caller must then call
@@ -502,6 +520,8 @@ impl Inner {
         self.report.get_or_init(|| report.clone());
         self.stopped.cancel();
         trace::closed(&report);
+        // A wildcard's callback may own a channel's sender, or a handle to this broker.
+        self.topics.update(|old| (Registry { wildcards: Vec::new(), ..old.clone() }, ()));
         report
     }
 }

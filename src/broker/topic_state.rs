@@ -104,6 +104,17 @@ impl TopicState {
         self.groups().iter().for_each(|group| group.seal(&ends));
     }
 
+    /// Seals the topic and deletes its groups.
+    pub(super) fn delete(&self) {
+        self.seal();
+        self.groups().iter().for_each(|group| self.delete_group(group));
+    }
+
+    /// Returns `true` if the topic is sealed although the broker is not closing.
+    pub(super) fn is_deleted(&self) -> bool {
+        self.groups.lock().sealed && !self.context.closing.is_cancelled()
+    }
+
     /// Returns the number of records that have been published.
     pub(super) fn published(&self) -> u64 {
         self.topic.logs.iter().map(|log| log.ring().end()).sum()

@@ -43,3 +43,4 @@ mod test_handlers;
 mod threads;
 mod user_code;
 mod wakeups;
+mod wildcards;

@@ -1,0 +1,426 @@
+//! Wildcard subscriptions: a group on every topic whose name matches a pattern.
+//!
+//! # Protocol
+//!
+//! The topics and the wildcards are in one registry, which changes by compare-and-swap.
+//!
+//! 1. A subscriber adds its wildcard, and attaches it to the topics of the version that it
+//!    replaced.
+//! 2. The creator of a topic attaches the matching wildcards while no other thread can find the
+//!    topic. It adds the topic only to a version that has no further matching wildcard.
+//!
+//! Whichever update comes second therefore attaches the wildcard, exactly once. The creator also
+//! runs the callbacks before it adds the topic, so a close that finds the topic finds its members.
+
+use std::any::TypeId;
+use std::cell::Cell;
+use std::fmt;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::config::{GroupConfig, TopicConfig, validate_name};
+use super::group::Group;
+use super::topic::Topic;
+use super::topic_state::TopicState;
+use super::{Broker, Entry, Registry};
+use crate::driver::push::current_member;
+use crate::driver::record::Record;
+use crate::group::{self, GroupList, GroupSettings};
+use crate::sync::unwind::ContainedArc;
+use crate::sync::{ArcCell, Mutex};
+use crate::types::error::Error;
+use crate::types::failure::Failure;
+use crate::types::policy::StartAt;
+use crate::types::stats::GroupStats;
+use crate::wait::Parker;
+
+/// The most callbacks that may be nested, because each creates a topic that causes the next.
+const MAX_DEPTH: u32 = 8;
+
+thread_local! {
+    /// The number of callbacks that are running on this thread.
+    static DEPTH: Cell<u32> = const { Cell::new(0) };
+}
+
+impl Broker {
+    /// Creates a group called `name` on every current and future topic of type `T` whose name
+    /// matches `pattern`, and passes each group to `on_group`, which normally adds members.
+    ///
+    /// Names consist of tokens that are separated by dots. In a pattern, the token `*` matches any
+    /// one token, and a final `>` matches one or more. Topics of another payload type get no group;
+    /// see [`WildcardSubscription::mismatched_topics`].
+    ///
+    /// For the current topics, `on_group` runs during this call. For a later topic it runs in the
+    /// call that creates the topic, before the topic can be found or published to, so the group
+    /// misses no record. **That call fails, and creates no topic,** if `config` does not suit the
+    /// topic or if `on_group` returns an error or panics. A group is deleted with its topic, and
+    /// also if the topic's creation fails after all, for example because another thread has taken
+    /// the name. The broker drops `on_group` when the subscription stops or the broker has closed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if the pattern is malformed, or if `name` belongs to a
+    /// group of a matching topic or to a wildcard subscription whose pattern overlaps this one.
+    /// Also returns the errors of [`Topic::group`] and of `on_group` for the current topics. After
+    /// an error or a panic, the groups that were created are deleted.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let (sender, consumers) = std::sync::mpsc::channel();
+    /// broker.group_matching("orders.*", "audit", GroupConfig::<u32>::latest(), move |group| {
+    ///     sender.send(group.consumer("auditor")?).map_err(|_| Error::Closed)
+    /// })?;
+    ///
+    /// broker.create_topic("orders.eu", TopicConfig::<u32>::new())?.publish(7)?;
+    /// consumers.recv().unwrap().recv(1)?.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn group_matching<T: Send + Sync + 'static>(
+        &self,
+        pattern: &str,
+        name: &str,
+        config: GroupConfig<T>,
+        on_group: impl Fn(Group<T>) -> Result<(), Error> + Send + Sync + 'static,
+    ) -> Result<WildcardSubscription, Error> {
+        validate_pattern(pattern)?;
+        validate_name("group name", name)?;
+        // Reject now the settings that would suit no topic.
+        config.validate(&TopicConfig::<T>::new().capacity(1 << 30).log)?;
+        let GroupSettings { start, store, .. } = &config.settings;
+        let reason = "`StartAt::Committed` needs an offset store";
+        Error::require(*start != StartAt::Committed || store.is_some(), "start", reason)?;
+
+        let shared = Arc::new(Shared {
+            pattern: pattern.into(),
+            name: name.into(),
+            topic_type: TypeId::of::<Topic<T>>(),
+            groups: Mutex::new(Some(Vec::new())),
+        });
+        let factory = ContainedArc::<dyn GroupFactory>::new(Arc::new((config, on_group)));
+        let mut wildcard = Wildcard { id: 0, shared: shared.clone(), factory };
+        let topics: Vec<_> = self.0.topics.update(|old| {
+            let mut new = old.clone();
+            let result = old.check_name(&shared).map(|()| {
+                new.last_wildcard += 1;
+                wildcard.id = new.last_wildcard;
+                new.wildcards.push(wildcard.clone());
+                old.by_name.values().filter(|entry| wildcard.applies_to(entry)).cloned().collect()
+            });
+            (new, result)
+        })?;
+        let subscription = WildcardSubscription { shared, registry: self.0.topics.clone() };
+        let rollback = Rollback(Some(|| drop(subscription.stop())));
+        attach(topics.iter().map(|entry| (&wildcard, entry)))?;
+        rollback.cancel();
+        Ok(subscription)
+    }
+
+    /// Calls `handler` for each record that is published from now on to a topic of type `T` whose
+    /// name matches `pattern`, including topics that are created later.
+    ///
+    /// This is [`group_matching`](Self::group_matching) with a generated name,
+    /// [`GroupConfig::latest`] and one [push member](Group::subscribe) in each group. Each topic
+    /// gets a clone of `handler`, by default on its own thread, so there is no order across topics.
+    ///
+    /// # Errors
+    ///
+    /// See [`group_matching`](Self::group_matching) and [`Group::subscribe`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// broker.subscribe_matching::<u32>("orders.>", |order| {
+    ///     Ok(println!("order {} in {}", order.value(), order.topic()))
+    /// })?;
+    /// broker.create_topic("orders.eu.paid", TopicConfig::<u32>::new())?.publish(7)?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn subscribe_matching<T: Clone + Send + Sync + 'static>(
+        &self,
+        pattern: &str,
+        handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Clone + Send + Sync + 'static,
+    ) -> Result<WildcardSubscription, Error> {
+        let id = self.0.context.ids.next_id("s");
+        self.group_matching(pattern, &format!("{id}:{pattern}"), GroupConfig::latest(), move |g| {
+            g.subscribe(&*id, handler.clone()).map(drop)
+        })
+    }
+}
+
+fn validate_pattern(pattern: &str) -> Result<(), Error> {
+    validate_name("pattern", pattern)?;
+    let mut tokens = pattern.split('.').peekable();
+    while let Some(token) = tokens.next() {
+        Error::require(!token.is_empty(), "pattern", "must not have an empty token")?;
+        let is_whole = token.len() == 1 || !token.contains(['*', '>']);
+        Error::require(is_whole, "pattern", "`*` and `>` must be whole tokens")?;
+        let is_last = tokens.peek().is_none();
+        Error::require(token != ">" || is_last, "pattern", "`>` must be the last token")?;
+    }
+    Ok(())
+}
+
+/// Returns `true` if some name matches both `pattern` and `other`, which may be a plain name.
+fn overlaps(pattern: &str, other: &str, other_is_pattern: bool) -> bool {
+    let (mut left, mut right) = (pattern.split('.'), other.split('.'));
+    loop {
+        match (left.next(), right.next()) {
+            (None, None) | (Some(">"), Some(_)) => return true,
+            (Some(_), Some(">")) if other_is_pattern => return true,
+            (Some(a), Some(b)) if a == b || a == "*" || (b == "*" && other_is_pattern) => {}
+            _ => return false,
+        }
+    }
+}
+
+/// The operations of a wildcard that need its payload type or run user code.
+trait GroupFactory: Send + Sync {
+    fn settings(&self, entry: &Entry) -> Result<GroupSettings, Error>;
+    fn on_group(&self, entry: &Entry, group: Arc<group::Group>) -> Result<(), Error>;
+}
+
+impl<T: Send + Sync + 'static, F> GroupFactory for (GroupConfig<T>, F)
+where
+    F: Fn(Group<T>) -> Result<(), Error> + Send + Sync,
+{
+    fn settings(&self, entry: &Entry) -> Result<GroupSettings, Error> {
+        downcast(entry).settings_for(self.0.clone())
+    }
+
+    fn on_group(&self, entry: &Entry, group: Arc<group::Group>) -> Result<(), Error> {
+        let reason = "a callback keeps creating or looking up topics that cause further callbacks";
+        Error::require(DEPTH.get() < MAX_DEPTH, "on_group", reason)?;
+        DEPTH.set(DEPTH.get() + 1);
+        let _leave = Rollback(Some(|| DEPTH.set(DEPTH.get() - 1)));
+        self.1(downcast(entry).handle(group))
+    }
+}
+
+fn downcast<T: 'static>(entry: &Entry) -> &Topic<T> {
+    entry.handle.downcast_ref().expect("the wildcard applies to the topic")
+}
+
+/// The registry's entry for a subscription.
+#[derive(Clone)]
+pub(super) struct Wildcard {
+    /// Increases in the order of subscription, from 1.
+    pub(super) id: u64,
+    shared: Arc<Shared>,
+    factory: ContainedArc<dyn GroupFactory>,
+}
+
+/// The state that a wildcard shares with its handles.
+struct Shared {
+    pattern: String,
+    name: String,
+    topic_type: TypeId,
+    /// `None` once stopped. The references are weak, so that deleting a topic frees its records.
+    groups: Mutex<Option<Vec<WeakGroup>>>,
+}
+
+type WeakGroup = (Weak<TopicState>, Weak<group::Group>);
+
+impl Shared {
+    fn matches_name(&self, entry: &Entry) -> bool {
+        overlaps(&self.pattern, &entry.state.topic.name, false)
+    }
+
+    fn matches_type(&self, entry: &Entry) -> bool {
+        (*entry.handle).type_id() == self.topic_type
+    }
+}
+
+impl Wildcard {
+    pub(super) fn applies_to(&self, entry: &Entry) -> bool {
+        self.shared.matches_type(entry) && self.shared.matches_name(entry)
+    }
+
+    /// Returns `None` if the topic has been deleted or the subscription has stopped.
+    fn create_group(&self, entry: &Entry) -> Result<Option<Arc<group::Group>>, Error> {
+        let (topic, settings) = (&entry.state, self.factory.settings(entry)?);
+        let (group, is_new) = match topic.find_or_create_group(&self.shared.name, settings) {
+            Err(Error::Closed) => return topic.context.check_running().map(|()| None),
+            result => result?,
+        };
+        Error::require(is_new, "group name", "the topic already has a group with this name")?;
+        if let Some(groups) = &mut *self.shared.groups.lock() {
+            if groups.len() == groups.capacity() {
+                groups.retain(|(_, group)| group.strong_count() > 0);
+            }
+            groups.push((Arc::downgrade(topic), Arc::downgrade(&group)));
+            return Ok(Some(group));
+        }
+        topic.delete_group(&group);
+        Ok(None)
+    }
+
+    /// Names the subscription and the topic, because the caller may know only one of them.
+    fn explain(&self, entry: &Entry, mut error: Error) -> Error {
+        if let Error::InvalidConfig { reason, .. } = &mut error {
+            let (Shared { pattern, name, .. }, topic) = (&*self.shared, &entry.state.topic.name);
+            *reason += &format!(" (group `{name}` for pattern `{pattern}` on topic `{topic}`)");
+        }
+        error
+    }
+}
+
+/// Adds a group for each pair of a wildcard and a topic. Callbacks run only once all groups exist.
+pub(super) fn attach<'a>(
+    pairs: impl Iterator<Item = (&'a Wildcard, &'a Entry)>,
+) -> Result<(), Error> {
+    let mut created = Vec::new();
+    for (wildcard, entry) in pairs {
+        match wildcard.create_group(entry) {
+            Ok(group) => created.extend(group.map(|group| (wildcard, entry, group))),
+            Err(_) if wildcard.shared.groups.lock().is_none() => {}
+            Err(error) => return Err(wildcard.explain(entry, error)),
+        }
+    }
+    for (wildcard, entry, group) in created {
+        // If the topic is deleted or the subscription stops, adding a member fails with `Closed`.
+        let is_obsolete = || wildcard.shared.groups.lock().is_none() || entry.state.is_deleted();
+        if !is_obsolete() {
+            match wildcard.factory.on_group(entry, group) {
+                Err(Error::Closed) if is_obsolete() => {}
+                result => result.map_err(|error| wildcard.explain(entry, error))?,
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Registry {
+    /// Checks that no topic can ever get two groups of one name from the wildcards.
+    fn check_name(&self, new: &Shared) -> Result<(), Error> {
+        if self.closed {
+            return Err(Error::Closed);
+        }
+        let conflicts =
+            |old: &Shared| old.name == new.name && overlaps(&old.pattern, &new.pattern, true);
+        let is_free = !self.wildcards.iter().any(|wildcard| conflicts(&wildcard.shared));
+        Error::require(is_free, "group name", "an overlapping pattern already uses this name")
+    }
+}
+
+/// Calls a function when it is dropped, unless it has been cancelled.
+pub(super) struct Rollback<F: FnOnce()>(pub(super) Option<F>);
+
+impl<F: FnOnce()> Rollback<F> {
+    pub(super) fn cancel(mut self) {
+        self.0 = None;
+    }
+}
+
+impl<F: FnOnce()> Drop for Rollback<F> {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(|undo| undo());
+    }
+}
+
+/// A handle to the groups of [`Broker::group_matching`] or [`Broker::subscribe_matching`].
+///
+/// Dropping the handle detaches it: the subscription continues until the broker closes.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # let broker = Broker::new();
+/// let audit = broker.subscribe_matching::<u32>("orders.*", |_| Ok(()))?;
+/// broker.create_topic("orders.eu", TopicConfig::<u32>::new())?.publish(7)?;
+/// broker.create_topic("orders.notes", TopicConfig::<String>::new())?;
+/// assert_eq!(audit.mismatched_topics(), ["orders.notes"]);
+///
+/// let groups = audit.unsubscribe(std::time::Duration::from_secs(60));
+/// assert_eq!((&*groups[0].topic, groups[0].counters.acked), ("orders.eu", 1));
+/// # Ok::<(), Error>(())
+/// ```
+#[derive(Clone)]
+pub struct WildcardSubscription {
+    shared: Arc<Shared>,
+    registry: Arc<ArcCell<Registry>>,
+}
+
+impl WildcardSubscription {
+    /// Returns the name of the subscription's groups, for [`Topic::find_group`].
+    pub fn name(&self) -> &str {
+        &self.shared.name
+    }
+
+    /// Returns the stats of the groups that have not been deleted, ordered by topic.
+    pub fn stats(&self) -> Vec<GroupStats> {
+        let groups = self.shared.groups.lock().clone();
+        live(groups).iter().map(|(_, group)| group.stats()).collect()
+    }
+
+    /// Returns the sorted names of the topics that match the pattern but have another payload type.
+    pub fn mismatched_topics(&self) -> Vec<String> {
+        let differs = |e: &&Entry| self.shared.matches_name(e) && !self.shared.matches_type(e);
+        self.registry.read(|registry| {
+            let entries = registry.by_name.values().filter(differs);
+            entries.map(|entry| entry.state.topic.name.to_string()).collect()
+        })
+    }
+
+    /// Blocks for at most `timeout` until the groups have settled the records published so far, and
+    /// then does what [`stop`](Self::stop) does. The groups receive no later records.
+    ///
+    /// After a timeout, the stats count the rest as [unacknowledged](GroupStats::unacked). Called
+    /// from a handler of the same broker, this does not block.
+    pub fn unsubscribe(&self, timeout: Duration) -> Vec<GroupStats> {
+        let groups = self.shared.groups.lock().take();
+        let groups = live(groups);
+        // The callback is dropped last, because its destructor is user code.
+        let _wildcards = self.registry.update(|old| {
+            let mut new = old.clone();
+            new.wildcards.retain(|wildcard| !Arc::ptr_eq(&wildcard.shared, &self.shared));
+            (new, old.wildcards.clone())
+        });
+        let runtime = groups.first().map(|(_, group)| group.runtime());
+        if let Some(runtime) = runtime.filter(|r| !timeout.is_zero() && current_member(r).is_none())
+        {
+            let wait = runtime.wait(timeout);
+            for (_, group) in &groups {
+                group.seal(&Vec::from_iter(group.topic.logs.iter().map(|log| log.ring().end())));
+            }
+            for (_, group) in &groups {
+                for partition in group.partitions() {
+                    let end = group.partition_stats(partition).end;
+                    let has_committed = group.has_committed(partition, end, || false);
+                    let _ = wait.block_on(&mut Parker::default(), has_committed);
+                }
+            }
+        }
+        groups.iter().for_each(|(topic, group)| topic.delete_group(group));
+        groups.iter().map(|(_, group)| group.stats()).collect()
+    }
+
+    /// Stops matching new topics, [deletes](Group::delete) the groups without waiting for their
+    /// members, and returns their final stats. A later call returns none.
+    pub fn stop(&self) -> Vec<GroupStats> {
+        self.unsubscribe(Duration::ZERO)
+    }
+}
+
+/// Returns the groups that have not been deleted, ordered by topic.
+fn live(groups: Option<Vec<WeakGroup>>) -> Vec<(Arc<TopicState>, Arc<group::Group>)> {
+    let upgrade = |(topic, group): WeakGroup| topic.upgrade().zip(group.upgrade());
+    let mut groups: Vec<_> = groups.into_iter().flatten().filter_map(upgrade).collect();
+    groups.retain(|(_, group)| !group.deleted.is_cancelled());
+    groups.sort_by_key(|(_, group)| group.topic.name.clone());
+    groups
+}
+
+impl fmt::Debug for WildcardSubscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WildcardSubscription")
+            .field("pattern", &self.shared.pattern)
+            .field("name", &self.shared.name)
+            .finish_non_exhaustive()
+    }
+}
