@@ -176,7 +176,7 @@ impl Harness {
 
     /// Returns whether a member's concurrency and its group's order allow one more handler. The
     /// model itself lets a consumer have several deliveries from one partition in flight.
-    fn may_start(&mut self, group: usize, member: usize, partition: usize) -> bool {
+    pub(super) fn may_start(&mut self, group: usize, member: usize, partition: usize) -> bool {
         let running = self.deliveries_of(member);
         let is_busy = running.iter().any(|&id| self.model.deliveries[id].partition == partition);
         let group = &mut self.model.groups[group];
@@ -192,6 +192,7 @@ impl Harness {
                 let partition = records[0].partition;
                 assert!(self.may_start(group, member, partition), "{member} is busy: {records:?}");
                 self.model.groups[group].member(member).stalled = false;
+                self.check_priority(group, member, partition);
                 let size = BatchSize { max: spec.max_batch(), actual: records.len() };
                 let delivery = self.model.acquire(group, member, partition, size);
                 let delivery =

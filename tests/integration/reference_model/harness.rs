@@ -9,8 +9,10 @@
 mod async_members;
 #[path = "delays.rs"]
 mod delays;
+#[path = "routing.rs"]
+mod routing;
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::mem;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -30,6 +32,7 @@ use super::scenario::{
 };
 use crate::tasks::{self, Executor, Task, Tasks};
 use async_members::{AsyncCall, Report, Suspended};
+use routing::{TOPIC, Wildcard};
 
 /// Runs a scenario, and panics if the broker and the model disagree. Returns the events of its
 /// first group.
@@ -208,6 +211,8 @@ struct Harness {
     /// Each receipt, and the index of its delivery in the model.
     receipts: Vec<(Receipt, usize)>,
     groups: Vec<Group<Payload>>,
+    /// The subscriptions that have created groups, by the index of the group.
+    wildcards: BTreeMap<usize, Wildcard>,
     topic: Topic<Payload>,
     producer: Option<Producer<Payload>>,
     calls: Calls,
@@ -250,6 +255,30 @@ fn follow_scripts(records: &[Record<'_, Payload>]) -> (usize, Option<Fault>) {
     let steps = records.iter().filter(|r| r.attempt() == 1).map(|r| r.script.steps).max();
     let failing = records.iter().find(|record| record.attempt() <= record.script.failures);
     (steps.unwrap_or(0), failing.map(|record| record.script.fault))
+}
+
+fn group_config(spec: GroupSpec) -> GroupConfig<Payload> {
+    let retry = match spec.max_attempts {
+        Some(max_attempts) => RetryPolicy::linear(max_attempts, ms(spec.backoff)),
+        None => RetryPolicy::linear(1, ms(spec.backoff)).unlimited_attempts(),
+    };
+    let config = match spec.custom_copy {
+        true => GroupConfig::with_payload_copy(spec.start, |p: &Payload| Some(p.clone())),
+        false => GroupConfig::new(spec.start),
+    };
+    let mut config = config
+        .order(spec.order)
+        .retry(retry)
+        .max_in_flight(spec.max_in_flight)
+        .assignor(spec.assignor)
+        .dead_letter_capacity(spec.dead_letter_capacity);
+    if let Some(lease) = spec.lease {
+        config = config.lease(ms(lease));
+    }
+    if let Some(policy) = spec.policy {
+        config = config.overflow(policy.with_capacity(spec.capacity));
+    }
+    config
 }
 
 fn refusal(error: impl Into<Error>) -> Refusal {
@@ -316,11 +345,17 @@ impl Harness {
             // expires, so the broker's records must expire on a whole millisecond too.
             config = config.max_age(ms(max_age + 1) - Duration::from_nanos(1));
         }
+        if let Some(weights) = spec.weights {
+            let level = move |payload: &Payload| (payload.id % spec.partitions) as u32;
+            config = config.priorities(weights.into_iter().take(spec.partitions), level);
+        }
+        let early = Wildcard::before_topic(simulator.broker(), scenario);
         let (topic, producer) = if spec.single_producer {
-            let (topic, producer) = simulator.broker().create_single_producer("t", config).unwrap();
+            let (topic, producer) =
+                simulator.broker().create_single_producer(TOPIC, config).unwrap();
             (topic, Some(producer))
         } else {
-            (simulator.broker().create_topic("t", config).unwrap(), None)
+            (simulator.broker().create_topic(TOPIC, config).unwrap(), None)
         };
         let calls =
             Calls { list: Arc::default(), delaying: spec.delay_capacity.map(|_| topic.clone()) };
@@ -332,6 +367,7 @@ impl Harness {
             next_member: 0,
             receipts: Vec::new(),
             groups: Vec::new(),
+            wildcards: early.map(|wildcard| (0, wildcard)).into_iter().collect(),
             topic,
             producer,
             calls,
@@ -369,7 +405,9 @@ impl Harness {
             Operation::CreateGroup(spec) => self.create_group(spec),
             Operation::DeleteGroup { group } => {
                 let group = group.checked_rem(groups)?;
-                self.groups[group].delete();
+                if !self.stop_wildcard(group) {
+                    self.groups[group].delete();
+                }
                 self.model.delete_group(group);
             }
             Operation::Join { group, spec } => self.join(group.checked_rem(groups)?, spec),
@@ -496,7 +534,11 @@ impl Harness {
         let mut values: Vec<_> = (0..len).map(|i| Payload::new(&self.drops, script(i))).collect();
         let mut unpublished: Vec<_> = values.iter().map(Payload::id).collect();
         let expected = values.iter().try_for_each(|value| {
-            self.publish_in_model(self.topic.partition_for(value).unwrap() as usize, value)?;
+            let partition = match self.model.spec.weights {
+                Some(_) => value.id % self.model.spec.partitions,
+                None => self.topic.partition_for(value).unwrap() as usize,
+            };
+            self.publish_in_model(partition, value)?;
             unpublished.remove(0);
             Ok(())
         });
@@ -518,27 +560,8 @@ impl Harness {
     }
 
     fn create_group(&mut self, spec: GroupSpec) {
-        let retry = match spec.max_attempts {
-            Some(max_attempts) => RetryPolicy::linear(max_attempts, ms(spec.backoff)),
-            None => RetryPolicy::linear(1, ms(spec.backoff)).unlimited_attempts(),
-        };
-        let config = match spec.custom_copy {
-            true => GroupConfig::with_payload_copy(spec.start, |p: &Payload| Some(p.clone())),
-            false => GroupConfig::new(spec.start),
-        };
-        let mut config = config
-            .order(spec.order)
-            .retry(retry)
-            .max_in_flight(spec.max_in_flight)
-            .assignor(spec.assignor)
-            .dead_letter_capacity(spec.dead_letter_capacity);
-        if let Some(lease) = spec.lease {
-            config = config.lease(ms(lease));
-        }
-        if let Some(policy) = spec.policy {
-            config = config.overflow(policy.with_capacity(spec.capacity));
-        }
-        let group = self.topic.group(&format!("g{}", self.groups.len()), config);
+        let config = group_config(spec);
+        let group = self.new_group(spec, config);
         let actual = group.map(|group| self.groups.push(group));
         assert_eq!(actual.map_err(refusal), self.model.create_group(spec));
     }
@@ -733,6 +756,7 @@ impl Harness {
         if reads_stats {
             assert_eq!(self.topic.stats().delayed, self.delayed.len() as u64);
             (0..self.groups.len()).for_each(|group| self.check_group(group));
+            self.check_wildcards();
             for (partition, stats) in self.topic.stats().partitions.iter().enumerate() {
                 self.check_log(partition, stats);
             }
@@ -757,6 +781,7 @@ impl Harness {
             (records[0].partition, records[0].offset, records[records.len() - 1].offset + 1);
         let (id, next) = self.take_running(member).unwrap_or_else(|| {
             self.model.groups[group].member(member).stalled = false;
+            self.check_priority(group, member, partition);
             let max = self.model.prefetch(group, member);
             let others = self.model.groups[group].partitions[partition].in_flight().len();
             let actual = in_flight.map_or(records.len(), |all| all - others);

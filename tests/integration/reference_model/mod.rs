@@ -59,6 +59,8 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
         (Event::Ended, true),
         (Event::Due, true),
         (Event::DueWhileFull, matches!(policy, None | Some(Policy::Block))),
+        (Event::LevelOvertaken, true),
+        (Event::MatchedPattern, true),
         (Event::Sought, policy != Some(Policy::DropNewest)),
     ];
     events.into_iter().filter_map(|(event, applies)| applies.then_some(event))

@@ -41,6 +41,10 @@ pub(super) enum Event {
     Due,
     /// A delayed record was published after it had waited for capacity.
     DueWhileFull,
+    /// A member read a priority level while records of an earlier level were waiting.
+    LevelOvertaken,
+    /// A wildcard subscription created the group.
+    MatchedPattern,
 }
 
 /// The reason why an operation on the topic or a group fails.
@@ -130,6 +134,10 @@ pub(super) struct Member {
     pub(super) stalled: bool,
     /// The index, among the member's partitions, of the one that it tries first.
     turn: usize,
+    /// With priorities, the virtual time at which the member's last batch began.
+    virtual_time: u64,
+    /// With priorities, the virtual time at which the last batch of each level ends.
+    level_ends: [u64; 3],
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -586,7 +594,14 @@ impl Model {
         } else if is_taken && group.spec.order == Order::Partition {
             Err(Refusal::Invalid)
         } else {
-            group.members.push(Member { id, spec, stalled: false, turn: 0 });
+            group.members.push(Member {
+                id,
+                spec,
+                stalled: false,
+                turn: 0,
+                virtual_time: 0,
+                level_ends: [0; 3],
+            });
             Ok(())
         }
     }
@@ -665,7 +680,11 @@ impl Model {
         size: BatchSize,
     ) -> Result<usize, Refusal> {
         self.groups[group].member(member).stalled = false;
-        let partitions = self.groups[group].partitions_of(member);
+        let levels = self.levels_in_order(group, member);
+        let partitions = levels.unwrap_or_else(|| self.groups[group].partitions_of(member));
+        if self.spec.weights.is_some() {
+            self.groups[group].member(member).turn = 0;
+        }
         for _ in &partitions {
             let turn = &mut self.groups[group].member(member).turn;
             let index = if *turn < partitions.len() { *turn } else { 0 };
@@ -675,6 +694,27 @@ impl Model {
             }
         }
         Err(if self.is_finished(group, member) { Refusal::Closed } else { Refusal::Empty })
+    }
+
+    /// With priorities, returns a member's levels in the order in which it must try them.
+    pub(super) fn levels_in_order(&mut self, group: usize, member: usize) -> Option<Vec<usize>> {
+        self.spec.weights?;
+        let mut levels = self.groups[group].partitions_of(member);
+        let Member { virtual_time, level_ends, .. } = *self.groups[group].member(member);
+        levels.sort_by_key(|&level| level_ends[level].max(virtual_time));
+        Some(levels)
+    }
+
+    /// With priorities, advances a member's virtual time for a batch of `len` records.
+    fn charge_level(&mut self, group: usize, member: usize, level: usize, len: u64) {
+        let Some(weights) = self.spec.weights else { return };
+        let group = &mut self.groups[group];
+        let Member { virtual_time, level_ends, .. } = group.member(member);
+        *virtual_time = level_ends[level].max(*virtual_time);
+        let record_time = weights.iter().product::<u32>() / weights[level];
+        level_ends[level] = *virtual_time + len * u64::from(record_time);
+        let overtakes = group.partitions[..level].iter().any(|p| p.waiting().next().is_some());
+        group.events.extend(overtakes.then_some(Event::LevelOvertaken));
     }
 
     /// Returns whether a consumer will receive no more records.
@@ -730,6 +770,7 @@ impl Model {
             .map(|first_retry| self.choose_batch(group, partition, size, first_retry))
             .find(|batch| !batch.is_empty())?;
         let offsets = *batch.first()?..batch.last()? + 1;
+        self.charge_level(group, member, partition, offsets.end - offsets.start);
         let (delivery, driver) =
             (self.deliveries.len(), self.groups[group].member(member).spec.driver);
         let Group { partitions, events, .. } = &mut self.groups[group];

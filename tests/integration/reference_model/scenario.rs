@@ -11,6 +11,7 @@ use ringlog::{Order, Overflow, StartAt};
 pub(super) type Chunk = [u8; 16];
 
 const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+const WEIGHTS: [[u32; 3]; 4] = [[1, 1, 1], [3, 2, 1], [1, 4, 2], [9, 1, 3]];
 const POLICIES: [Option<Policy>; 4] =
     [None, Some(Policy::Block), Some(Policy::DropOldest), Some(Policy::DropNewest)];
 const DRIVERS: [Driver; 7] = [
@@ -90,6 +91,11 @@ pub(super) struct TopicSpec {
     pub(super) has_keys: bool,
     /// `None` if the scenario delays no records.
     pub(super) delay_capacity: Option<usize>,
+    /// The weights of the partitions, if they are priority levels.
+    pub(super) weights: Option<[u32; 3]>,
+    /// Bit `i % 8` is set if a wildcard subscription creates group `i`. If the two lowest bits are
+    /// set, the first subscription precedes the topic.
+    pub(super) wildcards: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -284,6 +290,8 @@ impl Scenario {
             // Without keys, the model could not tell which partitions a batch is published to.
             has_keys: !chance(u, 2)? || partitions > 1 || combination.order == Order::Key,
             delay_capacity: None,
+            weights: WEIGHTS.get(usize::from(setup[1][14] % 8)).copied().filter(|_| partitions > 1),
+            wildcards: setup[1][13],
         };
         if !topic.single_producer && chance(u, 3)? {
             topic.delay_capacity = Some(*u.choose(&[2, 5, 100])?);
