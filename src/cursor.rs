@@ -35,11 +35,23 @@
 //! A group with its own capacity does not use the fast path. If its policy blocks, a second gating
 //! sequence follows the end of the window, and publishers may get that capacity ahead of it. If its
 //! policy drops records, the committed offset does not limit publishers at all.
+//!
+//! # Upstream groups
+//!
+//! A stage acquires only below the committed offsets of its upstream cursors, and skips the records
+//! that they withhold. It learns of those without a lock as follows:
+//!
+//! 1. An upstream cursor raises `withheld_end` before it commits past a withheld record.
+//! 2. The stage loads the committed offset, and then `withheld_end`. The first load acquires the
+//!    commit, so the second sees every withheld record below that offset.
+//! 3. Only if `withheld_end` is ahead of the stage does it lock the upstream window.
+//!
+//! A stage may hold its own lock at that point. The groups form no cycle, so neither do the locks.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
-use crate::ring::{GatingRole, GatingSequence, Reader, UNLIMITED};
+use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, UNLIMITED};
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use crate::sync::{Mutex, preemption_point};
@@ -62,7 +74,20 @@ pub(crate) struct Cursor {
     /// When that batch was delivered, in nanoseconds. It is stored only if the group has a lease.
     batch_time: AtomicU64,
     queue: QueueLimit,
+    /// The cursors of the groups that this one runs after.
+    upstream: Box<[Arc<Cursor>]>,
+    /// No committed record from this offset on is withheld. It is raised under the lock.
+    withheld_end: AtomicU64,
     state: Mutex<State>,
+}
+
+/// What the upstream groups have done with the records from some offset up to the given end.
+#[derive(Clone, Copy)]
+pub(crate) enum Passed {
+    /// They have processed these records, if there are any.
+    Until(u64),
+    /// They have committed these records, but at least one group has not processed them.
+    Withheld(u64),
 }
 
 /// What publishers know about a group's own queue. It is updated under the lock.
@@ -164,6 +189,7 @@ pub(crate) struct Effects {
 
 /// The records and the key hashes that one member can supply to the window.
 struct Source<'a> {
+    cursor: &'a Cursor,
     reader: &'a mut Reader,
     keys: Option<&'a KeyHashes>,
     has_new_keys: bool,
@@ -171,11 +197,14 @@ struct Source<'a> {
 
 impl Available for Source<'_> {
     fn end(&self) -> u64 {
-        self.reader.end()
+        self.reader.end().min(self.cursor.upstream_limit())
     }
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
-        self.reader.fetch_with_copies(offset, max)
+        match self.cursor.passed_by_upstream(offset) {
+            Passed::Until(end) => self.reader.fetch_with_copies(offset, max.min(end - offset)),
+            Passed::Withheld(_) => None,
+        }
     }
 
     fn truncate(&mut self, end: u64) {
@@ -194,27 +223,39 @@ impl Available for Source<'_> {
 
 impl Cursor {
     /// Creates a cursor that lets publishers get `capacity` records ahead of its committed offset.
+    /// They can call `selector` to advance the gating sequence of a blocking overflow policy.
     pub(crate) fn new(
         group: &Arc<str>,
         config: Arc<WindowConfig>,
         start: u64,
         capacity: u64,
+        upstream: Box<[Arc<Cursor>]>,
+        selector: Option<Weak<dyn AdvanceSequence>>,
     ) -> Self {
         let sequence = |role, capacity| GatingSequence::new(role, group.clone(), start, capacity);
         let queue = match config.overflow {
-            Some(Overflow::Block(n)) => QueueLimit::Block(sequence(GatingRole::Queue, n as u64)),
+            Some(Overflow::Block(n)) => {
+                QueueLimit::Block(sequence(GatingRole::Queue(selector), n as u64))
+            }
             Some(Overflow::DropNewest(n)) => {
                 QueueLimit::DropNewest { end: AtomicU64::new(start), capacity: n as u64 }
             }
             _ => QueueLimit::None,
         };
+        let depths = upstream.iter().map(|cursor| match cursor.sequence.role {
+            GatingRole::Committed { depth } => depth + 1,
+            _ => 0,
+        });
+        let role = GatingRole::Committed { depth: depths.max().unwrap_or(0) };
         let window = Window::new(config, start);
         let state = State { window, fast_path: None, permit_taken: false, timer: Timestamp::MAX };
         Self {
-            sequence: sequence(GatingRole::Committed, capacity),
+            sequence: sequence(role, capacity),
             batch_end: AtomicU64::new(0),
             batch_time: AtomicU64::new(0),
             queue,
+            upstream,
+            withheld_end: AtomicU64::new(start),
             state: Mutex::new(state),
         }
     }
@@ -244,6 +285,45 @@ impl Cursor {
     /// Returns the gating sequence, whose offset is the committed offset.
     pub(crate) fn sequence(&self) -> &Arc<GatingSequence> {
         &self.sequence
+    }
+
+    #[inline(always)]
+    pub(crate) fn has_upstream(&self) -> bool {
+        !self.upstream.is_empty()
+    }
+
+    /// Returns the lowest committed offset of the upstream groups, or `u64::MAX` without any.
+    pub(crate) fn upstream_limit(&self) -> u64 {
+        self.upstream.iter().map(|cursor| cursor.sequence.offset()).min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns `true` if an upstream group has not committed `offset`. Its next commit then wakes
+    /// the waiter that the caller has armed; see [`GatingSequence::synchronize`].
+    pub(crate) fn awaits_upstream(&self, offset: u64) -> bool {
+        self.upstream.iter().any(|cursor| cursor.sequence.synchronize() <= offset)
+    }
+
+    /// Returns what the upstream groups have done with the records from `offset` on.
+    #[inline]
+    pub(crate) fn passed_by_upstream(&self, offset: u64) -> Passed {
+        let (mut end, mut withheld_end) = (u64::MAX, 0);
+        for upstream in &self.upstream {
+            end = end.min(upstream.sequence.offset());
+            if end > offset && upstream.withheld_end.load(Relaxed) > offset {
+                let state = upstream.state.lock();
+                // A seek may have moved the group back, which also forgets withheld records.
+                end = end.min(upstream.sequence.offset());
+                match state.window.next_withheld(offset) {
+                    Some(next) if next.start <= offset => withheld_end = withheld_end.max(next.end),
+                    Some(next) => end = end.min(next.start),
+                    None => {}
+                }
+            }
+        }
+        match end.min(withheld_end) {
+            withheld_end if withheld_end > offset => Passed::Withheld(withheld_end),
+            _ => Passed::Until(end.max(offset)),
+        }
     }
 
     /// Acquires up to `max` records on the fast path. The caller must have the permit.
@@ -325,7 +405,8 @@ impl Cursor {
         }
         let Some(id) = caller.permit else {
             let has_new_keys = std::mem::take(&mut caller.has_new_keys);
-            let mut source = Source { reader, keys: caller.keys.as_deref(), has_new_keys };
+            let mut source =
+                Source { cursor: self, reader, keys: caller.keys.as_deref(), has_new_keys };
             let acquired =
                 state.window.acquire(caller.member, &mut source, max, moment, &mut caller.failed);
             if let Acquired::Records { gap, .. } = acquired {
@@ -428,13 +509,17 @@ impl Cursor {
         let window = &state.window;
         let mut sequence_moved = window.committed() != previous;
         if sequence_moved {
+            if window.withheld_end() > self.withheld_end.load(Relaxed) {
+                // The next line releases this store. Pairs with `passed_by_upstream`.
+                self.withheld_end.store(window.withheld_end(), Relaxed);
+            }
             self.sequence.set(window.committed());
         }
         self.sequence.set_status(window.status());
         match &self.queue {
             QueueLimit::None => {}
             QueueLimit::Block(sequence) => {
-                let offset = if window.is_sealed() { UNLIMITED } else { window.accepted_end() };
+                let offset = if window.is_sealed() { UNLIMITED } else { window.queue_start() };
                 if offset != sequence.offset() {
                     sequence.set(offset);
                     sequence_moved = true;

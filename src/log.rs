@@ -13,8 +13,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use crate::ring::{
-    Capacity, GatingRole, GatingSequence, Ring, RingConfig, SaveRecords, ScanStart, SequenceList,
-    SlotLayout, UNLIMITED,
+    Advance, AdvanceSequence, Capacity, GatingRole, GatingSequence, Ring, RingConfig, ScanStart,
+    SequenceList, SlotLayout, UNLIMITED,
 };
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
@@ -89,7 +89,7 @@ pub(crate) struct Log {
     commit_scan: ScanStart,
     /// Consumers that wait for a record.
     record_waiters: Arc<WaitList>,
-    /// Publishers and drains that wait for a group to commit.
+    /// Publishers, drains and stages that wait for a group to commit.
     commit_waiters: Arc<WaitList>,
     counters: CachePadded<LogCounters>,
 }
@@ -231,8 +231,9 @@ impl Log {
         synchronize: bool,
     ) -> Result<Result<u64, AppendError>, Sleep> {
         loop {
-            let mut to_save = None;
-            match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_save)) {
+            let mut to_advance = None;
+            match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_advance))
+            {
                 Capacity::Available => match push() {
                     Some(offset) => return Ok(Ok(offset)),
                     None => continue,
@@ -240,23 +241,25 @@ impl Log {
                 Capacity::Sealed => return Ok(Err(AppendError::Sealed)),
                 Capacity::Full => {}
             }
-            let (owner, end) = to_save.ok_or(Sleep::UNTIL_WOKEN)?;
-            let is_saved = owner.upgrade().is_none_or(|owner| owner.save_records(end));
-            // The borrow for copying may have kept acknowledged records alive.
+            let (owner, end) = to_advance.ok_or(Sleep::UNTIL_WOKEN)?;
+            let result = owner.upgrade().map_or(Advance::Done, |owner| owner.advance(end));
+            // The owner's borrow may have kept acknowledged records alive.
             self.reclaim();
-            if !is_saved {
-                return Err(Sleep { recheck: true, ..Sleep::UNTIL_WOKEN });
+            match result {
+                Advance::Done => {}
+                Advance::Unpublished => return Err(Sleep { recheck: true, ..Sleep::UNTIL_WOKEN }),
+                Advance::Full => return Err(Sleep::UNTIL_WOKEN),
             }
         }
     }
 
-    /// Returns the first offset that producers may not claim. If the caller can raise it by copying
-    /// records, this sets `to_save` to the owner of those records and the end of the log.
+    /// Returns the first offset that producers may not claim. If the caller can advance the
+    /// limiting sequence, this sets `to_advance` to its owner and the end of the log.
     fn claim_limit(
         &self,
         end: u64,
         synchronize: bool,
-        to_save: &mut Option<(Weak<dyn SaveRecords>, u64)>,
+        to_advance: &mut Option<(Weak<dyn AdvanceSequence>, u64)>,
     ) -> u64 {
         let (start, mut oldest) = (self.ring.retention_start(), end);
         let limit = self.gating.min_or_floor(end, &self.limit_scan, |sequence| {
@@ -266,8 +269,10 @@ impl Log {
             }
             let limit = offset + sequence.capacity;
             match &sequence.role {
-                GatingRole::Committed => oldest = oldest.min(offset),
-                GatingRole::Copies(owner) if limit <= end => *to_save = Some((owner.clone(), end)),
+                GatingRole::Committed { .. } => oldest = oldest.min(offset),
+                GatingRole::Copies(owner) | GatingRole::Queue(Some(owner)) if limit <= end => {
+                    *to_advance = Some((owner.clone(), end))
+                }
                 _ => {}
             }
             Some(limit)
@@ -330,6 +335,12 @@ impl Log {
         &self.record_waiters
     }
 
+    /// Returns the list of threads that wait for a commit; see
+    /// [`check_commits`](Self::check_commits).
+    pub(crate) fn commit_waiters(&self) -> &Arc<WaitList> {
+        &self.commit_waiters
+    }
+
     /// Under `Unacked` retention, removes the records that every group has committed.
     #[inline(always)]
     pub(crate) fn reclaim(&self) {
@@ -348,7 +359,8 @@ impl Log {
         fence(SeqCst);
         let start = self.ring.start(end);
         let oldest = self.gating.min_or_floor(start, &self.commit_scan, |sequence| {
-            let retains = matches!(sequence.role, GatingRole::Committed | GatingRole::Target);
+            let retains =
+                matches!(sequence.role, GatingRole::Committed { .. } | GatingRole::Target);
             retains.then(|| sequence.offset())
         });
         let oldest = oldest.unwrap_or(end).max(start);
@@ -423,7 +435,7 @@ impl Log {
     /// returns the offset of any one of them instead.
     fn min_committed(&self, floor: u64) -> Option<u64> {
         self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
-            matches!(sequence.role, GatingRole::Committed).then(|| sequence.offset())
+            matches!(sequence.role, GatingRole::Committed { .. }).then(|| sequence.offset())
         })
     }
 
@@ -436,7 +448,12 @@ impl Log {
         let slowest = self.gating.min(|sequence| {
             // Publishers can advance such a sequence themselves, so it ranks after all others.
             let is_copies = matches!(sequence.role, GatingRole::Copies(_));
-            let rank = (is_copies, self.limit_of(sequence), sequence.group.clone());
+            // A stage that has caught up with its upstream group is waiting for that group.
+            let depth = match sequence.role {
+                GatingRole::Committed { depth } => depth,
+                _ => 0,
+            };
+            let rank = (is_copies, self.limit_of(sequence), depth, sequence.group.clone());
             Some((rank, sequence.capacity, sequence.status() as u8))
                 .filter(|_| sequence.capacity != UNLIMITED)
         });

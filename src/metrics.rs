@@ -27,6 +27,7 @@
 //! | `ringlog_retried_total` | Retries that were scheduled |
 //! | `ringlog_dead_lettered_total` | Records that became dead letters |
 //! | `ringlog_dropped_total` | Records that the group lost, with the `reason` [`overflow`], [`skipped`] or [`expired`](crate::stats::Counters::expired) |
+//! | `ringlog_excluded_total` | Records that the group's settings exclude, with the `reason` [`filtered`](crate::stats::Counters::filtered), [`conflated`](crate::stats::Counters::conflated) or [`withheld`](crate::stats::Counters::withheld) |
 //! | `ringlog_lag_records` | Records from the committed offset to the end of the log |
 //! | `ringlog_queued_records` | Unacknowledged records that are not in flight |
 //! | `ringlog_in_flight_records` | Records that members have received and not settled |
@@ -118,6 +119,12 @@ const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Duration)>] = &[
     ("ringlog_dropped_total", Some("overflow"), DROPPED, Counter(|(s, _)| s.counters.dropped)),
     ("ringlog_dropped_total", Some("skipped"), DROPPED, Counter(|(s, _)| s.counters.skipped)),
     ("ringlog_dropped_total", Some("expired"), DROPPED, Counter(|(s, _)| s.counters.expired)),
+    ("ringlog_excluded_total", Some("filtered"), EXCLUDED,
+        Counter(|(s, _)| s.counters.filtered)),
+    ("ringlog_excluded_total", Some("conflated"), EXCLUDED,
+        Counter(|(s, _)| s.counters.conflated)),
+    ("ringlog_excluded_total", Some("withheld"), EXCLUDED,
+        Counter(|(s, _)| s.counters.withheld)),
     ("ringlog_lag_records", None,
         "Records from the committed offset to the end of the log.", Gauge(|(s, _)| s.lag as f64)),
     ("ringlog_queued_records", None,
@@ -129,6 +136,7 @@ const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Duration)>] = &[
         "The time since the oldest unacknowledged record was published.",
         Gauge(|(_, age)| age.as_secs_f64())),
 ];
+const EXCLUDED: &str = "Records that the group's settings exclude from delivery.";
 const DROPPED: &str = "Records that the group lost.";
 
 #[rustfmt::skip]

@@ -184,13 +184,17 @@ pub(super) async fn close(
     let is_settling = |member: &Arc<Member>| {
         member.kind == MemberKind::Pull && member.stopping.is_cancelled() && !is_caller(member)
     };
-    let skip = |group: &Group, partition| {
+    let is_stuck = |group: &Group, partition| {
         let readers = group.membership.readers(partition);
         if readers.is_empty() && wait_for_consumers {
             return !group.membership.members().iter().any(is_settling);
         }
         readers.iter().any(|reader| is_caller(&reader.member))
             || readers.iter().all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
+    };
+    let skip = |group: &Group, partition| {
+        is_stuck(group, partition)
+            || group.is_blocked(partition, &|upstream| is_stuck(upstream, partition))
     };
     drain(&topics, waits, Delayed::Due, skip).await;
 

@@ -2,16 +2,17 @@
 
 use std::any::Any;
 use std::fmt;
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::publish::{RouteByKey, partition_of, run_hook};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::publish::{DigestKey, RouteByKey, partition_of, run_hook};
 use crate::executor::{Executor, Threads};
-use crate::group::{CopyPayload, DeadLetterConfig, GroupSettings};
+use crate::group::{CopyPayload, DeadLetterConfig, GroupSettings, Select};
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
-use crate::sync::unwind::ContainedArc;
+use crate::sync::unwind::{self, ContainedArc};
 use crate::time::{Clock, SystemClock};
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
@@ -21,7 +22,7 @@ use crate::types::policy::{Assignor, Order, Overflow, RetentionPolicy, StartAt, 
 use crate::types::retry::RetryPolicy;
 use crate::types::store::OffsetStore;
 use crate::wait::WaitStrategy;
-use crate::window::WindowConfig;
+use crate::window::{Verdict, WindowConfig};
 
 /// Checks a topic, group or member name. Names become thread names and appear in messages.
 pub(super) fn validate_name(field: &'static str, name: &str) -> Result<(), Error> {
@@ -234,6 +235,7 @@ pub struct TopicConfig<T> {
     pub(super) priorities: Option<Priorities<T>>,
     pub(super) log: LogConfig,
     pub(super) key: Option<ContainedArc<RouteByKey<T>>>,
+    pub(super) key_digest: Option<ContainedArc<DigestKey<T>>>,
     /// `None` for the default, which each topic creates for itself.
     pub(super) partitioner: Option<ContainedArc<dyn Partitioner>>,
     pub(super) membarrier: bool,
@@ -256,6 +258,7 @@ impl<T> TopicConfig<T> {
             priorities: None,
             log,
             key: None,
+            key_digest: None,
             partitioner: None,
             membarrier: true,
             delay_capacity: 8192,
@@ -330,16 +333,20 @@ impl<T> TopicConfig<T> {
     ///
     /// Records of a topic without a key function, and those whose key is `None`, go where the
     /// partitioner chooses, which by default is each partition in turn. Publishers do not call
-    /// the function if the topic has one partition. Groups in [key order](Order::Key) call it
-    /// again.
+    /// the function if the topic has one partition. Groups in [key order](Order::Key) and groups
+    /// that [conflate](GroupConfig::conflate) call it again.
     pub fn key<K: RecordKey + ?Sized>(
         self,
         key: impl Fn(&T) -> &K + Send + Sync + 'static,
     ) -> Self {
+        let key = Arc::new(key);
+        let shared = key.clone();
+        let digest = move |value: &T| shared(value).with_bytes(|bytes| bytes.map(xxh3_128));
         let route = move |value: &T, partitioner: Option<&dyn Partitioner>, partitions| {
             partition_of(key(value), partitioner, partitions)
         };
-        Self { key: Some(ContainedArc::new(Arc::new(route))), ..self }
+        let key_digest = Some(ContainedArc::<DigestKey<T>>::new(Arc::new(digest)));
+        Self { key: Some(ContainedArc::new(Arc::new(route))), key_digest, ..self }
     }
 
     /// Routes each record by a key that is computed from it; see [`key`](Self::key). For a key of
@@ -357,10 +364,14 @@ impl<T> TopicConfig<T> {
     /// let config = TopicConfig::<Seat>::new().key_with(|seat| [seat.row, seat.column]);
     /// ```
     pub fn key_with<K: RecordKey>(self, key: impl Fn(&T) -> K + Send + Sync + 'static) -> Self {
+        let key = Arc::new(key);
+        let shared = key.clone();
+        let digest = move |value: &T| shared(value).with_bytes(|bytes| bytes.map(xxh3_128));
         let route = move |value: &T, partitioner: Option<&dyn Partitioner>, partitions| {
             partition_of(&key(value), partitioner, partitions)
         };
-        Self { key: Some(ContainedArc::new(Arc::new(route))), ..self }
+        let key_digest = Some(ContainedArc::<DigestKey<T>>::new(Arc::new(digest)));
+        Self { key: Some(ContainedArc::new(Arc::new(route))), key_digest, ..self }
     }
 
     /// Sets how keys are mapped to partitions. The default is [`KeyHash`].
@@ -463,6 +474,7 @@ impl<T> TopicConfig<T> {
             log,
             priorities: None,
             key: None,
+            key_digest: None,
             partitioner: self.partitioner.clone(),
             membarrier,
             delay_capacity,
@@ -492,6 +504,7 @@ impl<T> Clone for TopicConfig<T> {
         Self {
             priorities: self.priorities.clone(),
             key: self.key.clone(),
+            key_digest: self.key_digest.clone(),
             partitioner: self.partitioner.clone(),
             ..*self
         }
@@ -530,8 +543,12 @@ impl<T> fmt::Debug for TopicConfig<T> {
 #[must_use]
 pub struct GroupConfig<T> {
     pub(super) settings: GroupSettings,
-    payload: PhantomData<fn(&T)>,
+    pub(super) after: Vec<String>,
+    filter: Option<ContainedArc<Filter<T>>>,
+    pub(super) conflate: bool,
 }
+
+type Filter<T> = dyn Fn(&T) -> bool + Send + Sync;
 
 impl<T: Clone + Send + Sync + 'static> GroupConfig<T> {
     /// Returns the default settings for a group that starts at `start`.
@@ -581,6 +598,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             lease: None,
             retry: RetryPolicy::default(),
             max_in_flight: 1024,
+            selects: false,
+            conflates: false,
+            history: 0,
         };
         let copy_payload = ContainedArc::<CopyPayload>::new(copy_payload);
         let dead_letters = DeadLetterConfig { capacity: 1024, copy_payload, hook: None };
@@ -594,8 +614,10 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             ephemeral: false,
             copy_records: None,
             hash_keys: None,
+            select: None,
+            upstream: Box::default(),
         };
-        Self { settings, payload: PhantomData }
+        Self { settings, after: Vec::new(), filter: None, conflate: false }
     }
 
     /// Sets where the group starts.
@@ -614,6 +636,131 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     pub fn overflow(mut self, overflow: Overflow) -> Self {
         Arc::make_mut(&mut self.settings.window).overflow = Some(overflow);
         self
+    }
+
+    /// Makes the group a stage that receives a record only after each of these groups has committed
+    /// it. All of them read the same slot, as in the LMAX Disruptor's dependency graphs.
+    ///
+    /// The stage skips a record that an upstream group has dead-lettered, or has passed over by a
+    /// seek or by its start, and counts it as [`withheld`](crate::stats::Counters::withheld). A
+    /// [redrive](crate::Group::redrive) in that group does not change this. The stage does receive
+    /// a record that an upstream group has [filtered](Self::filter).
+    ///
+    /// | If an upstream group | The stage |
+    /// |---|---|
+    /// | pauses or has no members | receives what is committed, and then waits |
+    /// | seeks back | keeps its own offset, and waits until that group has passed it again |
+    /// | is deleted | is deleted too |
+    /// | is left behind by a close | ends at that group's offset; the rest stays unacknowledged |
+    ///
+    /// The upstream groups must exist on the same topic. They must not be
+    /// [ephemeral](Self::ephemeral), conflate, or have an overflow policy that drops records. A
+    /// stage cannot drop its newest records, nor combine any overflow policy with a filter or with
+    /// conflation.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let orders = broker.create_topic("orders", TopicConfig::<u32>::new())?;
+    /// let mut risk = orders.group("risk", GroupConfig::earliest())?.consumer("checker")?;
+    /// let config = GroupConfig::earliest().after(["risk"]);
+    /// let mut matching = orders.group("matching", config)?.consumer("engine")?;
+    ///
+    /// orders.publish(7)?;
+    /// assert_eq!(matching.try_recv(1).unwrap_err(), RecvError::Empty);
+    /// risk.recv(1)?.ack()?;
+    /// matching.recv(1)?.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias = "depends_on", alias = "then")]
+    pub fn after(self, groups: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self { after: groups.into_iter().map(Into::into).collect(), ..self }
+    }
+
+    /// Delivers only the records for which `filter` returns `true`. The others are counted as
+    /// [`filtered`](crate::stats::Counters::filtered), and are not reported as a gap. A second call
+    /// replaces the filter.
+    ///
+    /// Members call the filter when they ask for records, and a record counts as unacknowledged
+    /// until then. The filter can be called more than once for a record, so it should be a pure
+    /// function. If it panics, the record is delivered. A batch ends at a filtered record.
+    ///
+    /// A filtered record uses none of the group's [own capacity](Self::overflow) and evicts
+    /// nothing, so publishers also call the filter when they reach that limit. With
+    /// [`Overflow::DropOldest`] they keep the group's records by cloning them, as they do for
+    /// [`Overflow::DropNewest`], and the group cannot seek. Once a blocking group is full of
+    /// matching records, every publish to the partition waits.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let amounts = broker.create_topic("amounts", TopicConfig::<u32>::new())?;
+    /// let config = GroupConfig::latest().filter(|amount| *amount >= 1000);
+    /// let mut audit = amounts.consumer(config)?;
+    /// amounts.publish_batch(&mut vec![5, 2000, 7])?;
+    /// assert_eq!(audit.recv(10)?.offsets(), 1..2);
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias = "selector")]
+    pub fn filter(self, filter: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
+        Self { filter: Some(ContainedArc::new(Arc::new(filter))), ..self }
+    }
+
+    /// Skips a waiting record when a newer one with the same [key](TopicConfig::key) arrives in its
+    /// partition, and counts it as [`conflated`](crate::stats::Counters::conflated). A slow member
+    /// then gets the latest value of each key. The topic must have a key function.
+    ///
+    /// Conflation follows the [filter](Self::filter), and runs where that does. It also replaces a
+    /// record that waits for a retry. Records whose key is `None` are all delivered. Keys are
+    /// compared by a 128-bit hash. So that a key which changes all the time cannot starve, its
+    /// record is kept once the other waiting keys have had about one turn each.
+    ///
+    /// Publishers still wait if the group's oldest record is a full partition behind. To prevent
+    /// that, add [`Overflow::DropOldest`] with a limit of twice the number of keys.
+    /// [`Overflow::DropNewest`] is not allowed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<(&str, u32)>::new().key(|(symbol, _)| *symbol);
+    /// let prices = broker.create_topic("prices", config)?;
+    /// let mut screen = prices.consumer(GroupConfig::latest().conflate())?;
+    /// prices.publish_batch(&mut vec![("ABC", 10), ("ABC", 11), ("XYZ", 50), ("ABC", 12)])?;
+    ///
+    /// let latest: Vec<_> = screen.recv(10)?.iter().map(|price| *price).collect();
+    /// assert_eq!(latest, [("XYZ", 50), ("ABC", 12)]);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn conflate(self) -> Self {
+        Self { conflate: true, ..self }
+    }
+
+    /// Returns the function that applies the filter and conflation, if the group has either.
+    /// `digest` is present if it conflates.
+    pub(super) fn select(&self, digest: Option<ContainedArc<DigestKey<T>>>) -> Option<Arc<Select>> {
+        let filter = self.filter.clone();
+        if filter.is_none() && digest.is_none() {
+            return None;
+        }
+        let verdict = move |value: &T| {
+            if filter.as_ref().is_some_and(|filter| !filter(value)) {
+                return Verdict::Filtered;
+            }
+            let key = digest.as_ref().and_then(|digest| digest(value));
+            key.map_or(Verdict::Accept, Verdict::Conflate)
+        };
+        Some(Arc::new(move |reader: &Reader, verdicts: &mut Vec<Verdict>| {
+            let records = reader.records::<T>().expect("the caller has fetched records");
+            for (value, _) in records.offsets().filter_map(|offset| records.get(offset)) {
+                verdicts.push(unwind::contain(|| verdict(value)).unwrap_or(Verdict::Accept));
+            }
+        }))
     }
 
     /// Makes the group [delete](crate::Group::delete) itself when its last member leaves.
@@ -738,11 +885,16 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             Some(Overflow::DropNewest(_)) => {
                 let reason = "a drop-newest group must start at `StartAt::Latest`";
                 Error::require(*start == StartAt::Latest, "start", reason)?;
-                let reason = "drop-newest clones records, so it cannot use `with_payload_copy`";
-                Error::require(copy_records.is_some(), "overflow", reason)?;
+                let reason = "a drop-newest group cannot conflate or run after another group";
+                Error::require(!self.conflate && self.after.is_empty(), "overflow", reason)?;
             }
             _ => {}
         }
+        let reason = "a stage that filters or conflates cannot have an overflow policy";
+        let is_valid = self.after.is_empty() || !window.selects || window.overflow.is_none();
+        Error::require(is_valid, "overflow", reason)?;
+        let reason = "the policy clones records, so the group cannot use `with_payload_copy`";
+        Error::require(copy_records.is_some() || !window.keeps_copies(), "overflow", reason)?;
         window.retry.validate().map_err(|(field, reason)| Error::invalid(field, reason))?;
         Error::require(window.lease != Some(Duration::ZERO), "lease", "must not be zero")?;
         Error::require(window.max_in_flight > 0, "max_in_flight", "must be at least 1")
@@ -751,7 +903,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
 impl<T> Clone for GroupConfig<T> {
     fn clone(&self) -> Self {
-        Self { settings: self.settings.clone(), payload: PhantomData }
+        let (settings, after) = (self.settings.clone(), self.after.clone());
+        Self { settings, after, filter: self.filter.clone(), conflate: self.conflate }
     }
 }
 
@@ -763,6 +916,7 @@ impl<T> fmt::Debug for GroupConfig<T> {
             .field("overflow", &self.settings.window.overflow)
             .field("retry", &self.settings.window.retry)
             .field("lease", &self.settings.window.lease)
+            .field("after", &self.after)
             .finish_non_exhaustive()
     }
 }

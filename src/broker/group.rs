@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::config::{GroupConfig, MemberConfig, validate_capacity, validate_name};
 use super::context::Stage;
 use super::topic::{Output, Topic};
-use super::topic_state::TopicState;
+use super::topic_state::{TopicState, unknown_upstream};
 use crate::driver::Fetcher;
 use crate::driver::batch::Batch;
 use crate::driver::consumer::Consumer;
@@ -178,15 +178,36 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Checks a group's settings against the topic's, and completes them.
     pub(super) fn settings_for(
         &self,
-        config: GroupConfig<T>,
+        mut config: GroupConfig<T>,
     ) -> Result<group::GroupSettings, Error> {
-        config.validate(self.state().topic.logs[0].config())?;
-        let mut settings = config.settings;
+        let digest = self.router().key_digest.clone().filter(|_| config.conflate);
+        let reason = "conflation needs a topic with a key function";
+        Error::require(digest.is_some() == config.conflate, "conflate", reason)?;
+        let (select, log) = (config.select(digest), &self.state().topic.logs[0]);
+        let window = Arc::make_mut(&mut config.settings.window);
+        (window.selects, window.conflates) = (select.is_some(), config.conflate);
+        // A publish that races with a join or a seek can get up to a page further than it should.
+        window.history = log.ring().capacity() + log.ring().page_len();
+        config.validate(log.config())?;
+        let upstream = config.after.iter().map(|name| self.find_upstream(name));
+        let upstream = upstream.collect::<Result<_, _>>()?;
+        let mut settings = group::GroupSettings { select, upstream, ..config.settings };
         if settings.window.order == Order::Key {
             let no_key = || Error::invalid("order", "key order needs a topic with a key function");
             settings.hash_keys = Some(self.router().hash_keys().ok_or_else(no_key)?);
         }
         Ok(settings)
+    }
+
+    fn find_upstream(&self, name: &str) -> Result<Arc<group::Group>, Error> {
+        let group = self.state().find_group(name).ok_or_else(|| unknown_upstream(name))?;
+        let group::GroupSettings { window, ephemeral, .. } = &group.settings;
+        let reason = match () {
+            _ if *ephemeral => "is ephemeral",
+            _ if window.drops_records() || window.conflates => "does not receive every record",
+            _ => return Ok(group),
+        };
+        Err(Error::invalid("after", format!("group `{name}` {reason}")))
     }
 
     pub(super) fn handle(&self, inner: Arc<group::Group>) -> Group<T> {
@@ -460,7 +481,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Errors
     ///
     /// Returns [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the topic or the group
-    /// lacks what `to` needs or the group drops its newest records, [`Error::Store`], or
+    /// lacks what `to` needs or the group [cannot seek](crate::Overflow), [`Error::Store`], or
     /// [`Error::Closed`] if the group is deleted.
     ///
     /// # Examples
@@ -514,8 +535,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Errors
     ///
     /// Returns [`Error::OffsetOutOfRange`] if `new` is not in the log,
-    /// [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the group drops its newest
-    /// records, or [`Error::Closed`] if the group is deleted.
+    /// [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the group cannot seek,
+    /// or [`Error::Closed`] if the group is deleted.
     ///
     /// # Examples
     ///
@@ -753,7 +774,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Deliveries in flight are fenced, consumers get
     /// [`RecvError::Closed`](crate::RecvError::Closed), and push members stop after their current
     /// call. This does not wait for them. The stats and the dead letters stay readable through
-    /// existing handles.
+    /// existing handles. The groups that run [after](GroupConfig::after) this one are deleted too.
     ///
     /// # Examples
     ///

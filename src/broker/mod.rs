@@ -259,6 +259,7 @@ impl Broker {
             partitions,
             route: level.or_else(|| config.key.clone()),
             key: config.key,
+            key_digest: config.key_digest,
             partitioner,
             has_custom_partitioner,
         };

@@ -37,6 +37,9 @@ pub(super) fn run_hook(hook: impl FnOnce()) {
 pub(super) type RouteByKey<T> =
     dyn Fn(&T, Option<&dyn Partitioner>, u32) -> Option<u32> + Send + Sync;
 
+/// Returns a 128-bit hash of a value's key, or `None` if the value has no key.
+pub(super) type DigestKey<T> = dyn Fn(&T) -> Option<u128> + Send + Sync;
+
 /// Returns the partition of a key. Without a partitioner this uses the default hash, which can
 /// then be inlined for the key's type.
 #[inline(always)]
@@ -57,6 +60,7 @@ pub(super) struct Router<T> {
     /// The level function if the topic has priorities, and otherwise `key`.
     pub(super) route: Option<ContainedArc<RouteByKey<T>>>,
     pub(super) key: Option<ContainedArc<RouteByKey<T>>>,
+    pub(super) key_digest: Option<ContainedArc<DigestKey<T>>>,
     pub(super) partitioner: ContainedArc<dyn Partitioner>,
     /// Whether the user has chosen the partitioner. If not, it is a `KeyHash`.
     pub(super) has_custom_partitioner: bool,
@@ -126,6 +130,7 @@ impl<T> Clone for Router<T> {
         Self {
             route: self.route.clone(),
             key: self.key.clone(),
+            key_digest: self.key_digest.clone(),
             partitioner: self.partitioner.clone(),
             ..*self
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::mem;
 use std::sync::{Arc, OnceLock};
 
 use super::context::Context;
@@ -25,7 +26,52 @@ pub(super) struct TopicState {
 #[derive(Default)]
 struct Groups {
     by_name: BTreeMap<Arc<str>, Arc<Group>>,
+    /// The groups that have upstream groups.
+    stages: Vec<Arc<Group>>,
     sealed: bool,
+}
+
+impl Groups {
+    fn contains(&self, group: &Arc<Group>) -> bool {
+        self.by_name.get(&group.name).is_some_and(|found| Arc::ptr_eq(found, group))
+    }
+
+    /// Adds a group and returns it, or returns the group that already has its name.
+    fn insert(&mut self, new: &Arc<Group>) -> Result<Arc<Group>, Error> {
+        if self.sealed {
+            return Err(Error::Closed);
+        }
+        if let Some(existing) = self.by_name.get(&new.name) {
+            return Ok(existing.clone());
+        }
+        if let Some(deleted) = new.settings.upstream.iter().find(|group| !self.contains(group)) {
+            return Err(unknown_upstream(&deleted.name));
+        }
+        self.stages.extend((!new.settings.upstream.is_empty()).then(|| new.clone()));
+        self.by_name.insert(new.name.clone(), new.clone());
+        Ok(new.clone())
+    }
+
+    /// Removes a group and everything downstream of it, and returns them.
+    fn remove(&mut self, group: &Arc<Group>) -> Vec<Arc<Group>> {
+        if !self.contains(group) {
+            return Vec::new();
+        }
+        let mut removed = Vec::from_iter(self.by_name.remove(&group.name));
+        // A stage is added after its upstream groups, so one pass finds all of them.
+        for stage in mem::take(&mut self.stages) {
+            if self.contains(&stage) && stage.settings.upstream.iter().all(|up| self.contains(up)) {
+                self.stages.push(stage);
+            } else {
+                removed.extend(self.by_name.remove(&stage.name));
+            }
+        }
+        removed
+    }
+}
+
+pub(super) fn unknown_upstream(name: &str) -> Error {
+    Error::invalid("after", format!("the topic has no group `{name}`"))
 }
 
 impl TopicState {
@@ -85,15 +131,12 @@ impl TopicState {
         // Creating a group calls the offset store and may drop payloads, so it holds no lock.
         let (runtime, list) = (self.context.runtime.clone(), Arc::downgrade(self));
         let new = Arc::new(Group::new(name.into(), self.topic.clone(), settings, runtime, list)?);
-        let mut groups = self.groups.lock();
-        let winner = (!groups.sealed)
-            .then(|| groups.by_name.entry(new.name.clone()).or_insert_with(|| new.clone()).clone());
-        drop(groups);
-        let created = winner.as_ref().is_some_and(|winner| Arc::ptr_eq(winner, &new));
+        let winner = self.groups.lock().insert(&new);
+        let created = winner.as_ref().is_ok_and(|winner| Arc::ptr_eq(winner, &new));
         if !created {
             new.delete();
         }
-        Ok((winner.ok_or(Error::Closed)?, created))
+        Ok((winner?, created))
     }
 
     /// Makes all later publishes fail, and refuses new groups and members.
@@ -149,11 +192,7 @@ impl TopicState {
 
 impl GroupList for TopicState {
     fn delete_group(&self, group: &Arc<Group>) {
-        let mut groups = self.groups.lock();
-        if groups.by_name.get(&group.name).is_some_and(|found| Arc::ptr_eq(found, group)) {
-            groups.by_name.remove(&group.name);
-            drop(groups);
-            group.delete();
-        }
+        let removed = self.groups.lock().remove(group);
+        removed.iter().rev().for_each(|group| group.delete());
     }
 }

@@ -150,8 +150,8 @@ impl<'a, T: 'static> Batch<'a, T> {
         let PartitionReader { cursor, delivery, worker, group, .. } = &*self.source;
         let (cursor, stopping): (&Cursor, _) = (cursor, &worker.member.stopping);
         // The ack of the last record ends the delivery, which needs the general operation. So does
-        // each ack of a drop-newest group, to advance the gating sequence of its copies.
-        let end = if group.settings.drops_newest() { 0 } else { delivery.offsets.end - 1 };
+        // each ack of a group that keeps copies, to advance their gating sequence.
+        let end = if group.settings.window.keeps_copies() { 0 } else { delivery.offsets.end - 1 };
         self.settle_each_with(handler, |offset| {
             offset < end && !stopping.is_cancelled() && cursor.try_ack(delivery.id, offset)
         });

@@ -5,7 +5,7 @@ use std::task::Waker;
 
 use super::in_flight::InFlightBatch;
 use super::priorities::FairQueue;
-use crate::cursor::{Cursor, MemberState};
+use crate::cursor::{Cursor, MemberState, Passed};
 use crate::executor::{Scheduler, Waiter};
 use crate::group::{Group, Member, Worker};
 use crate::log::Log;
@@ -14,7 +14,7 @@ use crate::time::{Clock, Timestamp};
 use crate::trace;
 use crate::types::LogStart;
 use crate::types::failure::Failure;
-use crate::wait::Sleep;
+use crate::wait::{Registration, Sleep};
 use crate::window::Acquired;
 
 /// The default prefetch of a per-record handler that has several partitions. It bounds the number
@@ -108,7 +108,7 @@ impl Fetcher {
     fn try_fetch(&mut self, max: u64) -> Result<usize, NoRecords> {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
         if let [only] = &mut self.partitions[..] {
-            if !self.worker.has_changed() && (!only.is_lossy || !only.may_have_lost_records()) {
+            if !self.worker.has_changed() && (!only.has_bounds || !only.may_be_out_of_bounds()) {
                 if let Some(result) = only.acquire_fast(max, 0) {
                     return result.map(|()| 0);
                 }
@@ -224,6 +224,9 @@ impl Fetcher {
         let mut is_claimed = false;
         for partition in &mut self.partitions {
             if let Some(offset) = partition.awaiting {
+                if partition.cursor.has_upstream() && partition.wait_for_upstream(offset) {
+                    continue;
+                }
                 partition.registration.arm();
                 is_claimed |= partition.log.ring().synchronize(offset);
             }
@@ -285,13 +288,15 @@ pub(super) struct PartitionReader {
     /// The last batch that was acquired.
     pub(super) delivery: InFlightBatch,
     pub(super) on_fast_path: bool,
-    /// Whether records can leave the log before the group has committed them.
-    is_lossy: bool,
+    /// Whether the start of the log or an upstream group can limit what the group acquires.
+    has_bounds: bool,
     max_batch: u64,
     /// The broker's clock, if the group has a lease.
     lease_clock: Option<Arc<dyn Clock>>,
     registration: Waiter,
-    /// The unpublished offset that the last empty acquire was waiting for.
+    /// A stage's entry among the waiters for commits.
+    upstream_registration: Option<Box<Option<Registration>>>,
+    /// The offset that the last empty acquire was waiting for.
     awaiting: Option<u64>,
     gaps: trace::Gaps,
 }
@@ -306,7 +311,7 @@ impl PartitionReader {
             cursor: group.cursor(partition).clone(),
             delivery: InFlightBatch::new(partition),
             on_fast_path: false,
-            is_lossy: group.is_lossy(),
+            has_bounds: group.is_lossy() || group.cursor(partition).has_upstream(),
             max_batch: 1,
             lease_clock: window.lease.map(|_| group.runtime().clock.clone()),
             registration: Waiter::new(
@@ -314,6 +319,7 @@ impl PartitionReader {
                 worker.clone().into(),
                 fetcher.scheduler.as_ref(),
             ),
+            upstream_registration: None,
             awaiting: None,
             gaps: trace::Gaps::default(),
             worker: worker.clone(),
@@ -323,26 +329,63 @@ impl PartitionReader {
         }
     }
 
-    /// Returns `false` if the log certainly still has the record at the committed offset.
+    /// Returns `false` if the group may certainly acquire any published record from its committed
+    /// offset on.
     #[inline(never)]
-    fn may_have_lost_records(&self) -> bool {
-        self.log.config().max_age.is_some()
+    fn may_be_out_of_bounds(&self) -> bool {
+        self.cursor.has_upstream()
+            || self.log.config().max_age.is_some()
             || self.log.ring().may_have_overwritten(self.cursor.sequence().offset())
+    }
+
+    /// If a stage must wait for an upstream group to commit `offset`, arranges for the worker to be
+    /// woken by that commit and returns `true`.
+    #[cold]
+    fn wait_for_upstream(&mut self, offset: u64) -> bool {
+        let registration = self.upstream_registration.get_or_insert_default();
+        self.log.commit_waiters().arm_and_fence(registration, &self.worker.clone().into());
+        self.cursor.awaits_upstream(offset) && !self.group.is_cut_off(self.partition)
     }
 
     #[inline(always)]
     fn acquire(&mut self, max: u64) -> Result<(), NoRecords> {
-        let start = match self.is_lossy {
-            true => self.group.log_bounds(self.partition).0,
-            false => LogStart::default(),
+        let (result, start) = match self.has_bounds {
+            true => {
+                let is_lossy = self.group.is_lossy();
+                let start = is_lossy.then(|| self.group.log_bounds(self.partition).0);
+                let start = start.unwrap_or_default();
+                (self.acquire_fast_within_bounds(max, start.offset), start)
+            }
+            false => (self.acquire_fast(max, 0), LogStart::default()),
         };
-        self.acquire_fast(max, start.offset).unwrap_or_else(|| self.acquire_locked(max, start))
+        result.unwrap_or_else(|| self.acquire_locked(max, start))
+    }
+
+    /// Does what [`acquire_fast`](Self::acquire_fast) does, below the upstream groups' offsets.
+    #[inline(never)]
+    fn acquire_fast_within_bounds(
+        &mut self,
+        max: u64,
+        log_start: u64,
+    ) -> Option<Result<(), NoRecords>> {
+        self.member.permit().filter(|_| max > 0)?;
+        // If a seek changes this offset, it also revokes the fast path.
+        let first = self.cursor.sequence().offset();
+        match self.cursor.passed_by_upstream(first) {
+            Passed::Until(end) => self.acquire_up_to(max.min(end - first), log_start),
+            Passed::Withheld(_) => None,
+        }
     }
 
     /// Returns `None` if the caller must acquire under the lock.
     #[inline(always)]
     fn acquire_fast(&mut self, max: u64, log_start: u64) -> Option<Result<(), NoRecords>> {
-        let id = self.member.permit().filter(|_| max > 0)?;
+        if max > 0 { self.acquire_up_to(max, log_start) } else { None }
+    }
+
+    #[inline(always)]
+    fn acquire_up_to(&mut self, max: u64, log_start: u64) -> Option<Result<(), NoRecords>> {
+        let id = self.member.permit()?;
         let now = || self.lease_clock.as_ref().map(|clock| clock.now());
         let max = max.min(self.max_batch);
         let offsets = self.cursor.try_acquire(&mut self.reader, log_start, max, now)?;
@@ -359,13 +402,14 @@ impl PartitionReader {
     fn acquire_locked(&mut self, max: u64, mut start: LogStart) -> Result<(), NoRecords> {
         let max = max.min(self.max_batch);
         self.awaiting = None;
+        let unexamined = self.group.examine(self.partition, &mut self.reader);
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);
             let (acquired, effects) =
                 self.cursor.acquire(&mut self.member, &mut self.reader, start, max, moment);
             self.group.apply(self.partition, effects);
             match acquired {
-                None => match self.acquire_fast(max, start.offset) {
+                None => match self.acquire_fast_within_bounds(max, start.offset) {
                     Some(Ok(())) => return Ok(()),
                     Some(Err(reason)) => break reason,
                     None => {}
@@ -392,18 +436,27 @@ impl PartitionReader {
                 Some(Acquired::Lost(offset)) => {
                     start = self.group.handle_lost(self.partition, offset, &mut self.reader);
                 }
-                Some(Acquired::Empty { awaiting, until, awaits_loss: true }) if self.is_lossy => {
+                Some(Acquired::Empty { .. }) if self.group.is_cut_off(self.partition) => {
+                    break NoRecords::Closed;
+                }
+                Some(Acquired::Empty { awaiting, until, awaits_loss: true })
+                    if self.group.is_lossy() =>
+                {
                     // The wait also ends if a publish or the clock removes a record from the log.
                     let until = until.min(self.group.next_expiry(self.partition));
                     let (new_start, end) = self.group.log_bounds(self.partition);
                     // If the start has already moved, awaiting a published offset makes the caller
                     // check again. Looping here instead could last as long as publishers continue.
-                    self.awaiting =
-                        Some(if new_start == start { awaiting.unwrap_or(end) } else { 0 });
+                    self.awaiting = Some(if new_start == start {
+                        awaiting.or(unexamined).unwrap_or(end)
+                    } else {
+                        0
+                    });
                     break NoRecords::Empty(Sleep::until(until));
                 }
                 Some(Acquired::Empty { awaiting, until, .. }) => {
-                    self.awaiting = awaiting;
+                    // A new record could replace one that waits, or be filtered and committed.
+                    self.awaiting = awaiting.or(unexamined);
                     break NoRecords::Empty(Sleep::until(until));
                 }
                 Some(Acquired::Ready) => break NoRecords::Ready,

@@ -1,7 +1,8 @@
 //! The copies that keep a drop-newest group's records alive after the ring has moved past them.
 //!
 //! Such a group keeps its oldest records and never makes publishers wait. It reads the ring like
-//! any other group, and has a gating sequence that publishers can advance themselves.
+//! any other group, and has a gating sequence that publishers can advance themselves. So does a
+//! drop-oldest group that filters or conflates, so that rejected records evict none of its own.
 //!
 //! # Protocol
 //!
@@ -20,13 +21,13 @@
 //!    that panics, are counted as dropped.
 //! 2. The copies are sorted and do not overlap.
 
-use std::cell::Cell;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
+use super::selector::{Selector, limit_nesting};
 use crate::cursor::Cursor;
 use crate::ring::{
-    CopiedRecords, GatingRole, GatingSequence, Reader, Ring, SaveRecords, UNLIMITED,
+    Advance, AdvanceSequence, CopiedRecords, GatingRole, GatingSequence, Reader, Ring, UNLIMITED,
 };
 use crate::sync::ArcCell;
 use crate::time::Timestamp;
@@ -34,22 +35,11 @@ use crate::time::Timestamp;
 /// Clones the records that a reader has borrowed.
 pub(crate) type CopyRecords = fn(&Reader) -> Option<CopiedRecords>;
 
-#[cfg(ringlog_loom)]
-use loom::thread_local;
-
-/// How deeply calls to `clone` may nest. A `clone` can publish, and that publish can need copies.
-const MAX_DEPTH: u32 = 2;
-
-thread_local! {
-    /// The number of publishes on this thread that are cloning records.
-    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
-    static DEPTH: Cell<u32> = Cell::new(0);
-}
-
-/// The copies of one drop-newest group in one partition.
+/// The copies of one group in one partition.
 pub(super) struct Copies {
     pub(super) sequence: Arc<GatingSequence>,
     cursor: Arc<Cursor>,
+    selector: Option<Arc<Selector>>,
     ring: Arc<Ring>,
     copy_records: CopyRecords,
     saved: ArcCell<Saved>,
@@ -63,12 +53,17 @@ struct Saved {
 }
 
 impl Copies {
-    pub(super) fn new(cursor: Arc<Cursor>, ring: Arc<Ring>, copy: CopyRecords) -> Arc<Self> {
+    pub(super) fn new(
+        cursor: Arc<Cursor>,
+        selector: Option<Arc<Selector>>,
+        ring: Arc<Ring>,
+        copy: CopyRecords,
+    ) -> Arc<Self> {
         Arc::new_cyclic(|this: &Weak<Self>| {
             let (committed, role) = (cursor.sequence(), GatingRole::Copies(this.clone()));
             let (offset, group) = (committed.offset(), committed.group.clone());
             let sequence = GatingSequence::new(role, group, offset, ring.capacity());
-            Self { sequence, cursor, ring, copy_records: copy, saved: ArcCell::default() }
+            Self { sequence, cursor, selector, ring, copy_records: copy, saved: ArcCell::default() }
         })
     }
 
@@ -140,15 +135,16 @@ impl Copies {
     }
 }
 
-impl SaveRecords for Copies {
-    fn save_records(&self, end: u64) -> bool {
+impl AdvanceSequence for Copies {
+    fn advance(&self, end: u64) -> Advance {
         let previous_end = self.saved.read(|saved| saved.end);
-        let needed = self.cursor.needed_records(end);
-        // Without a limit, a `clone` that always publishes would recurse without end.
-        let depth = DEPTH.with(|depth| depth.replace(depth.get() + 1));
-        let new =
-            self.copy_needed(if depth < MAX_DEPTH { &needed } else { &[] }, previous_end..end);
-        DEPTH.with(|current| current.set(depth));
+        let (known_end, needed) = match &self.selector {
+            Some(selector) => selector.needed_records(end),
+            None => (end, self.cursor.needed_records(end)),
+        };
+        let new = limit_nesting(|may_run| {
+            self.copy_needed(if may_run { &needed } else { &[] }, previous_end..known_end)
+        });
 
         let is_needed = |copy: &&Arc<CopiedRecords>| {
             let index = needed.partition_point(|range| range.end <= copy.offsets().start);
@@ -163,6 +159,7 @@ impl SaveRecords for Copies {
         });
         self.sequence.advance_to(saved_end);
         // A faster publisher may have saved fewer records than this one needs, so try again.
-        saved_end != previous_end || saved_end + self.ring.capacity() > end
+        let is_done = saved_end != previous_end || saved_end + self.ring.capacity() > end;
+        if is_done { Advance::Done } else { Advance::Unpublished }
     }
 }

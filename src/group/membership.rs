@@ -438,6 +438,14 @@ impl Membership {
         }
     }
 
+    /// Returns `true` if no member can ever read a partition again.
+    pub(super) fn is_abandoned(&self, partition: u32) -> bool {
+        let state = self.state.lock();
+        let excludes =
+            |member: &Member| member.fixed.as_ref().is_some_and(|f| !f.contains(&partition));
+        state.closed && state.members.iter().all(|(member, _)| excludes(member))
+    }
+
     pub(crate) fn contains(&self, member: &Arc<Member>) -> bool {
         self.state.lock().members.iter().any(|(other, _)| Arc::ptr_eq(other, member))
     }

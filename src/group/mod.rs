@@ -6,17 +6,19 @@
 mod copies;
 mod dead_letters;
 mod membership;
+mod selector;
 
 use std::iter;
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 
 pub(crate) use copies::CopyRecords;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use membership::{Member, MemberKind, Worker};
+pub(crate) use selector::Select;
 
-use crate::cursor::{Cursor, Effects, KeyHashes};
+use crate::cursor::{Cursor, Effects, KeyHashes, Passed};
 use crate::executor::Runtime;
 use crate::log::{Deadlock, Log, expiry};
 use crate::ring::{Reader, UNLIMITED};
@@ -30,7 +32,9 @@ use crate::types::dead_letter::Details;
 use crate::types::error::{Error, SettleError};
 use crate::types::failure::{Disposition, Failure};
 use crate::types::policy::{Assignor, Overflow, StartAt};
-use crate::types::stats::{Counters, DeliveryState, Diagnosis, GroupPartitionStats, GroupStats};
+use crate::types::stats::{
+    Counters, DeliveryState, Diagnosis, GroupPartitionStats, GroupStats, PartitionStatus,
+};
 use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
 use crate::wait::{CancellationToken, Sleep};
@@ -40,6 +44,7 @@ use crate::window::{
 use copies::Copies;
 use dead_letters::DeadLetterQueue;
 use membership::Membership;
+use selector::Selector;
 
 /// Replaces the key hashes with those of the records that a reader has borrowed.
 pub(crate) type HashKeys = dyn Fn(&Reader, &mut KeyHashes) + Send + Sync;
@@ -65,6 +70,10 @@ pub(crate) struct GroupSettings {
     pub(crate) copy_records: Option<CopyRecords>,
     /// Present in key order.
     pub(crate) hash_keys: Option<Arc<HashKeys>>,
+    /// Present if the group filters or conflates.
+    pub(crate) select: Option<Arc<Select>>,
+    /// The groups that must commit a record before this group receives it.
+    pub(crate) upstream: Box<[Arc<Group>]>,
 }
 
 impl GroupSettings {
@@ -80,26 +89,27 @@ impl GroupSettings {
             _ => self.gating_capacity(log),
         }
     }
-
-    pub(crate) fn drops_newest(&self) -> bool {
-        matches!(self.window.overflow, Some(Overflow::DropNewest(_)))
-    }
 }
 
 /// A group's state for one partition.
 struct GroupPartition {
     cursor: Arc<Cursor>,
-    /// Present with the drop-newest policy.
+    selector: Option<Arc<Selector>>,
     copies: Option<Arc<Copies>>,
     /// The log's key of the gating sequence that holds the committed offset.
     committed_key: usize,
-    /// The log's key of the gating sequence that a block or drop-newest policy adds.
+    /// The log's key of the gating sequence that a blocking policy or the copies add.
     overflow_key: Option<usize>,
 }
 
 impl GroupPartition {
     /// Adds a group's gating sequences to a log, at `target`.
-    fn new(name: &Arc<str>, settings: &GroupSettings, log: &Log, target: StartAt) -> Self {
+    fn new(
+        name: &Arc<str>,
+        settings: &GroupSettings,
+        (partition, log): (u32, &Arc<Log>),
+        target: StartAt,
+    ) -> Self {
         let resolve = |start, end| resolve_target(target, log, start, end);
         log.with_retained(name, settings.target_capacity(log), resolve, |offset, _| {
             let capacity = settings.gating_capacity(log);
@@ -108,15 +118,34 @@ impl GroupPartition {
                 (StartAt::Committed, StartAt::Offset(stored)) => stored.min(offset),
                 _ => offset,
             };
-            let cursor = Arc::new(Cursor::new(name, settings.window.clone(), start, capacity));
+            let new_cursor = |selector| {
+                let upstream =
+                    settings.upstream.iter().map(|group| group.cursor(partition).clone());
+                let window = settings.window.clone();
+                Arc::new(Cursor::new(name, window, start, capacity, upstream.collect(), selector))
+            };
+            let selector = settings.select.clone().map(|select| {
+                Arc::new_cyclic(|this: &Weak<Selector>| {
+                    let (cursor, membership) = (new_cursor(Some(this.clone())), OnceLock::new());
+                    Selector { select, cursor, log: log.clone(), partition, membership }
+                })
+            });
+            let cursor = selector.as_ref().map_or_else(|| new_cursor(None), |s| s.cursor.clone());
             // The group has no members yet, so there are no effects to carry out.
-            let _ = cursor.update(|window| window.trim(LogStart { offset, expired_end: 0 }));
-            let copy = settings.copy_records.filter(|_| settings.drops_newest());
-            let copies = copy.map(|copy| Copies::new(cursor.clone(), log.ring().clone(), copy));
+            let _ = cursor.update(|window| {
+                if settings.start == StartAt::Committed {
+                    window.mark_resumed();
+                }
+                window.trim(LogStart { offset, expired_end: 0 });
+            });
+            let copy = settings.copy_records.filter(|_| settings.window.keeps_copies());
+            let copies = copy.map(|copy| {
+                Copies::new(cursor.clone(), selector.clone(), log.ring().clone(), copy)
+            });
             let overflow = cursor.queue_sequence().or(copies.as_ref().map(|c| &c.sequence));
             let committed_key = log.add_sequence(cursor.sequence());
             let overflow_key = overflow.map(|sequence| log.add_sequence(sequence));
-            Self { cursor, copies, committed_key, overflow_key }
+            Self { cursor, selector, copies, committed_key, overflow_key }
         })
     }
 }
@@ -169,19 +198,18 @@ impl Group {
         let starts = (0..topic.logs.len() as u32)
             .map(|partition| prepare_target(settings.start, store, &name, &topic, partition))
             .collect::<Result<Vec<_>, _>>()?;
-        let partitions: Box<[_]> = (topic.logs.iter().zip(starts))
+        let partitions: Box<[_]> = ((0..).zip(topic.logs.iter()).zip(starts))
             .map(|(log, target)| GroupPartition::new(&name, &settings, log, target))
             .collect();
         let cursors = partitions.iter().map(|partition| partition.cursor.clone()).collect();
         let assignor = settings.window.is_partition_order().then_some(settings.assignor);
+        let membership =
+            Membership::new(topic.name.clone(), name.clone(), cursors, assignor, runtime);
+        for selector in partitions.iter().flat_map(|partition| &partition.selector) {
+            selector.membership.get_or_init(|| Arc::downgrade(&membership));
+        }
         Ok(Self {
-            membership: Membership::new(
-                topic.name.clone(),
-                name.clone(),
-                cursors,
-                assignor,
-                runtime,
-            ),
+            membership,
             dead_letters: DeadLetterQueue::new(settings.dead_letters.capacity),
             deleted: CancellationToken::new(),
             paused: AtomicBool::new(false),
@@ -229,11 +257,39 @@ impl Group {
         copy.map(|copy| reader.set_copies(Some(copy))).is_some()
     }
 
-    /// Returns the start of the log after `reader` has failed to fetch a record. A drop-newest
-    /// group also gives `reader` its copy of the record, or drops the record if it has no copy.
+    /// If the group filters or conflates, applies that to the new records of a partition, and
+    /// returns the first offset that it has yet to examine, if there is one.
+    #[inline]
+    pub(crate) fn examine(&self, partition: u32, reader: &mut Reader) -> Option<u64> {
+        let selector = self.partitions[partition as usize].selector.as_ref()?;
+        let apply = |effects| self.apply(partition, effects);
+        Some(selector.examine(reader, self.trim(partition), apply)).filter(|&end| end != u64::MAX)
+    }
+
+    /// Returns `true` if the group has caught up with an upstream group that cannot advance, because
+    /// `is_stuck` returns `true` for it or because it is blocked in the same way.
+    pub(crate) fn is_blocked(&self, partition: u32, is_stuck: &dyn Fn(&Self) -> bool) -> bool {
+        self.settings.upstream.iter().any(|upstream| {
+            (is_stuck(upstream) || upstream.is_blocked(partition, is_stuck))
+                && self.committed(partition) >= upstream.committed(partition)
+        })
+    }
+
+    /// Returns `true` if the group will receive no more records of a sealed partition, because an
+    /// upstream group has no member left for it.
+    pub(crate) fn is_cut_off(&self, partition: u32) -> bool {
+        self.is_blocked(partition, &|upstream| upstream.membership.is_abandoned(partition))
+    }
+
+    /// Returns the start of the log after `reader` has failed to fetch a record. A stage skips the
+    /// record if it is withheld. A group that keeps copies gives `reader` its copy of the record,
+    /// or drops the record if it has no copy.
     pub(crate) fn handle_lost(&self, partition: u32, offset: u64, reader: &mut Reader) -> LogStart {
         let (start, _) = self.log_bounds(partition);
-        let needs_copy = self.settings.drops_newest() && offset >= start.expired_end;
+        if let Passed::Withheld(end) = self.cursor(partition).passed_by_upstream(offset) {
+            self.update(partition, |window| window.withhold(offset..end));
+        }
+        let needs_copy = self.settings.window.keeps_copies() && offset >= start.expired_end;
         if needs_copy && !self.load_copy(partition, offset, reader) {
             self.update(partition, |window| window.drop_record(offset));
         }
@@ -408,7 +464,7 @@ impl Group {
         if self.is_lossy() && self.committed(partition) < horizon {
             self.update(partition, |window| {
                 window.trim(start);
-                window.drop_overflow(end);
+                window.drop_overflow(end.min(self.cursor(partition).upstream_limit()));
             });
         }
         end
@@ -423,7 +479,11 @@ impl Group {
         operation: impl FnOnce(&mut Window, u64, (u64, u64)) -> Result<R, Error>,
     ) -> Result<R, Error> {
         self.check_partition(partition)?;
-        Error::require(!self.settings.drops_newest(), "seek", "a drop-newest group cannot seek")?;
+        let reason = match self.settings.window.overflow {
+            Some(Overflow::DropNewest(_)) => "a drop-newest group cannot seek",
+            _ => "a drop-oldest group that filters or conflates cannot seek",
+        };
+        Error::require(!self.settings.window.keeps_copies(), "seek", reason)?;
         let store = self.settings.store.as_deref();
         let target = prepare_target(target, store, &self.name, &self.topic, partition)?;
         self.trim(partition);
@@ -557,6 +617,8 @@ impl Group {
             self.update(partition, |window| window.seal(end));
         }
         self.membership.close(false);
+        // If the group has no members, its downstream groups are now cut off.
+        self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
     }
 
     /// Fences all deliveries, stops the members and removes the gating sequences. Call it once.
@@ -613,7 +675,13 @@ impl Group {
     pub(crate) fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {
         self.check_partition(partition)?;
         let end = self.trim(partition);
-        let (diagnosis, id) = self.cursor(partition).inspect(|window| window.diagnose(end));
+        let cursor = self.cursor(partition);
+        let (mut diagnosis, id) = cursor.inspect(|window| window.diagnose(end));
+        if diagnosis.status == PartitionStatus::Pending
+            && cursor.upstream_limit() <= diagnosis.offset
+        {
+            diagnosis.status = PartitionStatus::WaitingForUpstream;
+        }
         let member = self.membership.members().into_iter().find(|member| Some(member.id) == id);
         Ok(Diagnosis { member: member.map(|member| member.name.clone()), ..diagnosis })
     }

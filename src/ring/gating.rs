@@ -41,21 +41,31 @@ pub(crate) struct GatingSequence {
 
 /// What the offset of a gating sequence means.
 pub(crate) enum GatingRole {
-    /// The group's committed offset.
-    Committed,
+    /// The group's committed offset, with the length of the longest chain of its upstream groups.
+    Committed { depth: usize },
     /// The target of a join or a seek that is in progress.
     Target,
-    /// The oldest record in the queue of a group that has its own blocking capacity.
-    Queue,
-    /// The oldest record that a drop-newest group may need and has no copy of.
-    Copies(Weak<dyn SaveRecords>),
+    /// The start of the queue of a group that has its own blocking capacity. It has an owner if the
+    /// group filters or conflates.
+    Queue(Option<Weak<dyn AdvanceSequence>>),
+    /// The oldest record that a group which keeps copies may need and has no copy of.
+    Copies(Weak<dyn AdvanceSequence>),
 }
 
 /// The owner of a gating sequence that a producer can advance.
-pub(crate) trait SaveRecords: Send + Sync {
-    /// Copies the records below `end` that the owner needs, and advances the sequence. Returns
-    /// `false` if it must first wait for another producer to publish a claimed record.
-    fn save_records(&self, end: u64) -> bool;
+pub(crate) trait AdvanceSequence: Send + Sync {
+    /// Examines or copies the records below `end`, and advances the sequence as far as possible.
+    fn advance(&self, end: u64) -> Advance;
+}
+
+/// The result of [`AdvanceSequence::advance`].
+pub(crate) enum Advance {
+    /// The producer should try to claim again.
+    Done,
+    /// Another producer must first publish a record that it has claimed.
+    Unpublished,
+    /// A member must first receive a record.
+    Full,
 }
 
 impl GatingSequence {

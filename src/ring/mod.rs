@@ -50,7 +50,9 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 
 pub(crate) use copy::CopiedRecords;
-pub(crate) use gating::{GatingRole, GatingSequence, SaveRecords, ScanStart, SequenceList};
+pub(crate) use gating::{
+    Advance, AdvanceSequence, GatingRole, GatingSequence, ScanStart, SequenceList,
+};
 pub(crate) use page::SlotLayout;
 pub(crate) use reader::{Reader, Records};
 pub(crate) use values::{ValueBatch, Values};

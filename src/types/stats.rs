@@ -66,10 +66,12 @@ pub enum PartitionStatus {
     Paused,
     /// No member reads the partition.
     NoMember,
+    /// An [upstream group](crate::GroupConfig::after) has not committed the record.
+    WaitingForUpstream,
 }
 
 impl PartitionStatus {
-    /// Converts the result of `status as u8` back.
+    /// Converts the result of `status as u8` back, for a status that a window can have.
     pub(crate) fn from_index(index: u8) -> Self {
         use PartitionStatus::{CaughtUp, InFlight, NoMember, Paused, Pending, RetryScheduled};
         [CaughtUp, Pending, InFlight, RetryScheduled, Paused, NoMember][usize::from(index)]
@@ -85,6 +87,7 @@ impl fmt::Display for PartitionStatus {
             Self::RetryScheduled => "the oldest record is waiting for a retry",
             Self::Paused => "the group is paused",
             Self::NoMember => "no member reads the partition",
+            Self::WaitingForUpstream => "an upstream group has not committed the oldest record",
         })
     }
 }
@@ -189,7 +192,8 @@ pub struct PartitionStats {
 /// A record is counted once each time that the group passes it, so for each partition:
 ///
 /// ```text
-/// end - start + replayed = acked + dead_lettered + skipped + expired + dropped + unacked
+/// end - start + replayed = acked + dead_lettered + skipped + expired + dropped
+///                        + filtered + conflated + withheld + unacked
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -205,6 +209,13 @@ pub struct Counters {
     pub expired: u64,
     /// Records that the group's own [overflow policy](crate::Overflow) dropped.
     pub dropped: u64,
+    /// Records that the group's [filter](crate::GroupConfig::filter) rejected.
+    pub filtered: u64,
+    /// Records that a newer one with the same key [replaced](crate::GroupConfig::conflate).
+    pub conflated: u64,
+    /// Records that were skipped because an [upstream group](crate::GroupConfig::after) did not
+    /// process them.
+    pub withheld: u64,
     /// Settled records that a backward seek made unacknowledged again.
     pub replayed: u64,
     /// Retries that were scheduled. A record that fails twice before it succeeds counts twice.
@@ -218,6 +229,9 @@ impl AddAssign for Counters {
         self.skipped += other.skipped;
         self.expired += other.expired;
         self.dropped += other.dropped;
+        self.filtered += other.filtered;
+        self.conflated += other.conflated;
+        self.withheld += other.withheld;
         self.replayed += other.replayed;
         self.retried += other.retried;
     }
@@ -258,9 +272,17 @@ impl GroupStats {
     /// else is a bug in this library.
     pub fn is_consistent(&self) -> bool {
         self.partitions.iter().all(|partition| {
-            let Counters { acked, dead_lettered, skipped, expired, dropped, replayed, .. } =
+            let Counters { acked, dead_lettered, skipped, expired, dropped, .. } =
                 partition.counters;
-            let settled = acked + dead_lettered + skipped + expired + dropped;
+            let Counters { filtered, conflated, withheld, replayed, .. } = partition.counters;
+            let settled = acked
+                + dead_lettered
+                + skipped
+                + expired
+                + dropped
+                + filtered
+                + conflated
+                + withheld;
             partition.end + replayed == partition.start + settled + partition.unacked
         })
     }
@@ -294,7 +316,7 @@ pub struct GroupPartitionStats {
     pub end: u64,
     /// `end - committed`.
     ///
-    /// This is at most the capacity, with exceptions. A drop-newest group keeps older records. A
+    /// This is at most the capacity, with exceptions. A group that keeps copies has older records. A
     /// record may stay in flight or wait for its dead letter after the topic has dropped it. One
     /// publish call that races with a join or a backward seek may still use the capacity that was
     /// free before.
@@ -377,6 +399,9 @@ impl fmt::Display for CloseReport {
                 (counters.skipped, "skipped"),
                 (counters.expired, "expired"),
                 (counters.dropped, "dropped"),
+                (counters.filtered, "filtered"),
+                (counters.conflated, "conflated"),
+                (counters.withheld, "withheld"),
                 (*unacked, "unacked"),
             ];
             for (count, label) in counts.into_iter().filter(|&(count, _)| count > 0) {

@@ -15,7 +15,8 @@
 //!
 //! An expired lease is a nack. In key order, a record whose key is busy enters the window as
 //! Blocked, and becomes Pending when the key's earlier records are Done. Records that the log has
-//! lost, or that the overflow policy drops, go from any waiting state to Done.
+//! lost, that the overflow policy drops, that a newer record replaces or that an upstream group
+//! withholds go from any waiting state to Done.
 //!
 //! # Invariants
 //!
@@ -35,6 +36,7 @@ mod queue;
 mod spans;
 #[cfg(test)]
 mod tests;
+mod withheld;
 
 use std::mem;
 use std::ops::{Range, RangeInclusive};
@@ -50,8 +52,9 @@ use crate::types::stats::{
 };
 use crate::types::{LogStart, MemberId};
 use keys::Keys;
-use queue::Queue;
+use queue::{Gap, Queue};
 use spans::{InFlight, Spans, State};
+use withheld::Withheld;
 
 /// The fewest key hashes to ask for at once, because the caller must lock again for each request.
 const MIN_KEYS: u64 = 32;
@@ -67,6 +70,11 @@ pub(crate) struct WindowConfig {
     pub(crate) lease: Option<Duration>,
     pub(crate) retry: RetryPolicy,
     pub(crate) max_in_flight: u64,
+    /// Whether the group filters or conflates, so that the caller must [`Window::offer`] records.
+    pub(crate) selects: bool,
+    pub(crate) conflates: bool,
+    /// How far below the committed offset a record can still be read from the log.
+    pub(crate) history: u64,
 }
 
 impl WindowConfig {
@@ -79,11 +87,28 @@ impl WindowConfig {
         matches!(self.overflow, Some(Overflow::DropOldest(_) | Overflow::DropNewest(_)))
     }
 
-    /// Returns `true` in partition order without an overflow policy. The committed offset alone
-    /// then determines which records are delivered next.
-    pub(crate) fn is_plain(&self) -> bool {
-        self.is_partition_order() && self.overflow.is_none()
+    /// Returns `true` if publishers clone the group's records before they overwrite them.
+    pub(crate) fn keeps_copies(&self) -> bool {
+        matches!(self.overflow, Some(Overflow::DropNewest(_)))
+            || (self.selects && self.drops_records())
     }
+
+    /// Returns `true` in partition order without an overflow policy, filter or conflation. The
+    /// committed offset alone then determines which records are delivered next.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.is_partition_order() && self.overflow.is_none() && !self.selects
+    }
+}
+
+/// What a group that filters or conflates does with a new record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Accept,
+    /// Accepts the record in place of a waiting one with the same key digest.
+    Conflate(u128),
+    Filtered,
+    /// An upstream group has not processed the record.
+    Withheld,
 }
 
 /// The records that the log can supply.
@@ -92,7 +117,7 @@ pub(crate) trait Available {
     fn end(&self) -> u64;
 
     /// Returns how many consecutive records from `offset` can be delivered together, at most `max`,
-    /// or `None` if the record at `offset` no longer exists.
+    /// or `None` if the record at `offset` no longer exists or an upstream group withholds it.
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64>;
 
     /// Keeps only the fetched records below `end`. Fetching them again could fail, because a
@@ -132,8 +157,8 @@ pub(crate) enum Acquired {
         /// or a loss could finish a sealed partition.
         awaits_loss: bool,
     },
-    /// This record no longer exists. The caller must `trim` the window, supply a copy of the record
-    /// or `drop_record`, and try again.
+    /// This record cannot be fetched. The caller must `trim` the window, supply a copy of the
+    /// record, `drop_record` or `withhold` it, and try again.
     Lost(u64),
     /// The group is deleted, or the log is sealed and every record is settled.
     Closed,
@@ -209,14 +234,6 @@ pub(crate) struct ExpiredLease {
     pub(crate) count: u64,
 }
 
-/// Lost records that no delivery has reported yet.
-#[derive(Clone, Copy, Debug, Default)]
-struct Gap {
-    count: u64,
-    /// The offset after the last of them.
-    end: u64,
-}
-
 /// The lowest consecutive records in the window that may be delivered.
 struct Eligible {
     /// An empty range if there are none.
@@ -235,8 +252,9 @@ pub(crate) struct Window {
     spans: Spans,
     /// Present in key order.
     keys: Option<Box<Keys>>,
-    /// Present with the drop-newest policy.
+    /// Present if the group drops the newest records, filters or conflates.
     queue: Option<Box<Queue>>,
+    withheld: Withheld,
     gap: Gap,
     /// In shared and key order, the end of the last delivery if that was a retry, and otherwise
     /// zero. Retries below it let one other delivery go first, so that records which keep failing
@@ -258,15 +276,13 @@ pub(crate) struct Window {
 
 impl Window {
     pub(crate) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
-        let queue = match config.overflow {
-            Some(Overflow::DropNewest(capacity)) => Some(Queue::new(capacity as u64, start).into()),
-            _ => None,
-        };
+        let has_queue = config.selects || config.keeps_copies();
         Self {
             start,
             spans: Spans::new(start),
             keys: (config.order == Order::Key).then(Box::default),
-            queue,
+            queue: has_queue.then(|| Queue::new(start).into()),
+            withheld: Withheld::new(start),
             gap: Gap::default(),
             next_retry: 0,
             next_id: 0,
@@ -396,7 +412,9 @@ impl Window {
                 let awaits_record = wanted > 0 || (free > 0 && self.final_end.is_none());
                 let has_blocked = self.keys.as_ref().is_some_and(|keys| keys.has_blocked_records());
                 self.awaiting_ack |= !awaits_record || has_blocked;
-                let awaits_loss = has_blocked || (!awaits_record && until != Timestamp::MAX);
+                let awaits_loss = has_blocked
+                    || (!awaits_record && until != Timestamp::MAX)
+                    || (wanted > 0 && self.final_end.is_some());
                 Acquired::Empty { awaiting: awaits_record.then_some(first), until, awaits_loss }
             }
             Some(_) if needs_keys => Acquired::NeedsKeys,
@@ -430,12 +448,12 @@ impl Window {
         end.min(self.final_end.unwrap_or(u64::MAX)).saturating_sub(self.spans.next())
     }
 
-    /// Adds the new records below `end` to the window, and skips any dropped ones that follow them.
+    /// Adds the new records below `end` to the window, and skips any settled ones that follow them.
     fn admit(&mut self, end: u64, state: State) {
         self.spans.extend_to(end, state);
         if let Some(queue) = &mut self.queue {
-            queue.remove_below(end);
-            self.skip_dropped();
+            queue.conflation.admitted += queue.remove_below(end);
+            self.skip_settled();
         }
     }
 
@@ -469,55 +487,152 @@ impl Window {
         end
     }
 
-    /// Applies the overflow policy to the new records below `end`.
+    /// Applies the overflow policy to the new records below `end`, unless they need verdicts.
     pub(crate) fn drop_overflow(&mut self, end: u64) {
-        let end = end.min(self.final_end.unwrap_or(u64::MAX));
-        match (self.config.overflow, &mut self.queue) {
-            _ if self.deleted => {}
-            (Some(Overflow::DropOldest(capacity)), _) => {
-                let oldest = end.saturating_sub(capacity as u64);
-                self.counters.dropped += self.discard(self.spans.next()..oldest);
-            }
-            (_, Some(queue)) => {
-                self.counters.dropped += queue.offer(end);
-                self.skip_dropped();
-            }
-            _ => {}
+        if !(self.deleted || self.config.selects) {
+            self.accept(end.min(self.final_end.unwrap_or(u64::MAX)));
+            self.skip_settled();
         }
     }
 
-    /// Moves the window past the records that the drop-newest queue has already counted as dropped.
-    fn skip_dropped(&mut self) {
+    /// Accepts the new records below `end`, and drops what exceeds the group's capacity.
+    fn accept(&mut self, end: u64) {
+        let overflow = self.config.overflow;
+        if let Some(queue) = &mut self.queue {
+            let drops_newest = overflow.filter(|o| matches!(o, Overflow::DropNewest(_)));
+            self.counters.dropped +=
+                queue.offer(end, drops_newest.map_or(u64::MAX, Overflow::capacity));
+        }
+        let Some(Overflow::DropOldest(capacity)) = overflow else { return };
+        let oldest = match &self.queue {
+            None => end.saturating_sub(capacity as u64),
+            Some(queue) if queue.len() <= capacity as u64 => return,
+            Some(queue) => queue.end_of_oldest(queue.len() - capacity as u64),
+        };
+        self.counters.dropped += self.discard(self.spans.next()..oldest);
+    }
+
+    /// Returns the records below `end` that need verdicts. The start is `u64::MAX` if no record
+    /// ever will.
+    pub(crate) fn unexamined(&self, end: u64) -> Range<u64> {
+        let (first, final_end) = (self.accepted_end(), self.final_end.unwrap_or(u64::MAX));
+        if self.deleted || first >= final_end { u64::MAX..0 } else { first..end.min(final_end) }
+    }
+
+    /// Applies the verdicts for the records from `first` on, except for records that have one.
+    pub(crate) fn offer(&mut self, first: u64, verdicts: impl Iterator<Item = Verdict>) {
+        for (offset, verdict) in (first..).zip(verdicts) {
+            if offset != self.unexamined(u64::MAX).start {
+                continue;
+            }
+            match verdict {
+                Verdict::Accept => self.accept(offset + 1),
+                Verdict::Conflate(key) => self.conflate(offset, key),
+                Verdict::Filtered => {
+                    self.queue().pass();
+                    self.counters.filtered += 1;
+                }
+                Verdict::Withheld => {
+                    self.queue().pass();
+                    self.counters.withheld += 1;
+                    self.add_withheld(offset..offset + 1);
+                }
+            }
+        }
+        self.skip_settled();
+        let mut conflation = mem::take(&mut self.queue().conflation);
+        let unsettled = self.spans.unsettled() + self.queue().len();
+        conflation.prune(unsettled, |offset| self.delivery_state(offset) == DeliveryState::Acked);
+        self.queue().conflation = conflation;
+    }
+
+    fn queue(&mut self) -> &mut Queue {
+        self.queue.as_mut().expect("a group that filters or conflates has a queue")
+    }
+
+    /// Accepts a record, and settles the previous record of its key if that is waiting.
+    fn conflate(&mut self, offset: u64, key: u128) {
+        let replaced = self.queue().conflation.replaceable(key).filter(|old| {
+            match old.offset < self.spans.next() {
+                true => self.finish_waiting(old.offset..old.offset + 1).count > 0,
+                false => self.queue().remove(old.offset),
+            }
+        });
+        self.counters.conflated += u64::from(replaced.is_some());
+        self.accept(offset + 1);
+        let len = self.queue().len();
+        self.queue().conflation.insert(key, offset, replaced, len);
+    }
+
+    /// Moves the window past the records that the queue has already settled.
+    fn skip_settled(&mut self) {
         if let Some(queue) = &self.queue {
-            self.discard(self.spans.next()..queue.front().start);
+            self.finish_waiting(self.spans.next()..queue.front().start);
         }
     }
 
-    /// Marks the waiting and the new records among `offsets` as Done, and adds them to the gap.
-    /// `offsets` must not start after the window's end.
-    ///
-    /// Returns their number, without those that the drop-newest queue has already counted.
+    /// Finishes the waiting and the new records among `offsets`, and adds them to the gap. Returns
+    /// their number.
     fn discard(&mut self, offsets: Range<u64>) -> u64 {
+        let lost = self.finish_waiting(offsets);
+        self.gap.add(lost);
+        lost.count
+    }
+
+    /// Marks the waiting and the new records among `offsets` as Done. `offsets` must not start
+    /// after the window's end.
+    ///
+    /// The result does not count the records that the queue has already settled.
+    fn finish_waiting(&mut self, offsets: Range<u64>) -> Gap {
         let offsets = offsets.start..offsets.end.min(self.final_end.unwrap_or(u64::MAX));
+        let mut finished = Gap::default();
         if offsets.is_empty() {
-            return 0;
+            return finished;
         }
         let new = self.spans.extend_to(offsets.end, State::Pending);
-        let accepted = self.queue.as_mut().map_or(new, |queue| queue.remove_below(offsets.end));
-        let mut count = 0;
+        let accepted = self.queue.as_mut().map_or(new, |queue| {
+            queue.take_gaps(offsets.end, &mut self.gap);
+            queue.remove_below(offsets.end)
+        });
         for span in self.spans.isolate(offsets.clone()).filter(|span| span.state.is_waiting()) {
             span.state = State::Done;
-            count += span.len();
-            self.gap.end = self.gap.end.max(span.offsets.end);
+            finished.add(Gap { count: span.len(), end: span.offsets.end });
         }
-        if count == 0 {
-            self.spans.normalize();
-            return 0;
+        match finished.count {
+            0 => self.spans.normalize(),
+            _ => self.commit(offsets),
         }
-        self.gap.count += count;
-        self.commit(offsets);
-        // The queue has already counted the new records that it did not accept.
-        count - new + accepted
+        Gap { count: finished.count - new + accepted, ..finished }
+    }
+
+    /// Skips the waiting and the new records among `offsets`, which an upstream group withholds.
+    pub(crate) fn withhold(&mut self, offsets: Range<u64>) {
+        // A seek may have moved the window since the caller found these records.
+        if !self.deleted && offsets.start <= self.spans.next() {
+            self.counters.withheld += self.finish_waiting(offsets.clone()).count;
+            self.add_withheld(offsets);
+            self.skip_settled();
+        }
+    }
+
+    fn add_withheld(&mut self, offsets: Range<u64>) {
+        self.withheld.insert(offsets, self.committed().saturating_sub(self.config.history));
+    }
+
+    /// Returns the first records that end after `offset` and that downstream groups must skip.
+    pub(crate) fn next_withheld(&self, offset: u64) -> Option<Range<u64>> {
+        self.withheld.next(offset)
+    }
+
+    /// Returns the offset after the last record that downstream groups must skip.
+    pub(crate) fn withheld_end(&self) -> u64 {
+        self.withheld.end()
+    }
+
+    /// Lets downstream groups receive the records before the start, because the group resumes
+    /// from a stored offset.
+    pub(crate) fn mark_resumed(&mut self) {
+        self.withheld.truncate(0);
     }
 
     fn claim_exhausted(&mut self) -> Option<Exhausted> {
@@ -723,6 +838,7 @@ impl Window {
         }
         self.spans.isolate(offset..offset + 1).for_each(|span| span.state = State::Done);
         self.counters.dead_lettered += 1;
+        self.add_withheld(offset..offset + 1);
         self.commit(offset..offset + 1);
         true
     }
@@ -791,26 +907,37 @@ impl Window {
         self.counters.expired += self.discard(0..start.expired_end);
         match self.config.overflow {
             // The group has copies of the overwritten records that it needs.
-            Some(Overflow::DropNewest(_)) => self.skip_dropped(),
+            _ if self.config.keeps_copies() => {}
             Some(Overflow::DropOldest(_)) => self.counters.dropped += self.discard(0..start.offset),
             _ => self.counters.skipped += self.discard(0..start.offset),
         }
+        self.skip_settled();
     }
 
-    /// Drops a record of a drop-newest group that was overwritten and has no copy.
+    /// Drops a record that was overwritten and has no copy, in a group that keeps copies.
     pub(crate) fn drop_record(&mut self, offset: u64) {
         if !self.deleted {
             self.counters.dropped += self.discard(offset..offset + 1);
-            self.skip_dropped();
+            self.skip_settled();
         }
     }
 
-    /// Returns the records that a drop-newest group needs if the log ends at `end`, in order.
+    /// Returns the records that the group still needs if the log ends at `end`, in order.
     pub(crate) fn needed_records(&self, end: u64) -> Vec<Range<u64>> {
-        let end = end.min(self.final_end.unwrap_or(u64::MAX));
         let unsettled = self.spans.iter().filter(|span| span.state != State::Done);
-        let queued = self.queue.iter().flat_map(|queue| queue.ranges_until(end));
-        unsettled.map(|span| span.offsets.clone()).chain(queued).collect()
+        let queued = self.queue.iter().flat_map(|queue| queue.ranges());
+        let new = match (self.config.overflow, &self.queue) {
+            (Some(Overflow::DropNewest(n)), Some(queue)) => {
+                queue.acceptable(end.min(self.final_end.unwrap_or(u64::MAX)), n as u64)
+            }
+            _ => self.accepted_end()..end.max(self.accepted_end()),
+        };
+        unsettled.map(|span| span.offsets.clone()).chain(queued).chain([new]).collect()
+    }
+
+    /// Returns the offset from which publishers may fill the group's own capacity.
+    pub(crate) fn queue_start(&self) -> u64 {
+        self.queue.as_ref().map_or(self.spans.next(), |queue| queue.end() - queue.len())
     }
 
     /// Returns the first offset that the overflow policy has neither accepted nor dropped. A queue
@@ -830,14 +957,23 @@ impl Window {
         if self.deleted {
             return;
         }
-        let committed = self.committed();
-        let passed = offset.saturating_sub(committed) - self.spans.done_in(0..offset);
+        let end = self.accepted_end().max(offset);
+        let (mut passed, mut ahead) = (0, 0);
+        self.withheld.truncate(offset);
+        for unsettled in self.needed_records(end) {
+            let split = offset.clamp(unsettled.start, unsettled.end);
+            passed += split - unsettled.start;
+            ahead += unsettled.end - split;
+            if !acknowledge {
+                self.add_withheld(unsettled.start..split);
+            }
+        }
         let counter =
             if acknowledge { &mut self.counters.acked } else { &mut self.counters.skipped };
         *counter += passed;
-        self.counters.replayed +=
-            committed.saturating_sub(offset) + self.spans.done_in(offset..u64::MAX);
+        self.counters.replayed += end - offset - ahead;
         self.spans.reset(offset);
+        self.queue = self.queue.as_ref().map(|_| Queue::new(offset).into());
         self.keys = self.keys.as_ref().map(|_| Box::default());
         (self.gap, self.next_retry) = (Gap::default(), 0);
         self.wake();
@@ -894,7 +1030,7 @@ impl Window {
     pub(crate) fn delivery_state(&self, offset: u64) -> DeliveryState {
         match self.spans.state_of(offset) {
             None if offset < self.committed() => DeliveryState::Acked,
-            None if self.queue.as_ref().is_some_and(|queue| queue.has_dropped(offset)) => {
+            None if self.queue.as_ref().is_some_and(|queue| queue.has_settled(offset)) => {
                 DeliveryState::Acked
             }
             None | Some(State::Pending | State::Blocked) => DeliveryState::Pending,

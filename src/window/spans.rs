@@ -106,13 +106,6 @@ impl Spans {
         self.iter().filter(|span| span.state != State::Done).map(Span::len).sum()
     }
 
-    /// Returns the number of Done records among `offsets`.
-    pub(super) fn done_in(&self, offsets: Range<u64>) -> u64 {
-        let done = self.iter().filter(|span| span.state == State::Done).map(|span| &span.offsets);
-        done.map(|span| span.end.min(offsets.end).saturating_sub(span.start.max(offsets.start)))
-            .sum()
-    }
-
     /// Returns the index of the first span that ends after `offset`.
     fn index_of(&self, offset: u64) -> usize {
         self.spans.partition_point(|span| span.offsets.end <= offset)

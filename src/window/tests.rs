@@ -117,7 +117,7 @@ impl Fixture {
             records.extend(span.offsets.clone().map(|_| (span.state, span.attempts)));
         }
         for offset in records.len() as u64..self.log.end() {
-            let is_dropped = self.window.queue.as_ref().is_some_and(|q| q.has_dropped(offset));
+            let is_dropped = self.window.queue.as_ref().is_some_and(|q| q.has_settled(offset));
             records.push((if is_dropped { State::Done } else { State::Pending }, 0));
         }
         records
@@ -126,7 +126,16 @@ impl Fixture {
 
 fn config(order: Order) -> WindowConfig {
     let retry = RetryPolicy::fixed(2, ms(10));
-    WindowConfig { order, overflow: None, lease: None, retry, max_in_flight: 100 }
+    WindowConfig {
+        order,
+        overflow: None,
+        lease: None,
+        retry,
+        max_in_flight: 100,
+        selects: false,
+        conflates: false,
+        history: 100,
+    }
 }
 
 #[test]
@@ -307,6 +316,9 @@ fn configs() -> impl Strategy<Value = WindowConfig> {
     ];
     (order, overflow, lease, retry, select(vec![1, 2, 5, 1024])).prop_map(
         |(order, overflow, lease, retry, max_in_flight)| WindowConfig {
+            selects: false,
+            conflates: false,
+            history: 100,
             order,
             overflow,
             lease,

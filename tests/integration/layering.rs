@@ -28,7 +28,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// The items of `window` that `broker` may name.
-const WINDOW_CONFIG: [&str; 1] = ["WindowConfig"];
+const WINDOW_CONFIG: [&str; 2] = ["Verdict", "WindowConfig"];
 
 struct Source {
     /// The path of the module, which is empty for the crate root.

@@ -12,6 +12,7 @@ compile_error!("the loom models need `--cfg ringlog_loom`; run them with `script
 mod backpressure;
 mod claim_limit;
 mod close;
+mod filter;
 mod fixture;
 mod futures;
 mod harness;
@@ -23,4 +24,5 @@ mod reclaim;
 mod settle;
 mod shared_order;
 mod sleep;
+mod stages;
 mod stats;

@@ -1,0 +1,96 @@
+//! A stage against its upstream groups. Loom reports a lost wake-up as a deadlock.
+
+use std::time::Duration;
+
+use ringlog::{Consumer, Failure, Order, RecvError, StartAt};
+
+use crate::fixture::{Fixture, Payload, capacity, consume, consume_all, start_at};
+use crate::harness::{Memory, check, race, race3};
+
+fn stage(fixture: &Fixture, order: Order, upstream: &[&str]) -> Consumer<Payload> {
+    let config = start_at(StartAt::Earliest).order(order).after(upstream.iter().copied());
+    fixture.consumer_with("stage", config).1
+}
+
+/// Reading the memory is a data race unless the stage's receive follows both commits.
+fn join_against_commits(order: Order) {
+    check(1, [false, true], move || {
+        let fixture = Fixture::new(capacity(2));
+        let [mut left, mut right] = ["left", "right"].map(|name| fixture.consumer(name).1);
+        let mut join = stage(&fixture, order, &["left", "right"]);
+        fixture.publish(0);
+        let written = [Memory::default(), Memory::default()];
+        let commit = |consumer: &mut Consumer<Payload>, memory: &Memory| {
+            let batch = consumer.try_recv(1).unwrap();
+            memory.write();
+            batch.ack().unwrap();
+        };
+        let receive = || join.try_recv(1).map(|_| written.iter().for_each(Memory::read)).is_ok();
+        race3(|| commit(&mut left, &written[0]), || commit(&mut right, &written[1]), receive).2
+    });
+}
+
+#[test]
+fn join_on_the_fast_path_against_commits() {
+    join_against_commits(Order::Partition);
+}
+
+#[test]
+fn join_under_the_lock_against_commits() {
+    join_against_commits(Order::Shared);
+}
+
+#[test]
+fn sleeping_stage_against_commit() {
+    check(2, [(vec![0], false), (vec![0], true)], || {
+        let fixture = Fixture::new(capacity(2));
+        let (_group, mut upstream) = fixture.consumer("first");
+        let mut stage = stage(&fixture, Order::Partition, &["first"]);
+        fixture.publish(0);
+        let commit = || consume(upstream.try_recv(1).unwrap());
+        (race(commit, || consume(stage.recv(1).unwrap())).1, fixture.sleeps() > 0)
+    });
+}
+
+#[test]
+fn stage_against_dead_letter() {
+    check(2, [(vec![], vec![1]), (vec![1], vec![])], || {
+        let fixture = Fixture::new(capacity(2));
+        let (_group, mut upstream) = fixture.consumer("first");
+        let mut stage = stage(&fixture, Order::Partition, &["first"]);
+        fixture.publish_batch(0..2);
+        let reject = || {
+            upstream.try_recv(1).unwrap().nack(Failure::reject("rejected")).unwrap();
+            consume(upstream.try_recv(1).unwrap());
+        };
+        (race(reject, || consume_all(&mut stage)).1, consume_all(&mut stage))
+    });
+}
+
+/// The seek forgets that the record is withheld, so the stage must not use the old offset.
+#[test]
+fn stage_against_replay_of_a_dead_letter() {
+    check(2, [0, 1], || {
+        let fixture = Fixture::new(capacity(2));
+        let (group, mut upstream) = fixture.consumer("first");
+        let mut stage = stage(&fixture, Order::Partition, &["first"]);
+        fixture.publish(0);
+        upstream.try_recv(1).unwrap().nack(Failure::reject("rejected")).unwrap();
+        let (_, ids) =
+            race(|| group.replay(StartAt::Earliest).unwrap(), || consume_all(&mut stage));
+        assert_eq!(ids, []);
+        fixture.topic.find_group("stage").unwrap().stats().counters.withheld
+    });
+}
+
+#[test]
+fn sleeping_stage_against_the_last_upstream_member_leaving() {
+    check(2, [true], || {
+        let fixture = Fixture::new(capacity(2));
+        let (_group, upstream) = fixture.consumer("first");
+        let mut stage = stage(&fixture, Order::Partition, &["first"]);
+        fixture.publish(0);
+        fixture.broker.close_timeout(Duration::ZERO);
+        race(|| drop(upstream), || stage.recv(1).unwrap_err()).1 == RecvError::Closed
+    });
+}

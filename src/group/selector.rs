@@ -1,0 +1,115 @@
+//! Applies a group's filter and conflation to the new records of one partition.
+//!
+//! # Protocol
+//!
+//! 1. A thread reads the end of the group's queue under the window's lock.
+//! 2. It borrows the next records and computes a [`Verdict`] for each, without a lock, because that
+//!    runs user code.
+//! 3. It offers the verdicts to the window, which ignores those that another thread has offered.
+//!
+//! A member does this before each acquire. If the group has a capacity of its own, so does a
+//! publisher that has reached the group's limit, because rejected records use none of that
+//! capacity. That is the only case in which a publisher waits for the window's lock.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::sync::{Arc, OnceLock, Weak};
+
+use super::membership::Membership;
+use crate::cursor::{Cursor, Effects, Passed};
+use crate::log::Log;
+use crate::ring::{Advance, AdvanceSequence, Reader};
+use crate::window::Verdict;
+
+/// Appends the verdicts for the records that a reader has borrowed. It does not panic.
+pub(crate) type Select = dyn Fn(&Reader, &mut Vec<Verdict>) + Send + Sync;
+
+#[cfg(ringlog_loom)]
+use loom::thread_local;
+
+/// How deeply calls to filters and to `clone` may nest. Either can publish, and that publish can
+/// need to call them again.
+const MAX_DEPTH: u32 = 2;
+
+thread_local! {
+    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
+    static DEPTH: Cell<u32> = Cell::new(0);
+}
+
+/// Calls `f`, which must not unwind, with `false` if it is nested too deeply to run user code.
+pub(super) fn limit_nesting<R>(f: impl FnOnce(bool) -> R) -> R {
+    let depth = DEPTH.with(|depth| depth.replace(depth.get() + 1));
+    let result = f(depth < MAX_DEPTH);
+    DEPTH.with(|current| current.set(depth));
+    result
+}
+
+pub(super) struct Selector {
+    pub(super) select: Arc<Select>,
+    pub(super) cursor: Arc<Cursor>,
+    pub(super) log: Arc<Log>,
+    pub(super) partition: u32,
+    /// Set before the group can have members.
+    pub(super) membership: OnceLock<Weak<Membership>>,
+}
+
+impl Selector {
+    /// Offers the new records below `end` to the window, as far as they are published and the
+    /// upstream groups have committed them. Returns the first offset that is left.
+    pub(super) fn examine(&self, reader: &mut Reader, end: u64, apply: impl Fn(Effects)) -> u64 {
+        let mut verdicts = Vec::new();
+        let mut offsets = self.cursor.inspect(|window| window.unexamined(end));
+        while !offsets.is_empty() {
+            let first = offsets.start;
+            match self.cursor.passed_by_upstream(first) {
+                Passed::Withheld(_) => verdicts.push(Verdict::Withheld),
+                Passed::Until(limit) => match reader.fetch(first, limit.min(offsets.end) - first) {
+                    Some(0) => break,
+                    Some(count) => limit_nesting(|may_run| match may_run {
+                        true => (self.select)(reader, &mut verdicts),
+                        false => verdicts.resize(count as usize, Verdict::Accept),
+                    }),
+                    // The record is lost. An acquire will find that out, and count it.
+                    None => verdicts.push(Verdict::Accept),
+                },
+            }
+            let effects;
+            (offsets, effects) = self.cursor.update(|window| {
+                window.offer(first, verdicts.drain(..));
+                window.unexamined(end)
+            });
+            apply(effects);
+        }
+        offsets.start
+    }
+
+    fn examine_as_publisher(&self, end: u64) -> u64 {
+        let mut reader = Reader::new(self.log.ring().clone());
+        self.examine(&mut reader, end, |effects| {
+            if effects.sequence_moved {
+                self.log.after_commit();
+            }
+            let membership = self.membership.get().and_then(Weak::upgrade);
+            membership.inspect(|membership| membership.apply(self.partition, effects));
+        })
+    }
+
+    /// Examines the records below `end`. Returns how far it got, and the records that the group
+    /// still needs.
+    pub(super) fn needed_records(&self, end: u64) -> (u64, Vec<Range<u64>>) {
+        let end = end.min(self.examine_as_publisher(end));
+        self.cursor.inspect(|window| (end, window.needed_records(window.accepted_end())))
+    }
+}
+
+impl AdvanceSequence for Selector {
+    fn advance(&self, end: u64) -> Advance {
+        let examined_end = self.examine_as_publisher(end);
+        let sequence = self.cursor.queue_sequence().expect("the group's overflow policy blocks");
+        match sequence.offset() + sequence.capacity {
+            limit if limit > end => Advance::Done,
+            _ if examined_end < end => Advance::Unpublished,
+            _ => Advance::Full,
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The records that a group has committed without processing them.
+//!
+//! These are its dead letters, the records that a seek or its start passed over, and the records
+//! that an upstream group withheld from it. Its downstream groups skip them.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use rangemap::RangeSet;
+
+#[derive(Clone, Debug)]
+pub(super) struct Withheld {
+    /// Every record below this offset is withheld.
+    start: u64,
+    /// Shared, because reading the stats clones the window.
+    ranges: Option<Arc<RangeSet<u64>>>,
+}
+
+impl Withheld {
+    pub(super) fn new(start: u64) -> Self {
+        Self { start, ranges: None }
+    }
+
+    /// Returns the offset after the last withheld record.
+    pub(super) fn end(&self) -> u64 {
+        self.ranges.as_ref().and_then(|all| all.last()).map_or(self.start, |last| last.end)
+    }
+
+    /// Returns the first withheld records that end after `offset`.
+    pub(super) fn next(&self, offset: u64) -> Option<Range<u64>> {
+        if offset < self.start {
+            return Some(0..self.start);
+        }
+        self.ranges.as_ref()?.overlapping(offset..u64::MAX).next().cloned()
+    }
+
+    /// Adds records. To bound the memory, it also withholds everything below `log_start`.
+    pub(super) fn insert(&mut self, offsets: Range<u64>, log_start: u64) {
+        if offsets.is_empty() {
+            return;
+        }
+        let ranges = Arc::make_mut(self.ranges.get_or_insert_default());
+        ranges.insert(offsets);
+        self.start = self.start.max(log_start);
+        if self.start > 0 {
+            ranges.remove(0..self.start);
+        }
+    }
+
+    /// Removes the records from `offset` on, because the group will receive them again.
+    pub(super) fn truncate(&mut self, offset: u64) {
+        self.start = self.start.min(offset);
+        self.ranges.iter_mut().for_each(|ranges| Arc::make_mut(ranges).remove(offset..u64::MAX));
+    }
+}

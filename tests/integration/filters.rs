@@ -1,0 +1,319 @@
+//! Filters and conflation.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use ringlog::config::RetentionPolicy;
+use ringlog::testing::Simulator;
+use ringlog::{
+    Error, Failure, GroupConfig, Order, Overflow, PublishError, RetryPolicy, StartAt, Topic,
+    TopicConfig,
+};
+
+use crate::support::*;
+
+fn multiples_of(divisor: u64) -> GroupConfig<u64> {
+    GroupConfig::latest().filter(move |value| value % divisor == 0)
+}
+
+/// Creates a topic in which the key of a value is its last decimal digit.
+fn by_digit(simulator: &Simulator, capacity: usize) -> Result<Topic<u64>, Error> {
+    let config = TopicConfig::<u64>::new().capacity(capacity).key_with(|value| value % 10);
+    simulator.broker().create_topic("t", config)
+}
+
+// C-E3
+#[test]
+fn filter_applies_to_its_own_group_only() {
+    each_driver_order_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let config = multiples_of(3).retry(RetryPolicy::fixed(2, millis(1)));
+        let some = f.group(&topic, "some", config)?;
+        let all = f.join(&f.group(&topic, "all", GroupConfig::latest())?, "m");
+        let member = f.join_with(&some, "m", |record| {
+            assert_eq!(record.gap(), 0);
+            if *record == 9 { Err("failed".into()) } else { Ok(()) }
+        });
+        f.publish(&topic, 0..12);
+        f.advance(5);
+
+        assert_eq!(member.calls(), [(0, 1), (3, 1), (6, 1), (9, 1), (9, 2)]);
+        assert_eq!(all.values().len(), 12);
+        let stats = some.stats();
+        assert_eq!((stats.counters.filtered, stats.counters.dead_lettered, stats.lag), (8, 1, 0));
+        Ok(())
+    });
+}
+
+// X35
+#[test]
+fn filtered_records_evict_nothing() {
+    let cases = [
+        (Overflow::DropOldest(3), vec![0, 100, 200], 0),
+        (Overflow::DropNewest(3), vec![0, 100, 200], 0),
+        (Overflow::DropOldest(2), vec![100, 200], 1),
+        (Overflow::DropNewest(2), vec![0, 100], 1),
+    ];
+    for (overflow, expected, dropped) in cases {
+        each_driver_with(&ORDERS, &[4, 1000], |f| {
+            let topic = f.topic(TopicConfig::new());
+            let group = f.group(&topic, "g", multiples_of(100).overflow(overflow))?;
+            (0..300).try_for_each(|value| topic.try_publish(value).map(drop))?;
+            let member = f.join(&group, "m");
+            f.run_members();
+
+            assert_eq!(member.values(), expected);
+            let stats = group.stats();
+            assert_eq!((stats.counters.filtered, stats.counters.dropped), (297, dropped));
+            assert!(stats.is_consistent() && stats.lag == 0, "{stats:?}");
+            Ok(())
+        });
+    }
+}
+
+// X35
+#[test]
+fn filtered_records_use_none_of_a_blocking_capacity() {
+    each_driver_and_order(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let group = f.group(&topic, "g", multiples_of(100).overflow(Overflow::Block(3)))?;
+        (0..=200).try_for_each(|value| topic.try_publish(value).map(drop))?;
+        assert!(matches!(topic.try_publish(300), Err(PublishError::Full { capacity: 3, .. })));
+        assert_eq!(group.stats().queued, 3);
+
+        let member = f.join(&group, "m");
+        f.publish(&topic, [300]);
+        f.run();
+        assert_eq!(member.values(), [0, 100, 200, 300]);
+        Ok(())
+    });
+}
+
+#[test]
+fn gap_counts_dropped_records_but_not_filtered_ones() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = by_digit(&simulator, 100)?;
+    let mut consumer = topic.consumer(multiples_of(2).overflow(Overflow::DropNewest(2)))?;
+    let mut next = || -> Result<_, Error> {
+        let batch = consumer.try_recv(1)?;
+        let result = (batch.offsets().start, batch.gap());
+        batch.ack()?;
+        Ok(result)
+    };
+    topic.publish_batch(&mut (0..8).collect())?;
+    assert_eq!(next()?, (0, 0));
+    topic.publish_batch(&mut (8..12).collect())?;
+    assert_eq!([next()?, next()?], [(2, 0), (8, 2)]);
+    topic.publish(12)?;
+    assert_eq!(next()?, (12, 1));
+    Ok(())
+}
+
+#[test]
+fn panicking_filter_or_key_function_delivers_the_record() {
+    each_driver(|f| {
+        let key = |value: &u64| if value % 10 == 4 { panic!("no key") } else { value % 10 };
+        let topic = f.topic(TopicConfig::new().key_with(key));
+        let filter = |value: &u64| if *value == 1 { panic!("no verdict") } else { value % 2 == 0 };
+        let group = f.group(&topic, "g", GroupConfig::latest().filter(filter).conflate())?;
+        f.publish(&topic, [1, 3, 4, 14, 6, 16]);
+        let member = f.join(&group, "m");
+        f.run();
+        assert_eq!(member.values(), [1, 4, 14, 16]);
+        Ok(())
+    });
+}
+
+#[test]
+fn filter_can_call_back_into_the_broker() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = by_digit(&simulator, 4)?;
+    let (own, budget) = (topic.clone(), AtomicI64::new(100));
+    let config = GroupConfig::latest().overflow(Overflow::DropOldest(2)).filter(move |_| {
+        assert!(own.stats().groups[0].is_consistent());
+        budget.fetch_sub(1, Relaxed) > 0 && own.try_publish(0).is_ok()
+    });
+    let group = topic.group("g", config)?;
+    (0..6).try_for_each(|value| topic.try_publish(value).map(drop))?;
+    consume(&mut group.consumer("m")?);
+    let stats = group.stats();
+    assert!(stats.is_consistent() && stats.partitions[0].end > 6, "{stats:?}");
+    Ok(())
+}
+
+#[test]
+fn seek_examines_records_again() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = by_digit(&simulator, 100)?;
+        let group = topic.group("g", multiples_of(3).order(order))?;
+        let mut consumer = group.consumer("m")?;
+        topic.publish_batch(&mut (0..10).collect())?;
+        consumer.try_recv(1)?.ack()?;
+
+        group.seek(0, StartAt::Offset(5))?;
+        let counters = group.stats().counters;
+        // The seek passes over 3, and returns to 5, 7 and 8, which had been filtered.
+        assert_eq!((counters.filtered, counters.skipped, counters.replayed), (6, 1, 3));
+        assert_eq!(consume(&mut consumer), [6, 9]);
+        group.replay(StartAt::Earliest)?;
+        assert_eq!(consume(&mut consumer), [0, 3, 6, 9]);
+        assert!(group.stats().is_consistent());
+        Ok(())
+    });
+}
+
+#[test]
+fn lost_records_are_never_delivered_unfiltered() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().capacity(5).drop_oldest();
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", multiples_of(2))?;
+    topic.publish_batch(&mut (0..20).collect())?;
+    assert_eq!(consume(&mut group.consumer("m")?), [16, 18]);
+    let counters = group.stats().counters;
+    assert_eq!((counters.skipped, counters.filtered), (15, 3));
+    Ok(())
+}
+
+#[test]
+fn conflation_delivers_the_latest_value_of_each_key() {
+    each_driver_and_order(|f| {
+        let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
+        let group = f.group(&topic, "g", GroupConfig::latest().conflate())?;
+        // The values span several pages.
+        f.publish(&topic, [7].into_iter().chain((0..900).map(|index| index * 10 + index % 3)));
+        let member = f.join_with(&group, "m", |record| Ok(assert_eq!(record.gap(), 0)));
+        f.run();
+        assert_eq!(member.calls(), [(7, 1), (8970, 1), (8981, 1), (8992, 1)]);
+        assert_eq!(group.stats().counters.conflated, 897);
+        Ok(())
+    });
+}
+
+#[test]
+fn conflation_replaces_a_record_that_waits_for_a_retry() {
+    each_driver_and_order(|f| {
+        let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
+        let config = GroupConfig::latest().conflate().retry(RetryPolicy::fixed(5, secs(60)));
+        let group = f.group(&topic, "g", config)?;
+        let member = f.join_with(&group, "m", |r| if *r == 1 { Err("no".into()) } else { Ok(()) });
+        for value in [1, 11] {
+            f.publish(&topic, [value]);
+            f.run();
+        }
+        assert_eq!((member.values(), group.lag()), (vec![1, 11], 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn conflation_keeps_a_record_in_flight_and_records_without_a_key() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().key_with(|value| (*value >= 10).then_some(0u8));
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::latest().conflate().order(Order::Shared))?;
+    let mut consumer = group.consumer("m")?;
+    topic.publish(10)?;
+    let receipt = consumer.try_recv(1)?.detach();
+    topic.publish_batch(&mut vec![1, 11, 1, 12])?;
+    assert_eq!(consume(&mut consumer), [1, 1, 12]);
+    receipt.nack(Failure::reject("stale"))?;
+    assert_eq!(group.dead_letters()[0].payload(), Some(&10));
+    Ok(())
+}
+
+#[test]
+fn conflation_does_not_starve_a_key_that_changes_all_the_time() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = by_digit(&simulator, 1000)?;
+    let mut consumer = topic.consumer(GroupConfig::latest().conflate())?;
+    topic.publish_batch(&mut (1..10).collect())?;
+    let mut keys = Vec::new();
+    for _ in 0..100 {
+        // The key 0 is always the newest, and every other key always has a record waiting.
+        topic.publish(0)?;
+        let batch = consumer.try_recv(1)?;
+        let key = *batch.iter().next().unwrap();
+        batch.ack()?;
+        topic.publish(key)?;
+        keys.push(key);
+    }
+    for window in keys.windows(25) {
+        assert!((0..10).all(|key| window.contains(&key)), "{keys:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn conflating_drop_oldest_group_keeps_a_rare_key_without_blocking() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = by_digit(&simulator, 8)?;
+    let config = GroupConfig::latest().conflate().overflow(Overflow::DropOldest(6));
+    let group = topic.group("g", config)?;
+    topic.publish(7)?;
+    (0..1000).try_for_each(|index| topic.try_publish(index * 10 + index % 2).map(drop))?;
+    assert_eq!(consume(&mut group.consumer("m")?), [7, 9980, 9991]);
+    assert_eq!(group.stats().counters.dropped, 0);
+    Ok(())
+}
+
+#[test]
+fn invalid_selection_names_the_field() -> TestResult {
+    let simulator = Simulator::new(0);
+    let keyless = simulator.broker().create_topic("keyless", TopicConfig::new())?;
+    let topic = by_digit(&simulator, 8)?;
+    let conflating = || GroupConfig::<u64>::latest().conflate();
+    let uncloned = GroupConfig::with_payload_copy(StartAt::Latest, |_| None).filter(|_| true);
+    let errors = [
+        keyless.group("g", conflating()).map(drop),
+        topic.group("g", conflating().overflow(Overflow::DropNewest(1))).map(drop),
+        topic.group("g", uncloned.overflow(Overflow::DropOldest(1))).map(drop),
+        topic.group("g", conflating().overflow(Overflow::DropOldest(1)))?.replay(StartAt::Latest),
+    ];
+    let fields = errors.map(|result| match result {
+        Err(Error::InvalidConfig { field, .. }) => field,
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(fields, ["conflate", "overflow", "overflow", "seek"]);
+    Ok(())
+}
+
+#[test]
+fn stress_publishers_and_members_examine_each_record_once() -> TestResult {
+    const ROUNDS: u64 = if cfg!(miri) { 30 } else { 3000 };
+    for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
+        let broker = threaded_broker();
+        let config = TopicConfig::<Box<u64>>::new().key_with(|value| **value % 10).capacity(32);
+        let topic = broker.create_topic("t", config.retention(retention).block(WATCHDOG))?;
+        let thirds = GroupConfig::<Box<u64>>::latest().filter(|value| **value % 3 == 0);
+        let blocking = topic
+            .subscribe_with_config(thirds.overflow(Overflow::Block(2)), |value| {
+                Ok(assert_eq!(**value % 3, 0))
+            })?;
+        let latest = Arc::<Mutex<HashMap<u64, u64>>>::default();
+        let screen = latest.clone();
+        let config = GroupConfig::latest().conflate().overflow(Overflow::DropOldest(20));
+        let conflating = topic.subscribe_with_config(config, move |value| {
+            let previous = screen.lock().unwrap().insert(**value % 10, **value);
+            thread::yield_now();
+            Ok(assert!(previous < Some(**value)))
+        })?;
+        thread::scope(|scope| {
+            for keys in [0..5, 5..10] {
+                let values = (0..ROUNDS).flat_map(move |r| keys.clone().map(move |k| r * 10 + k));
+                scope.spawn(|| values.for_each(|value| _ = topic.publish(value.into()).unwrap()));
+            }
+        });
+        assert!(broker.close().is_drained());
+
+        let (blocking, conflating) = (blocking.stats().counters, conflating.stats().counters);
+        assert_eq!((blocking.acked, blocking.filtered), (ROUNDS * 10 / 3, ROUNDS * 20 / 3));
+        assert_eq!((conflating.acked + conflating.conflated, conflating.retried), (ROUNDS * 10, 0));
+        let last = (0..10).map(|key| (key, (ROUNDS - 1) * 10 + key));
+        assert_eq!(*latest.lock().unwrap(), HashMap::from_iter(last));
+    }
+    Ok(())
+}

@@ -1,0 +1,370 @@
+//! Groups that run after other groups on the same topic.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::task::Poll;
+use std::time::Duration;
+
+use ringlog::config::{MemberConfig, RetentionPolicy, WaitStrategy};
+use ringlog::stats::PartitionStatus;
+use ringlog::store::MemoryOffsetStore;
+use ringlog::testing::Simulator;
+use ringlog::{
+    Error, Failure, Group, GroupConfig, Order, Overflow, PublishError, RecvError, RetryPolicy,
+    StartAt, Topic, TopicConfig,
+};
+
+use crate::support::*;
+
+fn after<const N: usize>(groups: [&str; N]) -> GroupConfig<u64> {
+    GroupConfig::earliest().after(groups)
+}
+
+/// Returns a topic with the groups `first` and `second`, which runs after it.
+fn chain(simulator: &Simulator) -> Result<(Topic<u64>, Group<u64>, Group<u64>), Error> {
+    let topic = keyed_topic(simulator.broker());
+    let first = topic.group("first", GroupConfig::earliest())?;
+    let second = topic.group("second", after(["first"]))?;
+    Ok((topic, first, second))
+}
+
+fn sorted(mut values: Vec<u64>) -> Vec<u64> {
+    values.sort();
+    values
+}
+
+#[test]
+fn diamond_delivers_only_committed_records() {
+    each_driver_order_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let left = f.group(&topic, "left", GroupConfig::earliest())?;
+        let right = f.group(&topic, "right", GroupConfig::earliest())?;
+        let join = f.group(&topic, "join", after(["left", "right"]))?;
+        let upstream = [left.clone(), right.clone()];
+        let member = f.join_with(&join, "m", move |record| {
+            let committed = upstream.each_ref().map(|group| group.stats().partitions[0].committed);
+            assert!(committed.iter().all(|&committed| committed > record.offset()));
+            Ok(())
+        });
+        f.join(&left, "m");
+        f.publish(&topic, [0]);
+        f.run();
+        assert!(member.values().is_empty());
+        assert_eq!(join.diagnose(0)?.status, PartitionStatus::WaitingForUpstream);
+
+        f.join(&right, "m");
+        f.publish(&topic, 1..20);
+        f.run();
+        assert_eq!(member.calls(), Vec::from_iter((0..20).map(|value| (value, 1))));
+        Ok(())
+    });
+}
+
+#[test]
+fn upstream_dead_letters_are_withheld_along_a_chain() {
+    each_driver_order_and_capacity(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let retry = RetryPolicy::fixed(2, millis(1));
+        let first = f.group(&topic, "first", GroupConfig::earliest().retry(retry))?;
+        let second = f.group(&topic, "second", after(["first"]).retry(retry))?;
+        let third = f.group(&topic, "third", after(["second"]))?;
+        // Each stage fails one value permanently, and the value 6 once.
+        let fail = |value| {
+            move |record: ringlog::Record<'_, u64>| match (*record, record.attempt()) {
+                (6, 1) => Err("transient".into()),
+                (other, _) if other == value => Err("permanent".into()),
+                _ => Ok(()),
+            }
+        };
+        f.join_with(&first, "m", fail(2));
+        f.join_with(&second, "m", fail(4));
+        let last = f.join_with(&third, "m", |record| Ok(assert_eq!(record.gap(), 0)));
+        f.publish(&topic, 0..8);
+        f.advance(10);
+
+        assert_eq!(last.calls(), [0, 1, 3, 5, 6, 7].map(|value| (value, 1)));
+        let counts = [first, second, third].map(|group| {
+            let counters = group.stats().counters;
+            (counters.acked, counters.dead_lettered, counters.withheld)
+        });
+        assert_eq!(counts, [(7, 1, 0), (6, 1, 1), (6, 0, 2)]);
+        Ok(())
+    });
+}
+
+#[test]
+fn stage_is_woken_by_the_commit_and_not_by_the_publish() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, first, second) = chain(&simulator)?;
+    let (mut first, mut second) = (first.consumer("m")?, second.consumer("m")?);
+    let waker = Arc::<CountingWaker>::default();
+    for value in 0..3 {
+        assert_eq!(waker.poll(&mut second), Poll::Pending);
+        waker.take();
+        topic.publish(value)?;
+        simulator.advance(secs(1));
+        assert!(!waker.take());
+        assert_eq!(consume(&mut first), [value]);
+        assert!(waker.take());
+        assert_eq!(consume(&mut second), [value]);
+    }
+    Ok(())
+}
+
+#[test]
+fn stage_borrows_the_same_slot() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, first, second) = chain(&simulator)?;
+    topic.publish(7)?;
+    let address = |group: &Group<u64>| -> Result<usize, Error> {
+        let mut consumer = group.consumer("m")?;
+        let batch = consumer.try_recv(1)?;
+        let address = std::ptr::from_ref(batch.iter().next().unwrap().value()).addr();
+        batch.ack()?;
+        Ok(address)
+    };
+    assert_eq!(address(&first)?, address(&second)?);
+    Ok(())
+}
+
+#[test]
+fn upstream_seek_withholds_or_delays_records() {
+    each_driver_and_order(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let first = f.group(&topic, "first", GroupConfig::earliest())?;
+        let second = f.group(&topic, "second", after(["first"]))?;
+        let member = f.join(&second, "m");
+        f.publish(&topic, 0..6);
+        first.seek(0, StartAt::Offset(2))?;
+        assert!(first.commit(0, 2, 4)?);
+        f.run();
+        assert_eq!((member.values(), second.stats().counters.withheld), (vec![2, 3], 2));
+
+        // The replayed stage waits for the replayed upstream group, which now processes everything.
+        first.replay(StartAt::Earliest)?;
+        second.replay(StartAt::Earliest)?;
+        f.run();
+        assert_eq!(member.values(), [2, 3]);
+        f.join(&first, "m");
+        f.run();
+        assert_eq!(member.values(), [2, 3, 0, 1, 2, 3, 4, 5]);
+        Ok(())
+    });
+}
+
+#[test]
+fn late_stage_skips_what_its_upstream_group_never_processed() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    topic.publish(0)?;
+    let config = GroupConfig::latest().offset_store(MemoryOffsetStore::new());
+    let first = topic.group("first", config.clone())?;
+    topic.publish_batch(&mut vec![1, 2])?;
+    let mut consumer = first.consumer("m")?;
+    consumer.try_recv(1)?.nack(Failure::reject("no"))?;
+    consumer.try_recv(1)?.ack()?;
+    assert_eq!(consume(&mut topic.consumer(after(["first"]))?), [2]);
+
+    // A group that resumes from a stored offset has processed the earlier records.
+    first.save_offsets()?;
+    first.delete();
+    topic.group("first", config.start(StartAt::Committed))?;
+    assert!(consume(&mut topic.consumer(after(["first"]))?).contains(&2));
+    Ok(())
+}
+
+#[test]
+fn withheld_records_are_remembered_while_the_log_has_them() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(4))?;
+    let mut first = topic.group("first", GroupConfig::earliest())?.consumer("m")?;
+    for value in 0..100 {
+        topic.publish(value)?;
+        let result = if value % 2 == 0 { Ok(()) } else { Err(Failure::reject("odd")) };
+        first.try_recv(1)?.settle(value, result)?;
+        let even = (value.saturating_sub(3)..=value).filter(|value| value % 2 == 0);
+        assert_eq!(consume(&mut topic.consumer(after(["first"]))?), Vec::from_iter(even));
+    }
+    Ok(())
+}
+
+#[test]
+fn paused_upstream_group_is_named_when_the_topic_is_full() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(1))?;
+    let upstream = topic.group("z", GroupConfig::earliest())?;
+    let mut stage = topic.group("a", after(["z"]))?.consumer("m")?;
+    let mut consumer = upstream.consumer("m")?;
+    upstream.pause();
+    topic.publish(0)?;
+    assert_eq!((consume(&mut consumer), consume(&mut stage)), (vec![], vec![]));
+    let gating_group = || match topic.try_publish(1) {
+        Err(PublishError::Full { gating_group, .. }) => gating_group.unwrap(),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(&*gating_group(), "z");
+    upstream.resume();
+    assert_eq!(consume(&mut consumer), [0]);
+    assert_eq!(&*gating_group(), "a");
+    Ok(())
+}
+
+#[test]
+fn delete_removes_everything_downstream() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, _, second) = chain(&simulator)?;
+    let mut third = topic.group("third", after(["first", "second"]))?.consumer("m")?;
+    topic.group("fourth", after(["third"]))?;
+    topic.group("sibling", after(["first"]))?;
+    second.delete();
+    assert_eq!(topic.group_names(), ["first", "sibling"]);
+    assert_eq!(third.try_recv(1).unwrap_err(), RecvError::Closed);
+    Ok(())
+}
+
+#[test]
+fn close_drains_a_chain_in_any_name_order() -> TestResult {
+    let broker = threaded_broker();
+    let topic = keyed_topic(&broker);
+    let groups = [("c", after([])), ("b", after(["c"])), ("a", after(["b"]))];
+    for (name, config) in groups {
+        topic.group(name, config)?.subscribe("m", |_| Ok(()))?;
+    }
+    topic.publish_batch(&mut (0..1000).collect())?;
+    assert!(broker.close().groups.iter().all(|group| group.counters.acked == 1000));
+    Ok(())
+}
+
+#[test]
+fn close_ends_a_stage_whose_upstream_group_has_no_members() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, first, second) = chain(&simulator)?;
+    let pushed = second.subscribe("m", |_| Ok(()))?;
+    let third = topic.group("third", after(["second"]))?.subscribe("m", |_| Ok(()))?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+    first.commit(0, 0, 2)?;
+    let report = simulator.broker().close_timeout(secs(10));
+    assert_eq!(simulator.now().as_nanos(), 0, "the close must not wait for its timeout");
+    assert_eq!([pushed, third].map(|stage| stage.stats().counters.acked), [2, 2]);
+    assert_eq!(report.unacked(), 3);
+    Ok(())
+}
+
+#[test]
+fn consumer_of_a_closed_broker_ends_when_its_upstream_member_leaves() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, first, second) = chain(&simulator)?;
+    let mut third = topic.group("third", after(["second"]))?.consumer("m")?;
+    let (mut first, mut second) = (first.consumer("m")?, second.consumer("m")?);
+    topic.publish_batch(&mut vec![0, 1])?;
+    simulator.broker().close_timeout(Duration::ZERO);
+    first.try_recv(1)?.ack()?;
+    assert_eq!((consume(&mut second), consume(&mut third)), (vec![0], vec![0]));
+
+    let waker = Arc::<CountingWaker>::default();
+    assert_eq!(waker.poll(&mut third), Poll::Pending);
+    waker.take();
+    drop(first);
+    assert!(waker.take());
+    assert_eq!(second.try_recv(1).unwrap_err(), RecvError::Closed);
+    assert_eq!(third.try_recv(1).unwrap_err(), RecvError::Closed);
+    Ok(())
+}
+
+#[test]
+fn drop_oldest_stage_keeps_the_newest_committed_records() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, first, _) = chain(&simulator)?;
+    let monitor = topic.group("monitor", after(["first"]).overflow(Overflow::DropOldest(2)))?;
+    topic.publish_batch(&mut (0..10).collect())?;
+    first.commit(0, 0, 5)?;
+    assert_eq!(monitor.stats().counters.dropped, 3);
+    assert_eq!(consume(&mut monitor.consumer("m")?), [3, 4]);
+    Ok(())
+}
+
+#[test]
+fn stage_conflates_only_records_that_passed_upstream() {
+    each_driver_and_order(|f| {
+        let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
+        let first = f.group(&topic, "first", GroupConfig::earliest().filter(|v| *v != 2))?;
+        let second = f.group(&topic, "second", after(["first"]).conflate())?;
+        f.join_with(&first, "m", |r| if *r == 21 { Err(Failure::reject("no")) } else { Ok(()) });
+        f.publish(&topic, [1, 2, 11, 21]);
+        f.run();
+        first.pause();
+        f.publish(&topic, [31]);
+        let member = f.join(&second, "m");
+        f.run();
+        assert_eq!(sorted(member.values()), [2, 11]);
+        let counters = second.stats().counters;
+        assert_eq!((counters.conflated, counters.withheld), (1, 1));
+        Ok(())
+    });
+}
+
+#[test]
+fn invalid_graphs_name_the_field() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, ..) = chain(&simulator)?;
+    let latest = GroupConfig::latest;
+    topic.group("ephemeral", latest().ephemeral())?;
+    topic.group("lossy", latest().overflow(Overflow::DropOldest(1)))?;
+    topic.group("conflating", latest().conflate())?;
+    let stage = || latest().after(["first"]);
+    let cases = [
+        (after(["missing"]), "invalid after: the topic has no group `missing`"),
+        (after(["first", "new"]), "invalid after: the topic has no group `new`"),
+        (after(["ephemeral"]), "invalid after: group `ephemeral` is ephemeral"),
+        (after(["lossy"]), "invalid after: group `lossy` does not"),
+        (after(["conflating"]), "invalid after: group `conflating` does not"),
+        (stage().overflow(Overflow::DropNewest(1)), "invalid overflow"),
+        (stage().overflow(Overflow::Block(1)).conflate(), "invalid overflow"),
+    ];
+    for (config, expected) in cases {
+        let error = topic.group("new", config).unwrap_err().to_string();
+        assert!(error.starts_with(expected), "{error}");
+    }
+    Ok(())
+}
+
+/// Each stage sets its bit in the payload with a relaxed operation, so only the commits order them.
+#[test]
+fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
+    const RECORDS: u64 = if cfg!(miri) { 60 } else { 10_000 };
+    let cases = [
+        (Order::Partition, 4, RetentionPolicy::Recent, WaitStrategy::Park),
+        (Order::Partition, 512, RetentionPolicy::Recent, WaitStrategy::Adaptive),
+        (Order::Shared, 64, RetentionPolicy::Unacked, WaitStrategy::Park),
+    ];
+    for (order, capacity, retention, strategy) in cases {
+        let broker = threaded_broker();
+        let config = TopicConfig::new().capacity(capacity).retention(retention).block(WATCHDOG);
+        let topic = broker.create_topic::<Box<AtomicU8>>("t", config)?;
+        let violations = Arc::new(AtomicU64::new(0));
+        let stages =
+            [("left", 1, vec![]), ("right", 2, vec![]), ("join", 4, vec!["left", "right"])];
+        for (name, bit, upstream) in stages {
+            let config = GroupConfig::with_payload_copy(StartAt::Earliest, |_| None);
+            let group = topic.group(name, config.order(order).after(upstream))?;
+            for member in ["a", "b"] {
+                let violations = violations.clone();
+                let member = MemberConfig::new(member).wait_strategy(strategy);
+                group.subscribe(member, move |record| {
+                    if bit == 2 && record.offset() % 10 == 3 {
+                        return Err(Failure::reject("over the limit"));
+                    }
+                    let earlier = record.fetch_or(bit, Relaxed);
+                    violations.fetch_add(u64::from(bit == 4 && earlier != 3), Relaxed);
+                    Ok(())
+                })?;
+            }
+        }
+        (0..RECORDS).try_for_each(|_| topic.publish(Box::default()).map(drop))?;
+        assert!(broker.close().is_drained());
+        let counters = topic.find_group("join")?.stats().counters;
+        assert_eq!((counters.acked, counters.withheld), (RECORDS / 10 * 9, RECORDS / 10));
+        assert_eq!(violations.load(Relaxed), 0);
+    }
+    Ok(())
+}
