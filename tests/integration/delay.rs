@@ -62,17 +62,19 @@ fn records_arrive_when_due_in_order_of_time_and_then_of_call() {
         topic.publish_after(9, millis(5))?;
         fixture.run();
         [3, 1, 2, 4].into_iter().try_for_each(|value| topic.publish_after(value, millis(2)))?;
-        fixture.publish(&topic, [0]);
         fixture.simulator.advance(millis(2) - Duration::from_nanos(1));
+        // This wakes the job just before the other records are due.
+        topic.publish_after(0, Duration::ZERO)?;
         fixture.run();
         assert_eq!((member.values(), group.lag(), topic.stats().delayed), (vec![0], 0, 5));
 
         fixture.simulator.advance(Duration::from_nanos(1));
         fixture.run();
         assert_eq!((member.values(), topic.stats().delayed), (vec![0, 3, 1, 2, 4], 1));
+        fixture.publish(&topic, [6]);
         topic.publish_at(5, Timestamp::ZERO)?;
         fixture.advance(3);
-        assert_eq!((member.values(), topic.stats().delayed), (vec![0, 3, 1, 2, 4, 5, 9], 0));
+        assert_eq!((member.values(), topic.stats().delayed), (vec![0, 3, 1, 2, 4, 6, 5, 9], 0));
         Ok(())
     });
 }

@@ -293,7 +293,9 @@ impl Scenario {
             weights: WEIGHTS.get(usize::from(setup[1][14] % 8)).copied().filter(|_| partitions > 1),
             wildcards: setup[1][13],
         };
-        if !topic.single_producer && chance(u, 3)? {
+        // With an age limit, the harness makes the groups skip expired records before each publish.
+        // It cannot do that for a record that becomes due just when another one expires.
+        if !topic.single_producer && topic.max_age.is_none() && chance(u, 2)? {
             topic.delay_capacity = Some(*u.choose(&[2, 5, 100])?);
         }
         let mut steps = Vec::new();
