@@ -7,6 +7,20 @@
 //! later, and `counted_end` records how far it has counted. The count depends on the groups'
 //! offsets, so a thread updates it before a group skips a gap, joins, seeks or leaves, and before
 //! it reports stats.
+//!
+//! # Byte limits
+//!
+//! A publisher reserves its record's weight just before it claims a slot, and holds no reservation
+//! while it waits. If the weight does not fit, it removes the oldest records that no gating
+//! sequence retains. A thread that refunds weight then wakes the waiting publishers.
+//!
+//! A removal must not pass the target of a concurrent join or seek:
+//!
+//! 1. The publisher raises `removing_end`, executes a fence, and scans the gating sequences again.
+//! 2. The join or seek adds a gating sequence, executes a fence, and loads `removing_end`.
+//!
+//! Either the publisher sees the sequence and keeps the record, or the join or seek sees
+//! `removing_end` and starts after the record.
 
 use std::sync::{Arc, Weak};
 use std::task::Waker;
@@ -29,6 +43,7 @@ use crate::wait::{Interrupted, Parker, Registration, Sleep, Wait, WaitList};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogConfig {
     pub(crate) capacity: usize,
+    pub(crate) max_bytes: Option<u64>,
     pub(crate) when_full: WhenFull,
     pub(crate) retention: RetentionPolicy,
     pub(crate) max_age: Option<Duration>,
@@ -40,6 +55,7 @@ pub(crate) struct LogConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AppendError {
     Full,
+    TooLarge,
     Sealed,
     Cancelled,
     WouldDeadlock,
@@ -102,6 +118,8 @@ struct LogCounters {
     consumed_end: AtomicU64,
     /// The end of the last record that was removed by age.
     expired_end: AtomicU64,
+    /// The end of the last record that a publisher has set out to remove for the byte limit.
+    removing_end: AtomicU64,
     dropped: AtomicU64,
     expired: AtomicU64,
     blocked: AtomicU64,
@@ -117,8 +135,10 @@ impl Log {
         clock: Arc<dyn Clock>,
     ) -> Result<Self, Error> {
         let LogConfig { capacity, timestamps, .. } = config;
-        let eager_drop = config.retention == RetentionPolicy::Unacked;
-        let ring = RingConfig { layout, capacity, timestamps, eager_drop, single_producer };
+        let weights = config.max_bytes.is_some();
+        let eager_drop = weights || config.retention == RetentionPolicy::Unacked;
+        let ring =
+            RingConfig { layout, capacity, timestamps, eager_drop, weights, single_producer };
         let ring =
             Ring::new(ring).map_err(|error| Error::invalid("capacity", error.to_string()))?;
         Ok(Self {
@@ -180,18 +200,21 @@ impl Log {
     /// Calls `push` until it succeeds, raising the claim limit as far as the gating sequences
     /// allow. If that is not enough and `wait` returns settings, it waits for capacity, unless
     /// that would deadlock.
+    ///
+    /// If the log has a byte limit, `push` must publish one record, whose weight is `weight`.
     #[cold]
     pub(crate) fn append_slow<'a>(
         &self,
         push: &mut dyn FnMut() -> Option<u64>,
+        weight: Option<u64>,
         wait: impl FnOnce() -> Option<Wait<'a>>,
         check_deadlock: impl Fn() -> Deadlock,
     ) -> Result<u64, AppendError> {
-        let mut result = self.try_append(push, false).unwrap_or(Err(AppendError::Full));
+        let mut result = self.try_append(push, weight, false).unwrap_or(Err(AppendError::Full));
         if let Some(wait) = (result == Err(AppendError::Full)).then(wait).flatten() {
             self.count_blocked();
             let mut check = |synchronize| {
-                self.try_append(push, synchronize).or_else(|sleep| match check_deadlock() {
+                self.try_append(push, weight, synchronize).or_else(|sleep| match check_deadlock() {
                     Deadlock::No => Err(sleep),
                     Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
                     Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
@@ -228,13 +251,17 @@ impl Log {
     pub(crate) fn try_append(
         &self,
         push: &mut dyn FnMut() -> Option<u64>,
+        weight: Option<u64>,
         synchronize: bool,
     ) -> Result<Result<u64, AppendError>, Sleep> {
+        if weight > self.config.max_bytes {
+            return Ok(Err(AppendError::TooLarge));
+        }
         loop {
             let mut to_advance = None;
             match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_advance))
             {
-                Capacity::Available => match push() {
+                Capacity::Available => match self.reserve_and_push(push, weight, synchronize)? {
                     Some(offset) => return Ok(Ok(offset)),
                     None => continue,
                 },
@@ -251,6 +278,107 @@ impl Log {
                 Advance::Full => return Err(Sleep::UNTIL_WOKEN),
             }
         }
+    }
+
+    /// Calls `push` once, unless the record does not fit within the byte limit.
+    fn reserve_and_push(
+        &self,
+        push: &mut dyn FnMut() -> Option<u64>,
+        weight: Option<u64>,
+        synchronize: bool,
+    ) -> Result<Option<u64>, Sleep> {
+        let Some((weight, max)) = weight.zip(self.config.max_bytes) else { return Ok(push()) };
+        self.reserve(weight, max, synchronize)?;
+        let offset = push();
+        match offset {
+            Some(offset) => {
+                self.ring.set_weight(offset, weight);
+                // Remove what exceeds the capacity, or the limit after a reservation beyond it.
+                let is_excess = |oldest: u64| {
+                    oldest + self.ring.capacity() <= offset
+                        || (oldest < offset && self.ring.bytes() > max)
+                };
+                while Some(self.ring.retention_start())
+                    .is_some_and(|oldest| is_excess(oldest) && self.try_remove(oldest, false))
+                {
+                    self.ring.drop_removed_records();
+                }
+            }
+            None => self.ring.refund(weight),
+        }
+        self.wake_commit_waiters();
+        Ok(offset)
+    }
+
+    /// Reserves `weight`, removing as many old records as that needs.
+    fn reserve(&self, weight: u64, max: u64, synchronize: bool) -> Result<(), Sleep> {
+        let mut is_refunded = false;
+        loop {
+            let oldest = self.ring.retention_start();
+            is_refunded |= self.ring.drop_removed_records();
+            if self.ring.reserve(weight, max) {
+                return Ok(());
+            }
+            if !self.try_remove(oldest, synchronize) {
+                break;
+            }
+        }
+        // If nothing applies backpressure, only other publishers' reservations are left. The
+        // caller must not wait for those, so it exceeds the limit until it has published.
+        if self.first_retained(u64::MAX, false).is_none() && self.ring.reserve(weight, u64::MAX) {
+            return Ok(());
+        }
+        if is_refunded {
+            self.wake_commit_waiters();
+            // A group that drops records may be waiting to retry a record that is now gone.
+            self.wake_consumers();
+        }
+        Err(Sleep::UNTIL_WOKEN)
+    }
+
+    /// Raises the retention start above `offset`, if that record exists and is not retained.
+    fn try_remove(&self, offset: u64, synchronize: bool) -> bool {
+        let is_retained = || self.first_retained(offset, synchronize).is_some_and(|o| o <= offset);
+        if offset >= self.ring.end() || is_retained() {
+            return false;
+        }
+        self.counters.removing_end.fetch_max(offset + 1, Relaxed);
+        // Pairs with the fence in `with_retained`; see the module's documentation.
+        fence(SeqCst);
+        if is_retained() {
+            return false;
+        }
+        self.ring.advance_retention_start(offset + 1);
+        true
+    }
+
+    /// Returns the oldest offset that publishers must wait for instead of removing it, or any such
+    /// offset that is at most `floor`. Returns `None` if nothing applies backpressure.
+    fn first_retained(&self, floor: u64, synchronize: bool) -> Option<u64> {
+        let first = self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
+            sequence.retains_bytes().then(|| match sequence.offset() {
+                offset if synchronize && offset <= floor => sequence.synchronize(),
+                offset => offset,
+            })
+        });
+        let keeps_backlog = self.config.retention == RetentionPolicy::Backlog
+            && self.gating_capacity() != UNLIMITED
+            && !self.has_groups();
+        let backlog = keeps_backlog.then(|| self.counters.consumed_end.load(Relaxed));
+        first.into_iter().chain(backlog).min()
+    }
+
+    /// Returns `true` if a record of this weight does not fit until `sequence` advances.
+    pub(crate) fn lacks_bytes(&self, sequence: &GatingSequence, weight: Option<u64>) -> bool {
+        weight.zip(self.config.max_bytes).is_some_and(|(weight, max)| {
+            sequence.retains_bytes() && self.ring.weight_from(sequence.offset()) + weight > max
+        })
+    }
+
+    /// Returns the byte limit if it, and not a capacity, is the reason why the log is full.
+    pub(crate) fn exhausted_byte_limit(&self) -> Option<u64> {
+        let end = self.ring.end();
+        self.config.max_bytes.filter(|_| self.claim_limit(end, false, &mut None) > end)
     }
 
     /// Returns the first offset that producers may not claim. If the caller can advance the
@@ -366,7 +494,9 @@ impl Log {
         let oldest = oldest.unwrap_or(end).max(start);
         self.record_backlog(end.saturating_sub(oldest));
         self.ring.advance_retention_start(oldest);
-        self.ring.drop_removed_records();
+        if self.ring.drop_removed_records() {
+            self.wake_commit_waiters();
+        }
     }
 
     fn record_backlog(&self, backlog: u64) {
@@ -445,6 +575,7 @@ impl Log {
 
     /// Returns the group that allows the fewest claims.
     pub(crate) fn gating_group(&self) -> Option<GatingGroup> {
+        let lacks_bytes = self.exhausted_byte_limit().is_some();
         let slowest = self.gating.min(|sequence| {
             // Publishers can advance such a sequence themselves, so it ranks after all others.
             let is_copies = matches!(sequence.role, GatingRole::Copies(_));
@@ -456,6 +587,7 @@ impl Log {
             let rank = (is_copies, self.limit_of(sequence), depth, sequence.group.clone());
             Some((rank, sequence.capacity, sequence.status() as u8))
                 .filter(|_| sequence.capacity != UNLIMITED)
+                .filter(|_| !lacks_bytes || sequence.retains_bytes())
         });
         slowest.map(|((.., name), capacity, status)| GatingGroup {
             name,
@@ -482,9 +614,15 @@ impl Log {
         let sequence = GatingSequence::new(GatingRole::Target, group.clone(), offset, capacity);
         sequence.set_status(PartitionStatus::Pending);
         let key = self.gating.insert(&sequence);
-        let end = self.ring.invalidate_limit();
-        let start = self.ring.start(end);
+        let mut end = self.ring.invalidate_limit();
+        let mut start = self.ring.start(end);
         self.count_dropped(start);
+        if self.config.max_bytes.is_some() {
+            // Pairs with the fence in `try_remove`; see the module's documentation.
+            fence(SeqCst);
+            start = start.max(self.counters.removing_end.load(Relaxed));
+            end = end.max(start);
+        }
         let result = f(target(start, end), (start, end));
         self.gating.remove(key);
         self.reclaim();
@@ -540,6 +678,8 @@ impl Log {
             start,
             end,
             capacity: self.ring.capacity(),
+            bytes: self.ring.bytes(),
+            max_bytes: self.config.max_bytes,
             min_committed,
             backlog,
             peak_backlog: self.counters.peak_backlog.load(Relaxed),

@@ -20,6 +20,8 @@
 //! | `ringlog_log_dropped_total` | Records that left the log, with the `reason` [`overwritten`] or [`expired`] |
 //! | `ringlog_backlog_records` | Retained records that some group has not committed |
 //! | `ringlog_capacity_records` | The partition's capacity |
+//! | `ringlog_retained_bytes` | The weight of the retained records, or 0 without a byte limit |
+//! | `ringlog_capacity_bytes` | The partition's byte limit, or 0 without one |
 //!
 //! | With the labels `topic`, `group` and `partition` | Meaning |
 //! |---|---|
@@ -105,6 +107,10 @@ const PARTITION: &[Metric<PartitionStats>] = &[
     ("ringlog_backlog_records", None,
         "Retained records that some group has not committed.", Gauge(|s| s.backlog as f64)),
     ("ringlog_capacity_records", None, "The partition's capacity.", Gauge(|s| s.capacity as f64)),
+    ("ringlog_retained_bytes", None,
+        "The weight of the retained records.", Gauge(|s| s.bytes as f64)),
+    ("ringlog_capacity_bytes", None,
+        "The partition's byte limit.", Gauge(|s| s.max_bytes.unwrap_or(0) as f64)),
 ];
 const LOG_DROPPED: &str = "Records that were overwritten unacknowledged, or removed by age.";
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::publish::{DigestKey, RouteByKey, partition_of, run_hook};
+use super::publish::{DigestKey, RouteByKey, Weigher, partition_of, run_hook};
 use crate::executor::{Executor, Threads};
 use crate::group::{CopyPayload, DeadLetterConfig, GroupSettings, Select};
 use crate::log::LogConfig;
@@ -153,7 +153,7 @@ impl BrokerConfig {
     }
 
     /// Makes [`Broker::topic`](crate::Broker::topic) create a missing topic with these settings.
-    /// Such a topic has no key function, and the settings must not have priorities.
+    /// Such a topic has no key function, and the settings must not have priorities or a byte limit.
     ///
     /// # Examples
     ///
@@ -236,6 +236,7 @@ pub struct TopicConfig<T> {
     pub(super) log: LogConfig,
     pub(super) key: Option<ContainedArc<RouteByKey<T>>>,
     pub(super) key_digest: Option<ContainedArc<DigestKey<T>>>,
+    pub(super) weigher: Option<ContainedArc<Weigher>>,
     /// `None` for the default, which each topic creates for itself.
     pub(super) partitioner: Option<ContainedArc<dyn Partitioner>>,
     pub(super) membarrier: bool,
@@ -248,6 +249,7 @@ impl<T> TopicConfig<T> {
     pub fn new() -> Self {
         let log = LogConfig {
             capacity: 8192,
+            max_bytes: None,
             when_full: WhenFull::Block(Duration::from_secs(1)),
             retention: RetentionPolicy::default(),
             max_age: None,
@@ -259,6 +261,7 @@ impl<T> TopicConfig<T> {
             log,
             key: None,
             key_digest: None,
+            weigher: None,
             partitioner: None,
             membarrier: true,
             delay_capacity: 8192,
@@ -327,6 +330,56 @@ impl<T> TopicConfig<T> {
     pub fn capacity(mut self, capacity: usize) -> Self {
         self.log.capacity = capacity;
         self
+    }
+
+    /// Limits the total weight of the records that each partition holds, in addition to their
+    /// [number](Self::capacity). `limit` is in bytes, from 1 to 2<sup>48</sup>. A publish calls
+    /// `weigher` once to get the weight of its record.
+    ///
+    /// The limit includes acknowledged records that are kept for replay. If a record does not fit,
+    /// the publisher drops the oldest records, up to the first one that a blocking group has not
+    /// committed. If that frees too little, the partition is full. Waiting publishers are not
+    /// served in order, so lighter records can overtake a heavy one.
+    ///
+    /// A record that leaves the log while a member borrows it no longer counts, but stays in memory
+    /// until the borrow ends. This happens if the member's group does not block publishers, if its
+    /// delivery is fenced, or if it settles part of a [`Batch`](crate::Batch) and keeps the batch.
+    /// Clones, such as those in dead letters, do not count. A
+    /// [delayed](crate::Topic::publish_after) record counts from when it enters its partition.
+    ///
+    /// If a record is heavier than `limit` or `weigher` panics, the publish returns the value in
+    /// [`PublishError::TooLarge`](crate::PublishError::TooLarge). The topic's groups cannot keep
+    /// copies, so they cannot use [`Overflow::DropNewest`], or combine [`Overflow::DropOldest`]
+    /// with a filter or conflation. Each publish is several times as expensive, and batches are
+    /// published one record at a time.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<Vec<u8>>::new().max_bytes(1000, |frame| frame.len() as u64);
+    /// let frames = broker.create_topic("frames", config)?;
+    /// frames.group("idle", GroupConfig::earliest())?;
+    ///
+    /// frames.publish(vec![0; 600])?;
+    /// assert!(matches!(frames.try_publish(vec![0; 600]), Err(PublishError::Full { .. })));
+    /// assert!(matches!(frames.publish(vec![0; 1001]), Err(PublishError::TooLarge { .. })));
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn max_bytes(
+        mut self,
+        limit: u64,
+        weigher: impl Fn(&T) -> u64 + Send + Sync + 'static,
+    ) -> Self
+    where
+        T: 'static,
+    {
+        let weigher = move |value: &dyn Any| {
+            weigher(value.downcast_ref().expect("the value has the topic's payload type"))
+        };
+        self.log.max_bytes = Some(limit);
+        Self { weigher: Some(ContainedArc::new(Arc::new(weigher))), ..self }
     }
 
     /// Routes each record by a key that it contains. Equal keys go to the same partition.
@@ -463,10 +516,16 @@ impl<T> TopicConfig<T> {
         let capacity = (1..=1 << 30).contains(&self.log.capacity);
         Error::require(capacity, "capacity", "must be from 1 to 1,073,741,824")?;
         Error::require(self.delay_capacity > 0, "delay_capacity", "must be at least 1")?;
+        if let Some(max_bytes) = self.log.max_bytes {
+            let is_in_range = (1..=1 << 48).contains(&max_bytes);
+            Error::require(is_in_range, "max_bytes", "must be from 1 to 2^48")?;
+            let reason = "a topic that is created automatically has no weigher";
+            Error::require(self.weigher.is_some(), "max_bytes", reason)?;
+        }
         Error::require(self.log.max_age != Some(Duration::ZERO), "max_age", "must not be zero")
     }
 
-    /// Returns these settings for another payload type, without the key function.
+    /// Returns these settings for another payload type, without the key function and the weigher.
     pub(super) fn without_key<U>(&self) -> TopicConfig<U> {
         let Self { partitions, log, membarrier, delay_capacity, .. } = *self;
         TopicConfig {
@@ -475,6 +534,7 @@ impl<T> TopicConfig<T> {
             priorities: None,
             key: None,
             key_digest: None,
+            weigher: None,
             partitioner: self.partitioner.clone(),
             membarrier,
             delay_capacity,
@@ -505,6 +565,7 @@ impl<T> Clone for TopicConfig<T> {
             priorities: self.priorities.clone(),
             key: self.key.clone(),
             key_digest: self.key_digest.clone(),
+            weigher: self.weigher.clone(),
             partitioner: self.partitioner.clone(),
             ..*self
         }
@@ -895,6 +956,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         Error::require(is_valid, "overflow", reason)?;
         let reason = "the policy clones records, so the group cannot use `with_payload_copy`";
         Error::require(copy_records.is_some() || !window.keeps_copies(), "overflow", reason)?;
+        let reason = "the policy keeps copies, which the topic's `max_bytes` cannot limit";
+        Error::require(log.max_bytes.is_none() || !window.keeps_copies(), "overflow", reason)?;
         window.retry.validate().map_err(|(field, reason)| Error::invalid(field, reason))?;
         Error::require(window.lease != Some(Duration::ZERO), "lease", "must not be zero")?;
         Error::require(window.max_in_flight > 0, "max_in_flight", "must be at least 1")
@@ -975,8 +1038,9 @@ impl MemberConfig {
     /// Sets how many records a push member acquires at once, at least 1. Consumers ignore this.
     ///
     /// For a per-record handler the default is 1 in a group with a lease, an overflow policy, or
-    /// shared or key order. Otherwise it is 8 while the member has several partitions, and a
-    /// [page](crate::Consumer::recv) while it has one. For a batch handler it is a page.
+    /// shared or key order, and on a topic that has a byte limit and drops records. Otherwise it is
+    /// 8 while the member has several partitions, and a [page](crate::Consumer::recv) while it has
+    /// one. For a batch handler it is a page.
     ///
     /// Other members cannot take prefetched records, so with a large prefetch one member may handle
     /// a whole burst while the others are idle.

@@ -33,16 +33,24 @@ trait Payload: Send {
     /// Does what [`Ring::push`](crate::ring::Ring::push) does.
     fn push(&mut self, log: &Log, timestamp: Option<Timestamp>) -> Option<u64>;
 
+    /// Returns the value's weight, if the topic has a byte limit.
+    fn weight(&self) -> Option<u64>;
+
     /// Returns the `Option` that contains the value.
     fn value(&mut self) -> &mut dyn Any;
 }
 
-/// The value to publish, or after a successful push the value that it has displaced, if any.
-struct Delayed<T>(Option<T>);
+/// The value to publish, or after a successful push the value that it has displaced, if any. The
+/// second field is the weight.
+struct Delayed<T>(Option<T>, Option<u64>);
 
 impl<T: Send + 'static> Payload for Delayed<T> {
     fn push(&mut self, log: &Log, timestamp: Option<Timestamp>) -> Option<u64> {
         log.ring().push(&mut self.0, 1, timestamp)
+    }
+
+    fn weight(&self) -> Option<u64> {
+        self.1
     }
 
     fn value(&mut self) -> &mut dyn Any {
@@ -115,6 +123,7 @@ impl DelayQueue {
         &self,
         (partition, due): (u32, Timestamp),
         value: &mut Option<T>,
+        weight: Option<u64>,
         capacity: usize,
     ) -> Result<(), PublishErrorKind> {
         let mut state = self.state.lock();
@@ -124,7 +133,7 @@ impl DelayQueue {
             return Err(PublishErrorKind::DelayQueueFull);
         }
         let key = Key { partition, due, sequence: state.next_sequence };
-        state.records.insert(key, Box::new(Delayed(value.take())));
+        state.records.insert(key, Box::new(Delayed(value.take(), weight)));
         state.next_sequence += 1;
         state.len += 1;
         let is_first = state.first_from(partition) == Some(key);
@@ -244,9 +253,9 @@ fn append(
     registration: &mut Option<Registration>,
     waker: Option<&Waker>,
 ) -> Result<(), Sleep> {
-    let timestamp = log.before_append();
+    let (timestamp, weight) = (log.before_append(), record.weight());
     let mut push = || record.push(log, timestamp);
-    let mut check = |synchronize| log.try_append(&mut push, synchronize);
+    let mut check = |synchronize| log.try_append(&mut push, weight, synchronize);
     let result = check(false).or_else(|_| log.check_commits(registration, waker, check))?;
     // A log is sealed only after its queue, which ends the pass.
     result.map(drop).map_err(|_| Sleep::UNTIL_WOKEN)

@@ -39,7 +39,7 @@ use crate::wait::CancellationToken;
 use close::{Delayed, Mode, Waits, complete};
 use config::{BrokerConfig, TopicConfig, validate_name};
 use context::{Context, StageGraph};
-use publish::Router;
+use publish::{Publisher, Router};
 use topic::{Producer, Topic};
 use topic_state::TopicState;
 use wildcard::{Rollback, Wildcard};
@@ -263,7 +263,7 @@ impl Broker {
             partitioner,
             has_custom_partitioner,
         };
-        let topic = Topic::new(state.clone(), router);
+        let topic = Topic::new(Publisher::new(state.clone(), config.weigher), router);
         let handle = Arc::new(topic.clone());
         self.0.register(Entry { state, handle, payload_type: type_name::<T>() })?;
         Ok(topic)

@@ -1,5 +1,6 @@
 //! The publish path that topics, outputs and producers share.
 
+use std::any::Any;
 use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +40,9 @@ pub(super) type RouteByKey<T> =
 
 /// Returns a 128-bit hash of a value's key, or `None` if the value has no key.
 pub(super) type DigestKey<T> = dyn Fn(&T) -> Option<u128> + Send + Sync;
+
+/// Returns the weight of a value, which must have the topic's payload type.
+pub(super) type Weigher = dyn Fn(&dyn Any) -> u64 + Send + Sync;
 
 /// Returns the partition of a key. Without a partitioner this uses the default hash, which can
 /// then be inlined for the key's type.
@@ -177,6 +181,7 @@ impl<T: 'static> Writer<T> for MultiWriter {
 #[derive(Clone, Copy)]
 pub(super) enum PublishErrorKind {
     Full,
+    TooLarge,
     Closed,
     Cancelled,
     WouldDeadlock,
@@ -194,28 +199,37 @@ pub(super) struct Publisher {
     logs: Arc<[Arc<Log>]>,
     single_producer: bool,
     closing: CancellationToken,
+    pub(super) weigher: Option<ContainedArc<Weigher>>,
     pub(super) token: Option<CancellationToken>,
     /// Set if the handle is an [`Output`](crate::Output).
     pub(super) stage: Option<Arc<Stage>>,
 }
 
 impl Publisher {
-    pub(super) fn new(state: Arc<TopicState>) -> Self {
+    pub(super) fn new(state: Arc<TopicState>, weigher: Option<ContainedArc<Weigher>>) -> Self {
         let (logs, closing) = (state.topic.logs.clone(), state.context.closing.clone());
         Self {
             logs,
             single_producer: state.single_producer,
             closing,
             state,
+            weigher,
             token: None,
             stage: None,
         }
     }
 
+    /// Returns the weight of a value if the topic has a byte limit. A panic in the weigher makes
+    /// the value heavier than any limit, so that the publish returns it.
+    #[inline(always)]
+    pub(super) fn weigh(&self, value: &dyn Any) -> Option<u64> {
+        self.weigher.as_ref().map(|weigher| unwind::contain(|| weigher(value)).unwrap_or(u64::MAX))
+    }
+
     /// Publishes one value. The common case is tried inline, where the value can stay in registers,
     /// which saves more than a third of the instructions.
     #[inline(always)]
-    pub(super) fn publish<T, W: Writer<T> + ?Sized>(
+    pub(super) fn publish<T: 'static, W: Writer<T> + ?Sized>(
         &self,
         writer: &mut W,
         partition: u32,
@@ -239,16 +253,17 @@ impl Publisher {
     }
 
     #[inline(never)]
-    fn publish_general<T, W: Writer<T> + ?Sized>(
+    fn publish_general<T: 'static, W: Writer<T> + ?Sized>(
         &self,
         writer: &mut W,
         partition: u32,
         value: T,
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
+        let weight = self.weigh(&value);
         let mut value = Some(value);
         let push = |log: &Log, time| writer.push((partition, log), &mut value, 1, time);
-        match self.append(W::SINGLE, partition, timeout, push) {
+        match self.append(W::SINGLE, partition, weight, timeout, push) {
             Ok(offset) => {
                 // The option now holds the value that the new one has displaced, if any.
                 unwind::drop_contained(value);
@@ -256,13 +271,13 @@ impl Publisher {
             }
             Err(kind) => {
                 let value = value.expect("a failed publish does not take the value");
-                Err(self.error(kind, partition, timeout).replace_value(value).0)
+                Err(self.error(kind, partition, weight, timeout).replace_value(value).0)
             }
         }
     }
 
     #[inline(always)]
-    pub(super) fn publish_batch<T, W: Writer<T> + ?Sized>(
+    pub(super) fn publish_batch<T: 'static, W: Writer<T> + ?Sized>(
         &self,
         writer: &mut W,
         router: &Router<T>,
@@ -270,10 +285,11 @@ impl Publisher {
     ) -> Result<(), PublishError<()>> {
         let mut values = ValueBatch::new(values);
         while let Some((first, len)) = values.peek() {
-            let (partition, max) = router.route_batch(first, len);
+            let weight = self.weigh(first);
+            let (partition, max) = router.route_batch(first, weight.map_or(len, |_| 1));
             let push = |log: &Log, time| writer.push((partition, log), &mut values, max, time);
-            self.append(W::SINGLE, partition, Duration::MAX, push)
-                .map_err(|kind| self.error(kind, partition, Duration::MAX))?;
+            self.append(W::SINGLE, partition, weight, Duration::MAX, push)
+                .map_err(|kind| self.error(kind, partition, weight, Duration::MAX))?;
         }
         Ok(())
     }
@@ -285,10 +301,14 @@ impl Publisher {
         value: T,
         due: Timestamp,
     ) -> Result<(), PublishError<T>> {
+        let weight = self.weigh(&value);
         let mut value = Some(value);
-        let result = self.open_log(false, partition).and_then(|_| {
+        let result = self.open_log(false, partition).and_then(|log| {
+            if weight > log.config().max_bytes {
+                return Err(PublishErrorKind::TooLarge);
+            }
             let queue = self.state.start_delay_queue(size_of::<T>())?;
-            queue.insert((partition, due), &mut value, self.state.delay_capacity)
+            queue.insert((partition, due), &mut value, weight, self.state.delay_capacity)
         });
         result.map_err(|mut kind| {
             if matches!(kind, PublishErrorKind::Closed) {
@@ -296,24 +316,26 @@ impl Publisher {
                 kind = self.on_append_error(AppendError::Sealed, member.as_deref());
             }
             let value = value.expect("a failed publish does not take the value");
-            self.error(kind, partition, Duration::ZERO).replace_value(value).0
+            self.error(kind, partition, weight, Duration::ZERO).replace_value(value).0
         })
     }
 
-    /// Calls `push` until it succeeds, waiting for capacity for at most `timeout`.
+    /// Calls `push` until it succeeds, waiting for capacity for at most `timeout`. `weight` is the
+    /// result of [`weigh`](Self::weigh).
     #[inline(always)]
     pub(super) fn append(
         &self,
         is_single_writer: bool,
         partition: u32,
+        weight: Option<u64>,
         timeout: Duration,
         mut push: impl FnMut(&Log, Option<Timestamp>) -> Option<u64>,
     ) -> Result<u64, PublishErrorKind> {
         let log = self.open_log(is_single_writer, partition)?;
         let timestamp = log.before_append();
-        let offset = match push(log, timestamp) {
+        let offset = match if weight.is_none() { push(log, timestamp) } else { None } {
             Some(offset) => offset,
-            None => self.append_slow(partition, timeout, &mut || push(log, timestamp))?,
+            None => self.append_slow(partition, weight, timeout, &mut || push(log, timestamp))?,
         };
         log.wake_consumers();
         log.reclaim();
@@ -380,6 +402,7 @@ impl Publisher {
     fn append_slow(
         &self,
         partition: u32,
+        weight: Option<u64>,
         timeout: Duration,
         push: &mut dyn FnMut() -> Option<u64>,
     ) -> Result<u64, PublishErrorKind> {
@@ -396,9 +419,9 @@ impl Publisher {
             own_group
                 .get_or_init(find)
                 .as_ref()
-                .map_or(Deadlock::No, |group| group.check_deadlock(partition, worker))
+                .map_or(Deadlock::No, |group| group.check_deadlock(partition, worker, weight))
         };
-        let result = log.append_slow(push, wait, check_deadlock);
+        let result = log.append_slow(push, weight, wait, check_deadlock);
         if let Some((group, worker)) = own_group.into_inner().flatten().zip(worker.as_ref()) {
             group.membership.clear_blocked(worker);
         }
@@ -415,6 +438,7 @@ impl Publisher {
         let kind = match error {
             AppendError::WouldDeadlock => return PublishErrorKind::WouldDeadlock,
             AppendError::Full => return PublishErrorKind::Full,
+            AppendError::TooLarge => return PublishErrorKind::TooLarge,
             AppendError::Cancelled
                 if self.token.as_ref().is_some_and(CancellationToken::is_cancelled) =>
             {
@@ -435,6 +459,7 @@ impl Publisher {
         &self,
         kind: PublishErrorKind,
         partition: u32,
+        weight: Option<u64>,
         timeout: Duration,
     ) -> PublishError<()> {
         match kind {
@@ -446,10 +471,16 @@ impl Publisher {
                     topic: self.state.topic.name.clone(),
                     partition,
                     capacity: gating.as_ref().map_or(log.ring().capacity(), |g| g.capacity),
+                    max_bytes: log.exhausted_byte_limit(),
                     timeout: self.max_wait(log, timeout),
                     reason: gating.as_ref().map(|group| group.status),
                     gating_group: gating.map(|group| group.name),
                 }
+            }
+            PublishErrorKind::TooLarge => {
+                let sizes = weight.zip(self.logs[0].config().max_bytes);
+                let (weight, max_bytes) = sizes.expect("the topic has a byte limit");
+                PublishError::TooLarge { value: (), weight, max_bytes }
             }
             PublishErrorKind::WouldDeadlock => {
                 let member = current_member(&self.state.context.runtime);

@@ -67,7 +67,8 @@ impl<'a, T> Publish<'a, T> {
         writers: Option<&'a mut [SingleWriter<T>]>,
         (partition, value): (u32, T),
     ) -> Self {
-        Self { append: Append { publisher, writers, partition, waiting: None }, value: Some(value) }
+        let append = Append { publisher, writers, partition, weight: None, waiting: None };
+        Self { append, value: Some(value) }
     }
 
     /// Cancels the publish and returns its value. Returns `None` if the future has completed,
@@ -117,7 +118,7 @@ pub(super) async fn publish_batch<T: 'static>(
     router: &Router<T>,
     values: &mut Vec<T>,
 ) -> Result<(), PublishError<()>> {
-    let mut append = Append { publisher, writers, partition: 0, waiting: None };
+    let mut append = Append { publisher, writers, partition: 0, weight: None, waiting: None };
     let mut values = ValueBatch::new(values);
     while let Some((first, len)) = values.peek() {
         let max;
@@ -134,6 +135,8 @@ struct Append<'a, T> {
     /// Present if the publisher is a single producer.
     writers: Option<&'a mut [SingleWriter<T>]>,
     partition: u32,
+    /// The weight of the next value, once it has been polled on a topic with a byte limit.
+    weight: Option<u64>,
     waiting: Option<Box<Waiting>>,
 }
 
@@ -153,20 +156,34 @@ impl<T: 'static> Append<'_, T> {
         values: &mut impl Values<T>,
         max: u64,
     ) -> Poll<Result<u64, PublishErrorKind>> {
-        let Self { publisher, writers, partition, waiting } = self;
+        let Self { publisher, writers, partition, weight, waiting } = self;
         let earlier = waiting.take();
         let log = publisher.open_log(writers.is_some(), *partition)?;
-        let timestamp = earlier.as_ref().map_or_else(|| log.before_append(), |w| w.timestamp);
+        let (timestamp, weight) = match &earlier {
+            Some(earlier) => (earlier.timestamp, *weight),
+            None if log.has_fast_append() => (None, None),
+            None => {
+                *weight = publisher.weigh(values.first());
+                (log.before_append(), *weight)
+            }
+        };
+        let max = weight.map_or(max, |_| 1);
         let mut push = || match writers {
             Some(writers) => writers[*partition as usize].push(values, max, timestamp),
             None => log.ring().push(values, max, timestamp),
         };
-        let offset = match push() {
+        let offset = match if weight.is_none() { push() } else { None } {
             Some(offset) => offset,
             None => {
                 *waiting = earlier;
                 ready!(poll_capacity(
-                    publisher, *partition, log, waiting, waker, timestamp, &mut push
+                    publisher,
+                    (*partition, log),
+                    waiting,
+                    waker,
+                    timestamp,
+                    weight,
+                    &mut push
                 ))?
             }
         };
@@ -176,7 +193,7 @@ impl<T: 'static> Append<'_, T> {
     }
 
     fn error(&self, kind: PublishErrorKind) -> PublishError<()> {
-        self.publisher.error(kind, self.partition, Duration::MAX)
+        self.publisher.error(kind, self.partition, self.weight, Duration::MAX)
     }
 }
 
@@ -185,16 +202,16 @@ impl<T: 'static> Append<'_, T> {
 #[cold]
 fn poll_capacity(
     publisher: &Publisher,
-    partition: u32,
-    log: &Log,
+    (partition, log): (u32, &Log),
     waiting: &mut Option<Box<Waiting>>,
     waker: &Waker,
     timestamp: Option<Timestamp>,
+    weight: Option<u64>,
     push: &mut dyn FnMut() -> Option<u64>,
 ) -> Poll<Result<u64, PublishErrorKind>> {
     let runtime = &publisher.state.context.runtime;
     let member = current_member(runtime);
-    let mut result = log.try_append(push, false).unwrap_or(Err(AppendError::Full));
+    let mut result = log.try_append(push, weight, false).unwrap_or(Err(AppendError::Full));
     if result == Err(AppendError::Full) && waiting.is_none() {
         *waiting = publisher.wait(log, Duration::MAX, member.as_deref()).map(|wait| {
             log.count_blocked();
@@ -203,7 +220,7 @@ fn poll_capacity(
         });
     }
     if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
-        let check = |synchronize| log.try_append(push, synchronize);
+        let check = |synchronize| log.try_append(push, weight, synchronize);
         let checked = log.check_commits(&mut waiting.registration, Some(waker), check);
         let waited = ready!(waiting.wait.poll(waker, checked));
         result = waited.unwrap_or_else(|interrupted| Err(interrupted.into()));

@@ -48,8 +48,8 @@ pub struct Topic<T> {
 }
 
 impl<T: Send + Sync + 'static> Topic<T> {
-    pub(super) fn new(state: Arc<TopicState>, router: Router<T>) -> Self {
-        Self { publisher: Publisher::new(state), router }
+    pub(super) fn new(publisher: Publisher, router: Router<T>) -> Self {
+        Self { publisher, router }
     }
 
     pub(super) fn state(&self) -> &Arc<TopicState> {
@@ -93,8 +93,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// Returns [`PublishError::Full`] if the partition stays full, and [`PublishError::Closed`] if
     /// the broker is closing or the topic is deleted. The other [`PublishError`]s arise only with a
-    /// cancellation token, a custom partitioner, priorities or a single-producer topic, or when a
-    /// handler publishes to its own topic. Every error contains the value.
+    /// cancellation token, a custom partitioner, priorities, a byte limit or a single-producer
+    /// topic, or when a handler publishes to its own topic. Every error contains the value.
     ///
     /// # Panics
     ///
@@ -702,6 +702,9 @@ impl<T: Send + Sync + 'static> Producer<T> {
     /// This waits for capacity as [`Topic::publish`] does. `fill` then receives an earlier record's
     /// value, or a default value, and must overwrite all of it.
     ///
+    /// A topic with a [byte limit](crate::TopicConfig::max_bytes) keeps no old values to reuse, and
+    /// must weigh a record first. There `fill` receives a default value before any wait.
+    ///
     /// # Errors
     ///
     /// See [`Topic::publish`]. If the broker closes during the call, `fill` may already have run.
@@ -733,11 +736,16 @@ impl<T: Send + Sync + 'static> Producer<T> {
     where
         T: Default,
     {
+        if self.topic.publisher.weigher.is_some() {
+            let mut value = T::default();
+            fill(&mut value);
+            return self.publish_to(partition, value).map_err(|error| error.replace_value(()).0);
+        }
         let (publisher, mut fill) = (&self.topic.publisher, Some(fill));
         let push = |_: &Log, time| self.writers[partition as usize].push_in_place(&mut fill, time);
-        match publisher.append(true, partition, Duration::MAX, push) {
+        match publisher.append(true, partition, None, Duration::MAX, push) {
             Ok(offset) => Ok(Position { partition, offset }),
-            Err(kind) => Err(publisher.error(kind, partition, Duration::MAX)),
+            Err(kind) => Err(publisher.error(kind, partition, None, Duration::MAX)),
         }
     }
 }

@@ -135,7 +135,51 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Settles each record with the action that `handler` returns for it. When the group wants the
     /// records back, or the member is stopping, this releases the rest.
     #[inline(always)]
-    pub(super) fn settle_each(self, handler: impl FnMut(Record<'_, T>) -> Action) {
+    pub(super) fn settle_each(self, mut handler: impl FnMut(Record<'_, T>) -> Action) {
+        if self.source.reader.has_hazard() {
+            return self.settle_each_eager(&mut move |record| handler(record));
+        }
+        self.settle_each_borrowed(handler);
+        // All records are settled and there is no hazard offset, so dropping would do nothing.
+        mem::forget(self);
+    }
+
+    /// On a topic with a byte limit, this stops borrowing each record before it acknowledges it.
+    /// A publisher that removes the record can then also drop it.
+    #[inline(never)]
+    fn settle_each_eager(self, handler: &mut dyn FnMut(Record<'_, T>) -> Action) {
+        if !self.source.reader.has_weights() {
+            return self.settle_each_borrowed(handler);
+        }
+        for offset in self.offsets() {
+            let record = record_at(self.source, &self.records(), offset);
+            let action = handler(record.expect("the record is borrowed"));
+            if matches!(action, Action::Ack) {
+                self.source.reader.release_below(offset + 1);
+                if self.try_ack(offset..offset + 1) {
+                    continue;
+                }
+            }
+            if !self.settle_or_release_rest(offset, action) {
+                break;
+            }
+        }
+        self.source.delivery.close();
+    }
+
+    /// Settles one record under the lock. Returns `false` if the handler must not continue.
+    #[inline(always)]
+    fn settle_or_release_rest(&self, offset: u64, action: Action) -> bool {
+        let continues = self.settle_locked(offset..offset + 1, action).unwrap_or(false)
+            && !self.source.worker.member.stopping.is_cancelled();
+        if !continues {
+            let _ = self.settle_rest(Action::Release);
+        }
+        continues
+    }
+
+    #[inline(always)]
+    fn settle_each_borrowed(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
         match self.fast_path() {
             // A seek, pause, rebalance or stop revokes the fast path, so this ack notices those.
             Some(batch) => {
@@ -172,10 +216,7 @@ impl<'a, T: 'static> Batch<'a, T> {
             let action = handler(record);
             if matches!(action, Action::Ack) && try_ack(offset) {
                 log.after_commit();
-            } else if !self.settle_locked(offset..offset + 1, action).unwrap_or(false)
-                || source.worker.member.stopping.is_cancelled()
-            {
-                let _ = self.settle_rest(Action::Release);
+            } else if !self.settle_or_release_rest(offset, action) {
                 break;
             }
             offset += 1;
@@ -209,6 +250,24 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// ```
     #[inline(always)]
     pub fn ack(self) -> Result<(), SettleError> {
+        if self.source.reader.has_hazard() {
+            return self.ack_eager();
+        }
+        self.ack_borrowed()?;
+        // All records are settled and there is no hazard offset, so dropping would do nothing.
+        mem::forget(self);
+        Ok(())
+    }
+
+    /// Ends the borrow first if the topic has a byte limit, as `settle_each_eager` does.
+    #[inline(never)]
+    fn ack_eager(self) -> Result<(), SettleError> {
+        self.source.reader.release_below(u64::MAX);
+        self.ack_borrowed()
+    }
+
+    #[inline(always)]
+    fn ack_borrowed(&self) -> Result<(), SettleError> {
         if self.try_ack_below(self.source.delivery.offsets.end) {
             Ok(())
         } else {

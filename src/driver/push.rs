@@ -198,10 +198,12 @@ pub(crate) struct PushJob<T, H> {
 
 impl<T: 'static, H: Handler<T>> PushJob<T, H> {
     pub(crate) fn new(mut fetcher: Fetcher, handler: H, prefetch: Option<usize>) -> Self {
-        let settings = &fetcher.group.settings;
+        let (settings, log) = (&fetcher.group.settings, fetcher.group.log(0));
         fetcher.prefetch = match prefetch.or(settings.prefetch) {
             Some(prefetch) => Some(prefetch as u64),
             None if !H::PER_RECORD => Some(u64::MAX),
+            // Prefetched records would stay in memory after the byte limit has removed them.
+            None if log.is_lossy() && log.config().max_bytes.is_some() => Some(1),
             // A prefetched record would use up its lease, escape the overflow policy, or wait while
             // another member is idle.
             None => (settings.window.lease.is_some() || !settings.window.is_plain()).then_some(1),

@@ -554,12 +554,18 @@ impl Group {
     ///
     /// That handler is waiting to publish to the partition. This marks the worker as blocked, so
     /// the caller must call [`Membership::clear_blocked`] when the wait ends.
-    pub(crate) fn check_deadlock(&self, partition: u32, worker: &Worker) -> Deadlock {
+    pub(crate) fn check_deadlock(
+        &self,
+        partition: u32,
+        worker: &Worker,
+        weight: Option<u64>,
+    ) -> Deadlock {
         let (log, cursor) = (self.log(partition), self.cursor(partition));
         let blocked_readers = self.membership.set_blocked(worker, partition);
         cursor.inspect(|window| {
             // The sequences are read under the lock, so that they agree with the window.
-            let needs_commit = log.is_limited_by(cursor.sequence());
+            let needs_commit =
+                log.is_limited_by(cursor.sequence()) || log.lacks_bytes(cursor.sequence(), weight);
             let needs_acquire = cursor.queue_sequence().is_some_and(|s| log.is_limited_by(s));
             // Expiry by age frees capacity without the help of any handler.
             if !(needs_commit || needs_acquire) || log.config().max_age.is_some() {

@@ -77,6 +77,12 @@ impl GatingSequence {
         Arc::new(Self { word, role, group, capacity, status })
     }
 
+    /// Returns `true` if producers must wait for bytes rather than remove the record at the offset.
+    pub(crate) fn retains_bytes(&self) -> bool {
+        self.capacity != super::UNLIMITED
+            && matches!(self.role, GatingRole::Committed { .. } | GatingRole::Target)
+    }
+
     pub(crate) fn set_status(&self, status: PartitionStatus) {
         self.status.store(status as u8, Relaxed);
     }

@@ -24,6 +24,7 @@
 //! 3. A replaced page is reused only when it is not pinned and all of its slots are published.
 //! 4. A record is dropped in place only if it is below the retention start and below every hazard
 //!    offset, by the one thread that advanced `dropped_end` over it while it had the page pinned.
+//!    A ring with [`weights`] checks the hazards and chooses that thread for each record.
 //!
 //! # The tail handshake
 //!
@@ -43,6 +44,7 @@ mod page;
 mod reader;
 mod table;
 mod values;
+mod weights;
 
 use std::collections::TryReserveError;
 use std::marker::PhantomData;
@@ -78,6 +80,8 @@ pub(crate) struct RingConfig {
     pub(crate) timestamps: bool,
     /// Whether records below the retention start are dropped without waiting to be overwritten.
     pub(crate) eager_drop: bool,
+    /// Whether the ring counts the weights of its records. This needs `eager_drop`.
+    pub(crate) weights: bool,
     /// The barrier of a single-producer ring, or `None` for multiple producers.
     pub(crate) single_producer: Option<AsymmetricBarrier>,
 }
@@ -108,7 +112,7 @@ pub(crate) struct Ring {
 struct EagerDrop {
     /// The offset below which some thread has taken on dropping the records.
     dropped_end: AtomicU64,
-    /// The first offset that each reader is borrowing.
+    /// The first offset that each reader is borrowing, or its hazard word if there are weights.
     hazards: SequenceList<AtomicU64>,
     scan_start: ScanStart,
 }
@@ -116,6 +120,7 @@ struct EagerDrop {
 impl Ring {
     pub(crate) fn new(config: RingConfig) -> Result<Self, TryReserveError> {
         let pages = PageTable::new(&config)?;
+        let eager_drop = config.eager_drop && (config.layout.needs_drop() || config.weights);
         Ok(Self {
             tail: CachePadded::default(),
             limit: CachePadded::new(ClaimLimit::new()),
@@ -125,7 +130,7 @@ impl Ring {
             producer_taken: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
             retention_start: AtomicU64::new(0),
-            eager_drop: (config.eager_drop && config.layout.needs_drop()).then(EagerDrop::default),
+            eager_drop: eager_drop.then(EagerDrop::default),
         })
     }
 
@@ -296,8 +301,18 @@ impl Ring {
 
     /// On an eager-drop ring, drops the published records below the retention start that no reader
     /// is borrowing. This runs their destructors. Any number of threads may call it at once.
-    pub(crate) fn drop_removed_records(&self) {
-        let Some(eager) = &self.eager_drop else { return };
+    ///
+    /// Returns `true` if it has refunded the weight of a record.
+    pub(crate) fn drop_removed_records(&self) -> bool {
+        match (&self.eager_drop, self.pages.bytes()) {
+            (Some(eager), Some(bytes)) => return self.sweep(&eager.dropped_end, bytes),
+            (Some(eager), None) => self.drop_below_hazards(eager),
+            (None, _) => {}
+        }
+        false
+    }
+
+    fn drop_below_hazards(&self, eager: &EagerDrop) {
         let retention_start = self.retention_start();
         let dropped_end = eager.dropped_end.load(Relaxed);
         if dropped_end >= retention_start {

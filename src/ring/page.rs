@@ -109,6 +109,8 @@ pub(super) struct Page {
     layout: SlotLayout,
     /// One entry per slot, or none if the topic has no timestamps.
     timestamps: Box<[AtomicU64]>,
+    /// One [weight word](super::weights) per slot, or none if the topic has no byte limit.
+    pub(super) weights: Box<[AtomicU64]>,
     /// The number of threads that have pinned the page.
     pub(super) pins: CachePadded<AtomicUsize>,
 }
@@ -134,6 +136,7 @@ impl Page {
             len,
             layout,
             timestamps: (0..if timestamps { len } else { 0 }).map(|_| AtomicU64::new(0)).collect(),
+            weights: Box::default(),
             pins: CachePadded::default(),
         }
     }
@@ -243,6 +246,10 @@ impl Page {
                 nanos.store(timestamp.as_nanos(), Relaxed);
             }
         }
+    }
+
+    pub(super) fn weight(&self, offset: u64) -> &AtomicU64 {
+        &self.weights[self.index(offset)]
     }
 
     /// Returns the slots from that of `offset` to the end of the page.

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use super::page::{SlotPtr, Timestamps, UNUSED};
 use super::table::{Missing, PinnedPage};
+use super::weights::hazard_word;
 use super::{CopiedRecords, Ring};
 use crate::sync::atomic::Ordering::{Release, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
@@ -17,7 +18,7 @@ use crate::sync::preemption_point;
 use crate::time::Timestamp;
 
 /// The hazard offset of a reader that borrows nothing.
-const NO_HAZARD: u64 = u64::MAX;
+pub(super) const NO_HAZARD: u64 = u64::MAX;
 
 pub(crate) struct Reader {
     /// Declared before `copies` and `ring`, so that it is dropped first.
@@ -28,6 +29,8 @@ pub(crate) struct Reader {
     borrowed: Range<u64>,
     /// The reader's hazard offset and its key in the ring's list.
     hazard: Option<(Arc<AtomicU64>, usize)>,
+    /// On a ring with weights, this covers every record that a sweep may have left to this reader.
+    protected: Range<u64>,
     /// Records that can be borrowed after the ring has lost them.
     copies: Option<Arc<CopiedRecords>>,
     ring: Arc<Ring>,
@@ -40,7 +43,15 @@ impl Reader {
             let key = eager.hazards.insert(&hazard);
             (hazard, key)
         });
-        Self { page: None, base: UNUSED, borrowed: 0..0, hazard, copies: None, ring }
+        Self {
+            page: None,
+            base: UNUSED,
+            borrowed: 0..0,
+            hazard,
+            protected: 0..0,
+            copies: None,
+            ring,
+        }
     }
 
     /// Returns the offset after the last claimed record.
@@ -115,12 +126,19 @@ impl Reader {
             // An idle reader's pin would keep the values on a replaced page from being dropped.
             (self.page, self.base) = (None, UNUSED);
         } else if let Some((hazard, _)) = &self.hazard {
+            let mut word = offset;
+            if self.has_weights() {
+                let old = Some(&self.protected).filter(|old| !old.is_empty());
+                let (start, end) = old.map_or((offset, 0), |old| (old.start, old.end));
+                self.protected = start.min(offset)..end.max(offset + count);
+                word = hazard_word(offset, count);
+            }
             preemption_point();
             // Release: this reader has finished with the records that it borrowed before. Pairs
-            // with `Ring::drop_removed_records`.
-            hazard.store(offset, Release);
+            // with the hazard scans in `Ring`.
+            hazard.store(word, Release);
             // Either a thread that drops records sees the hazard offset, or this thread sees its
-            // retention start. Pairs with the fence in `Ring::drop_removed_records`.
+            // retention start. Pairs with the fences before the hazard scans in `Ring`.
             fence(SeqCst);
         }
         offset >= self.ring.retention_start()
@@ -132,11 +150,40 @@ impl Reader {
     pub(crate) fn release(&mut self) -> bool {
         let Some((hazard, _)) = &self.hazard else { return false };
         // Unpin too, because the values of a replaced page are dropped only once it is unpinned.
-        (self.page, self.base, self.borrowed) = (None, UNUSED, 0..0);
+        // A ring with weights drops them through the pin instead.
+        let page = self.page.take().filter(|_| !self.protected.is_empty());
+        (self.base, self.borrowed) = (UNUSED, 0..0);
         // Release: this reader has finished with the records. Pairs with
-        // `Ring::drop_removed_records`.
+        // the hazard scans in `Ring`.
         hazard.store(NO_HAZARD, Release);
+        if !self.protected.is_empty() {
+            self.ring.drop_skipped(std::mem::take(&mut self.protected), page.as_deref());
+        }
         true
+    }
+
+    /// Returns `true` if the ring is an eager-drop ring.
+    #[inline(always)]
+    pub(crate) fn has_hazard(&self) -> bool {
+        self.hazard.is_some()
+    }
+
+    pub(crate) fn has_weights(&self) -> bool {
+        self.ring.pages.bytes().is_some()
+    }
+
+    /// On a ring with weights, stops borrowing the records below `offset`, and drops those that
+    /// have left the log.
+    pub(crate) fn release_below(&mut self, offset: u64) {
+        let Some((hazard, _)) = self.hazard.as_ref().filter(|_| self.has_weights()) else { return };
+        let start = offset.clamp(self.borrowed.start, self.borrowed.end);
+        self.borrowed.start = start;
+        // Release: this reader has finished with the records below `start`. Pairs with
+        // `Ring::drop_unless_borrowed`.
+        hazard.store(hazard_word(start, self.borrowed.end - start), Release);
+        let released = self.protected.start..start;
+        self.protected.start = start;
+        self.ring.drop_skipped(released, self.page.as_deref());
     }
 
     /// Returns the records of the last [`fetch`](Self::fetch).
@@ -163,6 +210,9 @@ impl Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
+        if !self.protected.is_empty() {
+            self.release();
+        }
         if let Some(((_, key), eager)) = self.hazard.as_ref().zip(self.ring.eager_drop.as_ref()) {
             eager.hazards.remove(*key);
         }

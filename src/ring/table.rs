@@ -26,11 +26,11 @@ use std::collections::TryReserveError;
 use std::ops::Deref;
 use std::ptr::{self, NonNull};
 
-use super::RingConfig;
 use super::page::{Page, SlotLayout, UNUSED};
-use crate::sync::atomic::AtomicPtr;
+use super::{RingConfig, weights};
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use crate::sync::preemption_point;
+use crate::sync::atomic::{AtomicPtr, AtomicU64};
+use crate::sync::{CachePadded, preemption_point};
 
 /// A multi-producer ring allocates its pages on demand, so small ones keep a quiet topic small.
 const MAX_PAGE_SLOTS: usize = 256;
@@ -50,6 +50,8 @@ pub(super) struct PageTable {
     single_producer: bool,
     /// Whether the old values on a page are dropped before the page is reused.
     eager_drop: bool,
+    /// The weight of the retained records and the reservations, if the ring has weights.
+    bytes: Option<Box<CachePadded<AtomicU64>>>,
     spares: Spares,
 }
 
@@ -80,6 +82,7 @@ impl PageTable {
             timestamps,
             single_producer,
             eager_drop,
+            bytes: config.weights.then(Box::default),
             spares: Spares::new(),
         };
         if single_producer {
@@ -93,6 +96,10 @@ impl PageTable {
     #[inline(always)]
     pub(super) fn layout(&self) -> &SlotLayout {
         &self.layout
+    }
+
+    pub(super) fn bytes(&self) -> Option<&AtomicU64> {
+        self.bytes.as_deref().map(|bytes| &**bytes)
     }
 
     #[inline(always)]
@@ -171,6 +178,11 @@ impl PageTable {
             return;
         }
         preemption_point();
+        if let Some((bytes, old)) = self.bytes().zip(old.as_ref()) {
+            // A sweep cannot find a page once it is replaced.
+            self.drop_spare_values();
+            (0..self.page_len()).for_each(|index| _ = weights::remove(old, index, bytes));
+        }
         let new = self.spares.take_if(|page| self.is_reusable(page));
         if let Some(page) = new.as_ref().filter(|_| self.eager_drop) {
             // A borrow may have delayed dropping these values, and they cannot be found by their
@@ -179,6 +191,7 @@ impl PageTable {
             unsafe { page.get().drop_values() };
         }
         let new = new.unwrap_or_else(|| self.allocate());
+        new.get().weights.iter().for_each(|word| word.store(0, Relaxed));
         new.get().base.store(base, Relaxed);
         preemption_point();
         let old = old.as_ref().map_or(ptr::null_mut(), |old| ptr::from_ref(old.0).cast_mut());
@@ -195,7 +208,10 @@ impl PageTable {
     }
 
     fn allocate(&self) -> SparePage {
-        let page = Page::new(self.layout, 1 << self.shift, self.timestamps);
+        let mut page = Page::new(self.layout, 1 << self.shift, self.timestamps);
+        if self.bytes.is_some() {
+            page.weights = (0..self.page_len()).map(|_| AtomicU64::new(0)).collect();
+        }
         SparePage(NonNull::from(Box::leak(Box::new(page))))
     }
 

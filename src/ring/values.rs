@@ -9,6 +9,10 @@ use crate::sync::unwind::drop_contained;
 
 /// A queue of values to publish.
 pub(crate) trait Values<T> {
+    /// Returns the next value. There must be one.
+    #[cfg(feature = "async")]
+    fn first(&self) -> &T;
+
     /// Passes the next `count` values to `store` with their indices, and keeps the displaced values
     /// that it returns. There must be at least `count` values. Unsafe code relies on each index
     /// below `count` being passed exactly once.
@@ -19,6 +23,11 @@ pub(crate) trait Values<T> {
 
 /// One value. After a successful publish the option holds the displaced value, if any.
 impl<T> Values<T> for Option<T> {
+    #[cfg(feature = "async")]
+    fn first(&self) -> &T {
+        self.as_ref().expect("a value is published once")
+    }
+
     #[inline(always)]
     fn store(&mut self, _: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
         *self = store(0, self.take().expect("a value is published once"));
@@ -67,6 +76,13 @@ impl<'a, T> ValueBatch<'a, T> {
 }
 
 impl<T> Values<T> for ValueBatch<'_, T> {
+    #[cfg(feature = "async")]
+    fn first(&self) -> &T {
+        assert!(self.next < self.len, "all values have been published");
+        // SAFETY: The elements from `next` to `len` are initialized.
+        unsafe { &*self.buffer.as_ptr().add(self.next) }
+    }
+
     #[inline(always)]
     fn store(&mut self, count: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
         let (elements, first, count) = (self.buffer.as_mut_ptr(), self.next, count as usize);

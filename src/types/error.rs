@@ -177,12 +177,26 @@ pub enum PublishError<T> {
         /// the details.
         reason: Option<PartitionStatus>,
         /// The capacity that is used up: the partition's, or the gating group's
-        /// [own](crate::Overflow::Block).
+        /// [own](crate::Overflow::Block). It is the partition's if `max_bytes` is set.
         capacity: u64,
+        /// The partition's [byte limit](crate::TopicConfig::max_bytes), if the partition has run
+        /// out of bytes and not out of capacity.
+        max_bytes: Option<u64>,
         /// How long the call was allowed to wait.
         timeout: Duration,
         /// The group that is furthest behind, or `None` if the topic has no groups.
         gating_group: Option<Arc<str>>,
+    },
+    /// The record alone is heavier than the topic's [byte limit](crate::TopicConfig::max_bytes), or
+    /// the weigher panicked.
+    #[non_exhaustive]
+    TooLarge {
+        /// The value that was not published.
+        value: T,
+        /// The record's weight, or `u64::MAX` if the weigher panicked.
+        weight: u64,
+        /// The topic's byte limit.
+        max_bytes: u64,
     },
     /// A push handler published to the topic that it reads, and only its own return could free the
     /// capacity that it would wait for.
@@ -249,8 +263,30 @@ impl<T> PublishError<T> {
     pub(crate) fn replace_value<U>(self, value: U) -> (PublishError<U>, T) {
         use PublishError::*;
         match self {
-            Full { value: old, topic, partition, capacity, timeout, gating_group, reason } => {
-                (Full { value, topic, partition, capacity, timeout, gating_group, reason }, old)
+            Full {
+                value: old,
+                topic,
+                partition,
+                capacity,
+                max_bytes,
+                timeout,
+                gating_group,
+                reason,
+            } => (
+                Full {
+                    value,
+                    topic,
+                    partition,
+                    capacity,
+                    max_bytes,
+                    timeout,
+                    gating_group,
+                    reason,
+                },
+                old,
+            ),
+            TooLarge { value: old, weight, max_bytes } => {
+                (TooLarge { value, weight, max_bytes }, old)
             }
             WouldDeadlock { value: old, topic, partition, group } => {
                 (WouldDeadlock { value, topic, partition, group }, old)
@@ -272,8 +308,20 @@ impl<T> PublishError<T> {
 impl<T> fmt::Display for PublishError<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Full { topic, partition, capacity, timeout, gating_group, reason, .. } => {
-                write!(f, "{topic}/{partition} is full (capacity {capacity})")?;
+            Self::Full {
+                topic,
+                partition,
+                capacity,
+                max_bytes,
+                timeout,
+                gating_group,
+                reason,
+                ..
+            } => {
+                match max_bytes {
+                    Some(max) => write!(f, "{topic}/{partition} is out of bytes (limit {max})")?,
+                    None => write!(f, "{topic}/{partition} is full (capacity {capacity})")?,
+                }
                 if !timeout.is_zero() {
                     write!(f, " after {timeout:?}")?;
                 }
@@ -281,6 +329,13 @@ impl<T> fmt::Display for PublishError<T> {
                     Some((group, reason)) => write!(f, " because of group `{group}`: {reason}"),
                     None => f.write_str(": the topic keeps its backlog and has no groups"),
                 }
+            }
+            Self::TooLarge { weight: u64::MAX, .. } => {
+                f.write_str("publish failed: the weigher panicked or returned `u64::MAX`")
+            }
+            Self::TooLarge { weight, max_bytes, .. } => {
+                write!(f, "publish failed: the record weighs {weight} bytes, ")?;
+                write!(f, "and the topic's limit is {max_bytes}")
             }
             Self::WouldDeadlock { topic, partition, group, .. } => {
                 write!(f, "publish would deadlock: {topic}/{partition} is full, ")?;

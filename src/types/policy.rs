@@ -131,7 +131,8 @@ pub enum Overflow {
     /// queued records expire while the group is not in use, their places go to the next ones in
     /// the log, even if those arrived while the queue was full.
     ///
-    /// The group must start at [`StartAt::Latest`], and cannot seek.
+    /// The group must start at [`StartAt::Latest`], and cannot seek. The topic must not have a
+    /// [byte limit](crate::TopicConfig::max_bytes).
     DropNewest(usize),
 }
 
@@ -151,7 +152,8 @@ pub enum RetentionPolicy {
     /// groups, new records overwrite the oldest ones, which are counted as dropped.
     ///
     /// An acknowledged payload stays in memory until its slot is overwritten, which can be up to
-    /// 768 records after it has left the log. Use [`Unacked`](Self::Unacked) for large payloads.
+    /// 768 records after it has left the log. For large payloads, use [`Unacked`](Self::Unacked) or
+    /// a [byte limit](crate::TopicConfig::max_bytes).
     #[default]
     Recent,
     /// Keeps records as [`Recent`](Self::Recent) does, but a topic without groups becomes full, so

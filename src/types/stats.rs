@@ -166,6 +166,11 @@ pub struct PartitionStats {
     pub end: u64,
     /// The capacity.
     pub capacity: u64,
+    /// The total weight of the retained records and of those that are being published, or zero if
+    /// the topic has no byte limit.
+    pub bytes: u64,
+    /// The [byte limit](crate::TopicConfig::max_bytes), if the topic has one.
+    pub max_bytes: Option<u64>,
     /// The lowest committed offset of any group, or `None` if there are no groups.
     pub min_committed: Option<u64>,
     /// The retained records that some group has not committed, from 0 to the capacity.

@@ -2,6 +2,7 @@
 
 mod affinity;
 mod asynchronous;
+mod byte_limits;
 mod close;
 mod dedup;
 mod delay;
