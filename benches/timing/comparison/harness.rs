@@ -78,14 +78,18 @@ pub(crate) enum Traffic {
 pub(crate) enum Receivers {
     /// Each receiver gets every record.
     FanOut(usize),
+    /// Two receivers get every record, and a third gets it after both of them.
+    Diamond,
     /// Each record goes to one of the receivers.
     Competing(usize),
 }
 
 impl Receivers {
     pub(crate) fn count(self) -> usize {
-        let (Self::FanOut(count) | Self::Competing(count)) = self;
-        count
+        match self {
+            Self::FanOut(count) | Self::Competing(count) => count,
+            Self::Diamond => 3,
+        }
     }
 }
 

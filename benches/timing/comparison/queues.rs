@@ -109,11 +109,17 @@ pub(crate) mod ringlog {
     fn members(topic: &Topic<Payload>, setup: &Setup, options: Options) -> Vec<Member> {
         let member = |index| {
             let config = MemberConfig::new(format!("member{index}"));
-            let (name, order, config) = match setup.receivers {
-                Receivers::FanOut(_) => (format!("group{index}"), Order::Partition, config),
-                Receivers::Competing(_) => ("group".into(), Order::Shared, config.prefetch(64)),
+            let (name, settings) = (format!("group{index}"), GroupConfig::earliest());
+            let (name, settings, config) = match setup.receivers {
+                Receivers::Diamond if index == 2 => {
+                    (name, settings.after(["group0", "group1"]), config)
+                }
+                Receivers::FanOut(_) | Receivers::Diamond => (name, settings, config),
+                Receivers::Competing(_) => {
+                    ("group".into(), settings.order(Order::Shared), config.prefetch(64))
+                }
             };
-            let group = topic.group(&name, GroupConfig::earliest().order(order)).unwrap();
+            let group = topic.group(&name, settings).unwrap();
             Member { group, config, driver: options.driver }
         };
         (0..setup.receivers.count()).map(member).collect()
@@ -221,8 +227,8 @@ pub(crate) mod ringlog {
 
 pub(crate) mod disruptor {
     use ::disruptor::{
-        BusySpin, EventPoller, MultiProducerBarrier, Polling, Producer, SingleProducerBarrier,
-        build_multi_producer, build_single_producer,
+        BusySpin, EventPoller, MultiConsumerBarrier, MultiProducerBarrier, Polling, Producer,
+        SingleProducerBarrier, build_multi_producer, build_single_producer,
     };
 
     use super::*;
@@ -245,6 +251,32 @@ pub(crate) mod disruptor {
             let pollers = [first, second, third].map(|poller| Waiting(poller, wait));
             (vec![Publisher(builder.build(), wait)], pollers.into())
         })
+    }
+
+    pub(crate) fn diamond(setup: &Setup, wait: Wait) -> Sample {
+        setup.run(|| {
+            let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
+            let (left, builder) = builder.new_event_poller();
+            let (right, builder) = builder.new_event_poller();
+            let (join, builder) = builder.and_then().new_event_poller();
+            let [left, right] = [left, right].map(|poller| Stage::First(Waiting(poller, wait)));
+            let stages = vec![left, right, Stage::Join(Waiting(join, wait))];
+            (vec![Publisher(builder.build(), wait)], stages)
+        })
+    }
+
+    enum Stage {
+        First(Waiting<EventPoller<Payload, SingleProducerBarrier>>),
+        Join(Waiting<EventPoller<Payload, MultiConsumerBarrier>>),
+    }
+
+    impl Receiver for Stage {
+        fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64) {
+            match self {
+                Self::First(stage) => stage.run(handler, ready),
+                Self::Join(stage) => stage.run(handler, ready),
+            }
+        }
     }
 
     pub(crate) fn multi(setup: &Setup, wait: Wait) -> Sample {
@@ -301,6 +333,7 @@ pub(crate) mod disruptor {
 
     impl_receiver!(SingleProducerBarrier);
     impl_receiver!(MultiProducerBarrier);
+    impl_receiver!(MultiConsumerBarrier);
 }
 
 pub(crate) mod rtrb {

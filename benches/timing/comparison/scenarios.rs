@@ -234,7 +234,7 @@ fn latency() -> Vec<Scenario> {
 }
 
 fn throughput() -> Vec<Scenario> {
-    use queues::disruptor::{fan_out_to_3, multi, single};
+    use queues::disruptor::{diamond, fan_out_to_3, multi, single};
 
     // Spinning is not always the disruptor's best setting, because it slows the other thread down.
     let against_disruptor = |options, run, others: Vec<Queue>| {
@@ -317,6 +317,12 @@ fn throughput() -> Vec<Scenario> {
                 disruptor(fan_out_to_3, Wait::Yield),
             ],
             [compare(Time, DISRUPTOR).required(1.25).goal(0.75)],
+        ),
+        scenario(
+            "Diamond of 3 stages",
+            Setup { receivers: Receivers::Diamond, placement: Unpinned, ..THROUGHPUT },
+            [ringlog(Options { wait: Wait::Yield, ..PRODUCER }), disruptor(diamond, Wait::Yield)],
+            [compare(Time, DISRUPTOR).required(1.25).goal(1.0)],
         ),
         scenario(
             "Drop-oldest with one reader",
