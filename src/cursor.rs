@@ -201,8 +201,11 @@ impl Available for Source<'_> {
     }
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
+        if !self.cursor.has_upstream() {
+            return self.reader.fetch_with_copies(offset, max);
+        }
         match self.cursor.passed_by_upstream(offset) {
-            Passed::Until(end) => self.reader.fetch_with_copies(offset, max.min(end - offset)),
+            Passed::Until(end) => self.reader.fetch(offset, max.min(end - offset)),
             Passed::Withheld(_) => None,
         }
     }

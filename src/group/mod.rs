@@ -302,7 +302,10 @@ impl Group {
             self.partitions[partition as usize].copies.iter().for_each(|c| c.after_commit());
             self.log(partition).after_commit();
         }
-        self.membership.apply(partition, effects);
+        // An expired lease also wakes the members, so this covers all other effects.
+        if effects.wake || effects.timer.is_some() {
+            self.membership.apply(partition, effects);
+        }
     }
 
     /// Runs an operation on a partition's window, and then its effects.
