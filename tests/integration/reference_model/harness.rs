@@ -292,6 +292,7 @@ fn refusal(error: impl Into<Error>) -> Refusal {
         Error::Publish(PublishError::Full { .. } | PublishError::DelayQueueFull { .. }) => {
             Refusal::Full
         }
+        Error::Publish(PublishError::TooLarge { .. }) => Refusal::TooLarge,
         Error::Recv(RecvError::Empty) => Refusal::Empty,
         Error::InvalidConfig { .. } => Refusal::Invalid,
         Error::OffsetOutOfRange { .. } => Refusal::OutOfRange,
@@ -340,6 +341,9 @@ impl Harness {
             config = config.key_with(|payload: &Payload| payload.script.key.map(|key| [key]));
         }
         config = if spec.drop_oldest { config.drop_oldest() } else { config.block(Duration::ZERO) };
+        if let Some(max_bytes) = spec.max_bytes {
+            config = config.max_bytes(max_bytes, |payload| model::weight(payload.id));
+        }
         if let Some(max_age) = spec.max_age {
             // The model's clock has whole milliseconds. A member in a backoff wakes when its record
             // expires, so the broker's records must expire on a whole millisecond too.
@@ -514,9 +518,14 @@ impl Harness {
             Some(single) => (single.publish_to(to, payload), producer),
             None => (topic.publish_to(to, payload), None),
         };
-        if let Err(PublishError::Full { gating_group, capacity, .. }) = &actual {
+        if let Err(PublishError::Full { gating_group, capacity, max_bytes, .. }) = &actual {
             let group = gating_group.as_ref().map(|name| name[1..].parse().unwrap());
-            let full = self.model.full_capacities(partition);
+            let mut full = self.model.full_capacities(partition);
+            assert_eq!(*max_bytes, self.model.spec.max_bytes.filter(|_| full.is_empty()));
+            if full.is_empty() {
+                let retainers = self.model.retainers(partition).into_iter();
+                full.extend(retainers.map(|group| (group, self.model.spec.capacity)));
+            }
             assert!(
                 full.contains(&(group, *capacity)),
                 "expected one of {full:?}: {group:?}, {capacity}"
@@ -902,7 +911,10 @@ impl Harness {
         // B-10: a removed payload is dropped at once, unless a batch borrows from the partition.
         let is_borrowed =
             self.model.deliveries.iter().any(|d| d.is_borrowed && d.partition == partition);
-        let is_eager = self.model.spec.retention == RetentionPolicy::Unacked && !is_borrowed;
+        let has_limit = self.model.spec.max_bytes.is_some();
+        assert_eq!(stats.bytes, if has_limit { log.bytes() } else { 0 });
+        let is_eager =
+            (has_limit || self.model.spec.retention == RetentionPolicy::Unacked) && !is_borrowed;
         let drops = self.drops.lock().unwrap().clone();
         for (offset, record) in (0..).zip(&log.records) {
             if offset >= log.start || is_eager {

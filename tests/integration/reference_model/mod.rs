@@ -57,6 +57,8 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
         (Event::ExpiredByAge, true),
         (Event::Overlapped, order != Order::Partition),
         (Event::Ended, true),
+        (Event::RemovedForBytes, policy != Some(Policy::DropNewest)),
+        (Event::OutOfBytes, matches!(policy, None | Some(Policy::Block))),
         (Event::Due, true),
         (Event::DueWhileFull, matches!(policy, None | Some(Policy::Block))),
         (Event::LevelOvertaken, true),
@@ -133,6 +135,7 @@ fn invalid_combinations_are_refused() {
             (topic, group),
             (TopicSpec { has_keys: false, ..topic }, group),
             (TopicSpec { drop_oldest: true, ..topic }, group),
+            (TopicSpec { max_bytes: Some(1), ..topic }, group),
             (topic, GroupSpec { capacity: 0, ..group }),
             (topic, GroupSpec { capacity: topic.capacity as usize, ..group }),
             (topic, GroupSpec { start: StartAt::Earliest, ..group }),
@@ -144,5 +147,5 @@ fn invalid_combinations_are_refused() {
             problems.extend(group.problem(&topic));
         }
     }
-    assert_eq!(problems.len(), 6, "{problems:?}");
+    assert_eq!(problems.len(), 7, "{problems:?}");
 }

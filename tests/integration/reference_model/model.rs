@@ -37,6 +37,10 @@ pub(super) enum Event {
     OverwrittenInWindow,
     ExpiredByAge,
     Sought,
+    /// A publish removed a record to stay within the byte limit.
+    RemovedForBytes,
+    /// A publish failed because this group retained too many bytes.
+    OutOfBytes,
     /// A delayed record was published when it became due.
     Due,
     /// A delayed record was published after it had waited for capacity.
@@ -51,6 +55,7 @@ pub(super) enum Event {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Refusal {
     Full,
+    TooLarge,
     Empty,
     Closed,
     NoPartition,
@@ -210,7 +215,17 @@ pub(super) struct Delivery {
     is_finished: bool,
 }
 
+/// Returns the weight of a payload on a topic with a byte limit.
+pub(super) fn weight(payload: usize) -> u64 {
+    [1, 3, 0, 5, 2, 4, 1, 8, 2, 3, 1, 6, 9][payload % 13]
+}
+
 impl Log {
+    /// Returns the weight of the retained records.
+    pub(super) fn bytes(&self) -> u64 {
+        self.records[self.start as usize..].iter().map(|record| weight(record.payload)).sum()
+    }
+
     pub(super) fn end(&self) -> u64 {
         self.records.len() as u64
     }
@@ -285,6 +300,7 @@ impl GroupSpec {
             Some(Policy::Block) if topic.drop_oldest => "blocking a drop-oldest topic",
             Some(Policy::DropNewest) if self.start != StartAt::Latest => "a start in the past",
             Some(Policy::DropNewest) if self.custom_copy => "a custom payload copy",
+            Some(Policy::DropNewest) if topic.max_bytes.is_some() => "copies beside a byte limit",
             _ => return None,
         })
     }
@@ -426,6 +442,10 @@ impl Model {
         if self.closed {
             return Err(Refusal::Closed);
         }
+        let weight = weight(record.payload);
+        if self.spec.max_bytes.is_some_and(|max| weight > max) {
+            return Err(Refusal::TooLarge);
+        }
         let full = self.full_capacities(partition);
         if !full.is_empty() {
             for (group, _) in full.into_iter().filter(|full| full.1 < self.spec.capacity) {
@@ -434,6 +454,7 @@ impl Model {
             self.logs[partition].rejected += 1;
             return Err(Refusal::Full);
         }
+        self.free_bytes(partition, weight)?;
         let offset = self.logs[partition].end();
         if offset - self.logs[partition].start == self.spec.capacity {
             self.remove_oldest(partition);
@@ -446,6 +467,40 @@ impl Model {
         }
         self.apply_retention();
         Ok(offset)
+    }
+
+    /// Returns the groups that keep publishers from removing the oldest record. `None` stands for a
+    /// future group.
+    pub(super) fn retainers(&self, partition: usize) -> Vec<Option<usize>> {
+        let start = self.logs[partition].start;
+        let retains = |&index: &usize| {
+            let Group { spec, partitions, deleted, .. } = &self.groups[index];
+            !deleted && !spec.drops() && partitions[partition].committed() <= start
+        };
+        match self.live_groups().next() {
+            _ if self.spec.drop_oldest => Vec::new(),
+            Some(_) => (0..self.groups.len()).filter(retains).map(Some).collect(),
+            None if self.backlog(partition) == self.logs[partition].end() - start => vec![None],
+            None => Vec::new(),
+        }
+    }
+
+    /// Removes the oldest records until a record of this weight fits.
+    fn free_bytes(&mut self, partition: usize, weight: u64) -> Result<(), Refusal> {
+        while self.spec.max_bytes.is_some_and(|max| self.logs[partition].bytes() + weight > max) {
+            let retainers = self.retainers(partition);
+            if !retainers.is_empty() {
+                for group in retainers.into_iter().flatten() {
+                    self.groups[group].events.insert(Event::OutOfBytes);
+                }
+                self.logs[partition].rejected += 1;
+                return Err(Refusal::Full);
+            }
+            self.remove_oldest(partition);
+            self.apply_retention();
+            self.groups.iter_mut().for_each(|g| _ = g.events.insert(Event::RemovedForBytes));
+        }
+        Ok(())
     }
 
     fn remove_oldest(&mut self, partition: usize) {
@@ -726,11 +781,13 @@ impl Model {
 
     /// Returns how many records a push member acquires at once.
     pub(super) fn prefetch(&mut self, group: usize, member: usize) -> usize {
+        let is_lossy = self.spec.drop_oldest || self.spec.max_age.is_some();
         let group = &mut self.groups[group];
         let GroupSpec { order, policy, lease, .. } = group.spec;
         let MemberSpec { driver, prefetch, .. } = group.member(member).spec;
         prefetch.unwrap_or(match driver {
             Driver::PushBatches => usize::MAX,
+            _ if is_lossy && self.spec.max_bytes.is_some() => 1,
             _ if order != Order::Partition || policy.is_some() || lease.is_some() => 1,
             Driver::PushRecords if group.partitions_of(member).len() > 1 => 8,
             _ => usize::MAX,

@@ -89,6 +89,7 @@ pub(super) struct TopicSpec {
     pub(super) max_age: Option<u64>,
     pub(super) single_producer: bool,
     pub(super) has_keys: bool,
+    pub(super) max_bytes: Option<u64>,
     /// `None` if the scenario delays no records.
     pub(super) delay_capacity: Option<usize>,
     /// The weights of the partitions, if they are priority levels.
@@ -289,6 +290,7 @@ impl Scenario {
             single_producer: chance(u, 3)?,
             // Without keys, the model could not tell which partitions a batch is published to.
             has_keys: !chance(u, 2)? || partitions > 1 || combination.order == Order::Key,
+            max_bytes: None,
             delay_capacity: None,
             weights: WEIGHTS.get(usize::from(setup[1][14] % 8)).copied().filter(|_| partitions > 1),
             wildcards: setup[1][13],
@@ -297,6 +299,13 @@ impl Scenario {
         // It cannot do that for a record that becomes due just when another one expires.
         if !topic.single_producer && topic.max_age.is_none() && chance(u, 2)? {
             topic.delay_capacity = Some(*u.choose(&[2, 5, 100])?);
+        }
+        // The model cannot tell when a due record that does not fit has removed older records.
+        if topic.delay_capacity.is_none()
+            && combination.policy != Some(Policy::DropNewest)
+            && chance(u, 4)?
+        {
+            topic.max_bytes = Some(*u.choose(&[8, 9, 14, 40])?);
         }
         let mut steps = Vec::new();
         if !chance(u, 16)? {
