@@ -160,8 +160,11 @@ impl Fetcher {
                 }
             }
         })?;
-        let offsets = &self.partitions[index].delivery.offsets;
-        self.levels.charge(tried - 1, offsets.end - offsets.start);
+        // A worker with one level is never charged, because its fast path bypasses this method.
+        if self.partitions.len() > 1 {
+            let offsets = &self.partitions[index].delivery.offsets;
+            self.levels.charge(tried - 1, offsets.end - offsets.start);
+        }
         Ok(index)
     }
 

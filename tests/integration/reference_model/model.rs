@@ -764,6 +764,9 @@ impl Model {
     fn charge_level(&mut self, group: usize, member: usize, level: usize, len: u64) {
         let Some(weights) = self.spec.weights else { return };
         let group = &mut self.groups[group];
+        if group.partitions_of(member).len() == 1 {
+            return;
+        }
         let Member { virtual_time, level_ends, .. } = group.member(member);
         *virtual_time = level_ends[level].max(*virtual_time);
         let record_time = weights.iter().product::<u32>() / weights[level];
