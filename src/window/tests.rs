@@ -11,7 +11,7 @@ use proptest::{collection, option};
 
 use super::spans::State;
 use super::{
-    Acquired, Available, DeliveryId, Exhausted, Moment, Outcome, SettleErrorKind, Window,
+    Acquired, Available, DeliveryId, Exhausted, Moment, Outcome, SettleErrorKind, Verdict, Window,
     WindowConfig,
 };
 use crate::time::Timestamp;
@@ -270,6 +270,13 @@ enum Operation {
         by_age: bool,
     },
     Trim,
+    /// Offers the verdicts for up to this many new records, as a publisher or a member does.
+    Offer(u64),
+    /// An upstream group withholds `len` records, which start `ahead` after the committed offset.
+    Withhold {
+        ahead: u64,
+        len: u64,
+    },
     Acquire {
         member: u64,
         max: u64,
@@ -310,14 +317,15 @@ fn configs() -> impl Strategy<Value = WindowConfig> {
     let order = select(vec![Order::Partition, Order::Shared, Order::Key]);
     let lease = option::of((1..8_u64).prop_map(ms));
     let overflow = prop_oneof![
-        3 => Just(None),
+        2 => Just(None),
+        1 => (1..8_usize).prop_map(|capacity| Some(Overflow::Block(capacity))),
         1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropOldest(capacity))),
         1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropNewest(capacity))),
     ];
-    (order, overflow, lease, retry, select(vec![1, 2, 5, 1024])).prop_map(
-        |(order, overflow, lease, retry, max_in_flight)| WindowConfig {
-            selects: false,
-            conflates: false,
+    (order, overflow, lease, retry, select(vec![1, 2, 5, 1024]), any::<[bool; 2]>()).prop_map(
+        |(order, overflow, lease, retry, max_in_flight, [selects, conflates])| WindowConfig {
+            selects,
+            conflates: selects && conflates && !matches!(overflow, Some(Overflow::DropNewest(_))),
             history: 100,
             order,
             overflow,
@@ -347,6 +355,8 @@ fn operations() -> impl Strategy<Value = Operation> {
         8 => (1..6_u64, any::<bool>())
             .prop_map(|(count, by_age)| Operation::Lose { count, by_age }),
         8 => Just(Operation::Trim),
+        10 => (1..6_u64).prop_map(Operation::Offer),
+        5 => (0..3_u64, 1..4_u64).prop_map(|(ahead, len)| Operation::Withhold { ahead, len }),
         100 => (member(), select(vec![0, 1, 1, 2, 4, u64::MAX]))
             .prop_map(|(member, max)| Operation::Acquire { member, max }),
         100 => settle
@@ -383,7 +393,19 @@ impl Checker {
         Self { fixture, config, deliveries: vec![], exhausted: vec![], sleepers: vec![] }
     }
 
+    fn verdict(&self, offset: u64) -> Verdict {
+        match self.fixture.log.keys[offset as usize] {
+            _ if offset % 11 == 10 => Verdict::Withheld,
+            3 => Verdict::Filtered,
+            key @ (0 | 1) if self.config.conflates => Verdict::Conflate(key.into()),
+            _ => Verdict::Accept,
+        }
+    }
+
     fn step(&mut self, operation: &Operation) {
+        if self.config.selects && matches!(operation, Operation::Acquire { .. }) {
+            self.step(&Operation::Offer(u64::MAX));
+        }
         let before = self.fixture.clone();
         self.apply(operation);
         self.check_structure();
@@ -432,6 +454,21 @@ impl Checker {
                 }
             }
             Operation::Trim => window.trim(log.start),
+            Operation::Offer(count) if self.config.selects => {
+                let new = window.unexamined(log.end());
+                // Another thread may have offered the first verdict already.
+                let first = new.start.saturating_sub(count % 2);
+                let end = new.end.min(new.start.saturating_add(count));
+                let verdicts = Vec::from_iter((first..end).map(|offset| self.verdict(offset)));
+                if first < end {
+                    self.fixture.window.offer(first, verdicts.into_iter());
+                }
+            }
+            Operation::Withhold { ahead, len } if !self.config.keeps_copies() => {
+                let first = window.committed() + ahead;
+                window.withhold(first..log.end().min(first + len));
+            }
+            Operation::Offer(_) | Operation::Withhold { .. } => {}
             Operation::Acquire { member, max } => self.acquire(MemberId(member), max),
             Operation::Settle { delivery, part, outcome } => {
                 let recent = &self.deliveries[self.deliveries.len().saturating_sub(4)..];
@@ -478,7 +515,7 @@ impl Checker {
                 assert!(window.spans.in_flight().all(|(_, d)| d.member != MemberId(member)));
             }
             Operation::SetPaused(paused) => window.set_paused(paused),
-            Operation::Seek { .. } if window.queue.is_some() => {}
+            Operation::Seek { .. } if self.config.keeps_copies() => {}
             Operation::Seek { to, acknowledge } => {
                 let to =
                     log.start.offset + to.index((log.end() - log.start.offset) as usize + 1) as u64;
@@ -527,7 +564,8 @@ impl Checker {
                     }
                     if let Some(Overflow::DropOldest(capacity)) = self.config.overflow {
                         assert!(
-                            offset < before.window.spans.next()
+                            self.config.selects
+                                || offset < before.window.spans.next()
                                 || offset + capacity as u64 >= log.end()
                         );
                     }
@@ -543,13 +581,15 @@ impl Checker {
             Acquired::Empty { awaiting, until, .. } => {
                 assert!(until > moment.now, "the member would spin until {until:?}");
                 assert!(awaiting.is_none_or(|offset| offset == log.end()), "the member would spin");
+                // A member also waits for the next record that needs a verdict.
+                let awaiting = awaiting.or(self.config.selects.then(|| log.end()));
                 self.sleepers.push((member, awaiting, until));
             }
             Acquired::NeedsKeys => panic!("the fake log supplies every key"),
             Acquired::Lost(offset) => {
                 let unacked = window.stats(log.end(), moment.now).unacked;
                 window.trim(log.start);
-                if window.queue.is_some() {
+                if self.config.keeps_copies() {
                     window.drop_record(offset);
                 }
                 assert!(window.stats(log.end(), moment.now).unacked < unacked);
@@ -628,11 +668,16 @@ impl Checker {
         let stats = window.stats(log.end(), moment.now);
         let Counters { acked, dead_lettered, skipped, expired, dropped, replayed, .. } =
             stats.counters;
-        let settled = acked + dead_lettered + skipped + expired + dropped;
+        let Counters { filtered, conflated, withheld, .. } = stats.counters;
+        let excluded = filtered + conflated + withheld;
+        let settled = acked + dead_lettered + skipped + expired + dropped + excluded;
         assert_eq!(log.end() + replayed, settled + stats.unacked, "{stats:?}");
         let records = self.fixture.records();
         assert_eq!(stats.unacked, records.iter().filter(|r| r.0 != State::Done).count() as u64);
         assert!(stats.committed <= stats.next && stats.next <= stats.end);
+        if let (Some(queue), true) = (&window.queue, self.config.keeps_copies()) {
+            assert!(Some(queue.len()) <= self.config.overflow.map(Overflow::capacity));
+        }
     }
 
     /// Invariant 3.
@@ -654,12 +699,21 @@ impl Checker {
 
     /// Invariants 1 and 4: what an operation other than a seek may do to each record.
     fn check_transitions(&self, before: &Fixture, operation: &Operation) {
-        use Operation::{AckThrough, Acquire, DeadLetter, Expire, Settle, Trim};
+        use Operation::{AckThrough, Acquire, DeadLetter, Expire, Offer, Settle, Trim, Withhold};
         let Fixture { window, log, moment } = &self.fixture;
         assert!(window.committed() >= before.window.committed());
         assert!(window.spans.next() >= before.window.spans.next());
         let may_expire = matches!(operation, Acquire { .. } | Expire);
+        let offered = before.window.accepted_end()..window.accepted_end();
+        let is_withheld = |offset| window.next_withheld(offset).is_some_and(|w| w.start <= offset);
+        let is_excluded = |offset| match self.verdict(offset) {
+            Verdict::Accept => false,
+            Verdict::Filtered => offered.contains(&offset),
+            Verdict::Withheld => offered.contains(&offset) && is_withheld(offset),
+            same_key => offered.clone().any(|new| new > offset && self.verdict(new) == same_key),
+        };
         let droppable = match self.config.overflow {
+            _ if self.config.selects && !matches!(operation, Offer(_)) => 0..0,
             Some(Overflow::DropOldest(n)) => {
                 before.window.spans.next()..log.end().saturating_sub(n as u64)
             }
@@ -676,6 +730,10 @@ impl Checker {
                 (_, State::Done) => match operation {
                     Settle { .. } | AckThrough { .. } => matches!(old.0, State::InFlight(_)),
                     DeadLetter(_) => matches!(old.0, State::Exhausted(_)),
+                    Offer(_) => {
+                        old.0.is_waiting() && (is_excluded(offset) || droppable.contains(&offset))
+                    }
+                    Withhold { .. } => old.0.is_waiting() && is_withheld(offset),
                     Trim | Acquire { .. } => {
                         let is_lost =
                             offset < log.start.offset && (old.0.is_waiting() || is_overdue);

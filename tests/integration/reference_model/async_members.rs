@@ -136,7 +136,7 @@ impl Harness {
         spec: MemberSpec,
         consumer: Consumer<Payload>,
     ) -> Handle {
-        let reporter = Reporter { calls: self.calls.clone(), group, member };
+        let reporter = Reporter { calls: self.calls_of(group), group, member };
         // The model does not know which other partitions a task has tried before a handler starts.
         let suspended = (self.model.spec.partitions == 1).then(|| self.suspended.clone());
         let handler = Handler { reporter: reporter.clone(), calls: 0, suspended };
@@ -193,7 +193,8 @@ impl Harness {
                 assert!(self.may_start(group, member, partition), "{member} is busy: {records:?}");
                 self.model.groups[group].member(member).stalled = false;
                 self.check_priority(group, member, partition);
-                let size = BatchSize { max: spec.max_batch(), actual: records.len() };
+                let max = self.batch_limit(group, spec.max_batch(), records.len());
+                let size = BatchSize { max, actual: records.len() };
                 let delivery = self.model.acquire(group, member, partition, size);
                 let delivery =
                     delivery.unwrap_or_else(|| panic!("{member} must not receive {records:?}"));

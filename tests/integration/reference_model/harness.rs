@@ -11,6 +11,8 @@ mod async_members;
 mod delays;
 #[path = "routing.rs"]
 mod routing;
+#[path = "stages.rs"]
+mod stages;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::mem;
@@ -28,7 +30,7 @@ use self_cell::{MutBorrow, self_cell};
 
 use super::model::{self, BatchSize, Event, Model, Refusal, Stored, Unsettled, Verdict};
 use super::scenario::{
-    Driver, Fault, GroupSpec, MemberSpec, Operation, Policy, Scenario, Script, Settle, Step,
+    Driver, Fault, GroupSpec, MemberSpec, Operation, Scenario, Script, Settle, Step,
 };
 use crate::tasks::{self, Executor, Task, Tasks};
 use async_members::{AsyncCall, Report, Suspended};
@@ -145,11 +147,14 @@ struct Calls {
     list: Arc<Mutex<Vec<Call>>>,
     /// The topic, if it can have delayed records.
     delaying: Option<Topic<Payload>>,
+    /// For a member of a stage, the index of that stage and its upstream groups.
+    stage: Option<(usize, Vec<Group<Payload>>)>,
 }
 
 impl Calls {
     fn push(&self, call: Call) {
         self.push_ends();
+        self.push_upstream_limits();
         self.list.lock().unwrap().push(call);
     }
 
@@ -163,6 +168,8 @@ impl Calls {
 
 enum Call {
     LogEnds(Vec<u64>),
+    UpstreamLimit { group: usize, partition: usize, end: u64 },
+    Filter { group: usize, payload: usize },
     Push(PushCall),
     Async { group: usize, member: usize, report: Report },
 }
@@ -361,8 +368,11 @@ impl Harness {
         } else {
             (simulator.broker().create_topic(TOPIC, config).unwrap(), None)
         };
-        let calls =
-            Calls { list: Arc::default(), delaying: spec.delay_capacity.map(|_| topic.clone()) };
+        let calls = Calls {
+            list: Arc::default(),
+            delaying: spec.delay_capacity.map(|_| topic.clone()),
+            stage: None,
+        };
         Self {
             this,
             steps: scenario.steps.iter().copied().collect(),
@@ -400,6 +410,7 @@ impl Harness {
     fn apply(&mut self, operation: Operation) -> Option<()> {
         let groups = self.groups.len();
         match operation {
+            Operation::Publish { partition, .. } if self.model.is_publish_ambiguous(partition) => {}
             Operation::Publish { partition, script } => self.publish(partition, script),
             Operation::PublishBatch { len, keys, script } => self.publish_batch(len, keys, script),
             Operation::PublishDelayed { delay, script } => self.publish_delayed(delay, script),
@@ -547,8 +558,17 @@ impl Harness {
                 Some(_) => value.id % self.model.spec.partitions,
                 None => self.topic.partition_for(value).unwrap() as usize,
             };
+            if self.model.is_publish_ambiguous(partition) {
+                return Err(None);
+            }
             self.publish_in_model(partition, value)?;
             unpublished.remove(0);
+            Ok(())
+        });
+        // The batch ends before a publish whose effect the model cannot predict.
+        let expected = expected.or_else(|refusal| {
+            refusal.map_or(Ok(()), Err)?;
+            values.truncate(values.len() - mem::take(&mut unpublished).len());
             Ok(())
         });
         let (topic, mut producer) = (self.topic.clone(), self.producer.take());
@@ -569,7 +589,7 @@ impl Harness {
     }
 
     fn create_group(&mut self, spec: GroupSpec) {
-        let config = group_config(spec);
+        let config = self.with_exclusions(spec, group_config(spec));
         let group = self.new_group(spec, config);
         let actual = group.map(|group| self.groups.push(group));
         assert_eq!(actual.map_err(refusal), self.model.create_group(spec));
@@ -579,6 +599,9 @@ impl Harness {
         if self.model.spec.delay_capacity.is_some()
             && self.model.groups[group].spec.has_unreported_effects()
         {
+            spec.driver = Driver::Pull;
+        }
+        if self.model.groups[group].spec.excludes_unreported() {
             spec.driver = Driver::Pull;
         }
         let id = self.next_member;
@@ -592,12 +615,12 @@ impl Harness {
         }
         // The model does not know which other partitions a task has tried before a handler starts.
         let runs_steps = self.model.spec.partitions == 1;
-        let (calls, harness) = (self.calls.clone(), self.this.clone());
+        let (calls, harness) = (self.calls_of(group), self.this.clone());
         // Only the stats show a per-record handler where its batch ends.
-        let GroupSpec { order, policy, .. } = self.model.groups[group].spec;
-        let is_size_free = order == Order::Key || policy == Some(Policy::DropNewest);
-        let inspected =
-            (is_size_free && spec.prefetch > Some(1)).then(|| self.groups[group].clone());
+        let settings = self.model.groups[group].spec;
+        let is_size_free = settings.order == Order::Key || settings.keeps_copies();
+        let is_inspected = settings.after != 0 || (is_size_free && spec.prefetch > Some(1));
+        let inspected = is_inspected.then(|| self.groups[group].clone());
         let handle = move |records: &[Record<'_, Payload>]| {
             let stats = inspected.as_ref().map(Group::stats);
             let in_flight =
@@ -741,6 +764,7 @@ impl Harness {
 
     /// Compares the state. The caller has run the push members until they were idle.
     fn finish_step(&mut self, skips_stats: bool) {
+        self.apply_losses_for_stages();
         // Push members must find their records before reading the stats has woken them.
         self.compare(false);
         // The model skips a lost record at once, and the broker does when it next uses the group.
@@ -759,6 +783,7 @@ impl Harness {
 
     fn compare(&mut self, reads_stats: bool) {
         self.replay_calls();
+        (0..self.groups.len()).for_each(|group| self.catch_up_fully(group));
         self.check_idle_tasks();
         self.check_idle_members();
         self.check_idle_delays();
@@ -779,6 +804,10 @@ impl Harness {
         for call in calls {
             match call {
                 Call::LogEnds(ends) => self.replay_appends(&ends),
+                Call::Filter { group, payload } => self.replay_filter(group, payload),
+                Call::UpstreamLimit { group, partition, end } => {
+                    self.catch_up(group, partition, end)
+                }
                 Call::Push(call) => self.replay_push(call),
                 Call::Async { group, member, report } => self.replay_async(group, member, report),
             }
@@ -791,9 +820,10 @@ impl Harness {
         let (id, next) = self.take_running(member).unwrap_or_else(|| {
             self.model.groups[group].member(member).stalled = false;
             self.check_priority(group, member, partition);
-            let max = self.model.prefetch(group, member);
             let others = self.model.groups[group].partitions[partition].in_flight().len();
             let actual = in_flight.map_or(records.len(), |all| all - others);
+            let max = self.model.prefetch(group, member);
+            let max = self.batch_limit(group, max, actual);
             let id = self.model.acquire(group, member, partition, BatchSize { max, actual });
             let id = id.unwrap_or_else(|| panic!("{member} must not receive {records:?}"));
             (id, self.model.deliveries[id].offsets.start)
@@ -865,7 +895,8 @@ impl Harness {
         assert_eq!(stats.queued, queued);
         for partition in 0..group.partitions.len() {
             let diagnosis = self.groups[index].diagnose(partition as u32).unwrap();
-            assert_eq!((diagnosis.status, diagnosis.failed_attempts), group.status(partition));
+            let expected = group.status(partition, self.model.upstream_limit(index, partition));
+            assert_eq!((diagnosis.status, diagnosis.failed_attempts), expected);
         }
 
         assert_eq!(stats.members.len(), group.members.len());

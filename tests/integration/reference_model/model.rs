@@ -5,7 +5,10 @@
 //! where the broker applies overflow policies lazily. It uses only the library's plain public data
 //! types.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+#[path = "exclusion.rs"]
+mod exclusion;
+
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::ops::Range;
 
 use ringlog::config::{Assignor, RetentionPolicy};
@@ -49,6 +52,21 @@ pub(super) enum Event {
     LevelOvertaken,
     /// A wildcard subscription created the group.
     MatchedPattern,
+    Filtered,
+    /// A newer record replaced one in the queue.
+    Conflated,
+    /// A newer record replaced one that waited for a retry or for its key.
+    ConflatedInWindow,
+    /// A publisher applied the filter or conflation, because it had reached the group's limit.
+    ExaminedByPublisher,
+    /// A member of some stage received a record.
+    DeliveredToStage(Driver),
+    /// Some stage skipped a record that an upstream group had not processed.
+    Withheld,
+    /// Some stage was deleted with its upstream group.
+    DeletedWithUpstream,
+    /// A consumer of some stage ended, although the stage had unacknowledged records.
+    CutOff,
 }
 
 /// The reason why an operation on the topic or a group fails.
@@ -172,6 +190,13 @@ pub(super) struct Progress {
     settled_early: HashSet<u64>,
     /// In shared and key order, the retries below this offset let another delivery go first.
     next_retry: u64,
+    /// With a filter or conflation, the queued records from this offset on are not examined yet.
+    examined_end: u64,
+    /// If the group keeps copies, the end of the log when a publisher last examined its records.
+    copied_end: u64,
+    turns: exclusion::Turns,
+    /// The records that the group has settled without processing them. Later stages skip them.
+    withheld: BTreeSet<u64>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -264,6 +289,15 @@ impl Progress {
         self.window.get_mut(&offset).expect("the record is in the window")
     }
 
+    /// Moves a record to the window, if it is the first in the queue.
+    fn admit(&mut self, offset: u64) {
+        if self.queue.front() == Some(&offset) {
+            self.queue.pop_front();
+            self.window.insert(offset, Entry::default());
+            self.turns.admitted += 1;
+        }
+    }
+
     fn release(&mut self, select: impl Fn(u64, usize) -> bool) {
         for (offset, delivery) in self.in_flight() {
             if select(offset, delivery) {
@@ -272,11 +306,15 @@ impl Progress {
         }
     }
 
-    /// Removes a record that the group will never receive.
-    fn lose(&mut self, offset: u64) {
+    fn remove(&mut self, offset: u64) {
         if self.window.remove(&offset).is_none() {
             self.queue.remove(self.queue.binary_search(&offset).expect("the record is queued"));
         }
+    }
+
+    /// Removes a record that the group will never receive.
+    fn lose(&mut self, offset: u64) {
+        self.remove(offset);
         self.unreported.push(offset);
     }
 
@@ -285,7 +323,9 @@ impl Progress {
         let passed = self.unsettled().filter(|&offset| offset < target).count() as u64;
         self.counters.replayed += (self.end - target) - (self.unacked() - passed);
         let Self { start, end, counters, .. } = *self;
-        *self = Self { start, end, counters, queue: (target..end).collect(), ..Self::default() };
+        let withheld = self.withheld.range(..target).copied().collect();
+        let queue = (target..end).collect();
+        *self = Self { start, end, counters, queue, withheld, ..Self::default() };
         passed
     }
 }
@@ -295,12 +335,16 @@ impl GroupSpec {
     pub(super) fn problem(&self, topic: &TopicSpec) -> Option<&'static str> {
         Some(match self.policy {
             _ if self.order == Order::Key && !topic.has_keys => "key order without keys",
+            _ if self.conflates && !topic.has_keys => "conflation without keys",
+            Some(Policy::DropNewest) if self.conflates => "drop-newest with conflation",
+            Some(Policy::DropNewest) if self.after != 0 => "a drop-newest stage",
+            Some(_) if self.after != 0 && self.selects() => "a policy in a stage that selects",
             Some(_) if self.capacity == 0 => "zero capacity",
             Some(_) if self.capacity as u64 >= topic.capacity => "excessive capacity",
             Some(Policy::Block) if topic.drop_oldest => "blocking a drop-oldest topic",
             Some(Policy::DropNewest) if self.start != StartAt::Latest => "a start in the past",
-            Some(Policy::DropNewest) if self.custom_copy => "a custom payload copy",
-            Some(Policy::DropNewest) if topic.max_bytes.is_some() => "copies beside a byte limit",
+            _ if self.keeps_copies() && self.custom_copy => "a custom payload copy",
+            _ if self.keeps_copies() && topic.max_bytes.is_some() => "copies beside a byte limit",
             _ => return None,
         })
     }
@@ -311,19 +355,13 @@ impl GroupSpec {
 }
 
 impl Group {
-    /// Drops queued records until the queue is within its capacity.
-    fn apply_overflow(&mut self, partition: usize) {
-        let progress = &mut self.partitions[partition];
-        while self.spec.drops() && progress.queue.len() > self.spec.capacity {
-            let is_oldest = self.spec.policy == Some(Policy::DropOldest);
-            progress.lose(progress.queue[if is_oldest { 0 } else { self.spec.capacity }]);
-            progress.counters.dropped += 1;
-            self.events.insert(Event::Overflowed);
-        }
+    /// Returns the members that can be given a partition.
+    pub(super) fn readers(&self, partition: usize) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(move |m| m.spec.fixed_partition.is_none_or(|p| p == partition))
     }
 
     /// Returns what the oldest unsettled record is waiting for, and its failed attempts.
-    pub(super) fn status(&self, partition: usize) -> (PartitionStatus, u32) {
+    pub(super) fn status(&self, partition: usize, upstream_limit: u64) -> (PartitionStatus, u32) {
         let progress = &self.partitions[partition];
         let oldest = progress.window.values().next().copied().unwrap_or_default();
         let has_member = self.members.iter().any(|member| self.reads(member.id, partition));
@@ -333,6 +371,7 @@ impl Group {
             _ if self.paused => PartitionStatus::Paused,
             _ if self.deleted || !has_member => PartitionStatus::NoMember,
             State::Backoff { .. } => PartitionStatus::RetryScheduled,
+            _ if progress.committed() >= upstream_limit => PartitionStatus::WaitingForUpstream,
             State::Ready | State::Exhausted => PartitionStatus::Pending,
         };
         (status, oldest.failures)
@@ -340,10 +379,9 @@ impl Group {
 
     /// Returns whether a member may acquire records from a partition, if the group is not paused.
     fn reads(&self, id: usize, partition: usize) -> bool {
-        let covers = |m: &Member| m.spec.fixed_partition.is_none_or(|fixed| fixed == partition);
         match self.spec.order {
             Order::Partition => self.owner(partition) == Some(id),
-            _ => self.members.iter().any(|member| member.id == id && covers(member)),
+            _ => self.readers(partition).any(|member| member.id == id),
         }
     }
 
@@ -400,6 +438,23 @@ impl Model {
         self.groups.iter().filter(|group| !group.deleted)
     }
 
+    fn live_indices(&self) -> Vec<usize> {
+        (0..self.groups.len()).filter(|&group| !self.groups[group].deleted).collect()
+    }
+
+    /// Drops queued records until a group's queue is within its capacity.
+    fn apply_overflow(&mut self, group: usize, partition: usize) {
+        let end = self.visible_end(group, partition);
+        let Group { spec, partitions, events, .. } = &mut self.groups[group];
+        let progress = &mut partitions[partition];
+        while spec.drops() && progress.queued_below(end) > spec.capacity {
+            let is_oldest = spec.policy == Some(Policy::DropOldest);
+            progress.lose(progress.queue[if is_oldest { 0 } else { spec.capacity }]);
+            progress.counters.dropped += 1;
+            events.insert(Event::Overflowed);
+        }
+    }
+
     pub(super) fn min_committed(&self, partition: usize) -> Option<u64> {
         self.live_groups().map(|group| group.partitions[partition].committed()).min()
     }
@@ -446,6 +501,7 @@ impl Model {
         if self.spec.max_bytes.is_some_and(|max| weight > max) {
             return Err(Refusal::TooLarge);
         }
+        self.examine_as_publisher(partition);
         let full = self.full_capacities(partition);
         if !full.is_empty() {
             for (group, _) in full.into_iter().filter(|full| full.1 < self.spec.capacity) {
@@ -460,10 +516,10 @@ impl Model {
             self.remove_oldest(partition);
         }
         self.logs[partition].records.push(record);
-        for group in self.groups.iter_mut().filter(|group| !group.deleted) {
-            group.partitions[partition].queue.push_back(offset);
-            group.partitions[partition].end += 1;
-            group.apply_overflow(partition);
+        for group in self.live_indices() {
+            self.groups[group].partitions[partition].queue.push_back(offset);
+            self.groups[group].partitions[partition].end += 1;
+            self.apply_overflow(group, partition);
         }
         self.apply_retention();
         Ok(offset)
@@ -539,8 +595,8 @@ impl Model {
             }
             for group in self.groups.iter_mut().filter(|group| !group.deleted) {
                 let (progress, policy) = (&mut group.partitions[partition], group.spec.policy);
-                // A drop-newest group keeps overwritten records until they are too old.
-                let is_kept = policy == Some(Policy::DropNewest);
+                // A group keeps its copies of overwritten records until they are too old.
+                let is_kept = group.spec.keeps_copies();
                 let is_expired =
                     |at| at < log.expired_end || (is_kept && is_old(&log.records[at as usize]));
                 let is_lost = |&at: &u64| is_expired(at) || (at < log.start && !is_kept);
@@ -557,6 +613,8 @@ impl Model {
                     progress.lose(offset);
                 }
             }
+            // An upstream group's commit can make the queue of a stage overflow.
+            self.live_indices().into_iter().for_each(|group| self.apply_overflow(group, partition));
             if self.spec.retention == RetentionPolicy::Unacked {
                 let committed = self.min_committed(partition).unwrap_or(self.logs[partition].end());
                 while self.logs[partition].start < committed {
@@ -582,7 +640,7 @@ impl Model {
     }
 
     pub(super) fn create_group(&mut self, spec: GroupSpec) -> Result<(), Refusal> {
-        if spec.problem(&self.spec).is_some() {
+        if spec.problem(&self.spec).is_some() || !self.has_valid_upstream(spec) {
             return Err(Refusal::Invalid);
         }
         if self.closed {
@@ -590,9 +648,10 @@ impl Model {
         }
         let progress = |partition: usize| {
             let (start, end) = (self.resolve(partition, spec.start), self.logs[partition].end());
-            Progress { start, end, queue: (start..end).collect(), ..Progress::default() }
+            let (queue, withheld) = ((start..end).collect(), (0..start).collect());
+            Progress { start, end, queue, withheld, ..Progress::default() }
         };
-        let mut group = Group {
+        let group = Group {
             spec,
             events: HashSet::new(),
             partitions: (0..self.spec.partitions).map(progress).collect(),
@@ -603,14 +662,20 @@ impl Model {
             evicted: 0,
             final_owners: None,
         };
-        (0..self.spec.partitions).for_each(|partition| group.apply_overflow(partition));
         self.groups.push(group);
+        (0..self.spec.partitions).for_each(|p| self.apply_overflow(self.groups.len() - 1, p));
         Ok(())
     }
 
     pub(super) fn delete_group(&mut self, group: usize) {
         if self.groups[group].deleted {
             return;
+        }
+        for stage in self.live_indices() {
+            if self.groups[stage].spec.upstream().any(|upstream| upstream == group) {
+                self.delete_group(stage);
+                self.note(Event::DeletedWithUpstream);
+            }
         }
         for partition in 0..self.spec.partitions {
             let committed = self.min_committed(partition).expect("this group exists");
@@ -683,7 +748,7 @@ impl Model {
     fn check_movable(&self, group: usize, partition: usize) -> Result<(), Refusal> {
         match &self.groups[group] {
             _ if partition >= self.spec.partitions => Err(Refusal::NoPartition),
-            group if group.spec.policy == Some(Policy::DropNewest) => Err(Refusal::Invalid),
+            group if group.spec.keeps_copies() => Err(Refusal::Invalid),
             group if group.deleted => Err(Refusal::Closed),
             _ => Ok(()),
         }
@@ -698,8 +763,8 @@ impl Model {
         self.check_movable(group, partition)?;
         let target = self.resolve(partition, to);
         let progress = &mut self.groups[group].partitions[partition];
+        progress.withheld.extend(Vec::from_iter(progress.unsettled().filter(|&at| at < target)));
         progress.counters.skipped += progress.restart(target);
-        self.groups[group].apply_overflow(partition);
         self.groups[group].events.insert(Event::Sought);
         self.apply_retention();
         Ok(target)
@@ -722,7 +787,6 @@ impl Model {
             return Err(Refusal::OutOfRange);
         }
         progress.counters.acked += progress.restart(new);
-        self.groups[group].apply_overflow(partition);
         self.apply_retention();
         Ok(true)
     }
@@ -748,7 +812,14 @@ impl Model {
                 return Ok(delivery);
             }
         }
-        Err(if self.is_finished(group, member) { Refusal::Closed } else { Refusal::Empty })
+        if !self.is_finished(group, member) {
+            return Err(Refusal::Empty);
+        }
+        let Group { deleted, partitions: progress, .. } = &self.groups[group];
+        if !deleted && partitions.iter().any(|&partition| progress[partition].unacked() > 0) {
+            self.note(Event::CutOff);
+        }
+        Err(Refusal::Closed)
     }
 
     /// With priorities, returns a member's levels in the order in which it must try them.
@@ -777,8 +848,9 @@ impl Model {
 
     /// Returns whether a consumer will receive no more records.
     pub(super) fn is_finished(&self, group: usize, member: usize) -> bool {
-        let group = &self.groups[group];
-        let is_settled = |&p: &usize| group.partitions[p].unacked() == 0;
+        let (index, group) = (group, &self.groups[group]);
+        let is_settled =
+            |&p: &usize| group.partitions[p].unacked() == 0 || self.is_cut_off(index, p);
         group.deleted || (self.closed && group.partitions_of(member).iter().all(is_settled))
     }
 
@@ -791,6 +863,7 @@ impl Model {
         prefetch.unwrap_or(match driver {
             Driver::PushBatches => usize::MAX,
             _ if is_lossy && self.spec.max_bytes.is_some() => 1,
+            _ if group.spec.selects() => 1,
             _ if order != Order::Partition || policy.is_some() || lease.is_some() => 1,
             Driver::PushRecords if group.partitions_of(member).len() > 1 => 8,
             _ => usize::MAX,
@@ -803,18 +876,28 @@ impl Model {
         !group.deleted && !group.paused && group.reads(member, partition)
     }
 
-    /// Delivers as many records of one partition as the rules allow, if any.
-    pub(super) fn acquire(
+    /// Returns whether another member has records of a partition in flight.
+    fn is_shared(&self, group: usize, member: usize, partition: usize) -> bool {
+        let in_flight = self.groups[group].partitions[partition].in_flight();
+        in_flight.iter().any(|&(_, delivery)| self.deliveries[delivery].member != member)
+    }
+
+    /// Does what a receive does before it delivers, but examines only the records below `end`.
+    /// Returns the offsets of the batch, if there is one.
+    pub(super) fn prepare(
         &mut self,
         group: usize,
         member: usize,
         partition: usize,
         size: BatchSize,
-    ) -> Option<usize> {
+        end: u64,
+    ) -> Option<Vec<u64>> {
+        if self.groups[group].reads(member, partition) {
+            self.examine(group, partition, end);
+        }
         let (spec, progress) = (self.groups[group].spec, &self.groups[group].partitions[partition]);
-        let is_shared =
-            progress.in_flight().iter().any(|&(_, d)| self.deliveries[d].member != member);
-        let is_handing_over = is_shared && spec.order == Order::Partition;
+        let is_handing_over =
+            spec.order == Order::Partition && self.is_shared(group, member, partition);
         if is_handing_over || !self.may_deliver(group, member, partition) {
             return None;
         }
@@ -824,18 +907,40 @@ impl Model {
         }
         self.apply_retention();
 
-        let first_queued = self.groups[group].partitions[partition].queue.front().copied();
-        let batch = [self.groups[group].partitions[partition].next_retry, 0]
-            .into_iter()
-            .map(|first_retry| self.choose_batch(group, partition, size, first_retry))
-            .find(|batch| !batch.is_empty())?;
+        loop {
+            let batch = [self.groups[group].partitions[partition].next_retry, 0]
+                .into_iter()
+                .map(|first_retry| self.choose_batch(group, partition, size, first_retry))
+                .find(|batch| !batch.is_empty())?;
+            if !self.is_withheld(group, partition, batch[0]) {
+                return Some(batch);
+            }
+            self.withhold_from(group, partition, batch[0]);
+        }
+    }
+
+    /// Delivers as many records of one partition as the rules allow, if any.
+    pub(super) fn acquire(
+        &mut self,
+        group: usize,
+        member: usize,
+        partition: usize,
+        size: BatchSize,
+    ) -> Option<usize> {
+        let batch = self.prepare(group, member, partition, size, u64::MAX)?;
+        let (spec, is_shared) = (self.groups[group].spec, self.is_shared(group, member, partition));
         let offsets = *batch.first()?..batch.last()? + 1;
         self.charge_level(group, member, partition, offsets.end - offsets.start);
         let (delivery, driver) =
             (self.deliveries.len(), self.groups[group].member(member).spec.driver);
+        if spec.after != 0 {
+            self.note(Event::DeliveredToStage(driver));
+        }
         let Group { partitions, events, .. } = &mut self.groups[group];
         let progress = &mut partitions[partition];
+        let first_queued = progress.queue.front().copied();
         let attempts = Vec::from_iter(batch.into_iter().map(|offset| {
+            progress.admit(offset);
             progress.entry(offset).state = State::InFlight { delivery };
             progress.entry(offset).failures + 1
         }));
@@ -872,8 +977,8 @@ impl Model {
         Some(delivery)
     }
 
-    /// Returns the lowest consecutive records that may be delivered. They enter the window, as do
-    /// the records before them that must wait for their keys.
+    /// Returns the lowest consecutive records that may be delivered, or one withheld record. The
+    /// records before them that must wait for their keys enter the window.
     fn choose_batch(
         &mut self,
         group: usize,
@@ -881,12 +986,18 @@ impl Model {
         size: BatchSize,
         first_retry: u64,
     ) -> Vec<u64> {
-        let Group { spec, partitions, events, .. } = &mut self.groups[group];
+        let end = self.visible_end(group, partition);
+        let Group { spec, ref partitions, .. } = self.groups[group];
+        let offsets = partitions[partition].unsettled().take(spec.max_in_flight);
+        let offsets = offsets.take_while(|&offset| offset < end);
+        let offsets =
+            Vec::from_iter(offsets.map(|at| (at, self.is_withheld(group, partition, at))));
+        let Group { partitions, events, .. } = &mut self.groups[group];
         let (progress, log) = (&mut partitions[partition], &self.logs[partition]);
         let max_page_len = if self.spec.single_producer { 1024 } else { 256 };
         let page_len = self.spec.capacity.next_power_of_two().min(max_page_len);
         let (mut batch, mut busy_keys) = (Vec::new(), Vec::new());
-        for offset in Vec::from_iter(progress.unsettled().take(spec.max_in_flight)) {
+        for (offset, is_withheld) in offsets {
             let Entry { state, failures } =
                 progress.window.get(&offset).copied().unwrap_or_default();
             let key = log.records[offset as usize].key.filter(|_| spec.order == Order::Key);
@@ -903,11 +1014,13 @@ impl Model {
             if batch.last().is_some_and(|last| last + 1 != offset || !is_eligible || is_alone) {
                 break;
             }
-            if progress.queue.front() == Some(&offset) {
-                progress.queue.pop_front();
-                progress.window.insert(offset, Entry::default());
+            if is_withheld && (is_eligible || !progress.window.contains_key(&offset)) {
+                batch.extend(batch.is_empty().then_some(offset));
+                break;
             }
-            if is_eligible {
+            if !is_eligible {
+                progress.admit(offset);
+            } else {
                 batch.push(offset);
                 // A batch ends at a page boundary. The broker is free to end it earlier in key
                 // order, which hashes keys in chunks, and among the copies of overwritten records.
@@ -945,10 +1058,10 @@ impl Model {
         let progress = &mut group.partitions[partition];
         let entry = progress.window.remove(&offset).expect("the record is in the window");
         let age = self.now - self.logs[partition].records[offset as usize].time;
-        let is_kept = group.spec.policy == Some(Policy::DropNewest)
-            && self.spec.max_age.is_none_or(|max| age <= max);
+        let is_kept = group.spec.keeps_copies() && self.spec.max_age.is_none_or(|max| age <= max);
         group.events.insert(Event::DeadLettered);
         progress.counters.dead_lettered += 1;
+        progress.withheld.insert(offset);
         group.dead_letters.push_back(DeadLetter {
             partition,
             offset,

@@ -32,7 +32,10 @@ impl Wildcard {
     /// Subscribes for the scenario's first group before the topic exists, if the scenario says so.
     pub(super) fn before_topic(broker: &Broker, scenario: &Scenario) -> Option<Self> {
         let Operation::CreateGroup(spec) = scenario.steps.first()?.operation else { return None };
-        let applies = scenario.topic.wildcards & 3 == 3 && spec.problem(&scenario.topic).is_none();
+        let is_plain = !spec.selects() && spec.after == 0;
+        let applies = scenario.topic.wildcards & 3 == 3
+            && is_plain
+            && spec.problem(&scenario.topic).is_none();
         applies.then(|| Self::new(broker, 0, group_config(spec)).unwrap())
     }
 }
@@ -47,7 +50,8 @@ impl Harness {
         let index = self.groups.len();
         // A closed broker refuses a wildcard before it compares the settings with the topic's.
         let has_two_errors = self.model.closed && spec.problem(&self.model.spec).is_some();
-        if (self.model.spec.wildcards >> (index % 8)) & 1 == 0 || has_two_errors {
+        if (self.model.spec.wildcards >> (index % 8)) & 1 == 0 || has_two_errors || spec.after != 0
+        {
             return self.topic.group(&format!("g{index}"), config);
         }
         if !self.wildcards.contains_key(&index) {

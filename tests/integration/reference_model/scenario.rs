@@ -97,6 +97,8 @@ pub(super) struct TopicSpec {
     /// Bit `i % 8` is set if a wildcard subscription creates group `i`. If the two lowest bits are
     /// set, the first subscription precedes the topic.
     pub(super) wildcards: u8,
+    /// Whether groups may filter, conflate and run after other groups.
+    pub(super) has_exclusions: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -114,6 +116,11 @@ pub(super) struct GroupSpec {
     pub(super) max_in_flight: usize,
     pub(super) assignor: Assignor,
     pub(super) dead_letter_capacity: usize,
+    /// Bit `i` is set if the group runs after group `i`.
+    pub(super) after: u8,
+    /// The filter accepts the payload with the id `i` if bit `i % 8` is set.
+    pub(super) filter: Option<u8>,
+    pub(super) conflates: bool,
 }
 
 impl GroupSpec {
@@ -123,6 +130,13 @@ impl GroupSpec {
     pub(super) fn has_unreported_effects(&self) -> bool {
         (self.lease.is_some() && self.max_attempts.is_some())
             || (self.order == Order::Key && self.policy.is_some())
+    }
+
+    /// Returns whether the time of a receive that returns nothing decides which records the group
+    /// excludes, and no filter reports that time. These groups have only pull members.
+    pub(super) fn excludes_unreported(&self) -> bool {
+        (self.conflates && self.filter.is_none())
+            || (self.after != 0 && self.policy == Some(Policy::DropOldest))
     }
 }
 
@@ -273,13 +287,13 @@ pub(super) enum Operation {
 impl Scenario {
     /// Decodes any bytes. Unless the `setup` chunk says otherwise, the scenario begins with a group
     /// that has the combination's settings, a member with its driver, and a consumer.
-    pub(super) fn decode(combination: Combination, setup: &[Chunk; 2], steps: &[u8]) -> Self {
+    pub(super) fn decode(combination: Combination, setup: &[Chunk; 4], steps: &[u8]) -> Self {
         Self::try_decode(combination, setup, steps).expect("missing bytes decode as zeros")
     }
 
-    fn try_decode(combination: Combination, setup: &[Chunk; 2], bytes: &[u8]) -> Result<Self> {
+    fn try_decode(combination: Combination, setup: &[Chunk; 4], bytes: &[u8]) -> Result<Self> {
         use RetentionPolicy::{Backlog, Recent, Unacked};
-        let u = &mut Unstructured::new(setup.as_flattened());
+        let u = &mut Unstructured::new(setup[..2].as_flattened());
         let partitions = *u.choose(&[1, 1, 1, 2, 3])?;
         let mut topic = TopicSpec {
             partitions,
@@ -294,6 +308,7 @@ impl Scenario {
             delay_capacity: None,
             weights: WEIGHTS.get(usize::from(setup[1][14] % 8)).copied().filter(|_| partitions > 1),
             wildcards: setup[1][13],
+            has_exclusions: false,
         };
         // With an age limit, the harness makes the groups skip expired records before each publish.
         // It cannot do that for a record that becomes due just when another one expires.
@@ -307,13 +322,21 @@ impl Scenario {
         {
             topic.max_bytes = Some(*u.choose(&[8, 9, 14, 40])?);
         }
+        let more = &mut Unstructured::new(setup[2..].as_flattened());
+        if chance(more, 3)? {
+            // The model cannot tell when a delayed or a heavy record makes a publisher examine.
+            (topic.has_exclusions, topic.delay_capacity, topic.max_bytes) = (true, None, None);
+        }
         let mut steps = Vec::new();
         if !chance(u, 16)? {
             let Combination { order, policy, has_lease, driver, .. } = combination;
-            let group = Operation::CreateGroup(group(u, &topic, order, policy, has_lease)?);
-            let mut first = vec![group, join(u, 0, driver, None)?];
+            let group = with_selection(more, &topic, group(u, &topic, order, policy, has_lease)?)?;
+            let mut first = vec![Operation::CreateGroup(group), join(u, 0, driver, None)?];
             if chance(u, 2)? {
                 first.insert(u.int_in_range(1..=2)?, join(u, 0, Driver::Pull, None)?);
+            }
+            if topic.has_exclusions && !(group.drops() || group.conflates) {
+                first.extend(stages(more, &topic, driver)?);
             }
             steps.extend(first.into_iter().map(|operation| Step { operation, skips_stats: false }));
         }
@@ -393,13 +416,52 @@ fn group(
             1 => *u.choose(&[8, 0, 2])?,
             _ => usize::MAX,
         },
+        after: 0,
+        filter: None,
+        conflates: false,
     })
+}
+
+/// Adds a filter, conflation, both or neither to a group, as far as its settings allow them.
+fn with_selection(
+    u: &mut Unstructured<'_>,
+    topic: &TopicSpec,
+    spec: GroupSpec,
+) -> Result<GroupSpec> {
+    if !topic.has_exclusions || (spec.after != 0 && spec.policy.is_some()) {
+        return Ok(spec);
+    }
+    let choice: u8 = u.arbitrary()?;
+    let filters = [None, None, None, Some(0), Some(0x10), Some(0x55), Some(0xb7), Some(0xff)];
+    let may_conflate = topic.has_keys && spec.policy != Some(Policy::DropNewest);
+    let conflates = may_conflate && choice / 8 % 5 >= 3;
+    Ok(GroupSpec { filter: filters[usize::from(choice % 8)], conflates, ..spec })
+}
+
+/// Returns the operations that create up to two stages after the first group, each with a member.
+fn stages(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Result<Vec<Operation>> {
+    let mut operations = Vec::new();
+    let graph = *u.choose(&[&[][..], &[1], &[1], &[1, 2], &[1, 2], &[1, 3], &[0, 3]])?;
+    for (index, &after) in (1..).zip(graph) {
+        let policies = [None, None, None, None, Some(Policy::Block), Some(Policy::DropOldest)];
+        let (order, policy, has_lease) =
+            (*u.choose(&ORDERS)?, *u.choose(&policies)?, chance(u, 2)?);
+        let spec = group(u, topic, order, policy, has_lease)?;
+        let spec = with_selection(u, topic, GroupSpec { after, ..spec })?;
+        let driver = *u.choose(&[Driver::Pull, driver, driver])?;
+        operations.extend([Operation::CreateGroup(spec), join(u, index, driver, None)?]);
+    }
+    Ok(operations)
 }
 
 /// Returns the settings of a further group, which are sometimes invalid.
 fn any_group(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<GroupSpec> {
     let (order, policy, has_lease) = (*u.choose(&ORDERS)?, *u.choose(&POLICIES)?, chance(u, 2)?);
-    let spec = group(u, topic, order, policy, has_lease)?;
+    let mut spec = group(u, topic, order, policy, has_lease)?;
+    if topic.has_exclusions {
+        spec = with_selection(u, topic, spec)?;
+        spec.after = *u.choose(&[0, 0, 0, 1, 1, 1, 2, 3, 4, 6])?;
+    }
     Ok(match u.int_in_range(0..=7)? {
         0..=3 => spec,
         4 => GroupSpec { capacity: 0, ..spec },

@@ -1,0 +1,202 @@
+//! The model's rules for the records that a group excludes: by its filter, by conflation, or
+//! because an upstream group has not processed them.
+//!
+//! Unlike an overflow policy, these rules are visibly lazy. A record stays in the queue, and counts
+//! as unacknowledged, until a member asks for records or a publisher reaches the group's limit.
+
+use std::collections::BTreeMap;
+
+use super::super::scenario::{GroupSpec, Policy};
+use super::{Event, Group, Model, Progress};
+
+/// What a group needs to know so that conflation starves no key.
+#[derive(Default)]
+pub(super) struct Turns {
+    /// The newest record of each key, and the value of `admitted` when the key began to wait.
+    newest: BTreeMap<u8, (u64, usize)>,
+    /// The number of records that have entered the window.
+    pub(super) admitted: usize,
+    /// The most examined records that the queue has held.
+    longest_queue: usize,
+}
+
+impl GroupSpec {
+    pub(in super::super) fn selects(&self) -> bool {
+        self.filter.is_some() || self.conflates
+    }
+
+    pub(in super::super) fn keeps_copies(&self) -> bool {
+        self.policy == Some(Policy::DropNewest) || (self.selects() && self.drops())
+    }
+
+    pub(in super::super) fn accepts(&self, payload: usize) -> bool {
+        self.filter.is_none_or(|mask| (mask >> (payload % 8)) & 1 == 1)
+    }
+
+    pub(in super::super) fn upstream(self) -> impl Iterator<Item = usize> {
+        (0..8).filter(move |group| (self.after >> group) & 1 == 1)
+    }
+}
+
+impl Progress {
+    /// Returns the number of queued records below `end`.
+    pub(super) fn queued_below(&self, end: u64) -> usize {
+        self.queue.partition_point(|&offset| offset < end)
+    }
+
+    /// Settles a record without a gap, and returns `true` if it was waiting.
+    fn exclude(&mut self, offset: u64) -> bool {
+        if self.waiting().find(|&waiting| waiting >= offset) != Some(offset) {
+            return false;
+        }
+        self.settled_early.insert(offset);
+        self.remove(offset);
+        true
+    }
+}
+
+impl Model {
+    /// Records an event of any group for the tests, which read those of the first group.
+    pub(in super::super) fn note(&mut self, event: Event) {
+        self.groups[0].events.insert(event);
+    }
+
+    pub(super) fn has_valid_upstream(&self, spec: GroupSpec) -> bool {
+        let is_valid = |up: &Group| !(up.deleted || up.spec.drops() || up.spec.conflates);
+        spec.upstream().all(|up| self.groups.get(up).is_some_and(is_valid))
+    }
+
+    /// Returns the first offset that an upstream group has not committed, or `u64::MAX`.
+    pub(in super::super) fn upstream_limit(&self, group: usize, partition: usize) -> u64 {
+        let committed = |up: usize| self.groups[up].partitions[partition].committed();
+        self.groups[group].spec.upstream().map(committed).min().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the end of the records that the group may deliver, or drop by its overflow policy.
+    pub(super) fn visible_end(&self, group: usize, partition: usize) -> u64 {
+        let Group { spec, partitions, .. } = &self.groups[group];
+        let examined_end = spec.selects().then_some(partitions[partition].examined_end);
+        self.upstream_limit(group, partition).min(examined_end.unwrap_or(u64::MAX))
+    }
+
+    /// Returns whether all upstream groups have committed a record, and one has not processed it.
+    pub(super) fn is_withheld(&self, group: usize, partition: usize, offset: u64) -> bool {
+        let withholds =
+            |up: usize| self.groups[up].partitions[partition].withheld.contains(&offset);
+        offset < self.upstream_limit(group, partition)
+            && self.groups[group].spec.upstream().any(withholds)
+    }
+
+    fn withhold(&mut self, group: usize, partition: usize, offset: u64) {
+        let progress = &mut self.groups[group].partitions[partition];
+        progress.counters.withheld += u64::from(progress.exclude(offset));
+        progress.withheld.insert(offset);
+        self.note(Event::Withheld);
+    }
+
+    /// Skips the consecutive withheld records from `first` on.
+    pub(super) fn withhold_from(&mut self, group: usize, partition: usize, first: u64) {
+        let offsets = (first..).take_while(|&offset| self.is_withheld(group, partition, offset));
+        for offset in Vec::from_iter(offsets) {
+            self.withhold(group, partition, offset);
+        }
+        self.apply_retention();
+    }
+
+    /// Returns whether a stage has caught up with a group that the close has left without members.
+    pub(super) fn is_cut_off(&self, group: usize, partition: usize) -> bool {
+        let committed = |group: usize| self.groups[group].partitions[partition].committed();
+        self.groups[group].spec.upstream().any(|up| {
+            let is_abandoned = self.closed && self.groups[up].readers(partition).next().is_none();
+            (is_abandoned || self.is_cut_off(up, partition)) && committed(group) >= committed(up)
+        })
+    }
+
+    /// Applies the group's filter and conflation to its new records below `end`.
+    pub(in super::super) fn examine(&mut self, group: usize, partition: usize, end: u64) {
+        let Group { spec, ref partitions, deleted, .. } = self.groups[group];
+        if deleted || !spec.selects() {
+            return;
+        }
+        let new =
+            partitions[partition].examined_end..end.min(self.upstream_limit(group, partition));
+        let offsets = partitions[partition].queue.iter().copied().filter(|at| new.contains(at));
+        for offset in Vec::from_iter(offsets) {
+            let record = &self.logs[partition].records[offset as usize];
+            let (payload, key) = (record.payload, record.key.filter(|_| spec.conflates));
+            self.groups[group].partitions[partition].examined_end = offset + 1;
+            if self.is_withheld(group, partition, offset) {
+                self.withhold(group, partition, offset);
+            } else if !spec.accepts(payload) {
+                let progress = &mut self.groups[group].partitions[partition];
+                progress.counters.filtered += u64::from(progress.exclude(offset));
+                self.groups[group].events.insert(Event::Filtered);
+            } else if let Some(key) = key {
+                self.conflate(group, partition, offset, key);
+            } else {
+                self.apply_overflow(group, partition);
+            }
+        }
+        self.apply_retention();
+    }
+
+    fn conflate(&mut self, group: usize, partition: usize, offset: u64, key: u8) {
+        let Group { partitions, events, .. } = &mut self.groups[group];
+        let progress = &mut partitions[partition];
+        let Turns { ref newest, admitted, longest_queue } = progress.turns;
+        let mut since = admitted;
+        if let Some(&(old, old_since)) = newest.get(&key) {
+            let has_entered = progress.window.contains_key(&old);
+            if admitted - old_since <= longest_queue && progress.exclude(old) {
+                since = old_since;
+                progress.counters.conflated += 1;
+                events.insert(if has_entered {
+                    Event::ConflatedInWindow
+                } else {
+                    Event::Conflated
+                });
+            }
+        }
+        progress.turns.newest.insert(key, (offset, since));
+        self.apply_overflow(group, partition);
+        let progress = &mut self.groups[group].partitions[partition];
+        progress.turns.longest_queue = longest_queue.max(progress.queued_below(offset + 1));
+    }
+
+    /// Returns the groups whose new records the next publisher must examine before it can publish.
+    fn groups_at_limit(&self, partition: usize) -> Vec<usize> {
+        let is_at_limit = |&index: &usize| {
+            let Group { spec, partitions, deleted, .. } = &self.groups[index];
+            let progress = &partitions[partition];
+            let first = progress.committed().max(self.logs[partition].expired_end);
+            let without_copy = progress.end.saturating_sub(first.max(progress.copied_end));
+            match spec.policy {
+                _ if *deleted || !spec.selects() => false,
+                Some(Policy::Block) => progress.queue.len() >= spec.capacity,
+                Some(_) => without_copy >= self.spec.capacity,
+                None => false,
+            }
+        };
+        (0..self.groups.len()).filter(is_at_limit).collect()
+    }
+
+    pub(super) fn examine_as_publisher(&mut self, partition: usize) {
+        for group in self.groups_at_limit(partition) {
+            self.examine(group, partition, u64::MAX);
+            let Group { partitions, events, .. } = &mut self.groups[group];
+            partitions[partition].copied_end = partitions[partition].end;
+            events.insert(Event::ExaminedByPublisher);
+        }
+    }
+
+    /// Returns whether a publisher has reached both a limit that makes it examine records and
+    /// another limit that can make it fail. The broker is free to check either limit first.
+    pub(in super::super) fn is_publish_ambiguous(&self, partition: usize) -> bool {
+        let differs_from_other_limit = |group: usize| {
+            let own = (Some(group), self.groups[group].spec.capacity as u64);
+            self.full_capacities(partition).iter().any(|&full| full != own)
+        };
+        partition < self.spec.partitions
+            && self.groups_at_limit(partition).into_iter().any(differs_from_other_limit)
+    }
+}
