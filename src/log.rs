@@ -1,7 +1,7 @@
 //! One partition's log: a ring with retention, backpressure and the lists of waiting threads.
 //!
-//! The log decides the claim limit from its policies and from the groups' gating sequences. Nothing
-//! here takes a lock.
+//! The log decides the claim limit from its policies and from the groups' gating sequences. It has
+//! no lock, but a publisher that finds it full may call into a group, which has one.
 //!
 //! Publishers do not count the records that they overwrite. Instead, `count_dropped` counts them
 //! later, and `counted_end` records how far it has counted. The count depends on the groups'
@@ -22,7 +22,7 @@
 //! Either the publisher sees the sequence and keeps the record, or the join or seek sees
 //! `removing_end` and starts after the record.
 
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -108,6 +108,8 @@ pub(crate) struct Log {
     /// Publishers, drains and stages that wait for a group to commit.
     commit_waiters: Arc<WaitList>,
     counters: CachePadded<LogCounters>,
+    /// Makes the groups skip their expired records. It is set if there is a `max_age`.
+    trim_groups: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 #[derive(Default)]
@@ -153,7 +155,13 @@ impl Log {
             record_waiters: Arc::default(),
             commit_waiters: Arc::default(),
             counters: CachePadded::default(),
+            trim_groups: OnceLock::new(),
         })
+    }
+
+    /// Sets the function with which a publisher makes the groups skip their expired records.
+    pub(crate) fn set_trim_groups(&self, trim: impl Fn() + Send + Sync + 'static) {
+        self.trim_groups.get_or_init(|| Box::new(trim));
     }
 
     #[inline(always)]
@@ -257,6 +265,23 @@ impl Log {
         if weight > self.config.max_bytes {
             return Ok(Err(AppendError::TooLarge));
         }
+        self.append_within_limits(push, weight, synchronize).or_else(|sleep| {
+            // Until a group skips an expired record, that record keeps its place in the group's
+            // queue, and keeps the group from committing the later records that it has settled.
+            let trim_groups = self.trim_groups.get().ok_or(sleep)?;
+            let last_removed = self.ring.retention_start().checked_sub(1).ok_or(sleep)?;
+            self.min_committed(last_removed).filter(|&first| first <= last_removed).ok_or(sleep)?;
+            trim_groups();
+            self.append_within_limits(push, weight, synchronize)
+        })
+    }
+
+    fn append_within_limits(
+        &self,
+        push: &mut dyn FnMut() -> Option<u64>,
+        weight: Option<u64>,
+        synchronize: bool,
+    ) -> Result<Result<u64, AppendError>, Sleep> {
         loop {
             let mut to_advance = None;
             match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_advance))
@@ -293,6 +318,8 @@ impl Log {
         match offset {
             Some(offset) => {
                 self.ring.set_weight(offset, weight);
+                // The destructors that run below may wait until this record has been consumed.
+                self.wake_consumers();
                 // Remove what exceeds the capacity, or the limit after a reservation beyond it.
                 let is_excess = |oldest: u64| {
                     oldest + self.ring.capacity() <= offset

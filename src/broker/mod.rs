@@ -251,8 +251,7 @@ impl Broker {
         let logs =
             TopicLogs { name: name.into(), log_id, logs, weights: weights.unwrap_or_default() };
         let is_single = single_producer.is_some();
-        let state =
-            Arc::new(TopicState::new(context.clone(), logs, is_single, config.delay_capacity));
+        let state = TopicState::new(context.clone(), logs, is_single, config.delay_capacity);
         let (partitioner, has_custom_partitioner) =
             (config.partitioner_or_default(), config.partitioner.is_some());
         let router = Router {
@@ -298,8 +297,9 @@ impl Broker {
                 }
                 (found, _) => found,
             };
-            // Another thread may have created the topic in the meantime.
-            if !matches!(result, Err(Error::TopicExists(_))) {
+            // Another thread may have created the topic in the meantime. An error about another
+            // topic comes from a wildcard's callback, and would occur again.
+            if !matches!(&result, Err(Error::TopicExists(taken)) if taken == name) {
                 return result;
             }
         }

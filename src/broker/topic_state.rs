@@ -80,9 +80,20 @@ impl TopicState {
         topic: TopicLogs,
         single_producer: bool,
         delay_capacity: usize,
-    ) -> Self {
-        let (delay_queue, groups) = Default::default();
-        Self { context, topic: topic.into(), single_producer, delay_capacity, delay_queue, groups }
+    ) -> Arc<Self> {
+        let (topic, (delay_queue, groups)) = (Arc::new(topic), Default::default());
+        let new =
+            Arc::new(Self { context, topic, single_producer, delay_capacity, delay_queue, groups });
+        let logs = (0..).zip(new.topic.logs.iter());
+        for (partition, log) in logs.filter(|(_, log)| log.config().max_age.is_some()) {
+            let state = Arc::downgrade(&new);
+            log.set_trim_groups(move || {
+                for group in state.upgrade().map_or_else(Vec::new, |state| state.groups()) {
+                    group.trim(partition);
+                }
+            });
+        }
+        new
     }
 
     pub(super) fn delay_queue(&self) -> Option<&DelayQueue> {

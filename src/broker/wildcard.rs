@@ -32,7 +32,7 @@ use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
 use crate::types::stats::GroupStats;
-use crate::wait::Parker;
+use crate::wait::{Parker, Sleep, Wait};
 
 /// The most callbacks that may be nested, because each creates a topic that causes the next.
 const MAX_DEPTH: u32 = 8;
@@ -388,13 +388,7 @@ impl WildcardSubscription {
             for (_, group) in &groups {
                 group.seal(&Vec::from_iter(group.topic.logs.iter().map(|log| log.ring().end())));
             }
-            for (_, group) in &groups {
-                for partition in group.partitions() {
-                    let end = group.partition_stats(partition).end;
-                    let has_committed = group.has_committed(partition, end, || false);
-                    let _ = wait.block_on(&mut Parker::default(), has_committed);
-                }
-            }
+            delete_when_drained(&groups, wait);
         }
         groups.iter().for_each(|(topic, group)| topic.delete_group(group));
         groups.iter().map(|(_, group)| group.stats()).collect()
@@ -405,6 +399,31 @@ impl WildcardSubscription {
     pub fn stop(&self) -> Vec<GroupStats> {
         self.unsubscribe(Duration::ZERO)
     }
+}
+
+/// Waits for all sealed groups at once, and deletes each one when it has committed its records. If
+/// such a group stayed until the others had finished, it would block its topic's publishers.
+fn delete_when_drained(groups: &[(Arc<TopicState>, Arc<group::Group>)], wait: Wait<'_>) {
+    let mut pending = Vec::from_iter(groups.iter().map(|(topic, group)| {
+        let condition = |p| group.has_committed(p, group.partition_stats(p).end, || false);
+        (topic, group, Vec::from_iter(group.partitions().map(condition)))
+    }));
+    let _ = wait.block_on(&mut Parker::default(), |waker| {
+        let mut sleep = Sleep::UNTIL_WOKEN;
+        pending.retain_mut(|(topic, group, conditions)| {
+            conditions.retain_mut(|check| {
+                let Err(next) = check(waker) else { return false };
+                sleep.until = sleep.until.min(next.until);
+                sleep.recheck |= next.recheck;
+                true
+            });
+            if conditions.is_empty() {
+                topic.delete_group(group);
+            }
+            !conditions.is_empty()
+        });
+        pending.is_empty().then_some(()).ok_or(sleep)
+    });
 }
 
 /// Returns the groups that have not been deleted, ordered by topic.

@@ -337,6 +337,10 @@ impl Group {
         };
         let (moment, first) = (self.membership.moment(partition), offsets.start);
         let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
+        if matches!(action, Action::Release | Action::Fail(_)) && self.is_lossy() {
+            // A record that has left the log can be skipped now that it is no longer in flight.
+            self.log(partition).wake_commit_waiters();
+        }
         match (action, &result) {
             (Action::Fail(failure), Ok(settled)) if !settled.exhausted.is_empty() => {
                 self.dead_letter(partition, &settled.exhausted, failure, moment.now, reader);
@@ -461,7 +465,7 @@ impl Group {
 
     /// Skips the records that a partition's log has lost or that the overflow policy drops, and
     /// returns the end of that log.
-    fn trim(&self, partition: u32) -> u64 {
+    pub(crate) fn trim(&self, partition: u32) -> u64 {
         let (start, end) = self.log_bounds(partition);
         let horizon = if self.settings.window.drops_records() { end } else { start.offset };
         if self.is_lossy() && self.committed(partition) < horizon {

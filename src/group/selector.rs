@@ -9,7 +9,7 @@
 //!
 //! A member does this before each acquire. If the group has a capacity of its own, so does a
 //! publisher that has reached the group's limit, because rejected records use none of that
-//! capacity. That is the only case in which a publisher waits for the window's lock.
+//! capacity. It then waits for the window's lock.
 
 use std::cell::Cell;
 use std::ops::Range;

@@ -399,3 +399,28 @@ fn invalid_settings_name_the_field() -> TestResult {
     assert_eq!(field(topic.group("g", config).unwrap_err()), "overflow");
     Ok(())
 }
+
+#[test]
+fn consumers_are_woken_before_a_displaced_record_is_dropped() -> TestResult {
+    /// Stores whether the waker had been woken when the value was dropped.
+    #[derive(Clone)]
+    struct Probe(Arc<CountingWaker>, Arc<OnceLock<bool>>);
+
+    impl Drop for Probe {
+        fn drop(&mut self) {
+            self.1.get_or_init(|| self.0.take());
+        }
+    }
+
+    let (broker, waker, was_woken) = (Broker::new(), Arc::default(), Arc::default());
+    let config = TopicConfig::<Probe>::new().capacity(1).max_bytes(10, |_| 1);
+    let topic = broker.create_topic("t", config)?;
+    topic.publish(Probe(Arc::clone(&waker), Arc::clone(&was_woken)))?;
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+    let poll = consumer.poll_ready(&mut Context::from_waker(&Waker::from(waker.clone())));
+    assert!(poll.is_pending());
+    waker.take();
+    topic.publish(Probe(Arc::default(), Arc::default()))?;
+    assert_eq!(was_woken.get(), Some(&true));
+    Ok(())
+}

@@ -1,12 +1,16 @@
 //! Which records a partition keeps, by size, by age and by retention policy.
 
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use ringlog::config::{BrokerConfig, RetentionPolicy, handbook, lease};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
-use ringlog::{Broker, Failure, GroupConfig, PublishError, RetryPolicy, Topic, TopicConfig};
+use ringlog::{
+    Broker, Failure, GroupConfig, Order, Overflow, PublishError, RetryPolicy, Topic, TopicConfig,
+};
 
 use crate::fixtures::LiveCounts;
 use crate::support::*;
@@ -373,4 +377,53 @@ fn consumer_that_kept_up_skips_exactly_the_overwritten_records() {
             assert_eq!((batch.offsets().start, batch.gap()), (consumed + lost, lost));
         }
     }
+}
+
+#[test]
+fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() -> TestResult {
+    let configs = [TopicConfig::<u64>::new().capacity(2), TopicConfig::new().max_bytes(2, |_| 1)];
+    for (config, releases_first) in configs.iter().flat_map(|c| [(c, false), (c, true)]) {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", config.clone().max_age(secs(10)))?;
+        let mut consumer = topic.consumer(GroupConfig::latest().order(Order::Shared))?;
+        topic.publish(0)?;
+        let mut receipt = Some(consumer.try_recv(1)?.detach());
+        simulator.advance(secs(5));
+        topic.publish(1)?;
+        consumer.try_recv(1)?.ack()?;
+        receipt.take_if(|_| releases_first).map(|receipt| receipt.release()).transpose()?;
+        simulator.advance(secs(6));
+        topic.try_publish(2)?;
+
+        // The delay queue waits as a blocked publisher does.
+        topic.publish_after(3, Duration::ZERO)?;
+        while simulator.step() {}
+        if let Some(receipt) = receipt {
+            let waker = Arc::new(CountingWaker::default());
+            let mut publish = topic.publish_async(4);
+            let task = Waker::from(waker.clone());
+            assert!(Pin::new(&mut publish).poll(&mut Context::from_waker(&task)).is_pending());
+            waker.take();
+            receipt.release()?;
+            assert!(waker.take());
+            while simulator.step() {}
+        }
+        assert_eq!(topic.take_delayed(), []);
+    }
+    Ok(())
+}
+
+#[test]
+fn expired_record_uses_none_of_the_capacity_of_an_idle_group() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic =
+        simulator.broker().create_topic("t", TopicConfig::<u64>::new().max_age(secs(10)))?;
+    topic.group("g", GroupConfig::latest().overflow(Overflow::Block(2)).filter(|v| *v > 0))?;
+    topic.publish(1)?;
+    simulator.advance(secs(5));
+    topic.publish_batch(&mut vec![0, 0, 2])?;
+    assert!(matches!(topic.try_publish(3), Err(PublishError::Full { .. })));
+    simulator.advance(secs(6));
+    assert_eq!(topic.try_publish(3)?, at(0, 4));
+    Ok(())
 }

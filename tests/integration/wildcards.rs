@@ -359,3 +359,35 @@ fn racing_creation_subscription_and_close_miss_no_record() {
         assert_eq!(received, published);
     }
 }
+
+#[test]
+fn auto_create_returns_a_callback_error_about_another_topic() -> TestResult {
+    let broker = Broker::with_config(BrokerConfig::new().auto_create(TopicConfig::new()));
+    let (inner, calls) = (broker.clone(), Mutex::new(0..2));
+    on_each(&broker, "a.*", move |_| {
+        calls.lock().unwrap().next().expect("the callback runs once for each topic");
+        create(&inner, "errors").map(drop)
+    })?;
+    broker.topic::<u64>("a.1")?;
+    assert!(matches!(broker.topic::<u64>("a.2"), Err(Error::TopicExists(t)) if t == "errors"));
+    broker.close();
+    Ok(())
+}
+
+#[test]
+fn drained_group_blocks_no_publisher_while_unsubscribe_waits_for_another() -> TestResult {
+    for (input, output) in [("a", "b"), ("b", "a")] {
+        let simulator = Simulator::new(0);
+        let broker = simulator.broker();
+        let input = create(broker, input)?;
+        let output = broker.create_topic(output, TopicConfig::<u64>::new().capacity(1))?;
+        let subscription = broker.subscribe_matching::<u64>("*", move |_| {
+            output.try_publish(1)?;
+            Ok(_ = output.try_publish(2)?)
+        })?;
+        input.publish(0)?;
+        let groups = subscription.unsubscribe(secs(1));
+        assert_eq!(groups.iter().map(|group| group.counters.acked).sum::<u64>(), 1);
+    }
+    Ok(())
+}
