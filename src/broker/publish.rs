@@ -465,13 +465,14 @@ impl Publisher {
         match kind {
             PublishErrorKind::Full => {
                 let log = &self.logs[partition as usize];
-                let gating = log.gating_group();
+                let (gating, max_bytes) = (log.gating_group(), log.exhausted_byte_limit());
+                let capacity = gating.as_ref().map_or(log.ring().capacity(), |g| g.capacity);
                 PublishError::Full {
                     value: (),
                     topic: self.state.topic.name.clone(),
                     partition,
-                    capacity: gating.as_ref().map_or(log.ring().capacity(), |g| g.capacity),
-                    max_bytes: log.exhausted_byte_limit(),
+                    capacity: max_bytes.unwrap_or(capacity),
+                    out_of_bytes: max_bytes.is_some(),
                     timeout: self.max_wait(log, timeout),
                     reason: gating.as_ref().map(|group| group.status),
                     gating_group: gating.map(|group| group.name),

@@ -176,12 +176,12 @@ pub enum PublishError<T> {
         /// What the gating group is waiting for. [`Group::diagnose`](crate::Group::diagnose) has
         /// the details.
         reason: Option<PartitionStatus>,
-        /// The capacity that is used up: the partition's, or the gating group's
-        /// [own](crate::Overflow::Block). It is the partition's if `max_bytes` is set.
+        /// Whether the partition has reached its [byte limit](crate::TopicConfig::max_bytes), and
+        /// not a limit on the number of records.
+        out_of_bytes: bool,
+        /// The capacity that is used up: the partition's, the gating group's
+        /// [own](crate::Overflow::Block), or the byte limit.
         capacity: u64,
-        /// The partition's [byte limit](crate::TopicConfig::max_bytes), if the partition has run
-        /// out of bytes and not out of capacity.
-        max_bytes: Option<u64>,
         /// How long the call was allowed to wait.
         timeout: Duration,
         /// The group that is furthest behind, or `None` if the topic has no groups.
@@ -268,7 +268,7 @@ impl<T> PublishError<T> {
                 topic,
                 partition,
                 capacity,
-                max_bytes,
+                out_of_bytes,
                 timeout,
                 gating_group,
                 reason,
@@ -278,7 +278,7 @@ impl<T> PublishError<T> {
                     topic,
                     partition,
                     capacity,
-                    max_bytes,
+                    out_of_bytes,
                     timeout,
                     gating_group,
                     reason,
@@ -312,15 +312,15 @@ impl<T> fmt::Display for PublishError<T> {
                 topic,
                 partition,
                 capacity,
-                max_bytes,
+                out_of_bytes,
                 timeout,
                 gating_group,
                 reason,
                 ..
             } => {
-                match max_bytes {
-                    Some(max) => write!(f, "{topic}/{partition} is out of bytes (limit {max})")?,
-                    None => write!(f, "{topic}/{partition} is full (capacity {capacity})")?,
+                match out_of_bytes {
+                    true => write!(f, "{topic}/{partition} is out of bytes (limit {capacity})")?,
+                    false => write!(f, "{topic}/{partition} is full (capacity {capacity})")?,
                 }
                 if !timeout.is_zero() {
                     write!(f, " after {timeout:?}")?;

@@ -145,7 +145,7 @@ fn full_error_names_the_limit_that_ran_out_and_its_group() -> TestResult {
     let error = topic.publish(5).unwrap_err();
     let expected = "t/0 is out of bytes (limit 10) after 1s because of group `slow`";
     assert!(error.to_string().starts_with(expected), "{error}");
-    assert!(matches!(error, PublishError::Full { value: 5, max_bytes: Some(10), .. }));
+    assert!(matches!(error, PublishError::Full { value: 5, out_of_bytes: true, .. }));
 
     topic.publish(4)?;
     let error = topic.try_publish(0).unwrap_err();
@@ -262,7 +262,7 @@ fn each_retention_rule_refunds_what_it_removes() -> TestResult {
 
     let backlog = create("backlog", limited(10).retention(RetentionPolicy::Backlog))?;
     backlog.publish(6)?;
-    assert!(matches!(backlog.try_publish(6), Err(PublishError::Full { max_bytes: Some(10), .. })));
+    assert!(matches!(backlog.try_publish(6), Err(PublishError::Full { out_of_bytes: true, .. })));
 
     let unacked = create("unacked", limited(10).retention(RetentionPolicy::Unacked))?;
     let mut consumer = unacked.consumer(GroupConfig::latest())?;
@@ -309,7 +309,7 @@ fn output_and_producer_wait_for_bytes() -> TestResult {
     let sink = broker.create_topic("sink", limited(10).block(Duration::ZERO))?;
     let stage = source.group("stage", GroupConfig::earliest())?;
     let output = stage.output(&sink)?;
-    stage.subscribe("m", move |value| Ok(_ = output.publish(*value)?))?;
+    stage.subscribe("m", move |value| output.publish(*value).map(drop).map_err(Into::into))?;
     let last = sink.group("last", GroupConfig::earliest())?;
     last.subscribe("m", |_| Ok(()))?;
 
@@ -365,7 +365,10 @@ fn concurrent_publishers_leave_an_exact_count() -> TestResult {
         let config = if blocks { config.block(WATCHDOG) } else { config.drop_oldest() };
         let topic = broker.create_topic("t", config)?;
         let group = topic.group("g", Frame::group())?;
-        group.subscribe("m", |frame| Ok(assert!(frame.0.len() < 12)))?;
+        group.subscribe("m", |frame| {
+            assert!(frame.0.len() < 12);
+            Ok(())
+        })?;
         let count = if cfg!(miri) { 20 } else { 2000 };
         thread::scope(|scope| {
             let publish = |index| _ = topic.publish(Frame::new(index % 12, &live)).unwrap();

@@ -529,13 +529,13 @@ impl Harness {
             Some(single) => (single.publish_to(to, payload), producer),
             None => (topic.publish_to(to, payload), None),
         };
-        if let Err(PublishError::Full { gating_group, capacity, max_bytes, .. }) = &actual {
+        if let Err(PublishError::Full { gating_group, capacity, out_of_bytes, .. }) = &actual {
             let group = gating_group.as_ref().map(|name| name[1..].parse().unwrap());
             let mut full = self.model.full_capacities(partition);
-            assert_eq!(*max_bytes, self.model.spec.max_bytes.filter(|_| full.is_empty()));
-            if full.is_empty() {
+            assert_eq!(*out_of_bytes, full.is_empty());
+            if let Some(max_bytes) = self.model.spec.max_bytes.filter(|_| full.is_empty()) {
                 let retainers = self.model.retainers(partition).into_iter();
-                full.extend(retainers.map(|group| (group, self.model.spec.capacity)));
+                full.extend(retainers.map(|group| (group, max_bytes)));
             }
             assert!(
                 full.contains(&(group, *capacity)),
