@@ -705,7 +705,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// The stage skips a record that an upstream group has dead-lettered, or has passed over by a
     /// seek or by its start, and counts it as [`withheld`](crate::stats::Counters::withheld). A
     /// [redrive](crate::Group::redrive) in that group does not change this. The stage does receive
-    /// a record that an upstream group has [filtered](Self::filter).
+    /// a record that an upstream group has [filtered](Self::filter), or has acknowledged with
+    /// [`commit`](crate::Group::commit), whatever that group's own upstream groups have done.
     ///
     /// | If an upstream group | The stage |
     /// |---|---|
@@ -746,7 +747,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     ///
     /// Members call the filter when they ask for records, and a record counts as unacknowledged
     /// until then. The filter can be called more than once for a record, so it should be a pure
-    /// function. If it panics, the record is delivered. A batch ends at a filtered record.
+    /// function. If it panics, the record is delivered. The same happens if filters that publish
+    /// cause filter calls to nest three deep. A batch ends at a filtered record.
     ///
     /// A filtered record uses none of the group's [own capacity](Self::overflow) and evicts
     /// nothing, so publishers also call the filter when they reach that limit. With
@@ -776,9 +778,10 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// then gets the latest value of each key. The topic must have a key function.
     ///
     /// Conflation follows the [filter](Self::filter), and runs where that does. It also replaces a
-    /// record that waits for a retry. Records whose key is `None` are all delivered. Keys are
-    /// compared by a 128-bit hash. So that a key which changes all the time cannot starve, its
-    /// record is kept once the other waiting keys have had about one turn each.
+    /// record that waits for a retry, but a record that is in flight at that moment is kept and can
+    /// be retried. Records whose key is `None` are all delivered. Keys are compared by a 128-bit
+    /// hash. So that a key which changes all the time cannot starve, its record is kept once the
+    /// other waiting keys have had about one turn each.
     ///
     /// Publishers still wait if the group's oldest record is a full partition behind. To prevent
     /// that, add [`Overflow::DropOldest`] with a limit of twice the number of keys.

@@ -411,15 +411,14 @@ impl Publisher {
         let member = worker.as_ref().map(|worker| &*worker.member);
         let wait = || self.wait(log, timeout, member).inspect(|_| self.trace_blocked(partition));
         // The calling handler's group, if it reads this topic. It is looked up only for a wait.
-        let own_group = OnceCell::new();
+        let (own_group, downstream) = (OnceCell::new(), OnceCell::new());
         let check_deadlock = || {
             let Some(worker) = &worker else { return Deadlock::No };
             let is_own = |group: &Arc<Group>| group.membership.contains(&worker.member);
             let find = || self.state.find_group(&worker.member.group).filter(is_own);
-            own_group
-                .get_or_init(find)
-                .as_ref()
-                .map_or(Deadlock::No, |group| group.check_deadlock(partition, worker, weight))
+            let Some(group) = own_group.get_or_init(find) else { return Deadlock::No };
+            let downstream = downstream.get_or_init(|| self.state.downstream_of(group));
+            group.check_deadlock(partition, worker, weight, downstream)
         };
         let result = log.append_slow(push, weight, wait, check_deadlock);
         if let Some((group, worker)) = own_group.into_inner().flatten().zip(worker.as_ref()) {

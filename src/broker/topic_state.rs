@@ -1,6 +1,6 @@
 //! A topic's logs and groups, without its payload type.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::mem;
 use std::sync::{Arc, OnceLock};
@@ -127,6 +127,18 @@ impl TopicState {
     /// Returns the groups in name order.
     pub(super) fn groups(&self) -> Vec<Arc<Group>> {
         self.groups.lock().by_name.values().cloned().collect()
+    }
+
+    /// Returns the groups that run after `group`, directly or not.
+    pub(super) fn downstream_of(&self, group: &Group) -> Vec<Arc<Group>> {
+        let mut stages = self.groups.lock().stages.clone();
+        let mut names = BTreeSet::from([group.name.clone()]);
+        // A stage is added after its upstream groups, so one pass finds all of them.
+        stages.retain(|stage| {
+            stage.settings.upstream.iter().any(|upstream| names.contains(&upstream.name))
+                && names.insert(stage.name.clone())
+        });
+        stages
     }
 
     /// Returns the group with this name, and `true` if this call created it.

@@ -226,9 +226,10 @@ impl Fetcher {
         }
         let mut is_claimed = false;
         for partition in &mut self.partitions {
-            if let Some(offset) = partition.awaiting {
+            if let Some(mut offset) = partition.awaiting {
                 if partition.cursor.has_upstream() && partition.wait_for_upstream(offset) {
-                    continue;
+                    let Some(end) = partition.awaiting_loss else { continue };
+                    offset = end;
                 }
                 partition.registration.arm();
                 is_claimed |= partition.log.ring().synchronize(offset);
@@ -301,6 +302,8 @@ pub(super) struct PartitionReader {
     upstream_registration: Option<Box<Option<Registration>>>,
     /// The offset that the last empty acquire was waiting for.
     awaiting: Option<u64>,
+    /// If the loss of a record would also end that wait, the offset whose publish could cause it.
+    awaiting_loss: Option<u64>,
     gaps: trace::Gaps,
 }
 
@@ -324,6 +327,7 @@ impl PartitionReader {
             ),
             upstream_registration: None,
             awaiting: None,
+            awaiting_loss: None,
             gaps: trace::Gaps::default(),
             worker: worker.clone(),
             log,
@@ -404,7 +408,7 @@ impl PartitionReader {
     #[inline(never)]
     fn acquire_locked(&mut self, max: u64, mut start: LogStart) -> Result<(), NoRecords> {
         let max = max.min(self.max_batch);
-        self.awaiting = None;
+        (self.awaiting, self.awaiting_loss) = (None, None);
         let unexamined = self.group.examine(self.partition, &mut self.reader);
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);
@@ -450,11 +454,10 @@ impl PartitionReader {
                     let (new_start, end) = self.group.log_bounds(self.partition);
                     // If the start has already moved, awaiting a published offset makes the caller
                     // check again. Looping here instead could last as long as publishers continue.
-                    self.awaiting = Some(if new_start == start {
-                        awaiting.or(unexamined).unwrap_or(end)
-                    } else {
-                        0
-                    });
+                    (self.awaiting, self.awaiting_loss) = match new_start == start {
+                        true => (awaiting.or(unexamined).or(Some(end)), Some(end)),
+                        false => (Some(0), Some(0)),
+                    };
                     break NoRecords::Empty(Sleep::until(until));
                 }
                 Some(Acquired::Empty { awaiting, until, .. }) => {

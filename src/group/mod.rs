@@ -8,6 +8,7 @@ mod dead_letters;
 mod membership;
 mod selector;
 
+use std::collections::HashMap;
 use std::iter;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
@@ -269,16 +270,32 @@ impl Group {
     /// Returns `true` if the group has caught up with an upstream group that cannot advance, because
     /// `is_stuck` returns `true` for it or because it is blocked in the same way.
     pub(crate) fn is_blocked(&self, partition: u32, is_stuck: &dyn Fn(&Self) -> bool) -> bool {
+        self.is_blocked_with(partition, is_stuck, &mut HashMap::new())
+    }
+
+    /// `known` has the result for each group that has been visited, because a graph can have
+    /// exponentially many paths.
+    fn is_blocked_with<'a>(
+        &'a self,
+        partition: u32,
+        is_stuck: &dyn Fn(&Self) -> bool,
+        known: &mut HashMap<&'a str, bool>,
+    ) -> bool {
         self.settings.upstream.iter().any(|upstream| {
-            (is_stuck(upstream) || upstream.is_blocked(partition, is_stuck))
-                && self.committed(partition) >= upstream.committed(partition)
+            let cannot_advance = known.get(&*upstream.name).copied().unwrap_or_else(|| {
+                is_stuck(upstream) || upstream.is_blocked_with(partition, is_stuck, known)
+            });
+            known.insert(&upstream.name, cannot_advance);
+            cannot_advance && self.committed(partition) >= upstream.committed(partition)
         })
     }
 
     /// Returns `true` if the group will receive no more records of a sealed partition, because an
     /// upstream group has no member left for it.
     pub(crate) fn is_cut_off(&self, partition: u32) -> bool {
-        self.is_blocked(partition, &|upstream| upstream.membership.is_abandoned(partition))
+        self.cursor(partition).has_upstream()
+            && self.log(partition).ring().is_sealed()
+            && self.is_blocked(partition, &|upstream| upstream.membership.is_abandoned(partition))
     }
 
     /// Returns the start of the log after `reader` has failed to fetch a record. A stage skips the
@@ -286,8 +303,11 @@ impl Group {
     /// or drops the record if it has no copy.
     pub(crate) fn handle_lost(&self, partition: u32, offset: u64, reader: &mut Reader) -> LogStart {
         let (start, _) = self.log_bounds(partition);
-        if let Passed::Withheld(end) = self.cursor(partition).passed_by_upstream(offset) {
-            self.update(partition, |window| window.withhold(offset..end));
+        match self.cursor(partition).passed_by_upstream(offset) {
+            Passed::Withheld(end) if offset >= start.offset => {
+                self.update(partition, |window| window.withhold(offset..end));
+            }
+            _ => {}
         }
         let needs_copy = self.settings.window.keeps_copies() && offset >= start.expired_end;
         if needs_copy && !self.load_copy(partition, offset, reader) {
@@ -560,20 +580,31 @@ impl Group {
     /// Checks whether a partition stays full until the handler of `worker` returns.
     ///
     /// That handler is waiting to publish to the partition. This marks the worker as blocked, so
-    /// the caller must call [`Membership::clear_blocked`] when the wait ends.
+    /// the caller must call [`Membership::clear_blocked`] when the wait ends. `downstream` has the
+    /// groups that run after this one, directly or not.
     pub(crate) fn check_deadlock(
         &self,
         partition: u32,
         worker: &Worker,
         weight: Option<u64>,
+        downstream: &[Arc<Self>],
     ) -> Deadlock {
         let (log, cursor) = (self.log(partition), self.cursor(partition));
         let blocked_readers = self.membership.set_blocked(worker, partition);
         cursor.inspect(|window| {
             // The sequences are read under the lock, so that they agree with the window.
-            let needs_commit =
-                log.is_limited_by(cursor.sequence()) || log.lacks_bytes(cursor.sequence(), weight);
-            let needs_acquire = cursor.queue_sequence().is_some_and(|s| log.is_limited_by(s));
+            let end = log.ring().end();
+            // Until this group commits, no stage can acquire a record from this offset on.
+            let stages = downstream.iter().map(|stage| stage.cursor(partition));
+            let limit = stages.clone().map(|c| c.sequence().offset());
+            let limit = limit.fold(window.committed(), u64::max);
+            let mut queues = stages.filter_map(|stage| stage.queue_sequence());
+            let needs_commit = log.is_limited_by(cursor.sequence())
+                || log.lacks_bytes(cursor.sequence(), weight)
+                || queues.any(|queue| queue.offset().max(limit) + queue.capacity <= end);
+            // A publisher can free the capacity that a record uses until it is filtered.
+            let needs_acquire = cursor.queue_sequence().is_some_and(|s| log.is_limited_by(s))
+                && (!self.settings.window.selects || window.unexamined(end).is_empty());
             // Expiry by age frees capacity without the help of any handler.
             if !(needs_commit || needs_acquire) || log.config().max_age.is_some() {
                 return Deadlock::No;

@@ -62,15 +62,22 @@ impl Selector {
         while !offsets.is_empty() {
             let first = offsets.start;
             match self.cursor.passed_by_upstream(first) {
-                Passed::Withheld(_) => verdicts.push(Verdict::Withheld),
+                Passed::Withheld(_) => {
+                    self.trim(&apply);
+                    verdicts.push(Verdict::Withheld);
+                }
                 Passed::Until(limit) => match reader.fetch(first, limit.min(offsets.end) - first) {
                     Some(0) => break,
                     Some(count) => limit_nesting(|may_run| match may_run {
                         true => (self.select)(reader, &mut verdicts),
                         false => verdicts.resize(count as usize, Verdict::Accept),
                     }),
-                    // The record is lost. An acquire will find that out, and count it.
-                    None => verdicts.push(Verdict::Accept),
+                    // The record is lost, but a member that has pinned its page could deliver it.
+                    // Only a group that keeps copies still needs a verdict after the trim.
+                    None => {
+                        self.trim(&apply);
+                        verdicts.push(Verdict::Accept);
+                    }
                 },
             }
             let effects;
@@ -83,15 +90,26 @@ impl Selector {
         offsets.start
     }
 
+    /// Skips the records that the log has lost.
+    fn trim(&self, apply: impl Fn(Effects)) {
+        let (start, _) = self.log.bounds();
+        if self.cursor.sequence().offset() < start.offset {
+            self.log.count_dropped(start.offset);
+            apply(self.cursor.update(|window| window.trim(start)).1);
+        }
+    }
+
     fn examine_as_publisher(&self, end: u64) -> u64 {
         let mut reader = Reader::new(self.log.ring().clone());
-        self.examine(&mut reader, end, |effects| {
-            if effects.sequence_moved {
-                self.log.after_commit();
-            }
-            let membership = self.membership.get().and_then(Weak::upgrade);
-            membership.inspect(|membership| membership.apply(self.partition, effects));
-        })
+        self.examine(&mut reader, end, |effects| self.apply_as_publisher(effects))
+    }
+
+    fn apply_as_publisher(&self, effects: Effects) {
+        if effects.sequence_moved {
+            self.log.after_commit();
+        }
+        let membership = self.membership.get().and_then(Weak::upgrade);
+        membership.inspect(|membership| membership.apply(self.partition, effects));
     }
 
     /// Examines the records below `end`. Returns how far it got, and the records that the group
@@ -104,6 +122,9 @@ impl Selector {
 
 impl AdvanceSequence for Selector {
     fn advance(&self, end: u64) -> Advance {
+        // The sequence is not the offset of the oldest queued record, so the log cannot tell which
+        // capacity an expiry has freed.
+        self.trim(|effects| self.apply_as_publisher(effects));
         let examined_end = self.examine_as_publisher(end);
         let sequence = self.cursor.queue_sequence().expect("the group's overflow policy blocks");
         match sequence.offset() + sequence.capacity {

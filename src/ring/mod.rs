@@ -256,6 +256,11 @@ impl Ring {
         }
     }
 
+    /// Returns `true` if a call to [`seal`](Self::seal) has begun. This orders nothing.
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.sealed.load(Relaxed)
+    }
+
     /// Makes all later claims fail, and returns the final end of the log. Claims that have already
     /// succeeded are still published.
     pub(crate) fn seal(&self) -> u64 {

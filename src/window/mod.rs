@@ -414,7 +414,7 @@ impl Window {
                 self.awaiting_ack |= !awaits_record || has_blocked;
                 let awaits_loss = has_blocked
                     || (!awaits_record && until != Timestamp::MAX)
-                    || (wanted > 0 && self.final_end.is_some());
+                    || ((wanted > 0 || self.config.selects) && self.final_end.is_some());
                 Acquired::Empty { awaiting: awaits_record.then_some(first), until, awaits_loss }
             }
             Some(_) if needs_keys => Acquired::NeedsKeys,
@@ -552,11 +552,17 @@ impl Window {
 
     /// Accepts a record, and settles the previous record of its key if that is waiting.
     fn conflate(&mut self, offset: u64, key: u128) {
-        let replaced = self.queue().conflation.replaceable(key).filter(|old| {
-            match old.offset < self.spans.next() {
-                true => self.finish_waiting(old.offset..old.offset + 1).count > 0,
-                false => self.queue().remove(old.offset),
+        let old = self.queue().conflation.newest(key).and_then(|old| {
+            let conflation = &self.queue.as_ref()?.conflation;
+            match self.spans.state_of(old.offset) {
+                // Such a record does not wait for other keys, because its key has had a turn.
+                Some(State::Blocked | State::Retry(_)) => Some(conflation.restart(old)),
+                _ => Some(old).filter(|&old| !conflation.is_starving(old)),
             }
+        });
+        let replaced = old.filter(|old| match old.offset < self.spans.next() {
+            true => self.finish_waiting(old.offset..old.offset + 1).count > 0,
+            false => self.queue().remove(old.offset),
         });
         self.counters.conflated += u64::from(replaced.is_some());
         self.accept(offset + 1);
@@ -904,10 +910,14 @@ impl Window {
         if self.deleted || start.offset <= self.committed() {
             return;
         }
+        // A stage that has read an earlier start could still find these records in their slots.
+        self.withheld.insert_below(start.offset);
         self.counters.expired += self.discard(0..start.expired_end);
+        // A record that needs a verdict is not copied before it has one.
+        let has_no_copies = self.config.selects && self.committed() == self.accepted_end();
         match self.config.overflow {
             // The group has copies of the overwritten records that it needs.
-            _ if self.config.keeps_copies() => {}
+            _ if self.config.keeps_copies() && !has_no_copies => {}
             Some(Overflow::DropOldest(_)) => self.counters.dropped += self.discard(0..start.offset),
             _ => self.counters.skipped += self.discard(0..start.offset),
         }

@@ -160,9 +160,18 @@ pub(super) struct Newest {
 }
 
 impl Conflation {
-    /// Returns the record that a new record of `key` should replace, if it is still waiting.
-    pub(super) fn replaceable(&self, key: u128) -> Option<Newest> {
-        self.newest.get(&key).filter(|old| self.admitted - old.since <= self.peak_len).copied()
+    pub(super) fn newest(&self, key: u128) -> Option<Newest> {
+        self.newest.get(&key).copied()
+    }
+
+    /// Returns `true` if the record's key has waited too long for the record to be replaced.
+    pub(super) fn is_starving(&self, record: Newest) -> bool {
+        self.admitted - record.since > self.peak_len
+    }
+
+    /// Returns the record as if its key had just begun to wait.
+    pub(super) fn restart(&self, record: Newest) -> Newest {
+        Newest { since: self.admitted, ..record }
     }
 
     /// Adds a record, with which the queue has `len` records.

@@ -1,7 +1,8 @@
 //! The records that a group has committed without processing them.
 //!
-//! These are its dead letters, the records that a seek or its start passed over, and the records
-//! that an upstream group withheld from it. Its downstream groups skip them.
+//! These are its dead letters, the records that a seek or its start passed over, the records that
+//! the log has lost, and those that an upstream group withheld from it. Its downstream groups skip
+//! them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ impl Withheld {
 
     /// Returns the offset after the last withheld record.
     pub(super) fn end(&self) -> u64 {
-        self.ranges.as_ref().and_then(|all| all.last()).map_or(self.start, |last| last.end)
+        let last = self.ranges.as_ref().and_then(|all| all.last());
+        last.map_or(0, |last| last.end).max(self.start)
     }
 
     /// Returns the first withheld records that end after `offset`.
@@ -45,6 +47,11 @@ impl Withheld {
         if self.start > 0 {
             ranges.remove(0..self.start);
         }
+    }
+
+    /// Adds every record below `end`.
+    pub(super) fn insert_below(&mut self, end: u64) {
+        self.start = self.start.max(end);
     }
 
     /// Removes the records from `offset` on, because the group will receive them again.

@@ -2,11 +2,13 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Barrier, Mutex, mpsc};
 use std::thread;
 
 use ringlog::config::RetentionPolicy;
+use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::Simulator;
+use ringlog::time::Clock;
 use ringlog::{
     Error, Failure, GroupConfig, Order, Overflow, PublishError, RetryPolicy, StartAt, Topic,
     TopicConfig,
@@ -315,5 +317,134 @@ fn stress_publishers_and_members_examine_each_record_once() -> TestResult {
         let last = (0..10).map(|key| (key, (ROUNDS - 1) * 10 + key));
         assert_eq!(*latest.lock().unwrap(), HashMap::from_iter(last));
     }
+    Ok(())
+}
+
+#[test]
+fn conflation_replaces_a_retry_that_other_keys_have_overtaken() {
+    each_driver_with(&[Order::Shared, Order::Key], &[1000], |f| {
+        let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
+        let config = GroupConfig::latest().conflate().retry(RetryPolicy::fixed(5, secs(60)));
+        let group = f.group(&topic, "g", config)?;
+        let member = f.join_with(&group, "m", |r| if *r == 1 { Err("no".into()) } else { Ok(()) });
+        for value in [1, 2, 3, 4, 11] {
+            f.publish(&topic, [value]);
+            f.run();
+        }
+        assert_eq!((member.values(), group.lag()), (vec![1, 2, 3, 4, 11], 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn conflation_keeps_one_record_for_a_busy_key() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = by_digit(&simulator, 1000)?;
+    let mut consumer = topic.consumer(GroupConfig::latest().conflate().order(Order::Key))?;
+    topic.publish(0)?;
+    let receipt = consumer.try_recv(1)?.detach();
+    for round in 1..=20 {
+        topic.publish_batch(&mut vec![round * 100, round * 100 + 10])?;
+        assert_eq!(consume(&mut consumer), [0; 0]);
+    }
+    receipt.ack()?;
+    assert_eq!(consume(&mut consumer), [2010]);
+    Ok(())
+}
+
+// X35
+#[test]
+fn expired_records_free_the_blocking_capacity_of_a_filtered_group() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().max_age(secs(10));
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", multiples_of(100).overflow(Overflow::Block(2)))?;
+    topic.publish(0)?;
+    simulator.advance(secs(6));
+    (1..=100).try_for_each(|value| topic.try_publish(value).map(drop))?;
+    assert!(topic.try_publish(200).is_err());
+    simulator.advance(secs(6));
+    topic.try_publish(200)?;
+    assert_eq!(consume(&mut group.consumer("m")?), [100, 200]);
+    Ok(())
+}
+
+#[test]
+fn records_that_await_the_filter_cause_no_deadlock_error() -> TestResult {
+    // The order of creation decides which of the two limits the publisher finds first.
+    for names in [["own", "other"], ["other", "own"]] {
+        let simulator = Simulator::new(0);
+        let topic = by_digit(&simulator, 100)?;
+        for name in names {
+            let config = if name == "own" { multiples_of(100) } else { GroupConfig::latest() };
+            let capacity = if name == "own" { 2 } else { 3 };
+            topic.group(name, config.overflow(Overflow::Block(capacity)))?;
+        }
+        let (own, (sender, results)) = (topic.clone(), mpsc::channel());
+        topic.find_group("own")?.subscribe("m", move |_| {
+            Ok(sender.send((1..=3).try_for_each(|value| own.publish(value).map(drop)))?)
+        })?;
+        topic.publish(0)?;
+        simulator.run_until_idle();
+        let result = results.try_recv().unwrap();
+        assert!(matches!(result, Err(PublishError::Full { value: 3, .. })), "{result:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn resumed_drop_oldest_group_examines_only_records_in_the_log() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = by_digit(&simulator, 4)?;
+    let config = multiples_of(2).overflow(Overflow::DropOldest(3));
+    let config = config.offset_store(MemoryOffsetStore::new()).start(StartAt::Committed);
+    let group = topic.group("g", config.clone())?;
+    group.save_offsets()?;
+    group.delete();
+    topic.publish_batch(&mut (0..20).collect())?;
+
+    let group = topic.group("g", config)?;
+    let mut consumer = group.consumer("m")?;
+    let batch = consumer.try_recv(1)?;
+    assert_eq!((batch.offsets(), batch.gap()), (16..17, 16));
+    assert!(group.stats().is_consistent());
+    Ok(())
+}
+
+/// A member can still read an overwritten page that it has pinned, although another member cannot.
+#[test]
+fn record_that_is_lost_before_its_verdict_is_not_delivered() -> TestResult {
+    let clock = OneShotClock::default();
+    let broker = clock.broker();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(1024).drop_oldest())?;
+    let on_filter = OneShotClock::default();
+    let interrupt = on_filter.clone();
+    let config = GroupConfig::latest().order(Order::Shared).filter(move |_| {
+        interrupt.now();
+        false
+    });
+    let group = topic.group("g", config)?;
+    let (mut first, mut second) = (group.consumer("first")?, group.consumer("second")?);
+    topic.publish_batch(&mut (0..512).collect())?;
+
+    // The first member stops just before it acquires, with the second page pinned.
+    let barrier = Arc::new(Barrier::new(2));
+    let pause = barrier.clone();
+    clock.on_next_read(move || _ = [pause.wait(), pause.wait()]);
+    let first = thread::spawn(move || consume(&mut first));
+    barrier.wait();
+
+    // That page is overwritten while the second member examines the page before it. The first
+    // member continues when the second one is about to acquire.
+    group.seek(0, StartAt::Earliest)?;
+    let (sender, received) = mpsc::channel();
+    on_filter.on_next_read(move || {
+        topic.publish_batch(&mut (512..4096).collect()).unwrap();
+        clock.on_next_read(move || {
+            barrier.wait();
+            sender.send(first.join().unwrap()).unwrap();
+        });
+    });
+    assert_eq!([consume(&mut second), received.try_recv().unwrap()], [[0; 0]; 2]);
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Groups that run after other groups on the same topic.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, mpsc};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -366,5 +366,107 @@ fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
         assert_eq!((counters.acked, counters.withheld), (RECORDS / 10 * 9, RECORDS / 10));
         assert_eq!(violations.load(Relaxed), 0);
     }
+    Ok(())
+}
+
+#[test]
+fn stage_never_receives_a_record_that_its_upstream_group_has_lost() -> TestResult {
+    let clock = OneShotClock::default();
+    let broker = clock.broker();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(4).drop_oldest())?;
+    let first = topic.group("first", GroupConfig::earliest())?;
+    let second = topic.group("second", after(["first"]))?;
+    let mut consumer = second.consumer("m")?;
+    topic.publish_batch(&mut (0..4).collect())?;
+
+    // The records leave the log after the stage has read the log's start, but stay in their slots.
+    clock.on_next_read(move || {
+        topic.publish_batch(&mut (4..8).collect()).unwrap();
+        assert_eq!(first.stats().counters.skipped, 4);
+    });
+    assert_eq!(consume(&mut consumer), [0; 0]);
+    let counters = second.stats().counters;
+    assert_eq!((counters.skipped, counters.withheld), (4, 0));
+    Ok(())
+}
+
+#[test]
+fn stage_is_woken_when_a_publish_overwrites_its_retry() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().capacity(2).drop_oldest();
+    let topic = simulator.broker().create_topic("t", config)?;
+    let first = topic.group("first", GroupConfig::earliest())?;
+    let config = after(["first"]).retry(RetryPolicy::fixed(2, secs(60)));
+    let mut consumer = topic.consumer(config)?;
+    topic.publish_batch(&mut vec![0, 1])?;
+    first.commit(0, 0, 2)?;
+    consumer.try_recv(1)?.nack("failed")?;
+
+    let waker = Arc::<CountingWaker>::default();
+    assert_eq!(waker.poll(&mut consumer), Poll::Pending);
+    waker.take();
+    topic.publish(2)?;
+    assert!(waker.take());
+    assert_eq!(consume(&mut consumer), [1]);
+    Ok(())
+}
+
+#[test]
+fn filtering_stage_of_a_closed_broker_ends_when_its_records_expire() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().max_age(secs(1)))?;
+    let _idle = topic.group("first", GroupConfig::earliest())?.consumer("m")?;
+    let mut consumer = topic.consumer(after(["first"]).filter(|_| true))?;
+    topic.publish(0)?;
+    simulator.broker().close_timeout(Duration::ZERO);
+
+    let waker = Arc::<CountingWaker>::default();
+    assert_eq!(waker.poll(&mut consumer), Poll::Pending);
+    waker.take();
+    simulator.advance(secs(2));
+    assert!(waker.take());
+    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+    Ok(())
+}
+
+#[test]
+fn handler_that_fills_the_capacity_of_a_later_stage_would_deadlock() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, first, second) = chain(&simulator)?;
+    let third = topic.group("third", after(["second"]).overflow(Overflow::Block(2)))?;
+    second.subscribe("m", |_| Ok(()))?;
+    third.subscribe("m", |_| Ok(()))?;
+    let (own, (sender, results)) = (topic.clone(), mpsc::channel());
+    first.subscribe("m", move |value| {
+        if *value == 0 {
+            sender.send([own.publish(1), own.publish(2)])?;
+        }
+        Ok(())
+    })?;
+    topic.publish(0)?;
+    simulator.run_until_idle();
+    let results = results.try_recv().unwrap();
+    assert!(matches!(results, [Ok(_), Err(PublishError::WouldDeadlock { .. })]), "{results:?}");
+    Ok(())
+}
+
+/// The graph has 2^40 paths, so neither a receive nor a close may follow each of them.
+#[test]
+fn deep_graph_of_diamonds_receives_and_closes() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let mut upstream = Vec::new();
+    for level in 0..40 {
+        let names = vec![format!("left{level}"), format!("right{level}")];
+        for name in &names {
+            let config = GroupConfig::earliest().order(Order::Shared).after(&upstream);
+            topic.group(name, config)?.subscribe("m", |_| Ok(()))?;
+        }
+        upstream = names;
+    }
+    topic.publish(0)?;
+    simulator.run_until_idle();
+    topic.publish(1)?;
+    assert!(simulator.broker().close().groups.iter().all(|group| group.counters.acked == 2));
     Ok(())
 }

@@ -12,6 +12,7 @@ use futures::StreamExt;
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::stats::CloseReport;
 use ringlog::testing::Simulator;
+use ringlog::time::{Clock, Timestamp};
 use ringlog::{
     Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Position, PublishError, Record,
     Subscription, Topic, TopicConfig,
@@ -447,5 +448,30 @@ impl Member {
         if let Some(Runner::Push(subscription)) = self.runner.take() {
             subscription.stop();
         }
+    }
+}
+
+/// A clock that stands still, and can run a closure in the middle of an operation that reads it.
+#[derive(Clone, Default)]
+pub(crate) struct OneShotClock(Arc<Mutex<Option<Interruption>>>);
+
+type Interruption = Box<dyn FnOnce() + Send>;
+
+impl OneShotClock {
+    pub(crate) fn broker(&self) -> Broker {
+        Broker::with_config(BrokerConfig::new().clock(self.clone()))
+    }
+
+    /// Makes the next thread that reads the clock run `interruption`.
+    pub(crate) fn on_next_read(&self, interruption: impl FnOnce() + Send + 'static) {
+        *self.0.lock().unwrap() = Some(Box::new(interruption));
+    }
+}
+
+impl Clock for OneShotClock {
+    fn now(&self) -> Timestamp {
+        let interruption = self.0.lock().unwrap().take();
+        interruption.into_iter().for_each(|interruption| interruption());
+        Timestamp::ZERO
     }
 }

@@ -6,8 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use ringlog::Order;
+
 use super::super::scenario::{GroupSpec, Policy};
-use super::{Event, Group, Model, Progress};
+use super::{Event, Group, Model, Progress, State};
 
 /// What a group needs to know so that conflation starves no key.
 #[derive(Default)]
@@ -141,12 +143,20 @@ impl Model {
     }
 
     fn conflate(&mut self, group: usize, partition: usize, offset: u64, key: u8) {
-        let Group { partitions, events, .. } = &mut self.groups[group];
+        let records = &self.logs[partition].records;
+        let Group { spec, partitions, events, .. } = &mut self.groups[group];
         let progress = &mut partitions[partition];
         let Turns { ref newest, admitted, longest_queue } = progress.turns;
         let mut since = admitted;
         if let Some(&(old, old_since)) = newest.get(&key) {
             let has_entered = progress.window.contains_key(&old);
+            // A key has had its turn if its record waits for a retry or for an earlier record.
+            let has_key = |(&at, _): (&u64, _)| records[at as usize].key == Some(key);
+            let has_had_turn = progress.window.get(&old).is_some_and(|entry| {
+                matches!(entry.state, State::Backoff { .. })
+                    || (spec.order == Order::Key && progress.window.range(..old).any(has_key))
+            });
+            let old_since = if has_had_turn { admitted } else { old_since };
             if admitted - old_since <= longest_queue && progress.exclude(old) {
                 since = old_since;
                 progress.counters.conflated += 1;
