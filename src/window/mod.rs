@@ -516,7 +516,11 @@ impl Window {
     /// ever will.
     pub(crate) fn unexamined(&self, end: u64) -> Range<u64> {
         let (first, final_end) = (self.accepted_end(), self.final_end.unwrap_or(u64::MAX));
-        if self.deleted || first >= final_end { u64::MAX..0 } else { first..end.min(final_end) }
+        if self.deleted || first >= final_end {
+            u64::MAX..u64::MAX
+        } else {
+            first..end.min(final_end)
+        }
     }
 
     /// Applies the verdicts for the records from `first` on, except for records that have one.
