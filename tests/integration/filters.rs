@@ -187,7 +187,10 @@ fn conflation_delivers_the_latest_value_of_each_key() {
         let group = f.group(&topic, "g", GroupConfig::latest().conflate())?;
         // The values span several pages.
         f.publish(&topic, [7].into_iter().chain((0..900).map(|index| index * 10 + index % 3)));
-        let member = f.join_with(&group, "m", |record| Ok(assert_eq!(record.gap(), 0)));
+        let member = f.join_with(&group, "m", |record| {
+            assert_eq!(record.gap(), 0);
+            Ok(())
+        });
         f.run();
         assert_eq!(member.calls(), [(7, 1), (8970, 1), (8981, 1), (8992, 1)]);
         assert_eq!(group.stats().counters.conflated, 897);
@@ -291,9 +294,10 @@ fn stress_publishers_and_members_examine_each_record_once() -> TestResult {
         let config = TopicConfig::<Box<u64>>::new().key_with(|value| **value % 10).capacity(32);
         let topic = broker.create_topic("t", config.retention(retention).block(WATCHDOG))?;
         let thirds = GroupConfig::<Box<u64>>::latest().filter(|value| **value % 3 == 0);
-        let blocking = topic
-            .subscribe_with_config(thirds.overflow(Overflow::Block(2)), |value| {
-                Ok(assert_eq!(**value % 3, 0))
+        let blocking =
+            topic.subscribe_with_config(thirds.overflow(Overflow::Block(2)), |value| {
+                assert_eq!(**value % 3, 0);
+                Ok(())
             })?;
         let latest = Arc::<Mutex<HashMap<u64, u64>>>::default();
         let screen = latest.clone();
@@ -301,7 +305,8 @@ fn stress_publishers_and_members_examine_each_record_once() -> TestResult {
         let conflating = topic.subscribe_with_config(config, move |value| {
             let previous = screen.lock().unwrap().insert(**value % 10, **value);
             thread::yield_now();
-            Ok(assert!(previous < Some(**value)))
+            assert!(previous < Some(**value));
+            Ok(())
         })?;
         thread::scope(|scope| {
             for keys in [0..5, 5..10] {

@@ -20,8 +20,10 @@ fn after<const N: usize>(groups: [&str; N]) -> GroupConfig<u64> {
     GroupConfig::earliest().after(groups)
 }
 
+type Chain = (Topic<u64>, Group<u64>, Group<u64>);
+
 /// Returns a topic with the groups `first` and `second`, which runs after it.
-fn chain(simulator: &Simulator) -> Result<(Topic<u64>, Group<u64>, Group<u64>), Error> {
+fn chain(simulator: &Simulator) -> Result<Chain, Error> {
     let topic = keyed_topic(simulator.broker());
     let first = topic.group("first", GroupConfig::earliest())?;
     let second = topic.group("second", after(["first"]))?;
@@ -78,7 +80,10 @@ fn upstream_dead_letters_are_withheld_along_a_chain() {
         };
         f.join_with(&first, "m", fail(2));
         f.join_with(&second, "m", fail(4));
-        let last = f.join_with(&third, "m", |record| Ok(assert_eq!(record.gap(), 0)));
+        let last = f.join_with(&third, "m", |record| {
+            assert_eq!(record.gap(), 0);
+            Ok(())
+        });
         f.publish(&topic, 0..8);
         f.advance(10);
 
