@@ -58,6 +58,7 @@ use crate::sync::{Mutex, preemption_point};
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::policy::Overflow;
+use crate::types::stats::PartitionStatus;
 use crate::types::{LogStart, MemberId};
 use crate::window::{
     Acquired, Available, DeliveryId, ExpiredLease, FailedAttempts, Moment, Window, WindowConfig,
@@ -190,6 +191,7 @@ pub(crate) struct Effects {
 /// The records and the key hashes that one member can supply to the window.
 struct Source<'a> {
     cursor: &'a Cursor,
+    log_start: u64,
     reader: &'a mut Reader,
     keys: Option<&'a KeyHashes>,
     has_new_keys: bool,
@@ -201,11 +203,13 @@ impl Available for Source<'_> {
     }
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
-        if !self.cursor.has_upstream() {
+        // A record below the start is a copy, which had passed the upstream groups when it was
+        // made.
+        if !self.cursor.has_upstream() || offset < self.log_start {
             return self.reader.fetch_with_copies(offset, max);
         }
         match self.cursor.passed_by_upstream(offset) {
-            Passed::Until(end) => self.reader.fetch(offset, max.min(end - offset)),
+            Passed::Until(end) => self.reader.fetch_with_copies(offset, max.min(end - offset)),
             Passed::Withheld(_) => None,
         }
     }
@@ -312,6 +316,8 @@ impl Cursor {
         let (mut end, mut withheld_end) = (u64::MAX, 0);
         for upstream in &self.upstream {
             end = end.min(upstream.sequence.offset());
+            // Relaxed: the load above has acquired the commit that follows the store. Pairs with
+            // `finish`.
             if end > offset && upstream.withheld_end.load(Relaxed) > offset {
                 let state = upstream.state.lock();
                 // A seek may have moved the group back, which also forgets withheld records.
@@ -408,8 +414,13 @@ impl Cursor {
         }
         let Some(id) = caller.permit else {
             let has_new_keys = std::mem::take(&mut caller.has_new_keys);
-            let mut source =
-                Source { cursor: self, reader, keys: caller.keys.as_deref(), has_new_keys };
+            let mut source = Source {
+                cursor: self,
+                log_start: log_start.offset,
+                reader,
+                keys: caller.keys.as_deref(),
+                has_new_keys,
+            };
             let acquired =
                 state.window.acquire(caller.member, &mut source, max, moment, &mut caller.failed);
             if let Acquired::Records { gap, .. } = acquired {
@@ -527,7 +538,13 @@ impl Cursor {
                     sequence.set(offset);
                     sequence_moved = true;
                 }
-                sequence.set_status(window.status());
+                let waits = window.status() == PartitionStatus::Pending
+                    && self.upstream_limit() <= window.committed();
+                sequence.set_status(if waits {
+                    PartitionStatus::WaitingForUpstream
+                } else {
+                    window.status()
+                });
             }
             QueueLimit::DropNewest { end, .. } => end.store(window.accepted_end(), Relaxed),
         }

@@ -24,9 +24,11 @@
 //!
 //! - A [`Broker`] holds named topics and closes them together.
 //! - A [`Topic`] is divided into partitions. Each partition is a bounded log in which every record
-//!   has an offset. Records with the same key go to the same partition.
-//! - A [`Group`] has an offset in each partition. Every group receives every record, and the
-//!   group's members share the work by partition, by key or record by record; see [`Order`].
+//!   has an offset. Records with the same key go to the same partition, unless the topic has
+//!   priorities.
+//! - A [`Group`] has an offset in each partition. By default, every group receives every record,
+//!   and the group's members share the work by partition, by key or record by record; see
+//!   [`Order`].
 //! - A member is either a handler that the broker calls ([`Group::subscribe`]) or a [`Consumer`]
 //!   that asks for a [`Batch`].
 //! - A member settles each record. An ack finishes it. A nack retries it according to the
@@ -49,6 +51,10 @@
 //! | Read old records again | [`Group::replay`], [`StartAt`] |
 //! | Skip duplicates | [`dedup`] |
 //! | Connect topics into a pipeline | [`Output`] |
+//! | Run groups one after another on one topic | [`GroupConfig::after`] |
+//! | Receive only some records, or the latest of each key | [`GroupConfig::filter`], [`GroupConfig::conflate`] |
+//! | Publish after a delay | [`Topic::publish_after`] |
+//! | Limit memory in bytes | [`TopicConfig::max_bytes`] |
 //! | Shut down gracefully | [`Broker::close_timeout`], [`CloseReport`] |
 //! | Run thousands of handlers on a few threads | [`executor::Pool`] |
 //! | Reduce latency | [`Producer`], [`config::WaitStrategy`], [`executor::PinnedThreads`] |
@@ -63,7 +69,7 @@
 //! - **At least once.** A record can be delivered again after a failure, an expired lease or a
 //!   seek, so handlers should be idempotent. Everything is in memory, so a crash loses all records.
 //! - **Order within a partition**, and therefore for each key, unless a group chooses another
-//!   [`Order`]. There is no order across partitions.
+//!   [`Order`] or the topic has priorities. There is no order across partitions.
 //! - **No silent loss.** Each group acknowledges a record, dead-letters it, or counts it as lost to
 //!   a rule that you chose, such as [`Overflow::DropOldest`]. See [`stats::Counters`].
 //!   Two defaults discard data, and the [`CloseReport`] counts both: a topic without groups keeps

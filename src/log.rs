@@ -120,7 +120,7 @@ struct LogCounters {
     consumed_end: AtomicU64,
     /// The end of the last record that was removed by age.
     expired_end: AtomicU64,
-    /// The end of the last record that a publisher has set out to remove for the byte limit.
+    /// The end of the last record that a publisher has begun to remove for the byte limit.
     removing_end: AtomicU64,
     dropped: AtomicU64,
     expired: AtomicU64,
@@ -262,7 +262,7 @@ impl Log {
         weight: Option<u64>,
         synchronize: bool,
     ) -> Result<Result<u64, AppendError>, Sleep> {
-        if weight > self.config.max_bytes {
+        if self.is_too_large(weight) {
             return Ok(Err(AppendError::TooLarge));
         }
         self.append_within_limits(push, weight, synchronize).or_else(|sleep| {
@@ -305,6 +305,11 @@ impl Log {
         }
     }
 
+    /// Returns `true` if a record of this weight can never fit within the byte limit.
+    pub(crate) fn is_too_large(&self, weight: Option<u64>) -> bool {
+        weight.zip(self.config.max_bytes).is_some_and(|(weight, max)| weight > max)
+    }
+
     /// Calls `push` once, unless the record does not fit within the byte limit.
     fn reserve_and_push(
         &self,
@@ -325,9 +330,11 @@ impl Log {
                     oldest + self.ring.capacity() <= offset
                         || (oldest < offset && self.ring.bytes() > max)
                 };
-                while Some(self.ring.retention_start())
-                    .is_some_and(|oldest| is_excess(oldest) && self.try_remove(oldest, false))
-                {
+                loop {
+                    let oldest = self.ring.retention_start();
+                    if !is_excess(oldest) || !self.try_remove(oldest, false) {
+                        break;
+                    }
                     self.ring.drop_removed_records();
                 }
             }
@@ -350,8 +357,8 @@ impl Log {
                 break;
             }
         }
-        // If nothing applies backpressure, only other publishers' reservations are left. The
-        // caller must not wait for those, so it exceeds the limit until it has published.
+        // If no group applies backpressure, the remaining bytes are other publishers' reservations.
+        // This publisher must not wait for them, so it exceeds the limit until it has published.
         if self.first_retained(u64::MAX, false).is_none() && self.ring.reserve(weight, u64::MAX) {
             return Ok(());
         }
@@ -662,8 +669,8 @@ impl Log {
     pub(crate) fn add_sequence(&self, sequence: &Arc<GatingSequence>) -> usize {
         let key = self.gating.insert(sequence);
         if matches!(sequence.role, GatingRole::Copies(_)) {
-            // The target sequence of a drop-newest group is unlimited, so the cached claim limit
-            // does not account for this sequence yet.
+            // The target sequence of a group that keeps copies is unlimited, so the cached claim
+            // limit does not account for this sequence yet.
             self.ring.invalidate_limit();
         }
         key

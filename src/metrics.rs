@@ -29,7 +29,7 @@
 //! | `ringlog_retried_total` | Retries that were scheduled |
 //! | `ringlog_dead_lettered_total` | Records that became dead letters |
 //! | `ringlog_dropped_total` | Records that the group lost, with the `reason` [`overflow`], [`skipped`] or [`expired`](crate::stats::Counters::expired) |
-//! | `ringlog_excluded_total` | Records that the group's settings exclude, with the `reason` [`filtered`](crate::stats::Counters::filtered), [`conflated`](crate::stats::Counters::conflated) or [`withheld`](crate::stats::Counters::withheld) |
+//! | `ringlog_excluded_total` | Records that the group's settings exclude, with the `reason` [`filtered`], [`conflated`] or [`withheld`] |
 //! | `ringlog_lag_records` | Records from the committed offset to the end of the log |
 //! | `ringlog_queued_records` | Unacknowledged records that are not in flight |
 //! | `ringlog_in_flight_records` | Records that members have received and not settled |
@@ -62,6 +62,9 @@
 //! [`overwritten`]: crate::stats::PartitionStats::dropped
 //! [`expired`]: crate::stats::PartitionStats::expired
 //! [`overflow`]: crate::stats::Counters::dropped
+//! [`filtered`]: crate::stats::Counters::filtered
+//! [`conflated`]: crate::stats::Counters::conflated
+//! [`withheld`]: crate::stats::Counters::withheld
 //! [`skipped`]: crate::stats::Counters::skipped
 
 use std::collections::HashMap;
@@ -156,9 +159,9 @@ const GROUP: &[Metric<GroupStats>] = &[
 
 /// Copies a broker's stats to the current [`metrics`] recorder.
 ///
-/// Install the recorder first, and then create one reporter for each broker and keep it. Each report
-/// adds what has been counted since the previous one, so a second reporter would count everything
-/// twice. A reporter does not keep the broker open.
+/// Install the recorder first, and then create one reporter for each broker and keep it. Each
+/// report adds what has been counted since the previous one, so a second reporter would count
+/// everything twice. A reporter does not keep the broker open.
 ///
 /// # Examples
 ///

@@ -102,9 +102,9 @@ impl BrokerConfig {
     /// Sets a [clock](Self::clock) that follows a tokio runtime's time, for tests that use
     /// `tokio::time::pause`. This needs the `tokio` feature. Other async code does not need it.
     ///
-    /// The broker's timer becomes a task on that runtime, which must therefore outlive the broker.
-    /// A paused runtime skips ahead to the next delayed record, backoff, lease or timeout of a
-    /// task. It does not skip ahead for a blocked thread, so end the test with
+    /// The broker's timer and delay queues become tasks on that runtime, which must therefore
+    /// outlive the broker. A paused runtime skips ahead to the next delayed record, backoff, lease
+    /// or timeout of a task. It does not skip ahead for a blocked thread, so end the test with
     /// [`close_async`](crate::Broker::close_async): a blocking close on the runtime's only thread
     /// would never reach its timeout.
     ///
@@ -382,7 +382,8 @@ impl<T> TopicConfig<T> {
         Self { weigher: Some(ContainedArc::new(Arc::new(weigher))), ..self }
     }
 
-    /// Routes each record by a key that it contains. Equal keys go to the same partition.
+    /// Routes each record by a key that it contains. Equal keys go to the same partition, unless
+    /// the topic has [priorities](Self::priorities).
     ///
     /// Records of a topic without a key function, and those whose key is `None`, go where the
     /// partitioner chooses, which by default is each partition in turn. Publishers do not call
@@ -468,7 +469,8 @@ impl<T> TopicConfig<T> {
     /// group counts them as expired. This turns [`timestamps`](Self::timestamps) on.
     ///
     /// Age counts from the start of the publish call, including any time that it waits for
-    /// capacity.
+    /// capacity. The age of a [delayed](crate::Topic::publish_after) record counts from when it
+    /// enters its partition.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.log.max_age = Some(max_age);
         self.timestamps()
@@ -519,16 +521,17 @@ impl<T> TopicConfig<T> {
         if let Some(max_bytes) = self.log.max_bytes {
             let is_in_range = (1..=1 << 48).contains(&max_bytes);
             Error::require(is_in_range, "max_bytes", "must be from 1 to 2^48")?;
-            let reason = "a topic that is created automatically has no weigher";
-            Error::require(self.weigher.is_some(), "max_bytes", reason)?;
         }
         Error::require(self.log.max_age != Some(Duration::ZERO), "max_age", "must not be zero")
     }
 
-    /// Returns these settings for another payload type, without the key function and the weigher.
-    pub(super) fn without_key<U>(&self) -> TopicConfig<U> {
+    /// Returns these settings for another payload type, without the key function.
+    pub(super) fn for_auto_create<U>(&self) -> Result<TopicConfig<U>, Error> {
+        let reason = "is not supported with `auto_create`";
+        Error::require(self.priorities.is_none(), "priorities", reason)?;
+        Error::require(self.weigher.is_none(), "max_bytes", reason)?;
         let Self { partitions, log, membarrier, delay_capacity, .. } = *self;
-        TopicConfig {
+        Ok(TopicConfig {
             partitions,
             log,
             priorities: None,
@@ -538,7 +541,7 @@ impl<T> TopicConfig<T> {
             partitioner: self.partitioner.clone(),
             membarrier,
             delay_capacity,
-        }
+        })
     }
 
     pub(super) fn partitioner_or_default(&self) -> ContainedArc<dyn Partitioner> {
@@ -605,8 +608,7 @@ impl<T> fmt::Debug for TopicConfig<T> {
 pub struct GroupConfig<T> {
     pub(super) settings: GroupSettings,
     pub(super) after: Vec<String>,
-    filter: Option<ContainedArc<Filter<T>>>,
-    pub(super) conflate: bool,
+    filters: Vec<ContainedArc<Filter<T>>>,
 }
 
 type Filter<T> = dyn Fn(&T) -> bool + Send + Sync;
@@ -678,7 +680,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             select: None,
             upstream: Box::default(),
         };
-        Self { settings, after: Vec::new(), filter: None, conflate: false }
+        Self { settings, after: Vec::new(), filters: Vec::new() }
     }
 
     /// Sets where the group starts.
@@ -701,12 +703,17 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Makes the group a stage that receives a record only after each of these groups has committed
     /// it. All of them read the same slot, as in the LMAX Disruptor's dependency graphs.
+    /// Each call adds to the upstream groups.
+    ///
+    /// A group commits in offset order, so one unsettled upstream record delays the rest of its
+    /// partition for the stage, even in shared order. Records that wait for an upstream group count
+    /// towards the stage's [`Overflow::Block`] limit.
     ///
     /// The stage skips a record that an upstream group has dead-lettered, or has passed over by a
     /// seek or by its start, and counts it as [`withheld`](crate::stats::Counters::withheld). A
     /// [redrive](crate::Group::redrive) in that group does not change this. The stage does receive
     /// a record that an upstream group has [filtered](Self::filter), or has acknowledged with
-    /// [`commit`](crate::Group::commit), whatever that group's own upstream groups have done.
+    /// [`commit`](crate::Group::commit).
     ///
     /// | If an upstream group | The stage |
     /// |---|---|
@@ -717,8 +724,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     ///
     /// The upstream groups must exist on the same topic. They must not be
     /// [ephemeral](Self::ephemeral), conflate, or have an overflow policy that drops records. A
-    /// stage cannot drop its newest records, nor combine any overflow policy with a filter or with
-    /// conflation.
+    /// stage cannot drop its newest records. On a topic that drops its oldest records, it also
+    /// cannot combine an overflow policy with a filter or conflation.
     ///
     /// # Examples
     ///
@@ -737,13 +744,14 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// # Ok::<(), Error>(())
     /// ```
     #[doc(alias = "depends_on", alias = "then")]
-    pub fn after(self, groups: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        Self { after: groups.into_iter().map(Into::into).collect(), ..self }
+    pub fn after(mut self, groups: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.after.extend(groups.into_iter().map(Into::into));
+        self
     }
 
     /// Delivers only the records for which `filter` returns `true`. The others are counted as
-    /// [`filtered`](crate::stats::Counters::filtered), and are not reported as a gap. A second call
-    /// replaces the filter.
+    /// [`filtered`](crate::stats::Counters::filtered), and are not reported as a gap. After several
+    /// calls, a record must match every filter.
     ///
     /// Members call the filter when they ask for records, and a record counts as unacknowledged
     /// until then. The filter can be called more than once for a record, so it should be a pure
@@ -751,10 +759,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// cause filter calls to nest three deep. A batch ends at a filtered record.
     ///
     /// A filtered record uses none of the group's [own capacity](Self::overflow) and evicts
-    /// nothing, so publishers also call the filter when they reach that limit. With
-    /// [`Overflow::DropOldest`] they keep the group's records by cloning them, as they do for
-    /// [`Overflow::DropNewest`], and the group cannot seek. Once a blocking group is full of
-    /// matching records, every publish to the partition waits.
+    /// nothing, so publishers also call the filter when they reach that limit. Once a blocking
+    /// group is full of matching records, every publish to the partition waits.
     ///
     /// # Examples
     ///
@@ -762,30 +768,41 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// # use ringlog::*;
     /// # let broker = Broker::new();
     /// let amounts = broker.create_topic("amounts", TopicConfig::<u32>::new())?;
-    /// let config = GroupConfig::latest().filter(|amount| *amount >= 1000);
+    /// // Name the payload type, so that the compiler knows the filter's argument.
+    /// let config = GroupConfig::<u32>::latest().filter(|amount| *amount >= 1000);
     /// let mut audit = amounts.consumer(config)?;
     /// amounts.publish_batch(&mut vec![5, 2000, 7])?;
     /// assert_eq!(audit.recv(10)?.offsets(), 1..2);
     /// # Ok::<(), Error>(())
     /// ```
     #[doc(alias = "selector")]
-    pub fn filter(self, filter: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
-        Self { filter: Some(ContainedArc::new(Arc::new(filter))), ..self }
+    pub fn filter(mut self, filter: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
+        Arc::make_mut(&mut self.settings.window).selects = true;
+        self.filters.push(ContainedArc::new(Arc::new(filter)));
+        self
     }
 
     /// Skips a waiting record when a newer one with the same [key](TopicConfig::key) arrives in its
     /// partition, and counts it as [`conflated`](crate::stats::Counters::conflated). A slow member
-    /// then gets the latest value of each key. The topic must have a key function.
+    /// then gets the latest value of each key. The topic must have a key function. If it has
+    /// [priorities](TopicConfig::priorities), the level must depend only on the key, or an older
+    /// value can arrive last.
     ///
-    /// Conflation follows the [filter](Self::filter), and runs where that does. It also replaces a
-    /// record that waits for a retry, but a record that is in flight at that moment is kept and can
-    /// be retried. Records whose key is `None` are all delivered. Keys are compared by a 128-bit
-    /// hash. So that a key which changes all the time cannot starve, its record is kept once the
-    /// other waiting keys have had about one turn each.
+    /// The group applies its [filter](Self::filter) first, and conflates on the same threads. It
+    /// also replaces a record that waits for a retry, but keeps one that is in flight at that
+    /// moment. Records whose key is `None` are all delivered, and keys are compared by a 128-bit
+    /// hash. A batch contains only consecutive records, so reading the latest value of every key
+    /// usually takes several receives.
+    ///
+    /// The newer record goes to the back of the queue, so a frequently updated key could starve.
+    /// The group therefore stops replacing a key's record once it has delivered about one record
+    /// for each other waiting key. A member then receives that outdated record, and the latest one
+    /// afterwards.
     ///
     /// Publishers still wait if the group's oldest record is a full partition behind. To prevent
-    /// that, add [`Overflow::DropOldest`] with a limit of twice the number of keys.
-    /// [`Overflow::DropNewest`] is not allowed.
+    /// that, add [`Overflow::DropOldest`]. Each key can have two waiting records, so a limit of
+    /// twice the number of keys drops nothing. A topic with a [byte limit](TopicConfig::max_bytes)
+    /// does not allow that, and [`Overflow::DropNewest`] is never allowed.
     ///
     /// # Examples
     ///
@@ -801,19 +818,21 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// assert_eq!(latest, [("XYZ", 50), ("ABC", 12)]);
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn conflate(self) -> Self {
-        Self { conflate: true, ..self }
+    pub fn conflate(mut self) -> Self {
+        let window = Arc::make_mut(&mut self.settings.window);
+        (window.selects, window.conflates) = (true, true);
+        self
     }
 
     /// Returns the function that applies the filter and conflation, if the group has either.
     /// `digest` is present if it conflates.
     pub(super) fn select(&self, digest: Option<ContainedArc<DigestKey<T>>>) -> Option<Arc<Select>> {
-        let filter = self.filter.clone();
-        if filter.is_none() && digest.is_none() {
+        let filters = self.filters.clone();
+        if !self.settings.window.selects {
             return None;
         }
         let verdict = move |value: &T| {
-            if filter.as_ref().is_some_and(|filter| !filter(value)) {
+            if !filters.iter().all(|filter| filter(value)) {
                 return Verdict::Filtered;
             }
             let key = digest.as_ref().and_then(|digest| digest(value));
@@ -950,16 +969,18 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
                 let reason = "a drop-newest group must start at `StartAt::Latest`";
                 Error::require(*start == StartAt::Latest, "start", reason)?;
                 let reason = "a drop-newest group cannot conflate or run after another group";
-                Error::require(!self.conflate && self.after.is_empty(), "overflow", reason)?;
+                Error::require(!window.conflates && self.after.is_empty(), "overflow", reason)?;
             }
             _ => {}
         }
-        let reason = "a stage that filters or conflates cannot have an overflow policy";
-        let is_valid = self.after.is_empty() || !window.selects || window.overflow.is_none();
-        Error::require(is_valid, "overflow", reason)?;
+        // Publishers would have to wait for the upstream groups before they could make copies.
+        let reason = "a stage that filters or conflates cannot have one on a drop-oldest topic";
+        let copies_early = window.keeps_copies() && log.when_full == WhenFull::DropOldest;
+        Error::require(self.after.is_empty() || !copies_early, "overflow", reason)?;
         let reason = "the policy clones records, so the group cannot use `with_payload_copy`";
         Error::require(copy_records.is_some() || !window.keeps_copies(), "overflow", reason)?;
-        let reason = "the policy keeps copies, which the topic's `max_bytes` cannot limit";
+        let reason =
+            "`max_bytes` excludes `DropNewest`, and `DropOldest` with a filter or conflation";
         Error::require(log.max_bytes.is_none() || !window.keeps_copies(), "overflow", reason)?;
         window.retry.validate().map_err(|(field, reason)| Error::invalid(field, reason))?;
         Error::require(window.lease != Some(Duration::ZERO), "lease", "must not be zero")?;
@@ -970,7 +991,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 impl<T> Clone for GroupConfig<T> {
     fn clone(&self) -> Self {
         let (settings, after) = (self.settings.clone(), self.after.clone());
-        Self { settings, after, filter: self.filter.clone(), conflate: self.conflate }
+        Self { settings, after, filters: self.filters.clone() }
     }
 }
 

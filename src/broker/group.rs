@@ -32,9 +32,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidConfig`] for an empty name or a bad setting, [`Error::Closed`] if
-    /// the broker is closing or the topic is deleted, [`Error::Store`] if the offset store fails,
-    /// and [`Error::Spawn`] if the timer for a lease cannot start.
+    /// Returns [`Error::InvalidConfig`] for an empty name or a bad setting, or if `config` has an
+    /// upstream group, a filter or conflation and the existing group does not. Returns
+    /// [`Error::Closed`] if the broker is closing or the topic is deleted, [`Error::Store`] if the
+    /// offset store fails, and [`Error::Spawn`] if the timer for a lease cannot start.
     ///
     /// # Examples
     ///
@@ -49,7 +50,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// ```
     pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
         validate_name("group name", name)?;
-        let (inner, _) = self.state().find_or_create_group(name, self.settings_for(config)?)?;
+        let settings = self.settings_for(config)?;
+        let (inner, _) = self.state().find_or_create_group(name, settings.clone())?;
+        inner.settings.check_includes(&settings)?;
         Ok(self.handle(inner))
     }
 
@@ -180,12 +183,12 @@ impl<T: Send + Sync + 'static> Topic<T> {
         &self,
         mut config: GroupConfig<T>,
     ) -> Result<group::GroupSettings, Error> {
-        let digest = self.router().key_digest.clone().filter(|_| config.conflate);
+        let conflates = config.settings.window.conflates;
+        let digest = self.router().key_digest.clone().filter(|_| conflates);
         let reason = "conflation needs a topic with a key function";
-        Error::require(digest.is_some() == config.conflate, "conflate", reason)?;
+        Error::require(digest.is_some() == conflates, "conflate", reason)?;
         let (select, log) = (config.select(digest), &self.state().topic.logs[0]);
         let window = Arc::make_mut(&mut config.settings.window);
-        (window.selects, window.conflates) = (select.is_some(), config.conflate);
         // A publish that races with a join or a seek can get up to a page further than it should.
         window.history = log.ring().capacity() + log.ring().page_len();
         config.validate(log.config())?;
@@ -204,7 +207,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
         let group::GroupSettings { window, ephemeral, .. } = &group.settings;
         let reason = match () {
             _ if *ephemeral => "is ephemeral",
-            _ if window.drops_records() || window.conflates => "does not receive every record",
+            _ if window.conflates => "conflates records",
+            _ if window.drops_records() => "has an overflow policy that drops records",
             _ => return Ok(group),
         };
         Err(Error::invalid("after", format!("group `{name}` {reason}")))
@@ -217,7 +221,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
 
 /// A consumer group: a set of members that share one offset in each partition of a topic.
 ///
-/// Every group receives every record. By default each partition is assigned to one member,
+/// By default, every group receives every record, and each partition is assigned to one member,
 /// which receives its records in order and at least once; see [`Order`] for the alternatives.
 /// Members can join and leave at any time.
 ///
@@ -535,8 +539,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Errors
     ///
     /// Returns [`Error::OffsetOutOfRange`] if `new` is not in the log,
-    /// [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the group cannot seek,
-    /// or [`Error::Closed`] if the group is deleted.
+    /// [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the group cannot seek or runs
+    /// [after](GroupConfig::after) other groups, or [`Error::Closed`] if the group is deleted.
     ///
     /// # Examples
     ///

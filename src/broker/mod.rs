@@ -32,6 +32,7 @@ use crate::group::TopicLogs;
 use crate::log::Log;
 use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
+use crate::time::Timestamp;
 use crate::trace;
 use crate::types::error::Error;
 use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
@@ -167,6 +168,10 @@ impl Broker {
     /// name or a bad setting, and [`Error::Closed`] if the broker is closing. It also fails if a
     /// [wildcard subscription](Self::group_matching) cannot add its group to the topic.
     ///
+    /// # Panics
+    ///
+    /// Panics if the callback of a matching [wildcard subscription](Self::group_matching) panics.
+    ///
     /// # Examples
     ///
     /// ```
@@ -291,9 +296,7 @@ impl Broker {
         loop {
             let result = match (self.find_topic(name), &self.0.auto_create) {
                 (Err(Error::TopicNotFound(_)), Some(config)) => {
-                    let reason = "`auto_create` cannot apply a level function to another type";
-                    Error::require(config.priorities.is_none(), "priorities", reason)?;
-                    self.create_topic(name, config.without_key())
+                    self.create_topic(name, config.for_auto_create()?)
                 }
                 (found, _) => found,
             };
@@ -435,6 +438,11 @@ impl Broker {
             let delayed = close::count_delayed(&self.0.topics());
             CloseReport { groups: groups.collect(), delayed, ..CloseReport::default() }
         })
+    }
+
+    /// Returns the time on the broker's clock, for example as a base for [`Topic::publish_at`].
+    pub fn now(&self) -> Timestamp {
+        self.0.context.runtime.clock.now()
     }
 
     /// Returns the broker's lifecycle state.

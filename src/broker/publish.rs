@@ -304,7 +304,7 @@ impl Publisher {
         let weight = self.weigh(&value);
         let mut value = Some(value);
         let result = self.open_log(false, partition).and_then(|log| {
-            if weight > log.config().max_bytes {
+            if log.is_too_large(weight) {
                 return Err(PublishErrorKind::TooLarge);
             }
             let queue = self.state.start_delay_queue(size_of::<T>())?;
@@ -333,7 +333,8 @@ impl Publisher {
     ) -> Result<u64, PublishErrorKind> {
         let log = self.open_log(is_single_writer, partition)?;
         let timestamp = log.before_append();
-        let offset = match if weight.is_none() { push(log, timestamp) } else { None } {
+        let pushed = if weight.is_none() { push(log, timestamp) } else { None };
+        let offset = match pushed {
             Some(offset) => offset,
             None => self.append_slow(partition, weight, timeout, &mut || push(log, timestamp))?,
         };
@@ -470,8 +471,8 @@ impl Publisher {
                     value: (),
                     topic: self.state.topic.name.clone(),
                     partition,
+                    is_byte_limit: max_bytes.is_some(),
                     capacity: max_bytes.unwrap_or(capacity),
-                    out_of_bytes: max_bytes.is_some(),
                     timeout: self.max_wait(log, timeout),
                     reason: gating.as_ref().map(|group| group.status),
                     gating_group: gating.map(|group| group.name),

@@ -172,7 +172,8 @@ impl<T: 'static> Append<'_, T> {
             Some(writers) => writers[*partition as usize].push(values, max, timestamp),
             None => log.ring().push(values, max, timestamp),
         };
-        let offset = match if weight.is_none() { push() } else { None } {
+        let pushed = if weight.is_none() { push() } else { None };
+        let offset = match pushed {
             Some(offset) => offset,
             None => {
                 *waiting = earlier;

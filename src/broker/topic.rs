@@ -22,7 +22,9 @@ use crate::wait::CancellationToken;
 /// A named log of records of type `T`, divided into partitions.
 ///
 /// Any number of threads can publish through clones of a topic or through a shared reference. While
-/// a partition has capacity, a publish takes no lock and waits for no other thread.
+/// a partition has capacity, a publish takes no lock and waits for no other thread. The exceptions
+/// are a delayed publish, and a publish that reaches the own capacity of a group that
+/// [filters](crate::GroupConfig::filter) or conflates.
 ///
 /// # Examples
 ///
@@ -211,7 +213,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self.publisher.publish_batch(&mut MultiWriter, &self.router, values)
     }
 
-    /// Publishes a record once `delay` has passed on the broker's clock. This never blocks.
+    /// Publishes a record once `delay` has passed on the broker's clock. This never waits for
+    /// capacity.
     ///
     /// The call chooses the partition. The record then waits in the topic's delay queue, where it
     /// has no offset and holds up no other record. The delayed records of a partition are published
@@ -249,8 +252,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self.publish_at(value, self.state().context.runtime.clock.now().saturating_add(delay))
     }
 
-    /// Publishes a record once the broker's clock has reached `time`, which may be in the past; see
-    /// [`publish_after`](Self::publish_after).
+    /// Publishes a record once the broker's clock has reached `time`, which may be in the past.
+    ///
+    /// This never waits for capacity. See [`publish_after`](Self::publish_after) for the errors and
+    /// panics.
     pub fn publish_at(&self, value: T, time: Timestamp) -> Result<(), PublishError<T>> {
         self.publisher.publish_at(self.router.route(&value), value, time)
     }

@@ -12,7 +12,7 @@
 //! Whichever update comes second therefore attaches the wildcard, exactly once. The creator also
 //! runs the callbacks before it adds the topic, so a close that finds the topic finds its members.
 
-use std::any::TypeId;
+use std::any::{Any, TypeId};
 use std::cell::Cell;
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -28,13 +28,15 @@ use crate::driver::record::Record;
 use crate::group::{self, GroupList, GroupSettings};
 use crate::sync::unwind::ContainedArc;
 use crate::sync::{ArcCell, Mutex};
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
 use crate::types::stats::GroupStats;
 use crate::wait::{Parker, Sleep, Wait};
 
-/// The most callbacks that may be nested, because each creates a topic that causes the next.
+/// The maximum nesting of callbacks. A callback that creates a matching topic runs another
+/// callback.
 const MAX_DEPTH: u32 = 8;
 
 thread_local! {
@@ -53,9 +55,13 @@ impl Broker {
     /// For the current topics, `on_group` runs during this call. For a later topic it runs in the
     /// call that creates the topic, before the topic can be found or published to, so the group
     /// misses no record. **That call fails, and creates no topic,** if `config` does not suit the
-    /// topic or if `on_group` returns an error or panics. A group is deleted with its topic, and
-    /// also if the topic's creation fails after all, for example because another thread has taken
-    /// the name. The broker drops `on_group` when the subscription stops or the broker has closed.
+    /// topic or if `on_group` returns an error. A panic in `on_group` continues in that call. A
+    /// group is deleted with its topic, and also if the topic's creation fails after all, for
+    /// example because another thread has taken the name. The broker drops `on_group` when the
+    /// subscription stops or the broker has closed.
+    ///
+    /// If `config` has [upstream groups](GroupConfig::after), subscribe those first and stop them
+    /// last. A callback that owns a clone of the broker keeps it from closing on drop.
     ///
     /// # Errors
     ///
@@ -63,6 +69,13 @@ impl Broker {
     /// group of a matching topic or to a wildcard subscription whose pattern overlaps this one.
     /// Also returns the errors of [`Topic::group`] and of `on_group` for the current topics. After
     /// an error or a panic, the groups that were created are deleted.
+    ///
+    /// Returns [`Error::Closed`] if the broker is closing. Callbacks that create matching topics
+    /// may nest eight deep, and a deeper call returns [`Error::InvalidConfig`].
+    ///
+    /// # Panics
+    ///
+    /// Panics if `on_group` panics.
     ///
     /// # Examples
     ///
@@ -98,6 +111,7 @@ impl Broker {
             name: name.into(),
             topic_type: TypeId::of::<Topic<T>>(),
             groups: Mutex::new(Some(Vec::new())),
+            dead_letters: Mutex::default(),
         });
         let factory = ContainedArc::<dyn GroupFactory>::new(Arc::new((config, on_group)));
         let mut wildcard = Wildcard { id: 0, shared: shared.clone(), factory };
@@ -221,6 +235,8 @@ struct Shared {
     topic_type: TypeId,
     /// `None` once stopped. The references are weak, so that deleting a topic frees its records.
     groups: Mutex<Option<Vec<WeakGroup>>>,
+    /// The dead letters that the groups had when the subscription stopped.
+    dead_letters: Mutex<Vec<AnyDeadLetter>>,
 }
 
 type WeakGroup = (Weak<TopicState>, Weak<group::Group>);
@@ -358,6 +374,15 @@ impl WildcardSubscription {
         live(groups).iter().map(|(_, group)| group.stats()).collect()
     }
 
+    /// Returns a copy of the groups' dead letters, ordered by topic, also after the subscription
+    /// has stopped. Their payloads can be downcast to the topics' type.
+    pub fn dead_letters(&self) -> Vec<DeadLetter<dyn Any + Send + Sync>> {
+        let groups = self.shared.groups.lock().clone();
+        let mut all = self.shared.dead_letters.lock().clone();
+        all.extend(live(groups).iter().flat_map(|(_, group)| group.dead_letters.snapshot()));
+        all
+    }
+
     /// Returns the sorted names of the topics that match the pattern but have another payload type.
     pub fn mismatched_topics(&self) -> Vec<String> {
         let differs = |e: &&Entry| self.shared.matches_name(e) && !self.shared.matches_type(e);
@@ -391,6 +416,9 @@ impl WildcardSubscription {
             delete_when_drained(&groups, wait);
         }
         groups.iter().for_each(|(topic, group)| topic.delete_group(group));
+        let dead_letters =
+            Vec::from_iter(groups.iter().flat_map(|(_, g)| g.dead_letters.snapshot()));
+        self.shared.dead_letters.lock().extend(dead_letters);
         groups.iter().map(|(_, group)| group.stats()).collect()
     }
 

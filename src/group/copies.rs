@@ -1,8 +1,8 @@
-//! The copies that keep a drop-newest group's records alive after the ring has moved past them.
+//! The copies that keep a group's records alive after the ring has moved past them.
 //!
-//! Such a group keeps its oldest records and never makes publishers wait. It reads the ring like
-//! any other group, and has a gating sequence that publishers can advance themselves. So does a
-//! drop-oldest group that filters or conflates, so that rejected records evict none of its own.
+//! A drop-newest group keeps its oldest records and never makes publishers wait. It reads the ring
+//! like any other group, and has a gating sequence that publishers can advance themselves. So does
+//! a drop-oldest group that filters or conflates, so that filtered records evict none of its own.
 //!
 //! # Protocol
 //!
@@ -160,6 +160,10 @@ impl AdvanceSequence for Copies {
         self.sequence.advance_to(saved_end);
         // A faster publisher may have saved fewer records than this one needs, so try again.
         let is_done = saved_end != previous_end || saved_end + self.ring.capacity() > end;
-        if is_done { Advance::Done } else { Advance::Unpublished }
+        match &self.selector {
+            _ if is_done => Advance::Done,
+            Some(selector) if known_end < end => selector.obstacle(known_end, end),
+            _ => Advance::Unpublished,
+        }
     }
 }

@@ -83,6 +83,16 @@ impl GroupSettings {
         if self.window.drops_records() { UNLIMITED } else { log.gating_capacity() }
     }
 
+    /// Checks that an existing group has the `requested` settings that exclude records. Ignoring
+    /// them would deliver records that the caller must not receive.
+    pub(crate) fn check_includes(&self, requested: &Self) -> Result<(), Error> {
+        let reason = "the group already exists without this setting";
+        let is_upstream = |group| self.upstream.iter().any(|own| Arc::ptr_eq(own, group));
+        Error::require(requested.upstream.iter().all(is_upstream), "after", reason)?;
+        Error::require(self.window.conflates || !requested.window.conflates, "conflate", reason)?;
+        Error::require(self.window.selects || !requested.window.selects, "filter", reason)
+    }
+
     /// Returns how far publishers may get ahead of the target of a join or a seek.
     fn target_capacity(&self, log: &Log) -> u64 {
         match self.window.overflow {
@@ -267,8 +277,8 @@ impl Group {
         Some(selector.examine(reader, self.trim(partition), apply)).filter(|&end| end != u64::MAX)
     }
 
-    /// Returns `true` if the group has caught up with an upstream group that cannot advance, because
-    /// `is_stuck` returns `true` for it or because it is blocked in the same way.
+    /// Returns `true` if the group has caught up with an upstream group that cannot advance,
+    /// because `is_stuck` returns `true` for it or because its own upstream group cannot.
     pub(crate) fn is_blocked(&self, partition: u32, is_stuck: &dyn Fn(&Self) -> bool) -> bool {
         self.is_blocked_with(partition, is_stuck, &mut HashMap::new())
     }
@@ -322,7 +332,8 @@ impl Group {
             self.partitions[partition as usize].copies.iter().for_each(|c| c.after_commit());
             self.log(partition).after_commit();
         }
-        // An expired lease also wakes the members, so this covers all other effects.
+        // An expired lease always sets `wake`, so the membership has no work unless `wake` or
+        // `timer` is set.
         if effects.wake || effects.timer.is_some() {
             self.membership.apply(partition, effects);
         }
@@ -536,6 +547,9 @@ impl Group {
     }
 
     pub(crate) fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
+        // Later stages would receive records that the upstream groups have not processed.
+        let reason = "a group that runs after other groups can only seek";
+        Error::require(self.settings.upstream.is_empty(), "commit", reason)?;
         self.reposition(partition, StartAt::Offset(new), |window, clamped, (start, end)| {
             if window.committed() != expected {
                 return Ok(false);
@@ -661,7 +675,7 @@ impl Group {
             self.update(partition, |window| window.seal(end));
         }
         self.membership.close(false);
-        // If the group has no members, its downstream groups are now cut off.
+        // If the group has no members, its downstream groups can now finish.
         self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
     }
 

@@ -8,7 +8,7 @@
 //! 3. It offers the verdicts to the window, which ignores those that another thread has offered.
 //!
 //! A member does this before each acquire. If the group has a capacity of its own, so does a
-//! publisher that has reached the group's limit, because rejected records use none of that
+//! publisher that has reached the group's limit, because filtered records use none of that
 //! capacity. It then waits for the window's lock.
 
 use std::cell::Cell;
@@ -112,6 +112,13 @@ impl Selector {
         membership.inspect(|membership| membership.apply(self.partition, effects));
     }
 
+    /// Returns why a publisher cannot continue after it has examined the records below
+    /// `examined_end`, in a log that ends at `end`.
+    pub(super) fn obstacle(&self, examined_end: u64, end: u64) -> Advance {
+        let is_unpublished = examined_end < end && !self.cursor.awaits_upstream(examined_end);
+        if is_unpublished { Advance::Unpublished } else { Advance::Full }
+    }
+
     /// Examines the records below `end`. Returns how far it got, and the records that the group
     /// still needs.
     pub(super) fn needed_records(&self, end: u64) -> (u64, Vec<Range<u64>>) {
@@ -127,10 +134,9 @@ impl AdvanceSequence for Selector {
         self.trim(|effects| self.apply_as_publisher(effects));
         let examined_end = self.examine_as_publisher(end);
         let sequence = self.cursor.queue_sequence().expect("the group's overflow policy blocks");
-        match sequence.offset() + sequence.capacity {
-            limit if limit > end => Advance::Done,
-            _ if examined_end < end => Advance::Unpublished,
-            _ => Advance::Full,
+        match sequence.offset() + sequence.capacity > end {
+            true => Advance::Done,
+            false => self.obstacle(examined_end, end),
         }
     }
 }

@@ -64,7 +64,7 @@ pub(crate) enum Advance {
     Done,
     /// Another producer must first publish a record that it has claimed.
     Unpublished,
-    /// A member must first receive a record.
+    /// A member must first receive a record, or an upstream group must commit one.
     Full,
 }
 
@@ -120,7 +120,7 @@ impl GatingSequence {
     /// Returns the latest offset. A thread that commits later sees everything that the caller did
     /// before its last fence, so a waiter that has called `arm_and_fence` cannot miss a commit.
     pub(crate) fn synchronize(&self) -> u64 {
-        // Acquire: as in `offset`, and the caller also sees a drop-newest group's copies, which
+        // Acquire: as in `offset`, and the caller also sees the copies of a group's records, which
         // pairs with `advance_to`. The caller's fence makes this write a release, which pairs with
         // `FastBatch::try_ack` and `set`.
         self.word.fetch_or(0, Acquire) >> Self::FLAG_BITS

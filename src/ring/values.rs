@@ -11,7 +11,7 @@ use crate::sync::unwind::drop_contained;
 pub(crate) trait Values<T> {
     /// Returns the next value. There must be one.
     #[cfg(feature = "async")]
-    fn first(&self) -> &T;
+    fn first(&mut self) -> &T;
 
     /// Passes the next `count` values to `store` with their indices, and keeps the displaced values
     /// that it returns. There must be at least `count` values. Unsafe code relies on each index
@@ -24,7 +24,7 @@ pub(crate) trait Values<T> {
 /// One value. After a successful publish the option holds the displaced value, if any.
 impl<T> Values<T> for Option<T> {
     #[cfg(feature = "async")]
-    fn first(&self) -> &T {
+    fn first(&mut self) -> &T {
         self.as_ref().expect("a value is published once")
     }
 
@@ -77,10 +77,8 @@ impl<'a, T> ValueBatch<'a, T> {
 
 impl<T> Values<T> for ValueBatch<'_, T> {
     #[cfg(feature = "async")]
-    fn first(&self) -> &T {
-        assert!(self.next < self.len, "all values have been published");
-        // SAFETY: The elements from `next` to `len` are initialized.
-        unsafe { &*self.buffer.as_ptr().add(self.next) }
+    fn first(&mut self) -> &T {
+        self.peek().expect("a value is left").0
     }
 
     #[inline(always)]

@@ -24,7 +24,10 @@
 //! executes a fence and checks the retention start, so either the sweep sees that it has finished,
 //! or it sees the sweep's retention start and drops the record itself. The one thread that sets
 //! `dropped` runs the destructor (ring invariant 4).
+//!
+//! The weight words and the byte counter use `Relaxed`, because they publish no other memory.
 
+use std::cell::Cell;
 use std::ops::Range;
 
 use super::Ring;
@@ -41,6 +44,13 @@ const WEIGHT: u64 = DROPPED - 1;
 
 const OFFSET_BITS: u32 = 53;
 const OFFSET: u64 = (1 << OFFSET_BITS) - 1;
+
+/// How deeply sweeps may nest. A destructor can publish, and that publish sweeps again.
+const MAX_DEPTH: u32 = 8;
+
+thread_local! {
+    static DEPTH: Cell<u32> = const { Cell::new(0) };
+}
 
 /// Returns the hazard word of a reader that borrows `count` records of one page.
 pub(super) fn hazard_word(first: u64, count: u64) -> u64 {
@@ -103,7 +113,14 @@ impl Ring {
     /// has refunded any weight.
     pub(super) fn sweep(&self, swept_end: &AtomicU64, bytes: &AtomicU64) -> bool {
         let (offsets, mut is_refunded) = (swept_end.load(Relaxed)..self.retention_start(), false);
+        let depth = DEPTH.replace(DEPTH.get() + 1);
         self.for_each_page(offsets, |page, offsets| {
+            if depth >= MAX_DEPTH {
+                // An outer or a later sweep drops these records.
+                return page.into_iter().for_each(|page| {
+                    offsets.clone().for_each(|offset| is_refunded |= remove(page, offset, bytes));
+                });
+            }
             for offset in offsets.clone() {
                 is_refunded |= page.is_some_and(|page| remove(page, offset, bytes));
                 page.inspect(|page| self.drop_unless_borrowed(page, offset));
@@ -113,6 +130,7 @@ impl Ring {
             }
             swept_end.fetch_max(offsets.end, Relaxed);
         });
+        DEPTH.set(depth);
         is_refunded
     }
 

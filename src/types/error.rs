@@ -178,9 +178,9 @@ pub enum PublishError<T> {
         reason: Option<PartitionStatus>,
         /// Whether the partition has reached its [byte limit](crate::TopicConfig::max_bytes), and
         /// not a limit on the number of records.
-        out_of_bytes: bool,
-        /// The capacity that is used up: the partition's, the gating group's
-        /// [own](crate::Overflow::Block), or the byte limit.
+        is_byte_limit: bool,
+        /// The limit that was reached: the byte limit, the partition's capacity, or the gating
+        /// group's [own](crate::Overflow::Block).
         capacity: u64,
         /// How long the call was allowed to wait.
         timeout: Duration,
@@ -268,7 +268,7 @@ impl<T> PublishError<T> {
                 topic,
                 partition,
                 capacity,
-                out_of_bytes,
+                is_byte_limit,
                 timeout,
                 gating_group,
                 reason,
@@ -278,7 +278,7 @@ impl<T> PublishError<T> {
                     topic,
                     partition,
                     capacity,
-                    out_of_bytes,
+                    is_byte_limit,
                     timeout,
                     gating_group,
                     reason,
@@ -312,14 +312,14 @@ impl<T> fmt::Display for PublishError<T> {
                 topic,
                 partition,
                 capacity,
-                out_of_bytes,
+                is_byte_limit,
                 timeout,
                 gating_group,
                 reason,
                 ..
             } => {
-                match out_of_bytes {
-                    true => write!(f, "{topic}/{partition} is out of bytes (limit {capacity})")?,
+                match is_byte_limit {
+                    true => write!(f, "{topic}/{partition} is full (limit {capacity} bytes)")?,
                     false => write!(f, "{topic}/{partition} is full (capacity {capacity})")?,
                 }
                 if !timeout.is_zero() {

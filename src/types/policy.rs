@@ -119,6 +119,10 @@ pub enum Overflow {
     Block(usize),
     /// The oldest waiting record is dropped, and publishers never wait for this group. A record
     /// that waits for a retry or for its key is also dropped if the topic overwrites it.
+    ///
+    /// If the group filters or conflates, publishers instead clone its records, as they do for
+    /// [`DropNewest`](Self::DropNewest). Such a group cannot seek, and its topic must not have a
+    /// byte limit.
     DropOldest(usize),
     /// The new record is dropped, and publishers never wait for this group.
     ///

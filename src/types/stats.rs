@@ -41,7 +41,8 @@ pub enum DeliveryState {
     /// The record has failed and will be delivered again after its backoff.
     RetryScheduled,
     /// The group has finished with the record, and has no dead letter for it. This includes records
-    /// that the group skipped and those whose dead letters were taken or evicted.
+    /// that the group skipped, filtered, conflated or had withheld from it, and those whose
+    /// dead letters were taken or evicted.
     Acked,
     /// The record is in the group's dead-letter queue, or is being moved there.
     DeadLettered,
@@ -71,10 +72,12 @@ pub enum PartitionStatus {
 }
 
 impl PartitionStatus {
-    /// Converts the result of `status as u8` back, for a status that a window can have.
+    /// Converts the result of `status as u8` back.
     pub(crate) fn from_index(index: u8) -> Self {
-        use PartitionStatus::{CaughtUp, InFlight, NoMember, Paused, Pending, RetryScheduled};
-        [CaughtUp, Pending, InFlight, RetryScheduled, Paused, NoMember][usize::from(index)]
+        use PartitionStatus::*;
+        let all =
+            [CaughtUp, Pending, InFlight, RetryScheduled, Paused, NoMember, WaitingForUpstream];
+        all[usize::from(index)]
     }
 }
 
@@ -214,7 +217,7 @@ pub struct Counters {
     pub expired: u64,
     /// Records that the group's own [overflow policy](crate::Overflow) dropped.
     pub dropped: u64,
-    /// Records that the group's [filter](crate::GroupConfig::filter) rejected.
+    /// Records that did not match the group's [filter](crate::GroupConfig::filter).
     pub filtered: u64,
     /// Records that a newer one with the same key [replaced](crate::GroupConfig::conflate).
     pub conflated: u64,
@@ -321,10 +324,10 @@ pub struct GroupPartitionStats {
     pub end: u64,
     /// `end - committed`.
     ///
-    /// This is at most the capacity, with exceptions. A group that keeps copies has older records. A
-    /// record may stay in flight or wait for its dead letter after the topic has dropped it. One
-    /// publish call that races with a join or a backward seek may still use the capacity that was
-    /// free before.
+    /// This is at most the capacity, with exceptions. A group whose records publishers
+    /// [clone](crate::Overflow::DropNewest) can have older records. A record may stay in flight or
+    /// wait for its dead letter after the topic has dropped it. One publish call that races with a
+    /// join or a backward seek may still use the capacity that was free before.
     pub lag: u64,
     /// The records from `committed` to `end` that are not settled.
     pub unacked: u64,

@@ -70,7 +70,8 @@ pub(crate) struct WindowConfig {
     pub(crate) lease: Option<Duration>,
     pub(crate) retry: RetryPolicy,
     pub(crate) max_in_flight: u64,
-    /// Whether the group filters or conflates, so that the caller must [`Window::offer`] records.
+    /// Whether the group filters or conflates, so that the caller must call
+    /// [`Window::apply_verdicts`].
     pub(crate) selects: bool,
     pub(crate) conflates: bool,
     /// How far below the committed offset a record can still be read from the log.

@@ -458,7 +458,7 @@ impl Checker {
                 let new = window.unexamined(log.end());
                 // Another thread may have offered the first verdict already.
                 let first = new.start.saturating_sub(count % 2);
-                let end = new.end.min(new.start.saturating_add(count));
+                let end = new.end.min(log.end()).min(new.start.saturating_add(count));
                 let verdicts = Vec::from_iter((first..end).map(|offset| self.verdict(offset)));
                 if first < end {
                     self.fixture.window.offer(first, verdicts.into_iter());

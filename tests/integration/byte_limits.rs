@@ -143,9 +143,12 @@ fn full_error_names_the_limit_that_ran_out_and_its_group() -> TestResult {
     topic.group("queue", GroupConfig::latest().overflow(Overflow::Block(1)))?;
 
     let error = topic.publish(5).unwrap_err();
-    let expected = "t/0 is out of bytes (limit 10) after 1s because of group `slow`";
+    let expected = "t/0 is full (limit 10 bytes) after 1s because of group `slow`";
     assert!(error.to_string().starts_with(expected), "{error}");
-    assert!(matches!(error, PublishError::Full { value: 5, out_of_bytes: true, .. }));
+    assert!(matches!(
+        error,
+        PublishError::Full { value: 5, is_byte_limit: true, capacity: 10, .. }
+    ));
 
     topic.publish(4)?;
     let error = topic.try_publish(0).unwrap_err();
@@ -262,7 +265,10 @@ fn each_retention_rule_refunds_what_it_removes() -> TestResult {
 
     let backlog = create("backlog", limited(10).retention(RetentionPolicy::Backlog))?;
     backlog.publish(6)?;
-    assert!(matches!(backlog.try_publish(6), Err(PublishError::Full { out_of_bytes: true, .. })));
+    assert!(matches!(
+        backlog.try_publish(6),
+        Err(PublishError::Full { is_byte_limit: true, capacity: 10, .. })
+    ));
 
     let unacked = create("unacked", limited(10).retention(RetentionPolicy::Unacked))?;
     let mut consumer = unacked.consumer(GroupConfig::latest())?;
@@ -425,5 +431,35 @@ fn consumers_are_woken_before_a_displaced_record_is_dropped() -> TestResult {
     waker.take();
     topic.publish(Probe(Arc::default(), Arc::default()))?;
     assert_eq!(was_woken.get(), Some(&true));
+    Ok(())
+}
+
+#[test]
+fn destructors_that_publish_do_not_nest_once_for_each_record() -> TestResult {
+    use std::cell::Cell;
+    thread_local!(static DEPTHS: Cell<(u32, u32)> = const { Cell::new((0, 0)) });
+
+    struct PublishOnDrop(Option<ringlog::Topic<Self>>);
+
+    impl Drop for PublishOnDrop {
+        fn drop(&mut self) {
+            let Some(topic) = self.0.take() else { return };
+            let (depth, max) = DEPTHS.get();
+            DEPTHS.set((depth + 1, max.max(depth + 1)));
+            let _ = topic.try_publish(Self(None));
+            DEPTHS.set((depth, DEPTHS.get().1));
+        }
+    }
+
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::new().max_bytes(1000, |_| 1).max_age(secs(1));
+    let topic = simulator.broker().create_topic("t", config)?;
+    for _ in 0..100 {
+        topic.publish(PublishOnDrop(Some(topic.clone())))?;
+    }
+    simulator.advance(secs(2));
+    topic.stats();
+    assert_eq!(topic.stats().partitions[0].bytes, 100);
+    assert!(DEPTHS.get().1 <= 10, "{:?}", DEPTHS.get());
     Ok(())
 }

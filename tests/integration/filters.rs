@@ -94,6 +94,16 @@ fn filtered_records_use_none_of_a_blocking_capacity() {
 }
 
 #[test]
+fn record_must_match_every_filter() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = by_digit(&simulator, 100)?;
+    let mut consumer = topic.consumer(multiples_of(2).filter(|value| value % 3 == 0))?;
+    topic.publish_batch(&mut (0..13).collect())?;
+    assert_eq!(consume(&mut consumer), [0, 6, 12]);
+    Ok(())
+}
+
+#[test]
 fn gap_counts_dropped_records_but_not_filtered_ones() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = by_digit(&simulator, 100)?;

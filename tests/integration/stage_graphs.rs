@@ -20,14 +20,12 @@ fn after<const N: usize>(groups: [&str; N]) -> GroupConfig<u64> {
     GroupConfig::earliest().after(groups)
 }
 
-type Chain = (Topic<u64>, Group<u64>, Group<u64>);
-
 /// Returns a topic with the groups `first` and `second`, which runs after it.
-fn chain(simulator: &Simulator) -> Result<Chain, Error> {
+fn chain(simulator: &Simulator) -> (Topic<u64>, Group<u64>, Group<u64>) {
     let topic = keyed_topic(simulator.broker());
-    let first = topic.group("first", GroupConfig::earliest())?;
-    let second = topic.group("second", after(["first"]))?;
-    Ok((topic, first, second))
+    let first = topic.group("first", GroupConfig::earliest()).unwrap();
+    let second = topic.group("second", after(["first"])).unwrap();
+    (topic, first, second)
 }
 
 fn sorted(mut values: Vec<u64>) -> Vec<u64> {
@@ -100,7 +98,7 @@ fn upstream_dead_letters_are_withheld_along_a_chain() {
 #[test]
 fn stage_is_woken_by_the_commit_and_not_by_the_publish() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, first, second) = chain(&simulator)?;
+    let (topic, first, second) = chain(&simulator);
     let (mut first, mut second) = (first.consumer("m")?, second.consumer("m")?);
     let waker = Arc::<CountingWaker>::default();
     for value in 0..3 {
@@ -119,7 +117,7 @@ fn stage_is_woken_by_the_commit_and_not_by_the_publish() -> TestResult {
 #[test]
 fn stage_borrows_the_same_slot() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, first, second) = chain(&simulator)?;
+    let (topic, first, second) = chain(&simulator);
     topic.publish(7)?;
     let address = |group: &Group<u64>| -> Result<usize, Error> {
         let mut consumer = group.consumer("m")?;
@@ -217,7 +215,7 @@ fn paused_upstream_group_is_named_when_the_topic_is_full() -> TestResult {
 #[test]
 fn delete_removes_everything_downstream() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, _, second) = chain(&simulator)?;
+    let (topic, _, second) = chain(&simulator);
     let mut third = topic.group("third", after(["first", "second"]))?.consumer("m")?;
     topic.group("fourth", after(["third"]))?;
     topic.group("sibling", after(["first"]))?;
@@ -243,7 +241,7 @@ fn close_drains_a_chain_in_any_name_order() -> TestResult {
 #[test]
 fn close_ends_a_stage_whose_upstream_group_has_no_members() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, first, second) = chain(&simulator)?;
+    let (topic, first, second) = chain(&simulator);
     let pushed = second.subscribe("m", |_| Ok(()))?;
     let third = topic.group("third", after(["second"]))?.subscribe("m", |_| Ok(()))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
@@ -258,7 +256,7 @@ fn close_ends_a_stage_whose_upstream_group_has_no_members() -> TestResult {
 #[test]
 fn consumer_of_a_closed_broker_ends_when_its_upstream_member_leaves() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, first, second) = chain(&simulator)?;
+    let (topic, first, second) = chain(&simulator);
     let mut third = topic.group("third", after(["second"]))?.consumer("m")?;
     let (mut first, mut second) = (first.consumer("m")?, second.consumer("m")?);
     topic.publish_batch(&mut vec![0, 1])?;
@@ -279,7 +277,7 @@ fn consumer_of_a_closed_broker_ends_when_its_upstream_member_leaves() -> TestRes
 #[test]
 fn drop_oldest_stage_keeps_the_newest_committed_records() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, first, _) = chain(&simulator)?;
+    let (topic, first, _) = chain(&simulator);
     let monitor = topic.group("monitor", after(["first"]).overflow(Overflow::DropOldest(2)))?;
     topic.publish_batch(&mut (0..10).collect())?;
     first.commit(0, 0, 5)?;
@@ -309,9 +307,82 @@ fn stage_conflates_only_records_that_passed_upstream() {
 }
 
 #[test]
+fn conflating_drop_oldest_stage_never_limits_publishers() {
+    each_driver_with(&ORDERS, &[5, 8], |f| {
+        let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
+        let first = f.group(&topic, "first", GroupConfig::earliest())?;
+        let config = after(["first"]).conflate().overflow(Overflow::DropOldest(4));
+        let screen = f.group(&topic, "screen", config)?;
+        f.join_with(&first, "m", |r| if *r == 991 { Err(Failure::reject("no")) } else { Ok(()) });
+        for value in [7].into_iter().chain((0..100).map(|index| index * 10 + 1)) {
+            topic.try_publish(value)?;
+            f.run_members();
+        }
+        let member = f.join(&screen, "m");
+        f.run_members();
+        assert_eq!((member.values(), screen.stats().counters.dropped), (vec![7, 981], 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn filtering_stage_frees_its_capacity_when_its_upstream_group_commits() {
+    each_driver(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let first = f.group(&topic, "first", GroupConfig::earliest())?;
+        let config = after(["first"]).filter(|value| *value == 9).overflow(Overflow::Block(2));
+        let second = f.group(&topic, "second", config)?;
+        f.publish(&topic, 0..2);
+        assert!(matches!(topic.try_publish(2), Err(PublishError::Full { .. })));
+        f.join(&first, "m");
+        f.publish(&topic, 2..10);
+        let member = f.join(&second, "m");
+        f.run();
+        assert_eq!(member.values(), [9]);
+        Ok(())
+    });
+}
+
+#[test]
+fn upstream_groups_cannot_be_bypassed() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, first, second) = chain(&simulator);
+    let mut both = topic.consumer(after(["second"]).after(["first"]))?;
+    topic.publish(0)?;
+    first.commit(0, 0, 1)?;
+    assert_eq!(both.try_recv(1).unwrap_err(), RecvError::Empty);
+
+    topic.group("second", after(["first"]))?;
+    let results = [
+        second.commit(0, 0, 1).map(drop),
+        topic.group("first", after(["second"])).map(drop),
+        topic.group("first", after([]).filter(|_| false)).map(drop),
+        topic.group("first", after([]).conflate()).map(drop),
+    ];
+    let fields = results.map(|result| match result {
+        Err(Error::InvalidConfig { field, .. }) => field,
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(fields, ["commit", "after", "filter", "conflate"]);
+    Ok(())
+}
+
+#[test]
+fn full_stage_reports_that_it_waits_for_upstream() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, ..) = chain(&simulator);
+    let mut stage = topic.consumer(after(["first"]).overflow(Overflow::Block(1)))?;
+    topic.publish(0)?;
+    assert_eq!(stage.try_recv(1).unwrap_err(), RecvError::Empty);
+    let Err(PublishError::Full { reason, .. }) = topic.try_publish(1) else { panic!("not full") };
+    assert_eq!(reason, Some(PartitionStatus::WaitingForUpstream));
+    Ok(())
+}
+
+#[test]
 fn invalid_graphs_name_the_field() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, ..) = chain(&simulator)?;
+    let (topic, ..) = chain(&simulator);
     let latest = GroupConfig::latest;
     topic.group("ephemeral", latest().ephemeral())?;
     topic.group("lossy", latest().overflow(Overflow::DropOldest(1)))?;
@@ -321,15 +392,21 @@ fn invalid_graphs_name_the_field() -> TestResult {
         (after(["missing"]), "invalid after: the topic has no group `missing`"),
         (after(["first", "new"]), "invalid after: the topic has no group `new`"),
         (after(["ephemeral"]), "invalid after: group `ephemeral` is ephemeral"),
-        (after(["lossy"]), "invalid after: group `lossy` does not"),
-        (after(["conflating"]), "invalid after: group `conflating` does not"),
+        (after(["lossy"]), "invalid after: group `lossy` has an overflow policy"),
+        (after(["conflating"]), "invalid after: group `conflating` conflates"),
         (stage().overflow(Overflow::DropNewest(1)), "invalid overflow"),
-        (stage().overflow(Overflow::Block(1)).conflate(), "invalid overflow"),
     ];
     for (config, expected) in cases {
         let error = topic.group("new", config).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
     }
+    let lossy = simulator.broker().create_topic("lossy", TopicConfig::new().drop_oldest())?;
+    lossy.group("first", latest())?;
+    let config = stage().filter(|_| true).overflow(Overflow::DropOldest(1));
+    assert!(matches!(
+        lossy.group("new", config),
+        Err(Error::InvalidConfig { field: "overflow", .. })
+    ));
     Ok(())
 }
 
@@ -437,7 +514,7 @@ fn filtering_stage_of_a_closed_broker_ends_when_its_records_expire() -> TestResu
 #[test]
 fn handler_that_fills_the_capacity_of_a_later_stage_would_deadlock() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, first, second) = chain(&simulator)?;
+    let (topic, first, second) = chain(&simulator);
     let third = topic.group("third", after(["second"]).overflow(Overflow::Block(2)))?;
     second.subscribe("m", |_| Ok(()))?;
     third.subscribe("m", |_| Ok(()))?;

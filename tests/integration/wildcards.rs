@@ -391,3 +391,16 @@ fn drained_group_blocks_no_publisher_while_unsubscribe_waits_for_another() -> Te
     }
     Ok(())
 }
+
+#[test]
+fn dead_letters_outlast_the_subscription() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let audit = broker.subscribe_matching::<u64>("t.*", |_| Err(ringlog::Failure::reject("no")))?;
+    broker.create_topic("t.a", TopicConfig::<u64>::new())?.publish(7)?;
+    simulator.run_until_idle();
+    assert_eq!(audit.dead_letters().len(), 1);
+    audit.stop();
+    assert_eq!(audit.dead_letters().len(), 1);
+    Ok(())
+}

@@ -321,8 +321,15 @@ fn throughput() -> Vec<Scenario> {
         scenario(
             "Diamond of 3 stages",
             Setup { receivers: Receivers::Diamond, placement: Unpinned, ..THROUGHPUT },
-            [ringlog(Options { wait: Wait::Yield, ..PRODUCER }), disruptor(diamond, Wait::Yield)],
-            [compare(Time, DISRUPTOR).required(1.25).goal(1.0)],
+            [
+                ringlog(Options { wait: Wait::Yield, ..PRODUCER }),
+                ringlog(Options { wait: Wait::Yield, driver: Receive::BatchHandler, ..PRODUCER }),
+                disruptor(diamond, Wait::Yield),
+            ],
+            [
+                compare(Time, DISRUPTOR).required(1.25).goal(1.0),
+                compare(Time, DISRUPTOR).of(BATCH_HANDLER).required(1.25).goal(1.0),
+            ],
         ),
         scenario(
             "Drop-oldest with one reader",

@@ -529,11 +529,11 @@ impl Harness {
             Some(single) => (single.publish_to(to, payload), producer),
             None => (topic.publish_to(to, payload), None),
         };
-        if let Err(PublishError::Full { gating_group, capacity, out_of_bytes, .. }) = &actual {
+        if let Err(PublishError::Full { gating_group, capacity, is_byte_limit, .. }) = &actual {
             let group = gating_group.as_ref().map(|name| name[1..].parse().unwrap());
             let mut full = self.model.full_capacities(partition);
-            assert_eq!(*out_of_bytes, full.is_empty());
-            if let Some(max_bytes) = self.model.spec.max_bytes.filter(|_| full.is_empty()) {
+            assert_eq!(*is_byte_limit, full.is_empty());
+            if let Some(max_bytes) = self.model.spec.max_bytes.filter(|_| *is_byte_limit) {
                 let retainers = self.model.retainers(partition).into_iter();
                 full.extend(retainers.map(|group| (group, max_bytes)));
             }
@@ -588,7 +588,12 @@ impl Harness {
         assert_eq!(values.iter().map(Payload::id).collect::<Vec<_>>(), unpublished);
     }
 
-    fn create_group(&mut self, spec: GroupSpec) {
+    fn create_group(&mut self, mut spec: GroupSpec) {
+        // A publisher reaches such a stage's limit and its upstream group's at once, and the model
+        // cannot tell whether it examines records.
+        if spec.after != 0 && spec.selects() && spec.problem(&self.model.spec).is_none() {
+            spec.policy = None;
+        }
         let config = self.with_exclusions(spec, group_config(spec));
         let group = self.new_group(spec, config);
         let actual = group.map(|group| self.groups.push(group));

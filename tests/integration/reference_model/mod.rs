@@ -179,7 +179,10 @@ fn invalid_combinations_are_refused() {
             (TopicSpec { has_keys: false, ..topic }, GroupSpec { conflates: true, ..group }),
             (TopicSpec { has_keys: true, ..topic }, GroupSpec { conflates: true, ..group }),
             (topic, GroupSpec { after: 1, ..group }),
-            (topic, GroupSpec { after: 1, filter: Some(1), ..group }),
+            (
+                TopicSpec { drop_oldest: true, ..topic },
+                GroupSpec { after: 1, filter: Some(1), ..group },
+            ),
         ];
         for (topic, group) in variants {
             let upstream = GroupSpec { after: 0, policy: None, ..group };

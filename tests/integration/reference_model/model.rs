@@ -338,7 +338,9 @@ impl GroupSpec {
             _ if self.conflates && !topic.has_keys => "conflation without keys",
             Some(Policy::DropNewest) if self.conflates => "drop-newest with conflation",
             Some(Policy::DropNewest) if self.after != 0 => "a drop-newest stage",
-            Some(_) if self.after != 0 && self.selects() => "a policy in a stage that selects",
+            Some(_) if self.after != 0 && self.selects() && topic.drop_oldest => {
+                "a stage that keeps copies on a drop-oldest topic"
+            }
             Some(_) if self.capacity == 0 => "zero capacity",
             Some(_) if self.capacity as u64 >= topic.capacity => "excessive capacity",
             Some(Policy::Block) if topic.drop_oldest => "blocking a drop-oldest topic",
@@ -777,6 +779,9 @@ impl Model {
         expected: u64,
         new: u64,
     ) -> Result<bool, Refusal> {
+        if self.groups[group].spec.after != 0 {
+            return Err(Refusal::Invalid);
+        }
         self.check_movable(group, partition)?;
         let (log, progress) =
             (&self.logs[partition], &mut self.groups[group].partitions[partition]);
