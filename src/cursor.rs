@@ -84,9 +84,9 @@ pub(crate) struct Cursor {
 
 /// What the upstream groups have done with the records from some offset up to the given end.
 #[derive(Clone, Copy)]
-pub(crate) enum Passed {
+pub(crate) enum UpstreamState {
     /// They have processed these records, if there are any.
-    Until(u64),
+    Processed(u64),
     /// They have committed these records, but at least one group has not processed them.
     Withheld(u64),
 }
@@ -208,9 +208,11 @@ impl Available for Source<'_> {
         if !self.cursor.has_upstream() || offset < self.log_start {
             return self.reader.fetch_with_copies(offset, max);
         }
-        match self.cursor.passed_by_upstream(offset) {
-            Passed::Until(end) => self.reader.fetch_with_copies(offset, max.min(end - offset)),
-            Passed::Withheld(_) => None,
+        match self.cursor.upstream_state(offset) {
+            UpstreamState::Processed(end) => {
+                self.reader.fetch_with_copies(offset, max.min(end - offset))
+            }
+            UpstreamState::Withheld(_) => None,
         }
     }
 
@@ -312,7 +314,7 @@ impl Cursor {
 
     /// Returns what the upstream groups have done with the records from `offset` on.
     #[inline]
-    pub(crate) fn passed_by_upstream(&self, offset: u64) -> Passed {
+    pub(crate) fn upstream_state(&self, offset: u64) -> UpstreamState {
         let (mut end, mut withheld_end) = (u64::MAX, 0);
         for upstream in &self.upstream {
             end = end.min(upstream.sequence.offset());
@@ -330,8 +332,8 @@ impl Cursor {
             }
         }
         match end.min(withheld_end) {
-            withheld_end if withheld_end > offset => Passed::Withheld(withheld_end),
-            _ => Passed::Until(end.max(offset)),
+            withheld_end if withheld_end > offset => UpstreamState::Withheld(withheld_end),
+            _ => UpstreamState::Processed(end.max(offset)),
         }
     }
 
@@ -524,7 +526,7 @@ impl Cursor {
         let mut sequence_moved = window.committed() != previous;
         if sequence_moved {
             if window.withheld_end() > self.withheld_end.load(Relaxed) {
-                // The next line releases this store. Pairs with `passed_by_upstream`.
+                // The next line releases this store. Pairs with `upstream_state`.
                 self.withheld_end.store(window.withheld_end(), Relaxed);
             }
             self.sequence.set(window.committed());

@@ -99,7 +99,7 @@ async fn append_delayed(topics: &[Arc<TopicState>], waits: Waits<'_>, which: Del
     let mut is_done = true;
     for queue in topics.iter().filter_map(|topic| topic.delay_queue()) {
         is_done &= match which {
-            Delayed::All => waits.until(queue.is_empty()).await.is_ok(),
+            Delayed::All => waits.until(queue.until_empty()).await.is_ok(),
             Delayed::Due => waits.until(queue.flush()).await.is_ok(),
         };
     }
@@ -194,7 +194,7 @@ pub(super) async fn close(
     };
     let skip = |group: &Group, partition| {
         is_stuck(group, partition)
-            || group.is_blocked(partition, &|upstream| is_stuck(upstream, partition))
+            || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
     };
     drain(&topics, waits, Delayed::Due, skip).await;
 

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::publish::{DigestKey, RouteByKey, Weigher, partition_of, run_hook};
 use crate::executor::{Executor, Threads};
-use crate::group::{CopyPayload, DeadLetterConfig, GroupSettings, Select};
+use crate::group::{ComputeVerdicts, CopyPayload, DeadLetterConfig, GroupSettings};
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
 use crate::sync::unwind::{self, ContainedArc};
@@ -826,7 +826,10 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Returns the function that applies the filter and conflation, if the group has either.
     /// `digest` is present if it conflates.
-    pub(super) fn select(&self, digest: Option<ContainedArc<DigestKey<T>>>) -> Option<Arc<Select>> {
+    pub(super) fn select(
+        &self,
+        digest: Option<ContainedArc<DigestKey<T>>>,
+    ) -> Option<Arc<ComputeVerdicts>> {
         let filters = self.filters.clone();
         if !self.settings.window.selects {
             return None;

@@ -14,7 +14,7 @@ pub(super) struct Context {
     pub(super) ids: Arc<dyn IdGenerator>,
     /// Cancelled when the broker begins to close.
     pub(super) closing: CancellationToken,
-    pub(super) stages: StageGraph,
+    pub(super) stages: OutputGraph,
 }
 
 impl Context {
@@ -24,7 +24,7 @@ impl Context {
 }
 
 /// A group that reads one topic and publishes to another. Topics are identified by their log ids.
-pub(super) struct Stage {
+pub(super) struct OutputStage {
     pub(super) from: u64,
     pub(super) to: u64,
     /// Whether the second topic makes publishers wait when it is full.
@@ -34,11 +34,11 @@ pub(super) struct Stage {
 
 /// The stages that have a live [`Output`](crate::Output), as edges between topics.
 #[derive(Default)]
-pub(super) struct StageGraph(Mutex<Vec<Weak<Stage>>>);
+pub(super) struct OutputGraph(Mutex<Vec<Weak<OutputStage>>>);
 
-impl StageGraph {
+impl OutputGraph {
     /// Adds a stage, unless it would complete a cycle of blocking stages.
-    pub(super) fn add(&self, stage: Stage) -> Option<Arc<Stage>> {
+    pub(super) fn add(&self, stage: OutputStage) -> Option<Arc<OutputStage>> {
         let mut edges = self.0.lock();
         edges.retain(|edge| edge.strong_count() > 0);
         let blocking: Vec<_> = live(&edges).filter(|edge| edge.blocks).collect();
@@ -65,6 +65,6 @@ impl StageGraph {
     }
 }
 
-fn live(edges: &[Weak<Stage>]) -> impl Iterator<Item = Arc<Stage>> {
+fn live(edges: &[Weak<OutputStage>]) -> impl Iterator<Item = Arc<OutputStage>> {
     edges.iter().filter_map(Weak::upgrade).filter(|edge| !edge.group_deleted.is_cancelled())
 }

@@ -173,7 +173,7 @@ impl DelayQueue {
     }
 
     /// Returns a condition that holds when the queue is empty, or when it can no longer become so.
-    pub(super) fn is_empty(&self) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
+    pub(super) fn until_empty(&self) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
         self.condition(|| {
             let state = self.state.lock();
             state.len == 0 || state.sealed

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::config::{GroupConfig, MemberConfig, validate_capacity, validate_name};
-use super::context::Stage;
+use super::context::OutputStage;
 use super::topic::{Output, Topic};
 use super::topic_state::{TopicState, unknown_upstream};
 use crate::driver::Fetcher;
@@ -464,7 +464,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         if self.inner.deleted.is_cancelled() {
             return Err(Error::Closed);
         }
-        let stage = from.context.stages.add(Stage {
+        let stage = from.context.stages.add(OutputStage {
             from: from.topic.log_id,
             to: to.topic.log_id,
             blocks: to.topic.logs[0].config().when_full != WhenFull::DropOldest

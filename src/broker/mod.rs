@@ -39,7 +39,7 @@ use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
 use crate::wait::CancellationToken;
 use close::{Delayed, Mode, Waits, complete};
 use config::{BrokerConfig, TopicConfig, validate_name};
-use context::{Context, StageGraph};
+use context::{Context, OutputGraph};
 use publish::{Publisher, Router};
 use topic::{Producer, Topic};
 use topic_state::TopicState;
@@ -124,7 +124,7 @@ impl Broker {
         let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
         let runtime =
             Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
-        let (closing, stages) = (CancellationToken::new(), StageGraph::default());
+        let (closing, stages) = (CancellationToken::new(), OutputGraph::default());
         Self(Arc::new(Inner {
             context: Arc::new(Context { runtime, ids, closing, stages }),
             topics: Arc::default(),
@@ -253,8 +253,12 @@ impl Broker {
         let logs = (0..partitions).map(new_log).collect::<Result<_, _>>()?;
         let (weights, level) = config.priorities.clone().unzip();
         let log_id = self.0.log_ids.lock().u64(..);
-        let logs =
-            TopicLogs { name: name.into(), log_id, logs, weights: weights.unwrap_or_default() };
+        let logs = TopicLogs {
+            name: name.into(),
+            log_id,
+            logs,
+            priority_weights: weights.unwrap_or_default(),
+        };
         let is_single = single_producer.is_some();
         let state = TopicState::new(context.clone(), logs, is_single, config.delay_capacity);
         let (partitioner, has_custom_partitioner) =

@@ -5,7 +5,7 @@ use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::context::Stage;
+use super::context::OutputStage;
 use super::topic_state::TopicState;
 use crate::cursor::KeyHashes;
 use crate::driver::push::{current_member, current_worker};
@@ -202,7 +202,7 @@ pub(super) struct Publisher {
     pub(super) weigher: Option<ContainedArc<Weigher>>,
     pub(super) token: Option<CancellationToken>,
     /// Set if the handle is an [`Output`](crate::Output).
-    pub(super) stage: Option<Arc<Stage>>,
+    pub(super) stage: Option<Arc<OutputStage>>,
 }
 
 impl Publisher {

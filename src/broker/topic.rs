@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::context::Stage;
+use super::context::OutputStage;
 use super::publish::{MultiWriter, Publisher, Router, Writer};
 #[cfg(feature = "async")]
 use super::publish_async::{self, Publish};
@@ -518,7 +518,7 @@ impl<T> fmt::Debug for Topic<T> {
 pub struct Output<T>(Topic<T>);
 
 impl<T: Send + Sync + 'static> Output<T> {
-    pub(super) fn new(mut topic: Topic<T>, stage: Arc<Stage>) -> Self {
+    pub(super) fn new(mut topic: Topic<T>, stage: Arc<OutputStage>) -> Self {
         topic.publisher.stage = Some(stage);
         Self(topic)
     }

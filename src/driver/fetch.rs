@@ -5,7 +5,7 @@ use std::task::Waker;
 
 use super::in_flight::InFlightBatch;
 use super::priorities::FairQueue;
-use crate::cursor::{Cursor, MemberState, Passed};
+use crate::cursor::{Cursor, MemberState, UpstreamState};
 use crate::executor::{Scheduler, Waiter};
 use crate::group::{Group, Member, Worker};
 use crate::log::Log;
@@ -55,7 +55,7 @@ impl Fetcher {
         Self {
             partitions,
             next: 0,
-            levels: FairQueue::new(&group.topic.weights),
+            levels: FairQueue::new(&group.topic.priority_weights),
             is_final: false,
             prefetch,
             waker: None,
@@ -351,7 +351,7 @@ impl PartitionReader {
     fn wait_for_upstream(&mut self, offset: u64) -> bool {
         let registration = self.upstream_registration.get_or_insert_default();
         self.log.commit_waiters().arm_and_fence(registration, &self.worker.clone().into());
-        self.cursor.awaits_upstream(offset) && !self.group.is_cut_off(self.partition)
+        self.cursor.awaits_upstream(offset) && !self.group.has_abandoned_upstream(self.partition)
     }
 
     #[inline(always)]
@@ -378,9 +378,9 @@ impl PartitionReader {
         self.member.permit().filter(|_| max > 0)?;
         // If a seek changes this offset, it also revokes the fast path.
         let first = self.cursor.sequence().offset();
-        match self.cursor.passed_by_upstream(first) {
-            Passed::Until(end) => self.acquire_up_to(max.min(end - first), log_start),
-            Passed::Withheld(_) => None,
+        match self.cursor.upstream_state(first) {
+            UpstreamState::Processed(end) => self.acquire_up_to(max.min(end - first), log_start),
+            UpstreamState::Withheld(_) => None,
         }
     }
 
@@ -443,7 +443,9 @@ impl PartitionReader {
                 Some(Acquired::Lost(offset)) => {
                     start = self.group.handle_lost(self.partition, offset, &mut self.reader);
                 }
-                Some(Acquired::Empty { .. }) if self.group.is_cut_off(self.partition) => {
+                Some(Acquired::Empty { .. })
+                    if self.group.has_abandoned_upstream(self.partition) =>
+                {
                     break NoRecords::Closed;
                 }
                 Some(Acquired::Empty { awaiting, until, awaits_loss: true })

@@ -17,9 +17,9 @@ use std::task::Waker;
 pub(crate) use copies::CopyRecords;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use membership::{Member, MemberKind, Worker};
-pub(crate) use selector::Select;
+pub(crate) use selector::ComputeVerdicts;
 
-use crate::cursor::{Cursor, Effects, KeyHashes, Passed};
+use crate::cursor::{Cursor, Effects, KeyHashes, UpstreamState};
 use crate::executor::Runtime;
 use crate::log::{Deadlock, Log, expiry};
 use crate::ring::{Reader, UNLIMITED};
@@ -72,7 +72,7 @@ pub(crate) struct GroupSettings {
     /// Present in key order.
     pub(crate) hash_keys: Option<Arc<HashKeys>>,
     /// Present if the group filters or conflates.
-    pub(crate) select: Option<Arc<Select>>,
+    pub(crate) select: Option<Arc<ComputeVerdicts>>,
     /// The groups that must commit a record before this group receives it.
     pub(crate) upstream: Box<[Arc<Group>]>,
 }
@@ -167,7 +167,7 @@ pub(crate) struct TopicLogs {
     pub(crate) log_id: u64,
     pub(crate) logs: Arc<[Arc<Log>]>,
     /// The weight of each partition, or nothing if the topic has no priorities.
-    pub(crate) weights: Box<[u32]>,
+    pub(crate) priority_weights: Box<[u32]>,
 }
 
 /// What a member does with records that it has received.
@@ -279,13 +279,17 @@ impl Group {
 
     /// Returns `true` if the group has caught up with an upstream group that cannot advance,
     /// because `is_stuck` returns `true` for it or because its own upstream group cannot.
-    pub(crate) fn is_blocked(&self, partition: u32, is_stuck: &dyn Fn(&Self) -> bool) -> bool {
-        self.is_blocked_with(partition, is_stuck, &mut HashMap::new())
+    pub(crate) fn is_stalled_by_upstream(
+        &self,
+        partition: u32,
+        is_stuck: &dyn Fn(&Self) -> bool,
+    ) -> bool {
+        self.is_stalled_with(partition, is_stuck, &mut HashMap::new())
     }
 
     /// `known` has the result for each group that has been visited, because a graph can have
     /// exponentially many paths.
-    fn is_blocked_with<'a>(
+    fn is_stalled_with<'a>(
         &'a self,
         partition: u32,
         is_stuck: &dyn Fn(&Self) -> bool,
@@ -293,7 +297,7 @@ impl Group {
     ) -> bool {
         self.settings.upstream.iter().any(|upstream| {
             let cannot_advance = known.get(&*upstream.name).copied().unwrap_or_else(|| {
-                is_stuck(upstream) || upstream.is_blocked_with(partition, is_stuck, known)
+                is_stuck(upstream) || upstream.is_stalled_with(partition, is_stuck, known)
             });
             known.insert(&upstream.name, cannot_advance);
             cannot_advance && self.committed(partition) >= upstream.committed(partition)
@@ -302,10 +306,12 @@ impl Group {
 
     /// Returns `true` if the group will receive no more records of a sealed partition, because an
     /// upstream group has no member left for it.
-    pub(crate) fn is_cut_off(&self, partition: u32) -> bool {
+    pub(crate) fn has_abandoned_upstream(&self, partition: u32) -> bool {
         self.cursor(partition).has_upstream()
             && self.log(partition).ring().is_sealed()
-            && self.is_blocked(partition, &|upstream| upstream.membership.is_abandoned(partition))
+            && self.is_stalled_by_upstream(partition, &|upstream| {
+                upstream.membership.is_abandoned(partition)
+            })
     }
 
     /// Returns the start of the log after `reader` has failed to fetch a record. A stage skips the
@@ -313,8 +319,8 @@ impl Group {
     /// or drops the record if it has no copy.
     pub(crate) fn handle_lost(&self, partition: u32, offset: u64, reader: &mut Reader) -> LogStart {
         let (start, _) = self.log_bounds(partition);
-        match self.cursor(partition).passed_by_upstream(offset) {
-            Passed::Withheld(end) if offset >= start.offset => {
+        match self.cursor(partition).upstream_state(offset) {
+            UpstreamState::Withheld(end) if offset >= start.offset => {
                 self.update(partition, |window| window.withhold(offset..end));
             }
             _ => {}

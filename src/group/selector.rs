@@ -16,13 +16,13 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
 use super::membership::Membership;
-use crate::cursor::{Cursor, Effects, Passed};
+use crate::cursor::{Cursor, Effects, UpstreamState};
 use crate::log::Log;
 use crate::ring::{Advance, AdvanceSequence, Reader};
 use crate::window::Verdict;
 
 /// Appends the verdicts for the records that a reader has borrowed. It does not panic.
-pub(crate) type Select = dyn Fn(&Reader, &mut Vec<Verdict>) + Send + Sync;
+pub(crate) type ComputeVerdicts = dyn Fn(&Reader, &mut Vec<Verdict>) + Send + Sync;
 
 #[cfg(ringlog_loom)]
 use loom::thread_local;
@@ -45,7 +45,7 @@ pub(super) fn limit_nesting<R>(f: impl FnOnce(bool) -> R) -> R {
 }
 
 pub(super) struct Selector {
-    pub(super) select: Arc<Select>,
+    pub(super) select: Arc<ComputeVerdicts>,
     pub(super) cursor: Arc<Cursor>,
     pub(super) log: Arc<Log>,
     pub(super) partition: u32,
@@ -61,28 +61,30 @@ impl Selector {
         let mut offsets = self.cursor.inspect(|window| window.unexamined(end));
         while !offsets.is_empty() {
             let first = offsets.start;
-            match self.cursor.passed_by_upstream(first) {
-                Passed::Withheld(_) => {
+            match self.cursor.upstream_state(first) {
+                UpstreamState::Withheld(_) => {
                     self.trim(&apply);
                     verdicts.push(Verdict::Withheld);
                 }
-                Passed::Until(limit) => match reader.fetch(first, limit.min(offsets.end) - first) {
-                    Some(0) => break,
-                    Some(count) => limit_nesting(|may_run| match may_run {
-                        true => (self.select)(reader, &mut verdicts),
-                        false => verdicts.resize(count as usize, Verdict::Accept),
-                    }),
-                    // The record is lost, but a member that has pinned its page could deliver it.
-                    // Only a group that keeps copies still needs a verdict after the trim.
-                    None => {
-                        self.trim(&apply);
-                        verdicts.push(Verdict::Accept);
+                UpstreamState::Processed(limit) => {
+                    match reader.fetch(first, limit.min(offsets.end) - first) {
+                        Some(0) => break,
+                        Some(count) => limit_nesting(|may_run| match may_run {
+                            true => (self.select)(reader, &mut verdicts),
+                            false => verdicts.resize(count as usize, Verdict::Accept),
+                        }),
+                        // The record is lost, but a member that has pinned its page could deliver it.
+                        // Only a group that keeps copies still needs a verdict after the trim.
+                        None => {
+                            self.trim(&apply);
+                            verdicts.push(Verdict::Accept);
+                        }
                     }
-                },
+                }
             }
             let effects;
             (offsets, effects) = self.cursor.update(|window| {
-                window.offer(first, verdicts.drain(..));
+                window.apply_verdicts(first, verdicts.drain(..));
                 window.unexamined(end)
             });
             apply(effects);

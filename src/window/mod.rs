@@ -525,7 +525,7 @@ impl Window {
     }
 
     /// Applies the verdicts for the records from `first` on, except for records that have one.
-    pub(crate) fn offer(&mut self, first: u64, verdicts: impl Iterator<Item = Verdict>) {
+    pub(crate) fn apply_verdicts(&mut self, first: u64, verdicts: impl Iterator<Item = Verdict>) {
         for (offset, verdict) in (first..).zip(verdicts) {
             if offset != self.unexamined(u64::MAX).start {
                 continue;

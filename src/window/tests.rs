@@ -461,7 +461,7 @@ impl Checker {
                 let end = new.end.min(log.end()).min(new.start.saturating_add(count));
                 let verdicts = Vec::from_iter((first..end).map(|offset| self.verdict(offset)));
                 if first < end {
-                    self.fixture.window.offer(first, verdicts.into_iter());
+                    self.fixture.window.apply_verdicts(first, verdicts.into_iter());
                 }
             }
             Operation::Withhold { ahead, len } if !self.config.keeps_copies() => {

@@ -6,7 +6,9 @@ use crate::fixture::{Fixture, Payload, capacity, consume, consume_all};
 use crate::harness::{check, race};
 
 fn even(overflow: Overflow) -> GroupConfig<Payload> {
-    GroupConfig::latest().overflow(overflow).filter(|payload: &Payload| payload.id() % 2 == 0)
+    GroupConfig::latest()
+        .overflow(overflow)
+        .filter(|payload: &Payload| payload.id().is_multiple_of(2))
 }
 
 /// The first record is filtered and the second fills the group, so the third needs the receive.

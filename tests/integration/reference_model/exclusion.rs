@@ -106,11 +106,12 @@ impl Model {
     }
 
     /// Returns whether a stage has caught up with a group that the close has left without members.
-    pub(super) fn is_cut_off(&self, group: usize, partition: usize) -> bool {
+    pub(super) fn has_abandoned_upstream(&self, group: usize, partition: usize) -> bool {
         let committed = |group: usize| self.groups[group].partitions[partition].committed();
         self.groups[group].spec.upstream().any(|up| {
             let is_abandoned = self.closed && self.groups[up].readers(partition).next().is_none();
-            (is_abandoned || self.is_cut_off(up, partition)) && committed(group) >= committed(up)
+            (is_abandoned || self.has_abandoned_upstream(up, partition))
+                && committed(group) >= committed(up)
         })
     }
 

@@ -854,8 +854,9 @@ impl Model {
     /// Returns whether a consumer will receive no more records.
     pub(super) fn is_finished(&self, group: usize, member: usize) -> bool {
         let (index, group) = (group, &self.groups[group]);
-        let is_settled =
-            |&p: &usize| group.partitions[p].unacked() == 0 || self.is_cut_off(index, p);
+        let is_settled = |&p: &usize| {
+            group.partitions[p].unacked() == 0 || self.has_abandoned_upstream(index, p)
+        };
         group.deleted || (self.closed && group.partitions_of(member).iter().all(is_settled))
     }
 
