@@ -73,8 +73,8 @@ impl Selector {
                             true => (self.select)(reader, &mut verdicts),
                             false => verdicts.resize(count as usize, Verdict::Accept),
                         }),
-                        // The record is lost, but a member that has pinned its page could deliver it.
-                        // Only a group that keeps copies still needs a verdict after the trim.
+                        // The record is lost, but a member that has pinned its page could deliver
+                        // it. Only a group that keeps copies still needs a verdict after the trim.
                         None => {
                             self.trim(&apply);
                             verdicts.push(Verdict::Accept);
