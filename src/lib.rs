@@ -124,6 +124,8 @@ mod broker;
 mod cursor;
 pub mod dedup;
 mod driver;
+#[cfg(feature = "durable")]
+pub mod durable;
 pub mod executor;
 mod group;
 mod log;

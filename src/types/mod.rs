@@ -8,6 +8,7 @@ pub(crate) mod partitioner;
 pub(crate) mod policy;
 pub(crate) mod retry;
 pub mod stats;
+pub(crate) mod storage;
 pub mod store;
 
 use std::fmt;

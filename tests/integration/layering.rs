@@ -20,7 +20,12 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("executor", &["wait"]),
     ("group", &["ring", "wait", "log", "window", "cursor", "executor"]),
     ("driver", &["ring", "wait", "log", "window", "cursor", "executor", "group"]),
-    ("broker", &["ring", "wait", "log", "cursor", "executor", "group", "driver"]),
+    ("codec", &[]),
+    ("durable", &["ring", "wait", "log", "window", "executor", "group", "codec"]),
+    (
+        "broker",
+        &["ring", "wait", "log", "cursor", "executor", "group", "driver", "codec", "durable"],
+    ),
     ("select", &["wait", "driver"]),
     ("metrics", &["broker"]),
     ("dedup", &[]),

@@ -1,0 +1,4 @@
+//! Durable topics.
+#![allow(dead_code)]
+
+pub(crate) mod store;

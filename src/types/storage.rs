@@ -1,0 +1,78 @@
+//! The errors of durable storage.
+
+use std::{error, fmt};
+
+/// A failure to open, write or read the storage of durable topics.
+///
+/// Its message has the details, such as the file, the record or the operating system's error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct StorageError {
+    kind: StorageErrorKind,
+    details: String,
+}
+
+/// The cause of a [`StorageError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum StorageErrorKind {
+    /// The disk is full, or a quota or a file size limit has been reached.
+    DiskFull,
+    /// The operating system has reported another error.
+    Io,
+    /// A checksum does not match, or the file is damaged in another way.
+    Corrupt,
+    /// The file is shorter than the data that was stored in it.
+    Truncated,
+    /// Another broker, in this process or another one, has the directory open.
+    Locked,
+    /// The directory was written in a format that this version of ringlog does not know.
+    UnknownVersion,
+    /// The topic is stored with a different number of partitions.
+    PartitionCount,
+    /// The codec failed or panicked while it encoded a value.
+    Encode,
+    /// The codec failed or panicked while it decoded a value. The stored bytes are intact.
+    Decode,
+    /// The broker has closed its directory, or the topic has been deleted.
+    Closed,
+}
+
+impl StorageError {
+    #[cfg(feature = "durable")]
+    pub(crate) fn new(kind: StorageErrorKind, details: impl fmt::Display) -> Self {
+        Self { kind, details: details.to_string() }
+    }
+
+    /// Returns the cause of the error.
+    pub fn kind(&self) -> StorageErrorKind {
+        self.kind
+    }
+}
+
+impl fmt::Display for StorageError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.kind, self.details)
+    }
+}
+
+impl error::Error for StorageError {}
+
+impl fmt::Display for StorageErrorKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::DiskFull => "the disk is full",
+            Self::Io => "an I/O operation failed",
+            Self::Corrupt => "the stored data is corrupt",
+            Self::Truncated => "the data file is truncated",
+            Self::Locked => "another broker has the directory open",
+            Self::UnknownVersion => "the storage format has an unknown version",
+            Self::PartitionCount => "the number of partitions has changed",
+            Self::Encode => "a value cannot be encoded",
+            Self::Decode => "a stored value cannot be decoded",
+            Self::Closed => "the storage is closed",
+        })
+    }
+}
