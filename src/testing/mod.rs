@@ -5,10 +5,15 @@
 //!
 //! [`Simulator`] runs a broker on one thread with a manual clock, so that a test of retries or
 //! leases needs no sleeps. [`RecordingHandler`], [`FlakyHandler`] and [`BlockingHandler`] are
-//! ready-made handlers.
+//! ready-made handlers. With the `durable` feature, `SimulatedDisk` simulates power failures and
+//! disk errors.
 
+#[cfg(all(feature = "durable", not(ringlog_loom)))]
+mod disk;
 mod handlers;
 mod simulator;
 
+#[cfg(all(feature = "durable", not(ringlog_loom)))]
+pub use disk::SimulatedDisk;
 pub use handlers::{BlockingHandler, FlakyHandler, RecordingHandler};
 pub use simulator::Simulator;

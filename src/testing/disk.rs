@@ -1,0 +1,292 @@
+//! An in-memory disk that can lose power.
+
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::{fmt, io, mem};
+
+use redb::{BackendError, StorageBackend};
+
+use crate::durable::redb::RedbStore;
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// The unit that a power failure keeps or loses as a whole.
+const SECTOR_LEN: usize = 512;
+
+/// An in-memory disk for testing how durable topics recover from crashes and disk errors.
+///
+/// The disk keeps synced data permanently. A power failure keeps a random part of the data that
+/// was written after the last sync. Clones share the disk, and one broker at a time can have it
+/// open. This type needs the `durable` feature.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::testing::SimulatedDisk;
+///
+/// let disk = SimulatedDisk::new(7);
+/// disk.cut_power_after(100);
+/// // Run a broker on `disk` until it fails.
+///
+/// let disk = disk.restart();
+/// // Open a broker on the new disk, and check that it has every confirmed record.
+/// ```
+#[derive(Clone)]
+pub struct SimulatedDisk(Arc<Shared>);
+
+struct Shared {
+    state: Mutex<State>,
+    /// Notified when a sync pauses, when syncs resume and when the power fails.
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    seed: u64,
+    /// The contents that reads return: `synced` with the `unsynced` operations applied.
+    current: Vec<u8>,
+    synced: Vec<u8>,
+    unsynced: Vec<Operation>,
+    /// Whether the data file has been created completely.
+    is_created: bool,
+    is_open: bool,
+    is_off: bool,
+    operations_until_off: Option<u64>,
+    write_error: Option<io::ErrorKind>,
+    ignores_syncs: bool,
+    pauses_syncs: bool,
+    paused_syncs: usize,
+    syncs: u64,
+}
+
+enum Operation {
+    Write(usize, Vec<u8>),
+    Resize(usize),
+}
+
+impl SimulatedDisk {
+    /// Creates an empty disk. The seed determines which unsynced data survives a power failure.
+    pub fn new(seed: u64) -> Self {
+        Self::from_state(State { seed, ..State::default() })
+    }
+
+    /// Lets `operations` more writes, syncs and resizes succeed. The power fails during the next
+    /// one, with the effect of [`cut_power`](Self::cut_power).
+    pub fn cut_power_after(&self, operations: u64) {
+        self.state().operations_until_off = Some(operations);
+    }
+
+    /// Makes every later operation fail, as well as the syncs that are paused.
+    pub fn cut_power(&self) {
+        self.state().is_off = true;
+        self.0.changed.notify_all();
+    }
+
+    /// Cuts the power if it is still on, and returns a working disk with the data that survived.
+    ///
+    /// The new disk has the synced contents and a random subset of the unsynced 512-byte sectors
+    /// and changes of length. It inherits none of the faults of this disk, which stays off.
+    #[must_use]
+    pub fn restart(&self) -> Self {
+        self.cut_power();
+        let state = self.state();
+        let mut rng = fastrand::Rng::with_seed(state.seed);
+        // With a fixed probability, a large commit would almost never survive whole or nearly so.
+        let probability = [0.0, 0.5, 0.9, 0.99, 1.0][rng.usize(..5)];
+        let mut contents = state.synced.clone();
+        for operation in &state.unsynced {
+            match operation {
+                Operation::Write(offset, data) => {
+                    // redb starts every write at the start of a sector.
+                    for (index, sector) in data.chunks(SECTOR_LEN).enumerate() {
+                        if rng.f64() < probability {
+                            write(&mut contents, offset + index * SECTOR_LEN, sector);
+                        }
+                    }
+                }
+                Operation::Resize(_) if rng.f64() < probability => operation.apply(&mut contents),
+                Operation::Resize(_) => {}
+            }
+        }
+        Self::from_state(State {
+            seed: rng.u64(..),
+            current: contents.clone(),
+            synced: contents,
+            is_created: state.is_created,
+            ..State::default()
+        })
+    }
+
+    /// Makes later writes and resizes fail with `kind`, such as [`io::ErrorKind::StorageFull`].
+    /// Reads still succeed.
+    pub fn fail_with(&self, kind: io::ErrorKind) {
+        self.state().write_error = Some(kind);
+    }
+
+    /// Makes syncs block until [`resume_syncs`](Self::resume_syncs) is called or the power fails.
+    pub fn pause_syncs(&self) {
+        self.state().pauses_syncs = true;
+    }
+
+    /// Lets paused and later syncs complete.
+    pub fn resume_syncs(&self) {
+        self.state().pauses_syncs = false;
+        self.0.changed.notify_all();
+    }
+
+    /// Blocks until a sync is paused by [`pause_syncs`](Self::pause_syncs) or the power fails.
+    pub fn wait_for_paused_sync(&self) {
+        drop(self.wait_until(self.state(), |state| state.pauses_syncs && state.paused_syncs > 0));
+    }
+
+    /// Makes later syncs report success without making anything permanent.
+    ///
+    /// A test of recovery should fail on such a disk, which shows that it can detect lost data.
+    pub fn ignore_syncs(&self) {
+        self.state().ignores_syncs = true;
+    }
+
+    /// Returns the number of syncs that have reported success.
+    pub fn syncs(&self) -> u64 {
+        self.state().syncs
+    }
+
+    pub(crate) fn open(&self, cache_bytes: usize) -> Result<RedbStore, StorageError> {
+        let mut state = self.state();
+        if mem::replace(&mut state.is_open, true) {
+            return Err(StorageError::new(StorageErrorKind::Locked, "the simulated disk is open"));
+        }
+        if !state.is_created {
+            // A directory also discards a data file whose creation was interrupted.
+            (state.current, state.synced, state.unsynced) = Default::default();
+        }
+        drop(state);
+        let store = RedbStore::with_backend(Backend { disk: self.clone() }, cache_bytes)?;
+        self.state().is_created = true;
+        Ok(store)
+    }
+
+    fn from_state(state: State) -> Self {
+        Self(Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() }))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until `condition` holds or the power fails.
+    fn wait_until<'a>(
+        &self,
+        state: MutexGuard<'a, State>,
+        condition: impl Fn(&State) -> bool,
+    ) -> MutexGuard<'a, State> {
+        let result = self.0.changed.wait_while(state, |state| !state.is_off && !condition(state));
+        result.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a write, sync or resize, and fails if the power is off.
+    fn count_operation(&self, state: &mut State) -> io::Result<()> {
+        match &mut state.operations_until_off {
+            Some(0) => {
+                state.is_off = true;
+                self.0.changed.notify_all();
+            }
+            Some(operations) => *operations -= 1,
+            None => {}
+        }
+        state.check_power()
+    }
+
+    fn modify(&self, operation: Operation) -> Result<(), BackendError> {
+        let mut state = self.state();
+        self.count_operation(&mut state)?;
+        if let Some(kind) = state.write_error {
+            return Err(io::Error::from(kind).into());
+        }
+        operation.apply(&mut state.current);
+        state.unsynced.push(operation);
+        Ok(())
+    }
+}
+
+impl fmt::Debug for SimulatedDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SimulatedDisk").field("syncs", &self.syncs()).finish_non_exhaustive()
+    }
+}
+
+impl State {
+    fn check_power(&self) -> io::Result<()> {
+        if self.is_off { Err(io::Error::other("the simulated disk has no power")) } else { Ok(()) }
+    }
+}
+
+impl Operation {
+    fn apply(&self, contents: &mut Vec<u8>) {
+        match *self {
+            Self::Write(offset, ref data) => write(contents, offset, data),
+            Self::Resize(len) if len <= contents.len() => contents.truncate(len),
+            // `Vec::resize` writes one byte at a time in a debug build.
+            Self::Resize(len) => contents.extend_from_slice(&vec![0; len - contents.len()]),
+        }
+    }
+}
+
+/// Writes `data`, unless a power failure has lost the resize that made space for it.
+fn write(contents: &mut [u8], offset: usize, data: &[u8]) {
+    if let Some(target) = contents.get_mut(offset..offset + data.len()) {
+        target.copy_from_slice(data);
+    }
+}
+
+/// The open data file of a disk.
+#[derive(Debug)]
+struct Backend {
+    disk: SimulatedDisk,
+}
+
+impl StorageBackend for Backend {
+    fn len(&self) -> Result<u64, BackendError> {
+        let state = self.disk.state();
+        state.check_power()?;
+        Ok(state.current.len() as u64)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        let state = self.disk.state();
+        state.check_power()?;
+        let data = state.current.get(offset as usize..offset as usize + out.len());
+        out.copy_from_slice(data.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
+        Ok(())
+    }
+
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        self.disk.modify(Operation::Resize(len as usize))
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        self.disk.modify(Operation::Write(offset as usize, data.to_vec()))
+    }
+
+    fn sync_data(&self) -> Result<(), BackendError> {
+        let mut state = self.disk.state();
+        if state.pauses_syncs {
+            state.paused_syncs += 1;
+            self.disk.0.changed.notify_all();
+            state = self.disk.wait_until(state, |state| !state.pauses_syncs);
+            state.paused_syncs -= 1;
+        }
+        self.disk.count_operation(&mut state)?;
+        state.syncs += 1;
+        if !state.ignores_syncs {
+            for operation in mem::take(&mut state.unsynced) {
+                operation.apply(&mut state.synced);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Backend {
+    fn drop(&mut self) {
+        self.disk.state().is_open = false;
+    }
+}
