@@ -196,8 +196,18 @@ impl Store for RedbStore {
     }
 
     fn footprint(&self, key_len: usize, value_len: usize) -> u64 {
-        let page_len = (LEAF_HEADER_LEN + ROW_OVERHEAD + key_len + value_len).next_power_of_two();
-        page_len as u64 * 5 / 4
+        let row_len = ROW_OVERHEAD + key_len + value_len;
+        let leaf_bytes = if LEAF_HEADER_LEN + row_len <= BLOCK_LEN {
+            // Small rows share a page. A full page is split in half, and appends fill only one.
+            2 * row_len
+        } else {
+            // A large row has its own page, so the next row starts a page however small it is.
+            (LEAF_HEADER_LEN + row_len).next_power_of_two() + BLOCK_LEN
+        };
+        // redb doubles a file that has no free page, so the pages in use must stay within the
+        // retention limit. The margin is for branch pages, fragmentation and the rows that a
+        // commit removes, whose pages become free only afterwards.
+        leaf_bytes as u64 * 5 / 4
     }
 
     fn close(&self) -> Result<(), StorageError> {

@@ -1,10 +1,11 @@
 //! The layer between redb and its file, which verifies reads and translates errors.
 
 use std::fmt::{self, Display};
-use std::io;
 use std::sync::{Arc, OnceLock};
+use std::{io, mem};
 
 use redb::{BackendError, StorageBackend};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::sync::Mutex;
 use crate::sync::unwind::contain;
@@ -19,8 +20,21 @@ pub(super) struct DataFile {
     backend: Box<dyn StorageBackend>,
     /// The first failed operation. redb fails all later ones without giving the cause.
     failure: OnceLock<StorageError>,
-    /// The versions of the file header that redb has written since `defer_writes`.
-    deferred_headers: Mutex<Option<Vec<Vec<u8>>>>,
+    /// For each page that has been read or written, the checksum of its first block, indexed by
+    /// block number. Zero means unknown. This takes 1 MiB per GiB of the file.
+    checksums: Mutex<Vec<u32>>,
+    deferred: Mutex<Deferred>,
+}
+
+/// Operations that redb has requested and that have not reached the backend yet.
+#[derive(Default)]
+struct Deferred {
+    /// Whether the file must remain unchanged, because it has not been accepted yet.
+    is_read_only: bool,
+    /// The versions of the file header. Each one is synced before the next one is written.
+    headers: Vec<Vec<u8>>,
+    /// Whether a sync must precede the first of `headers`.
+    needs_sync: bool,
 }
 
 impl DataFile {
@@ -29,7 +43,8 @@ impl DataFile {
             name,
             backend: Box::new(backend),
             failure: OnceLock::new(),
-            deferred_headers: Mutex::new(None),
+            checksums: Mutex::default(),
+            deferred: Mutex::default(),
         })
     }
 
@@ -44,15 +59,64 @@ impl DataFile {
     /// Keeps the file unchanged until `apply_deferred_writes`. This is needed while redb opens
     /// the file, because it rewrites the header before it verifies the pages.
     pub(super) fn defer_writes(&self) {
-        *self.deferred_headers.lock() = Some(Vec::new());
+        self.deferred.lock().is_read_only = true;
     }
 
     pub(super) fn apply_deferred_writes(&self) -> Result<(), StorageError> {
-        let headers = self.deferred_headers.lock().take();
-        headers.into_iter().flatten().try_for_each(|header| {
-            self.check(self.backend.write(0, &header))?;
+        self.deferred.lock().is_read_only = false;
+        self.sync()
+    }
+
+    /// Writes and syncs the deferred headers.
+    ///
+    /// Only a new header makes changes durable, so a sync without one can wait for the next
+    /// header. redb requests such a sync when it grows the file, under a lock that scans need.
+    fn sync(&self) -> Result<(), StorageError> {
+        let mut deferred = self.deferred.lock();
+        if deferred.is_read_only {
+            return Ok(());
+        }
+        if deferred.headers.is_empty() {
+            deferred.needs_sync = true;
+            return Ok(());
+        }
+        let Deferred { headers, needs_sync, .. } = mem::take(&mut *deferred);
+        drop(deferred);
+        if needs_sync {
+            self.check(self.backend.sync_data())?;
+        }
+        headers.iter().try_for_each(|header| {
+            self.check(self.backend.write(0, header))?;
             self.check(self.backend.sync_data())
         })
+    }
+
+    /// Passes the stored and the actual checksum of a page's first block to `f`.
+    fn with_checksum<R>(&self, offset: u64, page: &[u8], f: impl FnOnce(&mut u32, u32) -> R) -> R {
+        let actual = (xxh3_64(&page[..page.len().min(BLOCK_LEN)]) as u32).max(1);
+        let block = (offset / BLOCK_LEN as u64) as usize;
+        let mut checksums = self.checksums.lock();
+        if block >= checksums.len() {
+            checksums.resize(block + 1, 0);
+        }
+        f(&mut checksums[block], actual)
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), StorageError> {
+        self.check(self.backend.read(offset, out))?;
+        let is_intact = offset == 0
+            || self.with_checksum(offset, out, |stored, actual| {
+                // This happens only while the file is being opened, when redb verifies the page.
+                if *stored == 0 {
+                    *stored = actual;
+                }
+                *stored == actual
+            });
+        if is_intact {
+            return Ok(());
+        }
+        let details = format!("the checksum of the page at byte {offset} does not match");
+        Err(self.fail(self.error(StorageErrorKind::Corrupt, details)))
     }
 
     /// Calls redb, and translates its errors and panics.
@@ -91,32 +155,32 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        self.0.check(self.0.backend.read(offset, out)).map_err(backend_error)
+        self.0.read(offset, out).map_err(backend_error)
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        if self.0.deferred_headers.lock().is_some() {
+        if self.0.deferred.lock().is_read_only {
             return Err(BackendError::Unsupported);
         }
         self.0.check(self.0.backend.set_len(len)).map_err(backend_error)
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
-        if self.0.deferred_headers.lock().is_some() {
-            return Ok(());
-        }
-        self.0.check(self.0.backend.sync_data()).map_err(backend_error)
+        self.0.sync().map_err(backend_error)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        if let Some(headers) = &mut *self.0.deferred_headers.lock() {
-            // redb writes a page at this stage only when a rejected database is closed.
-            if offset != 0 {
-                return Err(BackendError::Unsupported);
-            }
-            headers.push(data.to_vec());
+        let mut deferred = self.0.deferred.lock();
+        if offset == 0 {
+            deferred.headers.push(data.to_vec());
             return Ok(());
         }
+        // redb writes a page at this stage only when a rejected database is closed.
+        if deferred.is_read_only {
+            return Err(BackendError::Unsupported);
+        }
+        drop(deferred);
+        self.0.with_checksum(offset, data, |stored, actual| *stored = actual);
         self.0.check(self.0.backend.write(offset, data)).map_err(backend_error)
     }
 }

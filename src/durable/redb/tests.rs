@@ -1,5 +1,11 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+
+use redb::backends::InMemoryBackend;
+use redb::{BackendError, ReadableTableMetadata, StorageBackend};
 
 use super::*;
 use crate::testing::SimulatedDisk;
@@ -94,4 +100,290 @@ fn full_disk_is_reported_by_every_later_commit() {
     assert_eq!(kind(store.close()), Some(StorageErrorKind::DiskFull));
     assert_eq!(kind(disk.open(CACHE_BYTES)), Some(StorageErrorKind::DiskFull));
     assert_eq!(read_all(&disk.restart().open(CACHE_BYTES).unwrap()).unwrap().len(), 1);
+}
+
+#[test]
+fn scan_does_not_wait_for_a_commit_that_grows_the_file() {
+    let disk = SimulatedDisk::new(0);
+    let store = disk.open(CACHE_BYTES).unwrap();
+    store.commit(vec![put(0, 10)]).unwrap();
+    disk.pause_syncs();
+    thread::scope(|scope| {
+        let commit = scope.spawn(|| store.commit(vec![put(1, 1 << 20)]));
+        disk.wait_for_paused_sync();
+        let (sender, receiver) = mpsc::channel();
+        let store = &store;
+        scope.spawn(move || sender.send(read_all(store).unwrap().len()));
+        // The timeout only turns a deadlock into a failure.
+        let rows = receiver.recv_timeout(Duration::from_secs(30));
+        disk.resume_syncs();
+        assert_eq!(rows, Ok(1));
+        commit.join().unwrap().unwrap();
+    });
+}
+
+#[test]
+fn commit_syncs_once() {
+    let disk = SimulatedDisk::new(0);
+    let store = disk.open(CACHE_BYTES).unwrap();
+    // This leaves free pages, so that the file does not have to grow.
+    store.commit(vec![put(0, 100_000)]).unwrap();
+    let before = disk.syncs();
+    store.commit(vec![put(1, 10)]).unwrap();
+    assert_eq!(disk.syncs() - before, 1);
+}
+
+#[test]
+fn open_discards_an_interrupted_creation() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join(NEW_FILE), [1; 5000]).unwrap();
+    assert_eq!(read_all(&RedbStore::open(dir.path(), CACHE_BYTES).unwrap()), Ok(Rows::new()));
+}
+
+#[test]
+fn open_rejects_other_formats_without_modifying_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(DATA_FILE);
+    let assert_rejected = |expected| {
+        let before = fs::read(&path).unwrap();
+        let error = RedbStore::open(dir.path(), CACHE_BYTES).err().unwrap();
+        assert_eq!(error.kind(), expected, "{error}");
+        assert!(error.to_string().contains(DATA_FILE), "{error}");
+        assert!(fs::read(&path).unwrap() == before);
+    };
+    drop(Database::create(&path).unwrap());
+    assert_rejected(StorageErrorKind::UnknownVersion);
+
+    let database = Database::create(&path).unwrap();
+    let transaction = database.begin_write().unwrap();
+    transaction.open_table(VERSION).unwrap().insert((), FORMAT_VERSION + 1).unwrap();
+    transaction.commit().unwrap();
+    drop(database);
+    assert_rejected(StorageErrorKind::UnknownVersion);
+
+    fs::remove_file(&path).unwrap();
+    drop(RedbStore::open(dir.path(), CACHE_BYTES).unwrap());
+    let mut bytes = fs::read(&path).unwrap();
+    for redb_version in [2, 4] {
+        // Each of redb's two commit slots starts with the version.
+        (bytes[64], bytes[192]) = (redb_version, redb_version);
+        fs::write(&path, &bytes).unwrap();
+        assert_rejected(StorageErrorKind::UnknownVersion);
+    }
+
+    fs::write(&path, [1; 2 * BLOCK_LEN]).unwrap();
+    assert_rejected(StorageErrorKind::Corrupt);
+    fs::write(&path, []).unwrap();
+    assert_rejected(StorageErrorKind::Truncated);
+}
+
+/// A file in memory that a test can damage. Clones share the contents.
+#[derive(Clone, Debug, Default)]
+struct MemoryFile(Arc<InMemoryBackend>);
+
+impl MemoryFile {
+    fn new(bytes: &[u8]) -> Self {
+        let file = Self::default();
+        file.replace(bytes);
+        file
+    }
+
+    fn replace(&self, bytes: &[u8]) {
+        self.set_len(bytes.len() as u64).unwrap();
+        self.write(0, bytes).unwrap();
+    }
+
+    fn bytes(&self) -> Vec<u8> {
+        let mut bytes = vec![0; self.len().unwrap() as usize];
+        self.read(0, &mut bytes).unwrap();
+        bytes
+    }
+
+    /// Opens a store without a cache, so that every read reaches the file.
+    fn open(&self) -> Result<RedbStore, StorageError> {
+        RedbStore::with_backend(self.clone(), 0)
+    }
+}
+
+impl StorageBackend for MemoryFile {
+    fn len(&self) -> Result<u64, BackendError> {
+        self.0.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        self.0.read(offset, out).map_err(|_| io::Error::from(io::ErrorKind::UnexpectedEof).into())
+    }
+
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        self.0.set_len(len)
+    }
+
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        // A write after the end extends a real file.
+        self.set_len(self.len()?.max(offset + data.len() as u64))?;
+        self.0.write(offset, data)
+    }
+}
+
+/// A store with small and large rows, as a clean close and a crash leave it.
+struct Sample {
+    closed: Vec<u8>,
+    crashed: Vec<u8>,
+    rows: Rows,
+    rows_before_last_commit: Rows,
+}
+
+impl Sample {
+    fn new() -> Self {
+        let file = MemoryFile::default();
+        let store = file.open().unwrap();
+        let mut rows_before_last_commit = Rows::new();
+        for commit in 0..4 {
+            rows_before_last_commit = read_all(&store).unwrap();
+            let mut changes = Vec::from_iter((1..30).map(|row| put(30 * commit + row, 200)));
+            changes.extend([put(30 * commit, 7000), Change::Remove(key(0)..key(5 * commit))]);
+            store.commit(changes).unwrap();
+        }
+        let (rows, crashed) = (read_all(&store).unwrap(), file.bytes());
+        store.close().unwrap();
+        Self { closed: file.bytes(), crashed, rows, rows_before_last_commit }
+    }
+}
+
+/// Truncates the file or changes a few bytes, and returns the errors that may report it.
+fn damage(bytes: &mut Vec<u8>, rng: &mut fastrand::Rng) -> &'static [StorageErrorKind] {
+    use StorageErrorKind::{Corrupt, Truncated, UnknownVersion};
+    if rng.u8(..5) == 0 {
+        let len = rng.usize(1..bytes.len());
+        bytes.truncate(if rng.bool() { len } else { (len - len % BLOCK_LEN).max(1) });
+        return &[Truncated];
+    }
+    for _ in 0..rng.u8(1..4) {
+        // Most of the structure is in the file header and at the start of each page.
+        let block = if rng.u8(..8) == 0 { 0 } else { rng.usize(..bytes.len() / BLOCK_LEN) };
+        let range = [16, 320, BLOCK_LEN][rng.usize(..3)];
+        let mask = if rng.bool() { 1 << rng.u8(..8) } else { rng.u8(1..) };
+        bytes[block * BLOCK_LEN + rng.usize(..range)] ^= mask;
+    }
+    // The file header has a length and a version that no checksum protects.
+    &[Corrupt, Truncated, UnknownVersion]
+}
+
+/// Runs `case` with `RINGLOG_CORRUPTIONS` seeds. It returns the result of reading a damaged file
+/// and the errors that are allowed.
+fn check_corruptions(
+    allowed_rows: &[&Rows],
+    case: impl Fn(&mut fastrand::Rng) -> (Result<Rows, StorageError>, &'static [StorageErrorKind]),
+) {
+    let seeds = std::env::var("RINGLOG_CORRUPTIONS").map_or(200, |seeds| seeds.parse().unwrap());
+    let mut errors = 0;
+    for seed in 0..seeds {
+        match case(&mut fastrand::Rng::with_seed(seed)) {
+            (Ok(rows), _) => assert!(allowed_rows.contains(&&rows), "seed {seed}: wrong rows"),
+            (Err(error), kinds) => {
+                // A caught panic would abort a program that is built with `panic = "abort"`.
+                let panicked = error.to_string().contains("panicked");
+                assert!(kinds.contains(&error.kind()) && !panicked, "seed {seed}: {error}");
+                errors += 1;
+            }
+        }
+    }
+    assert!(errors > seeds / 10, "only {errors} corruptions had an effect");
+}
+
+fn check_corruptions_before_open(original: &[u8], allowed_rows: &[&Rows]) {
+    check_corruptions(allowed_rows, |rng| {
+        let mut bytes = original.to_vec();
+        let kinds = damage(&mut bytes, rng);
+        let file = MemoryFile::new(&bytes);
+        let store = file.open();
+        assert!(store.is_ok() || file.bytes() == bytes, "a failed open modified the file");
+        (store.map(|store| read_all(&store).unwrap()), kinds)
+    });
+}
+
+#[test]
+fn corruption_after_close_loses_no_rows_silently() {
+    let sample = Sample::new();
+    check_corruptions_before_open(&sample.closed, &[&sample.rows]);
+}
+
+#[test]
+fn corruption_after_crash_rolls_back_at_most_one_commit() {
+    let sample = Sample::new();
+    let allowed_rows = [&sample.rows, &sample.rows_before_last_commit];
+    check_corruptions_before_open(&sample.crashed, &allowed_rows);
+}
+
+#[test]
+fn corruption_while_open_loses_no_rows_silently() {
+    let sample = Sample::new();
+    check_corruptions(&[&sample.rows], |rng| {
+        let file = MemoryFile::new(&sample.closed);
+        let store = file.open().unwrap();
+        let mut bytes = file.bytes();
+        let mut kinds = damage(&mut bytes, rng);
+        file.replace(&bytes);
+        let mut result = Ok(());
+        if rng.bool() {
+            // A commit copies pages, and must not give damaged ones a valid checksum.
+            let (key, value) = sample.rows.iter().nth(rng.usize(..sample.rows.len())).unwrap();
+            result = store.commit(vec![Change::Put(key.clone(), value.clone())]);
+            // Its writes can extend a truncated file, whose missing pages then read as zeros.
+            kinds = &[StorageErrorKind::Corrupt, StorageErrorKind::Truncated];
+        }
+        (result.and_then(|()| read_all(&store)), kinds)
+    });
+}
+
+#[test]
+fn chunk_fills_one_page() {
+    let store = MemoryFile::default().open().unwrap();
+    let chunk_len = store.chunk_len(key(0).len());
+    let unused_bytes = |len| {
+        store.commit(vec![Change::Remove(key(0)..key(1)), put(0, len)]).unwrap();
+        store.with_database(|database| {
+            Ok(database.begin_read()?.open_table(ROWS)?.stats()?.fragmented_bytes())
+        })
+    };
+    assert_eq!(unused_bytes(chunk_len), Ok(0));
+    assert_eq!(unused_bytes(chunk_len + 1), Ok(CHUNK_PAGE_LEN as u64 - 1));
+}
+
+#[test]
+fn retention_by_footprint_keeps_the_file_within_twice_the_limit() {
+    // Alternating sizes waste the most space.
+    for lens in [[300, 300], [3000, 1100], [4100, 40], [33_000, 33_000]] {
+        let file = MemoryFile::default();
+        let store = RedbStore::with_backend(file.clone(), CACHE_BYTES).unwrap();
+        let len_of = |index: u64| lens[index as usize % 2];
+        let footprint = |index| store.footprint(key(index).len(), len_of(index));
+        let (mut start, mut end, mut retained, mut written) = (0, 0, 0, 0);
+        let mut limit = None;
+        while limit.is_none_or(|limit| written < 3 * limit) {
+            // This row follows the others, as those of another partition do.
+            let mut changes = vec![put(u64::MAX, 8)];
+            let before = written;
+            while written - before < 32 * 1024 {
+                changes.push(put(end, len_of(end)));
+                retained += footprint(end);
+                written += footprint(end);
+                end += 1;
+            }
+            while limit.is_some_and(|limit| retained > limit) {
+                retained -= footprint(start);
+                start += 1;
+            }
+            changes.push(Change::Remove(key(0)..key(start)));
+            store.commit(changes).unwrap();
+            let len = file.len().unwrap();
+            // The worst limit is just below a length that the file takes as it grows.
+            limit = limit.or((len > 1 << 20).then_some(len - BLOCK_LEN as u64));
+            assert!(limit.is_none_or(|limit| len <= 2 * limit), "{lens:?}: {len} for {limit:?}");
+        }
+    }
 }
