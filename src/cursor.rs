@@ -47,6 +47,8 @@
 //! 3. Only if `withheld_end` is ahead of the stage does it lock the upstream window.
 //!
 //! A stage may hold its own lock at that point. The groups form no cycle, so neither do the locks.
+//!
+//! On a durable topic, the log's high watermark limits every group in the same way.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -77,6 +79,8 @@ pub(crate) struct Cursor {
     queue: QueueLimit,
     /// The cursors of the groups that this one runs after.
     upstream: Box<[Arc<Cursor>]>,
+    /// The end of the stored records, if the topic is durable.
+    high_watermark: Option<Arc<GatingSequence>>,
     /// No committed record from this offset on is withheld. It is raised under the lock.
     withheld_end: AtomicU64,
     state: Mutex<State>,
@@ -129,6 +133,8 @@ pub(crate) struct MemberState {
     pub(crate) keys: Option<Box<KeyHashes>>,
     /// Whether the next acquire continues one that stopped to compute `keys`.
     pub(crate) has_new_keys: bool,
+    /// A record that the member has failed to read from the external log, or `u64::MAX`.
+    pub(crate) unreadable: u64,
 }
 
 /// The key hashes of consecutive records.
@@ -141,7 +147,16 @@ pub(crate) struct KeyHashes {
 impl MemberState {
     pub(crate) fn new(member: MemberId) -> Self {
         let (failed, keys) = (Vec::new(), None);
-        Self { member, permit: None, detached: false, failed, gap: 0, keys, has_new_keys: false }
+        Self {
+            member,
+            permit: None,
+            detached: false,
+            failed,
+            gap: 0,
+            keys,
+            has_new_keys: false,
+            unreadable: u64::MAX,
+        }
     }
 
     /// Returns the delivery id of batches on the fast path, if this member has the permit.
@@ -195,6 +210,7 @@ struct Source<'a> {
     reader: &'a mut Reader,
     keys: Option<&'a KeyHashes>,
     has_new_keys: bool,
+    unreadable: u64,
 }
 
 impl Available for Source<'_> {
@@ -209,6 +225,7 @@ impl Available for Source<'_> {
             return self.reader.fetch_with_copies(offset, max);
         }
         match self.cursor.upstream_state(offset) {
+            UpstreamState::Processed(_) if offset == self.unreadable => Some(0),
             UpstreamState::Processed(end) => {
                 self.reader.fetch_with_copies(offset, max.min(end - offset))
             }
@@ -239,6 +256,7 @@ impl Cursor {
         start: u64,
         capacity: u64,
         upstream: Box<[Arc<Cursor>]>,
+        high_watermark: Option<Arc<GatingSequence>>,
         selector: Option<Weak<dyn AdvanceSequence>>,
     ) -> Self {
         let sequence = |role, capacity| GatingSequence::new(role, group.clone(), start, capacity);
@@ -264,6 +282,7 @@ impl Cursor {
             batch_time: AtomicU64::new(0),
             queue,
             upstream,
+            high_watermark,
             withheld_end: AtomicU64::new(start),
             state: Mutex::new(state),
         }
@@ -298,24 +317,38 @@ impl Cursor {
 
     #[inline(always)]
     pub(crate) fn has_upstream(&self) -> bool {
-        !self.upstream.is_empty()
+        !self.upstream.is_empty() || self.high_watermark.is_some()
+    }
+
+    fn upstream_sequences(&self) -> impl Iterator<Item = &Arc<GatingSequence>> {
+        self.upstream.iter().map(|cursor| &cursor.sequence).chain(&self.high_watermark)
     }
 
     /// Returns the lowest committed offset of the upstream groups, or `u64::MAX` without any.
     pub(crate) fn upstream_limit(&self) -> u64 {
-        self.upstream.iter().map(|cursor| cursor.sequence.offset()).min().unwrap_or(u64::MAX)
+        self.upstream_sequences().map(|sequence| sequence.offset()).min().unwrap_or(u64::MAX)
+    }
+
+    /// Replaces the status `Pending` if the record at `offset` is not available to the group yet.
+    pub(crate) fn refine_status(&self, status: PartitionStatus, offset: u64) -> PartitionStatus {
+        match &self.high_watermark {
+            _ if status != PartitionStatus::Pending || offset < self.upstream_limit() => status,
+            Some(stored) if stored.offset() <= offset => PartitionStatus::WaitingForStorage,
+            _ => PartitionStatus::WaitingForUpstream,
+        }
     }
 
     /// Returns `true` if an upstream group has not committed `offset`. Its next commit then wakes
     /// the waiter that the caller has armed; see [`GatingSequence::synchronize`].
     pub(crate) fn awaits_upstream(&self, offset: u64) -> bool {
-        self.upstream.iter().any(|cursor| cursor.sequence.synchronize() <= offset)
+        self.upstream_sequences().any(|sequence| sequence.synchronize() <= offset)
     }
 
     /// Returns what the upstream groups have done with the records from `offset` on.
     #[inline]
     pub(crate) fn upstream_state(&self, offset: u64) -> UpstreamState {
-        let (mut end, mut withheld_end) = (u64::MAX, 0);
+        let mut end = self.high_watermark.as_ref().map_or(u64::MAX, |sequence| sequence.offset());
+        let mut withheld_end = 0;
         for upstream in &self.upstream {
             end = end.min(upstream.sequence.offset());
             // Relaxed: the load above has acquired the commit that follows the store. Pairs with
@@ -422,6 +455,7 @@ impl Cursor {
                 reader,
                 keys: caller.keys.as_deref(),
                 has_new_keys,
+                unreadable: caller.unreadable,
             };
             let acquired =
                 state.window.acquire(caller.member, &mut source, max, moment, &mut caller.failed);
@@ -540,13 +574,7 @@ impl Cursor {
                     sequence.set(offset);
                     sequence_moved = true;
                 }
-                let waits = window.status() == PartitionStatus::Pending
-                    && self.upstream_limit() <= window.committed();
-                sequence.set_status(if waits {
-                    PartitionStatus::WaitingForUpstream
-                } else {
-                    window.status()
-                });
+                sequence.set_status(self.refine_status(window.status(), window.committed()));
             }
             QueueLimit::DropNewest { end, .. } => end.store(window.accepted_end(), Relaxed),
         }

@@ -55,6 +55,7 @@
 //! | Receive only some records, or the latest of each key | [`GroupConfig::filter`], [`GroupConfig::conflate`] |
 //! | Publish after a delay | [`Topic::publish_after`] |
 //! | Limit memory in bytes | [`TopicConfig::max_bytes`] |
+//! | Keep records across a restart | The `durable` module (needs the `durable` feature) |
 //! | Shut down gracefully | [`Broker::close_timeout`], [`CloseReport`] |
 //! | Run thousands of handlers on a few threads | [`executor::Pool`] |
 //! | Reduce latency | [`Producer`], [`config::WaitStrategy`], [`executor::PinnedThreads`] |
@@ -67,7 +68,8 @@
 //! # Guarantees
 //!
 //! - **At least once.** A record can be delivered again after a failure, an expired lease or a
-//!   seek, so handlers should be idempotent. Everything is in memory, so a crash loses all records.
+//!   seek, so handlers should be idempotent. A crash loses all records, except those of durable
+//!   topics.
 //! - **Order within a partition**, and therefore for each key, unless a group chooses another
 //!   [`Order`] or the topic has priorities. There is no order across partitions.
 //! - **No silent loss.** Each group acknowledges a record, dead-letters it, or counts it as lost to
@@ -83,6 +85,7 @@
 //! # Features
 //!
 //! - `async`: futures and streams for any executor; see the `future` module.
+//! - `durable`: topics that survive a crash; see the `durable` module. It needs Rust 1.90.
 //! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time.
 //! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
 //! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
@@ -102,6 +105,7 @@
 //! | `ringlog::lease` | `WARN` | A delivery's lease has expired. | `member`, the first `offset` and the `count` of its unsettled records |
 //! | `ringlog::rebalance` | `INFO` between two members, otherwise `DEBUG` | In partition order, a partition gets another member, or none. | the members `from` and `to`, if any |
 //! | `ringlog::publish` | `DEBUG` | A blocking or async publish begins to wait for capacity. | `topic`, `partition`, and the gating `group` and its `reason`, if any |
+//! | `ringlog::storage` | `ERROR` | The storage of durable topics has failed, or a group cannot read a stored record. | `error` |
 //! | `ringlog::close` | `INFO` | The broker begins to close, and when it has closed cleanly. | |
 //! | `ringlog::close` | `WARN` | The broker has closed with unfinished work. | the counts `unacked`, `running_members` and `store_errors` |
 //!
@@ -121,6 +125,8 @@
 #![deny(unsafe_code)]
 
 mod broker;
+#[cfg(feature = "durable")]
+mod codec;
 mod cursor;
 pub mod dedup;
 mod driver;

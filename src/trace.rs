@@ -19,6 +19,7 @@ use {
 
 use crate::types::failure::Failure;
 use crate::types::stats::{CloseReport, PartitionStatus};
+use crate::types::storage::StorageError;
 
 /// The name of the timer's thread, on which no subscriber is called.
 pub(crate) const TIMER_THREAD: &str = "ringlog-timer";
@@ -76,6 +77,12 @@ pub(crate) fn dead_letter(
             topic, group, partition, offset, attempts, kind, error, "record dead-lettered"
         );
     });
+}
+
+#[inline]
+pub(crate) fn storage_failed(error: &StorageError) {
+    #[cfg(feature = "tracing")]
+    emit(|| tracing::error!(target: "ringlog::storage", %error, "storage failed"));
 }
 
 /// Reports that the unsettled records from `offset` on have failed and will be retried.
@@ -155,7 +162,7 @@ pub(crate) fn partition_assigned(origin: Origin<'_>, from: Option<&str>, to: Opt
 pub(crate) fn publisher_blocked(
     topic: &str,
     partition: u32,
-    gating: impl Fn() -> Option<(Arc<str>, PartitionStatus)>,
+    gating: impl Fn() -> Option<(Option<Arc<str>>, PartitionStatus)>,
 ) {
     #[cfg(feature = "tracing")]
     emit(|| {
@@ -164,7 +171,7 @@ pub(crate) fn publisher_blocked(
             target: "ringlog::publish",
             topic,
             partition,
-            group = gating.as_ref().map(|(group, _)| &**group),
+            group = gating.as_ref().and_then(|(group, _)| group.as_deref()),
             reason = gating.as_ref().map(|(_, status)| tracing::field::display(status)),
             "publisher blocked"
         );

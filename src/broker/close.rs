@@ -20,6 +20,7 @@ use crate::group::{Group, Member, MemberKind};
 use crate::sync::Mutex;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;
+use crate::types::storage::StorageError;
 use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
 
 /// The time that offset stores get even if delivery has used the whole timeout.
@@ -59,8 +60,14 @@ impl<'a> Waits<'a> {
         Self { runtime, mode, wait: runtime.wait(timeout) }
     }
 
+    /// Extends the deadline if less than `time` is left.
+    pub(super) fn for_at_least(mut self, time: Duration) -> Self {
+        self.wait.deadline = self.wait.deadline.max(self.runtime.wait(time).deadline);
+        self
+    }
+
     /// Waits for a condition as [`Wait::block_on`] does.
-    async fn until(
+    pub(super) async fn until(
         self,
         mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
     ) -> Result<(), Interrupted> {
@@ -186,7 +193,9 @@ pub(super) async fn close(
     };
     let is_stuck = |group: &Group, partition| {
         let readers = group.membership.readers(partition);
-        if readers.is_empty() && wait_for_consumers {
+        if group.storage_error(partition).is_some() {
+            return true;
+        } else if readers.is_empty() && wait_for_consumers {
             return !group.membership.members().iter().any(is_settling);
         }
         readers.iter().any(|reader| is_caller(&reader.member))
@@ -228,7 +237,13 @@ pub(super) async fn close(
             running_members.push(format!("{}/{}/{}", group.topic.name, group.name, member.name));
         }
     }
-    let store_errors = save_offsets(&groups, waits).await;
+    let mut store_errors = save_offsets(&groups, waits).await;
+    store_errors.extend(storage_errors(&groups).into_iter().map(Error::from));
+    #[cfg(feature = "durable")]
+    if let Some(error) = context.close_storage(waits).await {
+        store_errors.retain(|other| other.to_string() != error.to_string());
+        store_errors.push(error);
+    }
     let dropped = all_topics.iter().filter_map(|state| {
         let count = state.topic.logs.iter().map(|log| log.stats().dropped).sum();
         (count > 0).then(|| (state.topic.name.to_string(), count))
@@ -242,8 +257,19 @@ pub(super) async fn close(
     }
 }
 
+/// Returns the distinct failures of storage that keep any of the groups from advancing.
+pub(super) fn storage_errors(groups: &[Arc<Group>]) -> Vec<StorageError> {
+    let mut errors = Vec::new();
+    for group in groups {
+        for error in group.partitions().filter_map(|partition| group.storage_error(partition)) {
+            errors.extend((!errors.contains(&error)).then_some(error));
+        }
+    }
+    errors
+}
+
 /// Saves offsets in a task, so that a store that blocks cannot keep `close` from returning.
-async fn save_offsets(groups: &[Arc<Group>], mut waits: Waits<'_>) -> Vec<Error> {
+async fn save_offsets(groups: &[Arc<Group>], waits: Waits<'_>) -> Vec<Error> {
     let groups: Vec<_> = groups.iter().filter(|g| g.settings.store.is_some()).cloned().collect();
     if groups.is_empty() {
         return Vec::new();
@@ -253,8 +279,7 @@ async fn save_offsets(groups: &[Arc<Group>], mut waits: Waits<'_>) -> Vec<Error>
     if let Err(error) = waits.runtime.spawn("ringlog-offsets", job) {
         return vec![error];
     }
-    waits.wait.deadline = waits.wait.deadline.max(waits.runtime.wait(MIN_SAVE_TIME).deadline);
-    let finished = waits.until_cancelled(&done).await;
+    let finished = waits.for_at_least(MIN_SAVE_TIME).until_cancelled(&done).await;
     let mut errors = mem::take(&mut *errors.lock());
     errors.extend((!finished).then(|| Error::Store(Arc::new(Error::TimedOut))));
     errors

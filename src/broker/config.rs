@@ -8,6 +8,8 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::publish::{DigestKey, RouteByKey, Weigher, partition_of, run_hook};
+#[cfg(feature = "durable")]
+use crate::codec::{self, AnyCodec, Codec, Postcard};
 use crate::executor::{Executor, Threads};
 use crate::group::{ComputeVerdicts, CopyPayload, DeadLetterConfig, GroupSettings};
 use crate::log::LogConfig;
@@ -153,7 +155,8 @@ impl BrokerConfig {
     }
 
     /// Makes [`Broker::topic`](crate::Broker::topic) create a missing topic with these settings.
-    /// Such a topic has no key function, and the settings must not have priorities or a byte limit.
+    /// Such a topic has no key function, and the settings must not be durable or have priorities
+    /// or a byte limit.
     ///
     /// # Examples
     ///
@@ -241,6 +244,11 @@ pub struct TopicConfig<T> {
     pub(super) partitioner: Option<ContainedArc<dyn Partitioner>>,
     pub(super) membarrier: bool,
     pub(super) delay_capacity: usize,
+    /// Present if the topic is durable.
+    #[cfg(feature = "durable")]
+    pub(super) codec: Option<ContainedArc<dyn AnyCodec>>,
+    #[cfg(feature = "durable")]
+    pub(super) max_disk_bytes: Option<u64>,
 }
 
 impl<T> TopicConfig<T> {
@@ -265,6 +273,10 @@ impl<T> TopicConfig<T> {
             partitioner: None,
             membarrier: true,
             delay_capacity: 8192,
+            #[cfg(feature = "durable")]
+            codec: None,
+            #[cfg(feature = "durable")]
+            max_disk_bytes: None,
         }
     }
 
@@ -470,7 +482,8 @@ impl<T> TopicConfig<T> {
     ///
     /// Age counts from the start of the publish call, including any time that it waits for
     /// capacity. The age of a [delayed](crate::Topic::publish_after) record counts from when it
-    /// enters its partition.
+    /// enters its partition. A durable topic removes the records of one sync, up to 64 KiB of them,
+    /// together when the newest one is too old.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.log.max_age = Some(max_age);
         self.timestamps()
@@ -522,6 +535,8 @@ impl<T> TopicConfig<T> {
             let is_in_range = (1..=1 << 48).contains(&max_bytes);
             Error::require(is_in_range, "max_bytes", "must be from 1 to 2^48")?;
         }
+        #[cfg(feature = "durable")]
+        self.validate_durable()?;
         Error::require(self.log.max_age != Some(Duration::ZERO), "max_age", "must not be zero")
     }
 
@@ -530,6 +545,8 @@ impl<T> TopicConfig<T> {
         let reason = "is not supported with `auto_create`";
         Error::require(self.priorities.is_none(), "priorities", reason)?;
         Error::require(self.weigher.is_none(), "max_bytes", reason)?;
+        #[cfg(feature = "durable")]
+        Error::require(self.codec.is_none(), "durable", reason)?;
         let Self { partitions, log, membarrier, delay_capacity, .. } = *self;
         Ok(TopicConfig {
             partitions,
@@ -541,11 +558,92 @@ impl<T> TopicConfig<T> {
             partitioner: self.partitioner.clone(),
             membarrier,
             delay_capacity,
+            #[cfg(feature = "durable")]
+            codec: None,
+            #[cfg(feature = "durable")]
+            max_disk_bytes: self.max_disk_bytes,
         })
     }
 
     pub(super) fn partitioner_or_default(&self) -> ContainedArc<dyn Partitioner> {
         self.partitioner.clone().unwrap_or_else(|| ContainedArc::new(Arc::new(KeyHash::new())))
+    }
+}
+
+/// These methods need the `durable` feature.
+#[cfg(feature = "durable")]
+impl<T> TopicConfig<T> {
+    /// Makes the topic [durable](crate::durable), with the [`Postcard`] codec. The broker must have
+    /// been [opened](crate::Broker::open) on a directory.
+    ///
+    /// If the directory has a topic of this name, the new topic continues it, and must have the
+    /// same number of partitions. [`capacity`](Self::capacity) and [`max_bytes`](Self::max_bytes)
+    /// limit only the records in memory, and publishers wait when that many are not on disk yet.
+    ///
+    /// A durable topic has [timestamps](Self::timestamps). It cannot
+    /// [drop its oldest records](Self::drop_oldest) or use [`RetentionPolicy::Unacked`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// #[derive(Clone, serde::Serialize, serde::Deserialize)]
+    /// struct Order {
+    ///     customer: String,
+    ///     cents: u64,
+    /// }
+    ///
+    /// let broker = Broker::open(&directory)?;
+    /// let config = TopicConfig::<Order>::new().durable().max_disk_bytes(1 << 30);
+    /// let orders = broker.create_topic("orders", config)?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn durable(self) -> Self
+    where
+        T: serde::Serialize + serde::de::DeserializeOwned + Send + Sync + 'static,
+    {
+        self.durable_with(Postcard)
+    }
+
+    /// Makes the topic [durable](Self::durable) with another codec.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::TopicConfig;
+    /// use ringlog::durable::RawBytes;
+    ///
+    /// let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+    /// ```
+    pub fn durable_with(self, codec: impl Codec<T>) -> Self
+    where
+        T: Send + Sync + 'static,
+    {
+        Self { codec: Some(codec::erase(codec).into()), ..self.timestamps() }
+    }
+
+    /// Limits the disk space of each partition of a durable topic, in bytes. The limit must be at
+    /// least 65,536, and by default there is none.
+    ///
+    /// The oldest records are removed, even if a group has not received them. The group counts them
+    /// as [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap). The
+    /// limit includes the database's overhead for each record. The data file also has free space,
+    /// and can be twice as large as the limits of all partitions together.
+    pub fn max_disk_bytes(self, limit: u64) -> Self {
+        Self { max_disk_bytes: Some(limit), ..self }
+    }
+
+    fn validate_durable(&self) -> Result<(), Error> {
+        if self.codec.is_none() {
+            let reason = "the topic is not durable";
+            return Error::require(self.max_disk_bytes.is_none(), "max_disk_bytes", reason);
+        }
+        let is_large_enough = self.max_disk_bytes.is_none_or(|limit| limit >= 1 << 16);
+        Error::require(is_large_enough, "max_disk_bytes", "must be at least 65,536")?;
+        let reason = "a durable topic must store each record; limit it with `max_disk_bytes`";
+        Error::require(self.log.when_full != WhenFull::DropOldest, "drop_oldest", reason)?;
+        Error::require(self.log.retention != RetentionPolicy::Unacked, "retention", reason)
     }
 }
 
@@ -570,6 +668,8 @@ impl<T> Clone for TopicConfig<T> {
             key_digest: self.key_digest.clone(),
             weigher: self.weigher.clone(),
             partitioner: self.partitioner.clone(),
+            #[cfg(feature = "durable")]
+            codec: self.codec.clone(),
             ..*self
         }
     }
@@ -675,6 +775,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             store: None,
             prefetch: None,
             ephemeral: false,
+            has_generated_name: false,
             copy_records: None,
             hash_keys: None,
             select: None,

@@ -15,6 +15,9 @@ pub(super) struct Context {
     /// Cancelled when the broker begins to close.
     pub(super) closing: CancellationToken,
     pub(super) stages: OutputGraph,
+    /// Set if the broker was opened on a directory.
+    #[cfg(feature = "durable")]
+    pub(super) storage: std::sync::OnceLock<Arc<crate::durable::Storage>>,
 }
 
 impl Context {

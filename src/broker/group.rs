@@ -28,14 +28,16 @@ use crate::wait::{Parker, Wait};
 
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns the group with this name, creating it if there is none. An existing group keeps its
-    /// offsets and its settings, and `config` is only validated.
+    /// offsets and its settings, and `config` is only validated. On a durable topic, a group that
+    /// was stored before a restart resumes at its committed offsets instead of the configured start.
     ///
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`] for an empty name or a bad setting, or if `config` has an
     /// upstream group, a filter or conflation and the existing group does not. Returns
     /// [`Error::Closed`] if the broker is closing or the topic is deleted, [`Error::Store`] if the
-    /// offset store fails, and [`Error::Spawn`] if the timer for a lease cannot start.
+    /// offset store fails, [`Error::Storage`] if the group cannot be restored, and [`Error::Spawn`]
+    /// if the timer for a lease cannot start.
     ///
     /// # Examples
     ///
@@ -190,7 +192,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
         let (select, log) = (config.select(digest), &self.state().topic.logs[0]);
         let window = Arc::make_mut(&mut config.settings.window);
         // A publish that races with a join or a seek can get up to a page further than it should.
-        window.history = log.ring().capacity() + log.ring().page_len();
+        let in_ring = log.ring().capacity() + log.ring().page_len();
+        window.history = log.external().map_or(in_ring, |_| u64::MAX);
         config.validate(log.config())?;
         let upstream = config.after.iter().map(|name| self.find_upstream(name));
         let upstream = upstream.collect::<Result<_, _>>()?;
@@ -226,7 +229,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
 /// Members can join and leave at any time.
 ///
 /// A group lives until it is [deleted](Self::delete), even if it has no members and all handles
-/// are dropped. Until then it makes publishers wait when it is a full partition behind.
+/// are dropped. Until then it makes publishers wait when it is a full partition behind, unless the
+/// topic is durable.
 ///
 /// # Examples
 ///
@@ -607,7 +611,9 @@ impl<T: Send + Sync + 'static> Group<T> {
 
     /// Empties the dead-letter queue and returns its contents, oldest first.
     pub fn take_dead_letters(&self) -> Vec<DeadLetter<T>> {
-        self.inner.dead_letters.take_all().into_iter().map(AnyDeadLetter::downcast).collect()
+        let dead_letters = self.inner.dead_letters.take_all();
+        self.inner.notify_storage();
+        dead_letters.into_iter().map(AnyDeadLetter::downcast).collect()
     }
 
     /// Calls `handler` once for each queued dead letter, on the calling thread, and returns the
@@ -686,12 +692,17 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Writes the committed offsets to the group's
-    /// [offset store](crate::GroupConfig::offset_store). It does nothing if there is none.
+    /// [offset store](crate::GroupConfig::offset_store). It does nothing if there is none. On a
+    /// durable topic, it first blocks until the topic's own storage has them.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] at the first write that fails.
+    /// Returns [`Error::Store`] at the first write that fails, or [`Error::Storage`].
     pub fn save_offsets(&self) -> Result<(), Error> {
+        #[cfg(feature = "durable")]
+        if self.inner.topic.is_durable() {
+            super::close::complete(self.topic.flush(super::close::Mode::Block))?;
+        }
         self.inner.save_offsets()
     }
 
@@ -779,6 +790,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// [`RecvError::Closed`](crate::RecvError::Closed), and push members stop after their current
     /// call. This does not wait for them. The stats and the dead letters stay readable through
     /// existing handles. The groups that run [after](GroupConfig::after) this one are deleted too.
+    /// On a durable topic, this blocks until their offsets and dead letters are erased from disk.
     ///
     /// # Examples
     ///
@@ -794,7 +806,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn delete(&self) -> GroupStats {
-        self.topic.delete_group(&self.inner);
+        let _removed = self.topic.remove_group(&self.inner);
+        #[cfg(feature = "durable")]
+        self.topic.erase_groups(_removed);
         self.stats()
     }
 }

@@ -6,6 +6,8 @@ mod close_async;
 pub(crate) mod config;
 mod context;
 mod delay;
+#[cfg(feature = "durable")]
+mod durable;
 pub(crate) mod group;
 #[cfg(feature = "metrics")]
 pub(crate) mod monitor;
@@ -27,9 +29,11 @@ use std::time::Duration;
 use rpds::RedBlackTreeMapSync;
 
 use crate::driver::push::current_member;
+#[cfg(feature = "durable")]
+use crate::durable::StoredTopic;
 use crate::executor::Runtime;
-use crate::group::TopicLogs;
-use crate::log::Log;
+use crate::group::{Group, TopicLogs};
+use crate::log::{Log, LogConfig};
 use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
 use crate::time::Timestamp;
@@ -42,6 +46,8 @@ use config::{BrokerConfig, TopicConfig, validate_name};
 use context::{Context, OutputGraph};
 use publish::{Publisher, Router};
 use topic::{Producer, Topic};
+#[cfg(not(feature = "durable"))]
+use topic_state::StoredTopic;
 use topic_state::TopicState;
 use wildcard::{Rollback, Wildcard};
 
@@ -126,7 +132,14 @@ impl Broker {
             Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
         let (closing, stages) = (CancellationToken::new(), OutputGraph::default());
         Self(Arc::new(Inner {
-            context: Arc::new(Context { runtime, ids, closing, stages }),
+            context: Arc::new(Context {
+                runtime,
+                ids,
+                closing,
+                stages,
+                #[cfg(feature = "durable")]
+                storage: OnceLock::new(),
+            }),
             topics: Arc::default(),
             log_ids: Mutex::new(rng),
             close_timeout,
@@ -166,7 +179,9 @@ impl Broker {
     ///
     /// Returns [`Error::TopicExists`] if the name is taken, [`Error::InvalidConfig`] for an empty
     /// name or a bad setting, and [`Error::Closed`] if the broker is closing. It also fails if a
-    /// [wildcard subscription](Self::group_matching) cannot add its group to the topic.
+    /// [wildcard subscription](Self::group_matching) cannot add its group to the topic. A durable
+    /// topic returns [`Error::Storage`] if it is stored with another number of partitions, or if
+    /// the storage has failed.
     ///
     /// # Panics
     ///
@@ -244,15 +259,43 @@ impl Broker {
     ) -> Result<Topic<T>, Error> {
         validate_name("topic name", name)?;
         config.validate()?;
+        let log_id = self.0.log_ids.lock().u64(..);
+        #[cfg(feature = "durable")]
+        if let Some(stored) = self.open_stored(name, &config, log_id)? {
+            let rollback = Rollback(Some(|| _ = self.0.context.wait_for_storage(stored.abandon())));
+            let topic =
+                self.build(name, config, single_producer, stored.log_id(), Some(&stored))?;
+            rollback.cancel();
+            return Ok(topic);
+        }
+        self.build(name, config, single_producer, log_id, None)
+    }
+
+    /// Creates a topic from valid settings, and registers it.
+    fn build<T: Send + Sync + 'static>(
+        &self,
+        name: &str,
+        config: TopicConfig<T>,
+        single_producer: Option<AsymmetricBarrier>,
+        log_id: u64,
+        stored: Option<&StoredTopic>,
+    ) -> Result<Topic<T>, Error> {
         let context = &self.0.context;
-        let new_log = |_| {
+        // The storage removes the old records of a durable topic.
+        let max_age = config.log.max_age.filter(|_| stored.is_none());
+        let (log, layout) = (LogConfig { max_age, ..config.log }, SlotLayout::of::<T>());
+        let new_log = |_partition| {
+            let external = match stored {
+                #[cfg(feature = "durable")]
+                Some(stored) => Some(stored.external_log(_partition, log.capacity)?),
+                _ => None,
+            };
             let clock = context.runtime.clock.clone();
-            Log::new(config.log, SlotLayout::of::<T>(), single_producer, clock).map(Arc::new)
+            Log::new(log, layout, single_producer, clock, external).map(Arc::new)
         };
         let partitions = config.partition_count();
         let logs = (0..partitions).map(new_log).collect::<Result<_, _>>()?;
         let (weights, level) = config.priorities.clone().unzip();
-        let log_id = self.0.log_ids.lock().u64(..);
         let logs = TopicLogs {
             name: name.into(),
             log_id,
@@ -260,7 +303,15 @@ impl Broker {
             priority_weights: weights.unwrap_or_default(),
         };
         let is_single = single_producer.is_some();
-        let state = TopicState::new(context.clone(), logs, is_single, config.delay_capacity);
+        let state = TopicState::new(
+            context.clone(),
+            logs,
+            is_single,
+            config.delay_capacity,
+            stored.cloned(),
+        );
+        #[cfg(feature = "durable")]
+        stored.map(|stored| stored.start(&state.topic, state.clone())).transpose()?;
         let (partitioner, has_custom_partitioner) =
             (config.partitioner_or_default(), config.partitioner.is_some());
         let router = Router {
@@ -328,9 +379,13 @@ impl Broker {
     /// publishes through existing handles fail with `Closed`. Delayed records are never published,
     /// and [`Topic::take_delayed`] still returns them.
     ///
+    /// If the broker's directory has a topic with this name, even one that has not been declared
+    /// again, this blocks until its records and groups are erased.
+    ///
     /// # Errors
     ///
-    /// Returns [`Error::TopicNotFound`] if there is no such topic.
+    /// Returns [`Error::TopicNotFound`] if there is no such topic, and [`Error::Storage`] if
+    /// erasing it fails.
     ///
     /// # Examples
     ///
@@ -347,13 +402,15 @@ impl Broker {
             let new = Registry { by_name: registry.by_name.remove(name), ..registry.clone() };
             (new, registry.by_name.get(name).map(|entry| entry.state.clone()))
         });
-        removed.ok_or_else(|| Error::TopicNotFound(name.into()))?.delete();
-        Ok(())
+        let is_found = removed.inspect(|state| state.delete()).is_some();
+        #[cfg(feature = "durable")]
+        let is_found = self.erase_stored(name, is_found)? || is_found;
+        is_found.then_some(()).ok_or_else(|| Error::TopicNotFound(name.into()))
     }
 
     /// Blocks until every group has settled every record, including those that stages publish in
     /// the meantime and [delayed](Topic::publish_after) ones. Returns `false` if `timeout` passes
-    /// first.
+    /// first, or if the storage of a durable topic has stopped a group.
     ///
     /// Publishers are not stopped. A group that has records and is paused or has no members keeps
     /// this waiting. Called from a handler of this broker, it does not block, because it would wait
@@ -381,7 +438,14 @@ impl Broker {
         let runtime = &self.0.context.runtime;
         let timeout = if current_member(runtime).is_some() { Duration::ZERO } else { timeout };
         let waits = Waits::new(runtime, mode, timeout);
-        close::drain(&self.0.topics(), waits, Delayed::All, |_, _| false).await
+        let has_failed = |group: &Group, partition| group.storage_error(partition).is_some();
+        let skip = |group: &Group, partition| {
+            has_failed(group, partition)
+                || group.is_stalled_by_upstream(partition, &|group| has_failed(group, partition))
+        };
+        let topics = self.0.topics();
+        close::drain(&topics, waits, Delayed::All, skip).await
+            && topics.iter().all(|topic| close::storage_errors(&topic.groups()).is_empty())
     }
 
     /// Closes the broker, blocking for up to the [configured timeout](BrokerConfig::close_timeout)

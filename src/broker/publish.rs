@@ -20,6 +20,7 @@ use crate::types::Position;
 use crate::types::error::PublishError;
 use crate::types::partitioner::{Partitioner, RecordKey, xxh3_partition};
 use crate::types::policy::WhenFull;
+use crate::types::storage::StorageErrorKind;
 use crate::wait::{CancellationToken, Wait};
 
 thread_local! {
@@ -188,6 +189,7 @@ pub(super) enum PublishErrorKind {
     PartitionNotFound,
     SingleProducer,
     DelayQueueFull,
+    DelayNotDurable,
     Spawn,
 }
 
@@ -306,6 +308,8 @@ impl Publisher {
         let result = self.open_log(false, partition).and_then(|log| {
             if log.is_too_large(weight) {
                 return Err(PublishErrorKind::TooLarge);
+            } else if log.external().is_some() {
+                return Err(PublishErrorKind::DelayNotDurable);
             }
             let queue = self.state.start_delay_queue(size_of::<T>())?;
             queue.insert((partition, due), &mut value, weight, self.state.delay_capacity)
@@ -475,7 +479,7 @@ impl Publisher {
                     capacity: max_bytes.unwrap_or(capacity),
                     timeout: self.max_wait(log, timeout),
                     reason: gating.as_ref().map(|group| group.status),
-                    gating_group: gating.map(|group| group.name),
+                    gating_group: gating.and_then(|group| group.name),
                 }
             }
             PublishErrorKind::TooLarge => {
@@ -494,7 +498,14 @@ impl Publisher {
                 PublishError::DelayQueueFull { value: (), topic, capacity: capacity as u64 }
             }
             PublishErrorKind::Spawn => PublishError::Spawn { value: () },
-            PublishErrorKind::Closed => PublishError::Closed { value: () },
+            PublishErrorKind::DelayNotDurable => PublishError::DelayNotDurable { value: () },
+            PublishErrorKind::Closed => {
+                let failure = self.logs[0].external().and_then(|external| external.failure.get());
+                match failure.filter(|error| error.kind() != StorageErrorKind::Closed) {
+                    Some(error) => PublishError::Storage { value: (), error: error.clone() },
+                    None => PublishError::Closed { value: () },
+                }
+            }
             PublishErrorKind::Cancelled => PublishError::Cancelled { value: () },
             PublishErrorKind::PartitionNotFound => {
                 PublishError::PartitionNotFound { value: (), partition }

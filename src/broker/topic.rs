@@ -95,8 +95,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// Returns [`PublishError::Full`] if the partition stays full, and [`PublishError::Closed`] if
     /// the broker is closing or the topic is deleted. The other [`PublishError`]s arise only with a
-    /// cancellation token, a custom partitioner, priorities, a byte limit or a single-producer
-    /// topic, or when a handler publishes to its own topic. Every error contains the value.
+    /// cancellation token, a custom partitioner, priorities, a byte limit, a durable or
+    /// single-producer topic, or when a handler publishes to its own topic. Every error contains
+    /// the value.
     ///
     /// # Panics
     ///
@@ -231,6 +232,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// [`delay_capacity`](crate::TopicConfig::delay_capacity), [`PublishError::Spawn`] if the
     /// thread cannot be started, or an error of [`publish`](Self::publish) other than `Full`. A
     /// single-producer topic cannot delay records, because that thread would be a second producer.
+    /// A durable topic returns [`PublishError::DelayNotDurable`].
     ///
     /// # Panics
     ///

@@ -8,16 +8,24 @@ use std::sync::{Arc, OnceLock};
 use super::context::Context;
 use super::delay::DelayQueue;
 use super::publish::PublishErrorKind;
-use crate::group::{Group, GroupList, GroupSettings, TopicLogs};
+#[cfg(feature = "durable")]
+use crate::durable::StoredTopic;
+use crate::group::{Group, GroupList, GroupSettings, RestoredGroup, TopicLogs};
 use crate::sync::Mutex;
 use crate::types::error::Error;
 use crate::types::stats::{PartitionStats, TopicStats};
+
+/// Without the `durable` feature, no topic is stored.
+#[cfg(not(feature = "durable"))]
+pub(super) type StoredTopic = std::convert::Infallible;
 
 pub(super) struct TopicState {
     pub(super) context: Arc<Context>,
     pub(super) topic: Arc<TopicLogs>,
     pub(super) single_producer: bool,
     pub(super) delay_capacity: usize,
+    #[cfg_attr(not(feature = "durable"), expect(dead_code))]
+    pub(super) stored: Option<StoredTopic>,
     /// It is set under the lock on `groups`, so that `seal` cannot miss it.
     delay_queue: OnceLock<Arc<DelayQueue>>,
     groups: Mutex<Groups>,
@@ -80,10 +88,18 @@ impl TopicState {
         topic: TopicLogs,
         single_producer: bool,
         delay_capacity: usize,
+        stored: Option<StoredTopic>,
     ) -> Arc<Self> {
         let (topic, (delay_queue, groups)) = (Arc::new(topic), Default::default());
-        let new =
-            Arc::new(Self { context, topic, single_producer, delay_capacity, delay_queue, groups });
+        let new = Arc::new(Self {
+            context,
+            topic,
+            single_producer,
+            delay_capacity,
+            stored,
+            delay_queue,
+            groups,
+        });
         let logs = (0..).zip(new.topic.logs.iter());
         for (partition, log) in logs.filter(|(_, log)| log.config().max_age.is_some()) {
             let state = Arc::downgrade(&new);
@@ -153,13 +169,28 @@ impl TopicState {
         }
         // Creating a group calls the offset store and may drop payloads, so it holds no lock.
         let (runtime, list) = (self.context.runtime.clone(), Arc::downgrade(self));
-        let new = Arc::new(Group::new(name.into(), self.topic.clone(), settings, runtime, list)?);
+        let (name, topic) = (Arc::from(name), self.topic.clone());
+        let restored = RestoredGroup::default();
+        #[cfg(feature = "durable")]
+        let restored = match self.stored.as_ref().filter(|_| settings.is_stored()) {
+            Some(stored) => stored.restore_group(&topic, &name)?,
+            None => restored,
+        };
+        let new = Arc::new(Group::new(name, topic, settings, runtime, list, restored)?);
         let winner = self.groups.lock().insert(&new);
         let created = winner.as_ref().is_ok_and(|winner| Arc::ptr_eq(winner, &new));
         if !created {
             new.delete();
         }
+        new.notify_storage();
         Ok((winner?, created))
+    }
+
+    /// Deletes a group and everything downstream of it, and returns them.
+    pub(super) fn remove_group(&self, group: &Arc<Group>) -> Vec<Arc<Group>> {
+        let removed = self.groups.lock().remove(group);
+        removed.iter().rev().for_each(|group| group.delete());
+        removed
     }
 
     /// Makes all later publishes fail, and refuses new groups and members.
@@ -215,7 +246,6 @@ impl TopicState {
 
 impl GroupList for TopicState {
     fn delete_group(&self, group: &Arc<Group>) {
-        let removed = self.groups.lock().remove(group);
-        removed.iter().rev().for_each(|group| group.delete());
+        self.remove_group(group);
     }
 }

@@ -160,7 +160,9 @@ impl Broker {
         handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Clone + Send + Sync + 'static,
     ) -> Result<WildcardSubscription, Error> {
         let id = self.0.context.ids.next_id("s");
-        self.group_matching(pattern, &format!("{id}:{pattern}"), GroupConfig::latest(), move |g| {
+        let mut config = GroupConfig::latest();
+        config.settings.has_generated_name = true;
+        self.group_matching(pattern, &format!("{id}:{pattern}"), config, move |g| {
             g.subscribe(&*id, handler.clone()).map(drop)
         })
     }

@@ -100,7 +100,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`RecvError::Closed`] or [`RecvError::Cancelled`].
+    /// Returns [`RecvError::Closed`], [`RecvError::Cancelled`] or [`RecvError::Storage`].
     ///
     /// # Examples
     ///
@@ -126,7 +126,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`RecvError::Empty`] or [`RecvError::Closed`].
+    /// Returns [`RecvError::Empty`], [`RecvError::Closed`] or [`RecvError::Storage`].
     ///
     /// # Examples
     ///
@@ -145,8 +145,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     pub fn try_recv(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
         match self.fetcher.fetch(max.max(1) as u64, None) {
             Ok(index) => Ok(Batch::new(&mut self.fetcher.partitions[index])),
-            Err(NoRecords::Closed) => Err(RecvError::Closed),
-            Err(_) => Err(RecvError::Empty),
+            Err(reason) => Err(reason.into()),
         }
     }
 
@@ -154,7 +153,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`RecvError::TimedOut`], [`RecvError::Closed`] or [`RecvError::Cancelled`].
+    /// Returns [`RecvError::TimedOut`], or an error of [`recv`](Self::recv).
     ///
     /// # Examples
     ///
@@ -193,7 +192,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         let result =
             wait.block_on(&mut self.parker, |waker| match self.fetcher.fetch(max, waker) {
                 Err(NoRecords::Empty(sleep)) => Err(sleep),
-                result => Ok(result.map_err(|_| RecvError::Closed)),
+                result => Ok(result.map_err(RecvError::from)),
             });
         result.unwrap_or_else(|interrupted| match interrupted {
             Interrupted::TimedOut => Err(RecvError::TimedOut),
@@ -273,7 +272,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`RecvError::Closed`] or [`RecvError::Cancelled`].
+    /// Returns [`RecvError::Closed`], [`RecvError::Cancelled`] or [`RecvError::Storage`].
     ///
     /// # Cancel safety
     ///
@@ -336,7 +335,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
                 // A record that was published before the cancellation may have missed the fetch.
                 fetch(&mut self.fetcher, waker).or(Err(RecvError::Cancelled))
             }
-            result => result.or(Err(RecvError::Closed)),
+            result => result.map_err(RecvError::from),
         };
         self.receives = receives + 1;
         Poll::Ready(result)

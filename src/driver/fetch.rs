@@ -7,13 +7,15 @@ use super::in_flight::InFlightBatch;
 use super::priorities::FairQueue;
 use crate::cursor::{Cursor, MemberState, UpstreamState};
 use crate::executor::{Scheduler, Waiter};
-use crate::group::{Group, Member, Worker};
+use crate::group::{Group, Member, MemberKind, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::time::{Clock, Timestamp};
 use crate::trace;
 use crate::types::LogStart;
+use crate::types::error::RecvError;
 use crate::types::failure::Failure;
+use crate::types::storage::StorageErrorKind;
 use crate::wait::{Registration, Sleep};
 use crate::window::Acquired;
 
@@ -28,6 +30,18 @@ pub(super) enum NoRecords {
     /// The caller asked for no records, and at least one is available.
     Ready,
     Closed,
+    /// A consumer cannot receive the next record of a partition. A push member waits instead.
+    Storage(StorageErrorKind),
+}
+
+impl From<NoRecords> for RecvError {
+    fn from(reason: NoRecords) -> Self {
+        match reason {
+            NoRecords::Empty(_) | NoRecords::Ready => Self::Empty,
+            NoRecords::Closed => Self::Closed,
+            NoRecords::Storage(kind) => Self::Storage(kind),
+        }
+    }
 }
 
 /// One worker's view of a group. Dropping it makes the worker leave.
@@ -177,7 +191,7 @@ impl Fetcher {
         is_busy: impl Fn(u32) -> bool,
         mut next_index: impl FnMut(&mut Self) -> usize,
     ) -> Result<usize, NoRecords> {
-        let (mut until, mut is_closed) = (Timestamp::MAX, self.is_final);
+        let (mut until, mut is_closed, mut failure) = (Timestamp::MAX, self.is_final, None);
         for _ in 0..self.partitions.len() {
             let index = next_index(self);
             let reader = &mut self.partitions[index];
@@ -190,6 +204,7 @@ impl Fetcher {
                     (until, is_closed) = (until.min(sleep.until), false)
                 }
                 Err(NoRecords::Closed) => {}
+                Err(NoRecords::Storage(kind)) => failure = Some(kind),
                 Err(NoRecords::Ready) => {
                     self.next = index;
                     return Err(NoRecords::Ready);
@@ -197,7 +212,11 @@ impl Fetcher {
                 Ok(()) => return Ok(index),
             }
         }
-        Err(if is_closed { NoRecords::Closed } else { NoRecords::Empty(Sleep::until(until)) })
+        Err(match failure {
+            Some(kind) => NoRecords::Storage(kind),
+            None if is_closed => NoRecords::Closed,
+            None => NoRecords::Empty(Sleep::until(until)),
+        })
     }
 
     #[inline(never)]
@@ -350,7 +369,12 @@ impl PartitionReader {
     #[cold]
     fn wait_for_upstream(&mut self, offset: u64) -> bool {
         let registration = self.upstream_registration.get_or_insert_default();
-        self.log.commit_waiters().arm_and_fence(registration, &self.worker.clone().into());
+        let waiters = match self.log.external() {
+            // The commits of other groups need not wake a group that only waits for the disk.
+            Some(external) if self.group.settings.upstream.is_empty() => &external.waiters,
+            _ => self.log.commit_waiters(),
+        };
+        waiters.arm_and_fence(registration, &self.worker.clone().into());
         self.cursor.awaits_upstream(offset) && !self.group.has_abandoned_upstream(self.partition)
     }
 
@@ -408,7 +432,7 @@ impl PartitionReader {
     #[inline(never)]
     fn acquire_locked(&mut self, max: u64, mut start: LogStart) -> Result<(), NoRecords> {
         let max = max.min(self.max_batch);
-        (self.awaiting, self.awaiting_loss) = (None, None);
+        (self.awaiting, self.awaiting_loss, self.member.unreadable) = (None, None, u64::MAX);
         let unexamined = self.group.examine(self.partition, &mut self.reader);
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);
@@ -441,7 +465,10 @@ impl PartitionReader {
                     self.member.has_new_keys = true;
                 }
                 Some(Acquired::Lost(offset)) => {
-                    start = self.group.handle_lost(self.partition, offset, &mut self.reader);
+                    match self.group.handle_lost(self.partition, offset, &mut self.reader) {
+                        Some(new_start) => start = new_start,
+                        None => self.member.unreadable = offset,
+                    }
                 }
                 Some(Acquired::Empty { .. })
                     if self.group.has_abandoned_upstream(self.partition) =>
@@ -473,7 +500,19 @@ impl PartitionReader {
         };
         self.reader.set_copies(None);
         self.release();
-        Err(reason)
+        Err(if self.group.topic.is_durable() { self.check_storage(reason) } else { reason })
+    }
+
+    /// Replaces `reason` if a failure of the topic's storage is the cause.
+    fn check_storage(&mut self, reason: NoRecords) -> NoRecords {
+        // The record is published, so awaiting it would poll.
+        self.awaiting.take_if(|next| self.group.storage_error_at(self.partition, *next).is_some());
+        let is_consumer = self.worker.member.kind == MemberKind::Pull;
+        match self.group.storage_error(self.partition).filter(|_| is_consumer).map(|e| e.kind()) {
+            Some(StorageErrorKind::Closed) => NoRecords::Closed,
+            Some(kind) => NoRecords::Storage(kind),
+            None => reason,
+        }
     }
 
     /// Ends the borrow of the last batch.

@@ -8,6 +8,7 @@ use crate::types::failure::Failure;
 /// A dead letter that has been taken from its group's queue. Dropping this queues it again.
 pub(crate) struct Redrive<'a> {
     group: &'a Group,
+    id: u64,
     /// `None` once the handler has succeeded.
     dead_letter: Option<AnyDeadLetter>,
 }
@@ -16,8 +17,12 @@ impl<'a> Redrive<'a> {
     /// Takes the dead letters one at a time, and at most as many as are queued now.
     pub(crate) fn all(group: &'a Group) -> impl Iterator<Item = Self> + Send {
         let queue = &group.dead_letters;
-        (0..queue.counts().0)
-            .map_while(move |_| Some(Self { group, dead_letter: Some(queue.pop()?) }))
+        let dead_letters = (0..queue.counts().0).map_while(|_| queue.begin_redrive());
+        dead_letters.map(move |(id, dead_letter)| Self {
+            group,
+            id,
+            dead_letter: Some(dead_letter),
+        })
     }
 
     /// Returns the record for the next attempt, unless the dead letter has no payload.
@@ -46,5 +51,7 @@ impl<'a> Redrive<'a> {
 impl Drop for Redrive<'_> {
     fn drop(&mut self) {
         drop(self.dead_letter.take().map(|dead_letter| self.group.dead_letters.push(dead_letter)));
+        self.group.dead_letters.end_redrive(self.id);
+        self.group.notify_storage();
     }
 }

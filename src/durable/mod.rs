@@ -1,6 +1,176 @@
-//! Durable topics.
-#![allow(dead_code)]
+//! Topics that are stored in a directory and survive a crash.
+//!
+//! This module needs the `durable` feature, which needs Rust 1.90. [Open](crate::Broker::open) a
+//! broker on a directory and declare a topic [durable](crate::TopicConfig::durable). Publishers,
+//! handlers and consumers are the same as for other topics.
+//!
+//! ```
+//! use ringlog::{Broker, GroupConfig, TopicConfig};
+//!
+//! # let directory = tempfile::tempdir().unwrap();
+//! # let directory = directory.path();
+//! let broker = Broker::open(directory)?;
+//! let orders = broker.create_topic("orders", TopicConfig::<String>::new().durable())?;
+//! let position = orders.publish("two coffees".into())?;
+//! orders.confirm(position)?; // The record is on disk.
+//! broker.close();
+//!
+//! // After a restart, declare the same topics and groups again.
+//! let broker = Broker::open(directory)?;
+//! let orders = broker.create_topic("orders", TopicConfig::<String>::new().durable())?;
+//! let mut barista = orders.group("bar", GroupConfig::earliest())?.consumer("barista")?;
+//! assert_eq!(*barista.recv(1)?.iter().next().unwrap(), "two coffees");
+//! # Ok::<(), ringlog::Error>(())
+//! ```
+//!
+//! A publish writes to the ring and returns. One thread for the whole directory then stores the new
+//! records in a transaction of the [redb](https://docs.rs/redb) database. Records that are
+//! published during one sync share the next one. Groups receive a record only once it is on disk.
+//!
+//! # What survives
+//!
+//! A process crash and a power failure have the same guarantees, provided that the disk does not
+//! lie about a sync. After either, the directory has the state of the last complete transaction.
+//!
+//! | What | Is certain to survive once |
+//! |---|---|
+//! | A record, and all earlier ones of its partition | it is [confirmed](crate::Topic::confirm), or any group has received it |
+//! | Acknowledgements, seeks, dead letters and new groups | the next transaction is complete; see [`StorageConfig::save_interval`] |
+//! | Everything so far | [`flush`](crate::Topic::flush) has succeeded, or a close has reported no error |
+//!
+//! A record that was not confirmed may be lost, and its offset is then used again. Records whose
+//! acknowledgements were lost are delivered again. If an acknowledgement survives, so does
+//! everything that was published to the broker's durable topics before it, such as a handler's
+//! output.
+//!
+//! Settings, members, pauses, counters and the attempts of unsettled records are not stored.
+//! Neither are [ephemeral](crate::GroupConfig::ephemeral) groups and groups with generated names,
+//! such as that of [`Topic::subscribe`](crate::Topic::subscribe).
+//!
+//! # Groups
+//!
+//! A group that has been stored resumes at its committed offsets, with its dead letters, and
+//! ignores its configured start. The error of a restored dead letter is only a message.
+//!
+//! A group that falls behind the ring reads from disk until it has caught up, so it does not make
+//! publishers wait unless it has [`Overflow::Block`](crate::Overflow::Block). Its members read and
+//! decode about 64 KiB at a time on their own threads, even in `try_recv` and in async code. Records
+//! are kept until [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes) or
+//! [`max_age`](crate::TopicConfig::max_age) removes them.
+//!
+//! # Failures
+//!
+//! Every failure has a [`StorageError`] with a specific [kind](StorageErrorKind).
+//!
+//! - **Writing.** If a transaction fails or a value cannot be encoded, the broker closes the
+//!   directory. All of its durable topics then refuse publishes with
+//!   [`PublishError::Storage`](crate::PublishError::Storage), and the records that were not stored
+//!   fail to confirm and are never delivered. What was stored is intact. To continue, remove the
+//!   cause and open a new broker.
+//! - **Reading.** If a stored record cannot be read or decoded, the group stops at that record, in
+//!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record.
+//!
+//! In both cases a consumer gets [`RecvError::Storage`](crate::RecvError::Storage), a stream or
+//! `Consumer::run` ends, and a push member waits. [`Group::diagnose`](crate::Group::diagnose) and
+//! [`CloseReport::store_errors`](crate::CloseReport::store_errors) have the error, and a drain
+//! returns `false`.
 
+mod format;
+mod group;
+mod partition;
 #[cfg(not(ringlog_loom))]
 pub(crate) mod redb;
+mod storage;
 pub(crate) mod store;
+mod writer;
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use crate::codec::{Codec, CodecError, Postcard, RawBytes};
+pub use crate::types::storage::{StorageError, StorageErrorKind};
+pub(crate) use storage::{Storage, StoredTopic, Ticket, TopicHost};
+pub(crate) use writer::is_writer_thread;
+
+use crate::codec::AnyCodec;
+use crate::sync::unwind::ContainedArc;
+use store::Store;
+
+/// Opens a store with a cache of this many bytes.
+type OpenStore = dyn Fn(usize) -> Result<Arc<dyn Store>, StorageError> + Send + Sync;
+
+/// Where and how a broker stores its durable topics.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use ringlog::Broker;
+/// use ringlog::config::BrokerConfig;
+/// use ringlog::durable::StorageConfig;
+///
+/// # let directory = tempfile::tempdir().unwrap();
+/// let storage = StorageConfig::new(&directory).save_interval(Duration::from_secs(1));
+/// let broker = Broker::open_with_config(storage, BrokerConfig::new())?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct StorageConfig {
+    open: Arc<OpenStore>,
+    cache_bytes: usize,
+    save_interval: Duration,
+}
+
+impl StorageConfig {
+    /// Returns the default settings for a directory, which is created if it does not exist.
+    #[cfg(not(ringlog_loom))]
+    pub fn new(directory: impl AsRef<Path>) -> Self {
+        let directory = PathBuf::from(directory.as_ref());
+        Self::with_store(move |cache| Ok(Arc::new(redb::RedbStore::open(&directory, cache)?)))
+    }
+
+    pub(crate) fn with_store(
+        open: impl Fn(usize) -> Result<Arc<dyn Store>, StorageError> + Send + Sync + 'static,
+    ) -> Self {
+        let save_interval = Duration::from_millis(100);
+        Self { open: Arc::new(open), cache_bytes: 16 << 20, save_interval }
+    }
+
+    /// Sets the size of the database's page cache in bytes. The default is 16 MiB.
+    pub fn cache_bytes(self, cache_bytes: usize) -> Self {
+        Self { cache_bytes, ..self }
+    }
+
+    /// Sets how long the changes to groups, such as acknowledgements, may stay unsaved, on the
+    /// broker's clock. The default is 100 ms.
+    ///
+    /// Every transaction that stores a record saves them too, so this matters only while nothing is
+    /// published. A longer interval causes fewer syncs, and more redeliveries after a crash.
+    pub fn save_interval(self, save_interval: Duration) -> Self {
+        Self { save_interval, ..self }
+    }
+
+    fn open_store(&self) -> Result<Arc<dyn Store>, StorageError> {
+        (self.open)(self.cache_bytes)
+    }
+}
+
+impl fmt::Debug for StorageConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StorageConfig")
+            .field("cache_bytes", &self.cache_bytes)
+            .field("save_interval", &self.save_interval)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The codec and the retention limits of a durable topic.
+#[derive(Clone)]
+pub(crate) struct StoredTopicConfig {
+    pub(crate) codec: ContainedArc<dyn AnyCodec>,
+    pub(crate) max_bytes: Option<u64>,
+    pub(crate) max_age: Option<Duration>,
+}

@@ -35,6 +35,14 @@ impl DeadLetterConfig {
     }
 }
 
+/// The ids of a group's dead letters. Those in a redrive are lower than the queued ones.
+#[cfg(feature = "durable")]
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct DeadLetterIds {
+    pub(crate) in_redrive: Vec<u64>,
+    pub(crate) queued: std::ops::Range<u64>,
+}
+
 pub(crate) struct DeadLetterQueue {
     capacity: usize,
     state: Mutex<State>,
@@ -43,12 +51,25 @@ pub(crate) struct DeadLetterQueue {
 #[derive(Default)]
 struct State {
     queue: VecDeque<AnyDeadLetter>,
+    /// The id of the next dead letter. The queue has the consecutive ids before it.
+    next_id: u64,
+    /// The dead letters that a redrive has taken. A durable topic keeps them on disk meanwhile.
+    in_redrive: Vec<(u64, AnyDeadLetter)>,
     evicted: u64,
 }
 
+impl State {
+    fn first_id(&self) -> u64 {
+        self.next_id - self.queue.len() as u64
+    }
+}
+
 impl DeadLetterQueue {
-    pub(super) fn new(capacity: usize) -> Self {
-        Self { capacity, state: Mutex::default() }
+    /// Creates a queue with the newest of the `restored` dead letters.
+    pub(super) fn new(capacity: usize, restored: Vec<AnyDeadLetter>) -> Self {
+        let queue = Self { capacity, state: Mutex::default() };
+        restored.into_iter().for_each(|dead_letter| drop(queue.push(dead_letter)));
+        queue
     }
 
     /// Appends a dead letter, and returns the oldest one if the queue was full. The caller must
@@ -57,13 +78,41 @@ impl DeadLetterQueue {
     pub(crate) fn push(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
         state.queue.push_back(dead_letter);
+        state.next_id += 1;
         let is_over = state.queue.len() > self.capacity;
         state.evicted += u64::from(is_over);
         is_over.then(|| state.queue.pop_front()).flatten()
     }
 
-    pub(crate) fn pop(&self) -> Option<AnyDeadLetter> {
-        self.state.lock().queue.pop_front()
+    /// Takes the oldest dead letter. The caller must pass its id to
+    /// [`end_redrive`](Self::end_redrive).
+    pub(crate) fn begin_redrive(&self) -> Option<(u64, AnyDeadLetter)> {
+        let mut state = self.state.lock();
+        let oldest = (state.first_id(), state.queue.pop_front()?);
+        state.in_redrive.push(oldest.clone());
+        Some(oldest)
+    }
+
+    pub(crate) fn end_redrive(&self, id: u64) {
+        let mut state = self.state.lock();
+        let index = state.in_redrive.iter().position(|(other, _)| *other == id);
+        let removed = index.map(|index| state.in_redrive.remove(index));
+        drop((state, removed));
+    }
+
+    /// Returns the ids of all dead letters, and the dead letters from `first_id` on.
+    #[cfg(feature = "durable")]
+    pub(crate) fn since(&self, first_id: u64) -> (DeadLetterIds, Vec<(u64, AnyDeadLetter)>) {
+        let state = self.state.lock();
+        let in_redrive = state.in_redrive.iter().map(|(id, dead_letter)| (*id, dead_letter));
+        let known = first_id.saturating_sub(state.first_id()) as usize;
+        let queued = (state.first_id()..state.next_id).zip(&state.queue).skip(known);
+        let new = in_redrive.clone().filter(|(id, _)| *id >= first_id).chain(queued);
+        let ids = DeadLetterIds {
+            in_redrive: in_redrive.map(|(id, _)| id).collect(),
+            queued: state.first_id()..state.next_id,
+        };
+        (ids, new.map(|(id, dead_letter)| (id, dead_letter.clone())).collect())
     }
 
     pub(crate) fn snapshot(&self) -> VecDeque<AnyDeadLetter> {

@@ -5,6 +5,7 @@
 
 mod copies;
 mod dead_letters;
+mod history;
 mod membership;
 mod selector;
 
@@ -15,6 +16,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 
 pub(crate) use copies::CopyRecords;
+#[cfg(feature = "durable")]
+pub(crate) use dead_letters::DeadLetterIds;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use selector::ComputeVerdicts;
@@ -29,21 +32,23 @@ use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::dead_letter::Details;
+use crate::types::dead_letter::{AnyDeadLetter, Details};
 use crate::types::error::{Error, SettleError};
 use crate::types::failure::{Disposition, Failure};
 use crate::types::policy::{Assignor, Overflow, StartAt};
 use crate::types::stats::{
     Counters, DeliveryState, Diagnosis, GroupPartitionStats, GroupStats, PartitionStatus,
 };
+use crate::types::storage::StorageError;
 use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
 use crate::wait::{CancellationToken, Sleep};
 use crate::window::{
-    DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig,
+    DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig, Withheld,
 };
 use copies::Copies;
 use dead_letters::DeadLetterQueue;
+use history::{History, Loaded};
 use membership::Membership;
 use selector::Selector;
 
@@ -54,6 +59,14 @@ pub(crate) type HashKeys = dyn Fn(&Reader, &mut KeyHashes) + Send + Sync;
 pub(crate) trait GroupList: Send + Sync {
     /// Deletes a group, unless it is already deleted.
     fn delete_group(&self, group: &Arc<Group>);
+}
+
+/// The state with which a group of a durable topic resumes.
+#[derive(Default)]
+pub(crate) struct RestoredGroup {
+    /// The committed offset and the withheld records of each partition, or nothing.
+    pub(crate) partitions: Vec<(u64, Withheld)>,
+    pub(crate) dead_letters: Vec<AnyDeadLetter>,
 }
 
 #[derive(Clone)]
@@ -67,6 +80,8 @@ pub(crate) struct GroupSettings {
     pub(crate) prefetch: Option<usize>,
     /// Whether the group is deleted when its last member leaves.
     pub(crate) ephemeral: bool,
+    /// Whether the broker has chosen the name, which another group may have after a restart.
+    pub(crate) has_generated_name: bool,
     /// Present if the payload type is `Clone`.
     pub(crate) copy_records: Option<CopyRecords>,
     /// Present in key order.
@@ -78,6 +93,12 @@ pub(crate) struct GroupSettings {
 }
 
 impl GroupSettings {
+    /// Returns `true` if a durable topic stores the group's offsets and dead letters.
+    #[cfg(feature = "durable")]
+    pub(crate) fn is_stored(&self) -> bool {
+        !self.ephemeral && !self.has_generated_name
+    }
+
     /// Returns how far publishers may get ahead of the group's committed offset in `log`.
     fn gating_capacity(&self, log: &Log) -> u64 {
         if self.window.drops_records() { UNLIMITED } else { log.gating_capacity() }
@@ -107,6 +128,7 @@ struct GroupPartition {
     cursor: Arc<Cursor>,
     selector: Option<Arc<Selector>>,
     copies: Option<Arc<Copies>>,
+    history: Option<Arc<History>>,
     /// The log's key of the gating sequence that holds the committed offset.
     committed_key: usize,
     /// The log's key of the gating sequence that a blocking policy or the copies add.
@@ -114,49 +136,54 @@ struct GroupPartition {
 }
 
 impl GroupPartition {
-    /// Adds a group's gating sequences to a log, at `target`.
+    /// Adds a group's gating sequences to a log, at `target`. If that is a stored offset, `resumed`
+    /// has the withheld records before it.
     fn new(
         name: &Arc<str>,
         settings: &GroupSettings,
         (partition, log): (u32, &Arc<Log>),
-        target: StartAt,
+        (target, resumed): (StartAt, Option<Withheld>),
     ) -> Self {
         let resolve = |start, end| resolve_target(target, log, start, end);
         log.with_retained(name, settings.target_capacity(log), resolve, |offset, _| {
             let capacity = settings.gating_capacity(log);
             // A group that resumes must count the records that the log has lost in the meantime.
-            let start = match (settings.start, target) {
-                (StartAt::Committed, StartAt::Offset(stored)) => stored.min(offset),
+            let start = match (&resumed, target) {
+                (Some(_), StartAt::Offset(stored)) => stored.min(offset),
                 _ => offset,
             };
             let new_cursor = |selector| {
                 let upstream =
                     settings.upstream.iter().map(|group| group.cursor(partition).clone());
-                let window = settings.window.clone();
-                Arc::new(Cursor::new(name, window, start, capacity, upstream.collect(), selector))
+                let (window, upstream) = (settings.window.clone(), upstream.collect());
+                let stored = log.external().map(|external| external.high_watermark.clone());
+                Arc::new(Cursor::new(name, window, start, capacity, upstream, stored, selector))
             };
+            let history = History::new(log);
             let selector = settings.select.clone().map(|select| {
                 Arc::new_cyclic(|this: &Weak<Selector>| {
                     let (cursor, membership) = (new_cursor(Some(this.clone())), OnceLock::new());
-                    Selector { select, cursor, log: log.clone(), partition, membership }
+                    let (log, history) = (log.clone(), history.clone());
+                    Selector { select, cursor, log, history, partition, membership }
                 })
             });
             let cursor = selector.as_ref().map_or_else(|| new_cursor(None), |s| s.cursor.clone());
             // The group has no members yet, so there are no effects to carry out.
+            let expired_end =
+                history.as_ref().map_or(0, |_| log.bounds().0.expired_end.min(offset));
             let _ = cursor.update(|window| {
-                if settings.start == StartAt::Committed {
-                    window.mark_resumed();
-                }
-                window.trim(LogStart { offset, expired_end: 0 });
+                resumed.into_iter().for_each(|withheld| window.resume_withheld(withheld));
+                window.trim(LogStart { offset, expired_end });
             });
-            let copy = settings.copy_records.filter(|_| settings.window.keeps_copies());
+            let needs_copies = settings.window.keeps_copies() && history.is_none();
+            let copy = settings.copy_records.filter(|_| needs_copies);
             let copies = copy.map(|copy| {
                 Copies::new(cursor.clone(), selector.clone(), log.ring().clone(), copy)
             });
             let overflow = cursor.queue_sequence().or(copies.as_ref().map(|c| &c.sequence));
             let committed_key = log.add_sequence(cursor.sequence());
             let overflow_key = overflow.map(|sequence| log.add_sequence(sequence));
-            Self { cursor, selector, copies, committed_key, overflow_key }
+            Self { cursor, selector, copies, history, committed_key, overflow_key }
         })
     }
 }
@@ -168,6 +195,12 @@ pub(crate) struct TopicLogs {
     pub(crate) logs: Arc<[Arc<Log>]>,
     /// The weight of each partition, or nothing if the topic has no priorities.
     pub(crate) priority_weights: Box<[u32]>,
+}
+
+impl TopicLogs {
+    pub(crate) fn is_durable(&self) -> bool {
+        self.logs[0].external().is_some()
+    }
 }
 
 /// What a member does with records that it has received.
@@ -201,14 +234,29 @@ impl Group {
         settings: GroupSettings,
         runtime: Arc<Runtime>,
         list: Weak<dyn GroupList>,
+        restored: RestoredGroup,
     ) -> Result<Self, Error> {
         if settings.window.lease.is_some() {
             runtime.start_timer()?;
         }
         let store = settings.store.as_deref();
-        let starts = (0..topic.logs.len() as u32)
-            .map(|partition| prepare_target(settings.start, store, &name, &topic, partition))
-            .collect::<Result<Vec<_>, _>>()?;
+        let (mut stored, is_durable) = (restored.partitions.into_iter(), topic.is_durable());
+        let is_committed = settings.start == StartAt::Committed;
+        let start_of = |partition| {
+            let prepare = |target| prepare_target(target, store, &name, &topic, partition);
+            Ok(match stored.next() {
+                // The user's own offset store takes precedence over the topic's storage.
+                stored if is_committed && (store.is_some() || !is_durable) => {
+                    let withheld = stored.map_or(Withheld::new(0), |(_, withheld)| withheld);
+                    (prepare(StartAt::Committed)?, Some(withheld))
+                }
+                Some((offset, withheld)) => (StartAt::Offset(offset), Some(withheld)),
+                None if is_committed => (StartAt::Earliest, None),
+                None => (prepare(settings.start)?, None),
+            })
+        };
+        let starts =
+            (0..topic.logs.len() as u32).map(start_of).collect::<Result<Vec<_>, Error>>()?;
         let partitions: Box<[_]> = ((0..).zip(topic.logs.iter()).zip(starts))
             .map(|(log, target)| GroupPartition::new(&name, &settings, log, target))
             .collect();
@@ -221,7 +269,10 @@ impl Group {
         }
         Ok(Self {
             membership,
-            dead_letters: DeadLetterQueue::new(settings.dead_letters.capacity),
+            dead_letters: DeadLetterQueue::new(
+                settings.dead_letters.capacity,
+                restored.dead_letters,
+            ),
             deleted: CancellationToken::new(),
             paused: AtomicBool::new(false),
             saves: Mutex::default(),
@@ -263,9 +314,31 @@ impl Group {
 
     /// Gives `reader` the group's copy of an overwritten record. Returns `false` if there is none.
     pub(crate) fn load_copy(&self, partition: u32, offset: u64, reader: &mut Reader) -> bool {
-        let copies = self.partitions[partition as usize].copies.as_ref();
-        let copy = copies.and_then(|copies| copies.find(offset));
+        let GroupPartition { copies, history, .. } = &self.partitions[partition as usize];
+        if let Some(history) = history {
+            return history.load(offset, reader) == Loaded::Copies;
+        }
+        let copy = copies.as_ref().and_then(|copies| copies.find(offset));
         copy.map(|copy| reader.set_copies(Some(copy))).is_some()
+    }
+
+    /// Returns the failure of a durable topic's storage that keeps the record at `offset` from
+    /// being delivered.
+    pub(crate) fn storage_error_at(&self, partition: u32, offset: u64) -> Option<StorageError> {
+        self.partitions[partition as usize].history.as_ref()?.error_at(offset)
+    }
+
+    /// Returns the failure that keeps the group from advancing in a partition.
+    pub(crate) fn storage_error(&self, partition: u32) -> Option<StorageError> {
+        let error = self.storage_error_at(partition, self.committed(partition));
+        error.filter(|_| !self.deleted.is_cancelled())
+    }
+
+    /// Tells a durable topic's storage about a change other than a commit.
+    pub(crate) fn notify_storage(&self) {
+        if self.topic.is_durable() {
+            self.log(0).wake_commit_waiters();
+        }
     }
 
     /// If the group filters or conflates, applies that to the new records of a partition, and
@@ -311,31 +384,50 @@ impl Group {
             && self.log(partition).ring().is_sealed()
             && self.is_stalled_by_upstream(partition, &|upstream| {
                 upstream.membership.is_abandoned(partition)
+                    || upstream.storage_error(partition).is_some()
             })
     }
 
-    /// Returns the start of the log after `reader` has failed to fetch a record. A stage skips the
-    /// record if it is withheld. A group that keeps copies gives `reader` its copy of the record,
-    /// or drops the record if it has no copy.
-    pub(crate) fn handle_lost(&self, partition: u32, offset: u64, reader: &mut Reader) -> LogStart {
+    /// Returns the start of the log after `reader` has failed to fetch a record, or `None` if the
+    /// record is stored but cannot be read.
+    ///
+    /// A stage skips the record if it is withheld. Otherwise `reader` gets the group's copy of the
+    /// record, or one from the external log. A group that keeps copies drops a record that has
+    /// none.
+    pub(crate) fn handle_lost(
+        &self,
+        partition: u32,
+        offset: u64,
+        reader: &mut Reader,
+    ) -> Option<LogStart> {
         let (start, _) = self.log_bounds(partition);
         match self.cursor(partition).upstream_state(offset) {
             UpstreamState::Withheld(end) if offset >= start.offset => {
                 self.update(partition, |window| window.withhold(offset..end));
+                return Some(start);
             }
             _ => {}
         }
         let needs_copy = self.settings.window.keeps_copies() && offset >= start.expired_end;
-        if needs_copy && !self.load_copy(partition, offset, reader) {
+        let is_missing = match &self.partitions[partition as usize].history {
+            Some(history) => match history.load(offset, reader) {
+                Loaded::Unreadable => return None,
+                loaded => loaded == Loaded::Removed,
+            },
+            None => needs_copy && !self.load_copy(partition, offset, reader),
+        };
+        if needs_copy && is_missing {
             self.update(partition, |window| window.drop_record(offset));
         }
-        start
+        Some(start)
     }
 
     /// Carries out the effects of a window operation.
     pub(crate) fn apply(&self, partition: u32, effects: Effects) {
         if effects.sequence_moved {
-            self.partitions[partition as usize].copies.iter().for_each(|c| c.after_commit());
+            let GroupPartition { copies, history, .. } = &self.partitions[partition as usize];
+            copies.iter().for_each(|copies| copies.after_commit());
+            history.iter().for_each(|history| history.after_commit(self.committed(partition)));
             self.log(partition).after_commit();
         }
         // An expired lease always sets `wake`, so the membership has no work unless `wake` or
@@ -531,6 +623,7 @@ impl Group {
         let store = self.settings.store.as_deref();
         let target = prepare_target(target, store, &self.name, &self.topic, partition)?;
         self.trim(partition);
+        self.partitions[partition as usize].history.iter().for_each(|history| history.clear());
         let log = self.log(partition);
         let resolve = |start, end| resolve_target(target, log, start, end);
         let capacity = self.settings.target_capacity(log);
@@ -693,6 +786,7 @@ impl Group {
             let keys = iter::once(state.committed_key).chain(state.overflow_key);
             self.log(partition).remove_group(keys);
             state.copies.iter().for_each(|copies| copies.clear());
+            state.history.iter().for_each(|history| history.clear());
         }
         self.deleted.cancel();
         self.membership.close(true);
@@ -724,7 +818,7 @@ impl Group {
         self.check_partition(partition)?;
         let end = self.trim(partition);
         if offset >= end {
-            let valid = self.log(partition).ring().start(end)..=end;
+            let valid = self.log(partition).bounds().0.offset..=end;
             return Err(Error::OffsetOutOfRange { offset, valid });
         }
         let state = self.cursor(partition).inspect(|window| window.delivery_state(offset));
@@ -741,11 +835,11 @@ impl Group {
         let end = self.trim(partition);
         let cursor = self.cursor(partition);
         let (mut diagnosis, id) = cursor.inspect(|window| window.diagnose(end));
-        if diagnosis.status == PartitionStatus::Pending
-            && cursor.upstream_limit() <= diagnosis.offset
-        {
-            diagnosis.status = PartitionStatus::WaitingForUpstream;
-        }
+        diagnosis.storage_error = self.storage_error(partition);
+        diagnosis.status = match diagnosis.storage_error {
+            Some(_) => PartitionStatus::StorageFailed,
+            None => cursor.refine_status(diagnosis.status, diagnosis.offset),
+        };
         let member = self.membership.members().into_iter().find(|member| Some(member.id) == id);
         Ok(Diagnosis { member: member.map(|member| member.name.clone()), ..diagnosis })
     }
@@ -761,7 +855,11 @@ impl Group {
         let copies = self.partitions[partition as usize].copies.as_ref();
         match copies.and_then(|copies| copies.find(offset)) {
             Some(copy) => copy.timestamp(offset),
-            None => self.log(partition).ring().find_time(offset, Timestamp::ZERO).1,
+            None => {
+                let ring = self.log(partition).ring();
+                let oldest = self.topic.is_durable().then(|| ring.start(ring.end()));
+                ring.find_time(offset.max(oldest.unwrap_or(0)), Timestamp::ZERO).1
+            }
         }
     }
 
@@ -802,6 +900,10 @@ fn prepare_target(
     match (target, store) {
         (StartAt::Time(_), _) if !topic.logs[0].config().timestamps => {
             Err(Error::invalid("start", "`StartAt::Time` needs a topic with timestamps"))
+        }
+        // This search reads from disk and can fail, so it cannot run while the log is retained.
+        (StartAt::Time(time), _) if topic.is_durable() => {
+            Ok(StartAt::Offset(topic.logs[partition as usize].find_time(time)?))
         }
         (StartAt::Committed, None) => {
             Err(Error::invalid("start", "`StartAt::Committed` needs an offset store"))

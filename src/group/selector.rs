@@ -15,11 +15,12 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 
+use super::history::{History, Loaded};
 use super::membership::Membership;
 use crate::cursor::{Cursor, Effects, UpstreamState};
 use crate::log::Log;
 use crate::ring::{Advance, AdvanceSequence, Reader};
-use crate::window::Verdict;
+use crate::window::{Verdict, Window};
 
 /// Appends the verdicts for the records that a reader has borrowed. It does not panic.
 pub(crate) type ComputeVerdicts = dyn Fn(&Reader, &mut Vec<Verdict>) + Send + Sync;
@@ -48,6 +49,7 @@ pub(super) struct Selector {
     pub(super) select: Arc<ComputeVerdicts>,
     pub(super) cursor: Arc<Cursor>,
     pub(super) log: Arc<Log>,
+    pub(super) history: Option<Arc<History>>,
     pub(super) partition: u32,
     /// Set before the group can have members.
     pub(super) membership: OnceLock<Weak<Membership>>,
@@ -58,7 +60,13 @@ impl Selector {
     /// upstream groups have committed them. Returns the first offset that is left.
     pub(super) fn examine(&self, reader: &mut Reader, end: u64, apply: impl Fn(Effects)) -> u64 {
         let mut verdicts = Vec::new();
-        let mut offsets = self.cursor.inspect(|window| window.unexamined(end));
+        // A group can be far behind in an external log. Its queue must not grow with its lag.
+        let max_queued = self.history.as_ref().map_or(u64::MAX, |_| self.log.ring().capacity());
+        let unexamined = |window: &Window| match window.queued() < max_queued {
+            true => window.unexamined(end),
+            false => u64::MAX..u64::MAX,
+        };
+        let mut offsets = self.cursor.inspect(unexamined);
         while !offsets.is_empty() {
             let first = offsets.start;
             match self.cursor.upstream_state(first) {
@@ -67,25 +75,30 @@ impl Selector {
                     verdicts.push(Verdict::Withheld);
                 }
                 UpstreamState::Processed(limit) => {
-                    match reader.fetch(first, limit.min(offsets.end) - first) {
+                    match reader.fetch_with_copies(first, limit.min(offsets.end) - first) {
                         Some(0) => break,
                         Some(count) => limit_nesting(|may_run| match may_run {
                             true => (self.select)(reader, &mut verdicts),
                             false => verdicts.resize(count as usize, Verdict::Accept),
                         }),
-                        // The record is lost, but a member that has pinned its page could deliver
-                        // it. Only a group that keeps copies still needs a verdict after the trim.
-                        None => {
-                            self.trim(&apply);
-                            verdicts.push(Verdict::Accept);
-                        }
+                        None => match self.history.as_ref().map(|h| h.load(first, reader)) {
+                            Some(Loaded::Copies) => continue,
+                            Some(Loaded::Unreadable) => return u64::MAX,
+                            // The record is lost, but a member that has pinned its page could
+                            // deliver it. Only a group that keeps copies still needs a verdict
+                            // after the trim.
+                            Some(Loaded::Removed) | None => {
+                                self.trim(&apply);
+                                verdicts.push(Verdict::Accept);
+                            }
+                        },
                     }
                 }
             }
             let effects;
             (offsets, effects) = self.cursor.update(|window| {
                 window.apply_verdicts(first, verdicts.drain(..));
-                window.unexamined(end)
+                unexamined(window)
             });
             apply(effects);
         }

@@ -77,6 +77,8 @@ const BUSY: u64 = 1 << 63;
 pub(crate) struct RingConfig {
     pub(crate) layout: SlotLayout,
     pub(crate) capacity: usize,
+    /// The offset of the first record.
+    pub(crate) first_offset: u64,
     pub(crate) timestamps: bool,
     /// Whether records below the retention start are dropped without waiting to be overwritten.
     pub(crate) eager_drop: bool,
@@ -100,6 +102,7 @@ pub(crate) struct Ring {
     limit: CachePadded<ClaimLimit>,
     pages: PageTable,
     capacity: u64,
+    first_offset: u64,
     single_producer: Option<AsymmetricBarrier>,
     producer_taken: AtomicBool,
     sealed: AtomicBool,
@@ -121,16 +124,19 @@ impl Ring {
     pub(crate) fn new(config: RingConfig) -> Result<Self, TryReserveError> {
         let pages = PageTable::new(&config)?;
         let eager_drop = config.eager_drop && (config.layout.needs_drop() || config.weights);
+        let first = || AtomicU64::new(config.first_offset);
         Ok(Self {
-            tail: CachePadded::default(),
+            tail: CachePadded::new(first()),
             limit: CachePadded::new(ClaimLimit::new()),
             pages,
             capacity: config.capacity as u64,
+            first_offset: config.first_offset,
             single_producer: config.single_producer,
             producer_taken: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
-            retention_start: AtomicU64::new(0),
-            eager_drop: eager_drop.then(EagerDrop::default),
+            retention_start: first(),
+            eager_drop: eager_drop
+                .then(|| EagerDrop { dropped_end: first(), ..Default::default() }),
         })
     }
 
@@ -417,8 +423,8 @@ impl<T: 'static> SingleWriter<T> {
         ring.pages.layout().assert_type::<T>();
         let barrier = ring.single_producer.expect("the ring has multiple producers");
         assert!(!ring.producer_taken.swap(true, Relaxed), "the ring already has a writer");
-        let page = NonNull::dangling();
-        Self { ring, barrier, tail: 0, page, page_end: 0, prepared_end: 0, payload: PhantomData }
+        let (page, tail) = (NonNull::dangling(), ring.first_offset);
+        Self { ring, barrier, tail, page, page_end: 0, prepared_end: 0, payload: PhantomData }
     }
 
     /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit.
@@ -436,7 +442,7 @@ impl<T: 'static> SingleWriter<T> {
         self.ring.limit.available(self.tail)?;
         pages.install(self.tail);
         self.page = pages.find(self.tail).expect("only this writer replaces pages").into();
-        self.page_end = self.tail + pages.page_len();
+        self.page_end = pages.base_of(self.tail) + pages.page_len();
         Some(())
     }
 

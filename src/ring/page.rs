@@ -229,6 +229,12 @@ impl Page {
         self.count_published(base, u64::MAX) == self.len as u64
     }
 
+    /// Marks a slot of a new page as published and dropped, so that the page can become complete
+    /// although the ring starts after that slot.
+    pub(super) fn publish_empty(&self, offset: u64) {
+        self.header(offset).sequence.store(sequence_of(offset) & !OCCUPIED, Relaxed);
+    }
+
     /// Returns the timestamps from that of `offset` to the end of the page.
     #[inline(always)]
     pub(super) fn timestamps(&self, offset: u64) -> Timestamps<'_> {

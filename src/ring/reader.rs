@@ -12,7 +12,7 @@ use super::page::{SlotPtr, Timestamps, UNUSED};
 use super::table::{Missing, PinnedPage};
 use super::weights::hazard_word;
 use super::{CopiedRecords, Ring};
-use crate::sync::atomic::Ordering::{Release, SeqCst};
+use crate::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
 use crate::sync::preemption_point;
 use crate::time::Timestamp;
@@ -81,7 +81,7 @@ impl Reader {
     pub(crate) fn fetch_with_copies(&mut self, offset: u64, max: u64) -> Option<u64> {
         self.fetch(offset, max).or_else(|| {
             let page = &self.copies.as_ref().filter(|copies| copies.contains(offset))?.page;
-            let count = page.count_readable(offset, max);
+            let count = page.count_readable(offset, max.min(self.ring.page_len()));
             // SAFETY: The reader drops the guard before it drops or replaces its copies.
             self.page = Some(unsafe { PinnedPage::detached(page).extend_lifetime() });
             (self.base, self.borrowed) = (UNUSED, offset..offset + count);
@@ -110,13 +110,17 @@ impl Reader {
     #[cold]
     fn pin(&mut self, offset: u64) -> Result<(), Missing> {
         (self.page, self.base) = (None, UNUSED);
-        if self.ring.pages.has_older_page(offset) {
+        if offset < self.ring.first_offset {
+            return Err(Missing::Replaced);
+        } else if self.ring.pages.has_older_page(offset) {
             return Err(Missing::NotInstalled);
         }
         let page = self.ring.pages.pin(offset)?;
         // SAFETY: The reader drops the guard before its reference to the ring.
         self.page = Some(unsafe { page.extend_lifetime() });
-        self.base = self.ring.pages.base_of(offset);
+        // If the ring starts within this page, each fetch must repeat the first check above.
+        let base = self.ring.pages.base_of(offset);
+        self.base = if base < self.ring.first_offset { UNUSED } else { base };
         Ok(())
     }
 
@@ -176,6 +180,10 @@ impl Reader {
     /// have left the log.
     pub(crate) fn release_below(&mut self, offset: u64) {
         let Some((hazard, _)) = self.hazard.as_ref().filter(|_| self.has_weights()) else { return };
+        if self.page.as_ref().is_some_and(|page| page.base.load(Relaxed) == UNUSED) {
+            // Copies have no weights.
+            return;
+        }
         let start = offset.clamp(self.borrowed.start, self.borrowed.end);
         self.borrowed.start = start;
         // Release: this reader has finished with the records below `start`. Pairs with

@@ -64,7 +64,7 @@ pub(super) enum Missing {
 
 impl PageTable {
     pub(super) fn new(config: &RingConfig) -> Result<Self, TryReserveError> {
-        let RingConfig { layout, capacity, timestamps, eager_drop, .. } = *config;
+        let RingConfig { layout, capacity, first_offset, timestamps, eager_drop, .. } = *config;
         let single_producer = config.single_producer.is_some();
         let max_slots =
             if single_producer { MAX_SINGLE_PRODUCER_PAGE_SLOTS } else { MAX_PAGE_SLOTS };
@@ -85,9 +85,15 @@ impl PageTable {
             bytes: config.weights.then(Box::default),
             spares: Spares::new(),
         };
+        let first_base = table.base_of(first_offset);
+        if first_base < first_offset {
+            table.install(first_base);
+            let page = table.find(first_base).expect("no other thread has the table");
+            (first_base..first_offset).for_each(|offset| page.publish_empty(offset));
+        }
         if single_producer {
             // Such a producer often has real-time needs, so its first lap must not allocate.
-            (0..len as u64).for_each(|number| table.install(number << shift));
+            (0..len as u64).for_each(|number| table.install(first_base + (number << shift)));
             table.spares.put(table.allocate());
         }
         Ok(table)

@@ -5,6 +5,7 @@ use std::{fmt, io, mem};
 
 use redb::{BackendError, StorageBackend};
 
+use crate::durable::StorageConfig;
 use crate::durable::redb::RedbStore;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
@@ -147,6 +148,13 @@ impl SimulatedDisk {
     /// Returns the number of syncs that have reported success.
     pub fn syncs(&self) -> u64 {
         self.state().syncs
+    }
+
+    /// Returns the settings with which
+    /// [`Broker::open_with_config`](crate::Broker::open_with_config) stores its topics on this disk.
+    pub fn storage(&self) -> StorageConfig {
+        let disk = self.clone();
+        StorageConfig::with_store(move |cache_bytes| Ok(Arc::new(disk.open(cache_bytes)?)))
     }
 
     pub(crate) fn open(&self, cache_bytes: usize) -> Result<RedbStore, StorageError> {

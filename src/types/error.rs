@@ -6,6 +6,7 @@ use std::time::Duration;
 use std::{error, fmt, io};
 
 use super::stats::PartitionStatus;
+use super::storage::{StorageError, StorageErrorKind};
 
 /// An error from setting up or controlling a broker, topic or group.
 ///
@@ -67,6 +68,8 @@ pub enum Error {
     Spawn(Arc<io::Error>),
     /// The offset store returned an error or panicked.
     Store(Arc<dyn error::Error + Send + Sync>),
+    /// The storage of durable topics failed.
+    Storage(StorageError),
     /// A publish failed. The conversion has dropped the value.
     Publish(PublishError<()>),
     /// A receive failed.
@@ -112,6 +115,7 @@ impl fmt::Display for Error {
             Self::TimedOut => f.write_str("the operation timed out"),
             Self::Spawn(error) => write!(f, "failed to start a task: {error}"),
             Self::Store(error) => write!(f, "the offset store failed: {error}"),
+            Self::Storage(error) => error.fmt(f),
             Self::Publish(error) => error.fmt(f),
             Self::Recv(error) => error.fmt(f),
             Self::Settle(error) => error.fmt(f),
@@ -124,6 +128,12 @@ impl error::Error for Error {}
 impl<T> From<PublishError<T>> for Error {
     fn from(error: PublishError<T>) -> Self {
         Self::Publish(error.replace_value(()).0)
+    }
+}
+
+impl From<StorageError> for Error {
+    fn from(error: StorageError) -> Self {
+        Self::Storage(error)
     }
 }
 
@@ -184,7 +194,8 @@ pub enum PublishError<T> {
         capacity: u64,
         /// How long the call was allowed to wait.
         timeout: Duration,
-        /// The group that is furthest behind, or `None` if the topic has no groups.
+        /// The group that is furthest behind, or `None` if the topic has no groups or is waiting
+        /// for its storage.
         gating_group: Option<Arc<str>>,
     },
     /// The record alone is heavier than the topic's [byte limit](crate::TopicConfig::max_bytes), or
@@ -252,6 +263,19 @@ pub enum PublishError<T> {
         /// The value that was not published.
         value: T,
     },
+    /// The topic is durable, and its storage has failed. It accepts no more records.
+    Storage {
+        /// The value that was not published.
+        value: T,
+        /// The first failure.
+        error: StorageError,
+    },
+    /// A durable topic cannot [delay](crate::Topic::publish_after) a record, because a crash would
+    /// lose it.
+    DelayNotDurable {
+        /// The value that was not published.
+        value: T,
+    },
 }
 
 impl<T> PublishError<T> {
@@ -301,6 +325,8 @@ impl<T> PublishError<T> {
                 (PartitionNotFound { value, partition }, old)
             }
             SingleProducer { value: old } => (SingleProducer { value }, old),
+            Storage { value: old, error } => (Storage { value, error }, old),
+            DelayNotDurable { value: old } => (DelayNotDurable { value }, old),
         }
     }
 }
@@ -325,9 +351,12 @@ impl<T> fmt::Display for PublishError<T> {
                 if !timeout.is_zero() {
                     write!(f, " after {timeout:?}")?;
                 }
-                match gating_group.as_ref().zip(*reason) {
-                    Some((group, reason)) => write!(f, " because of group `{group}`: {reason}"),
-                    None => f.write_str(": the topic keeps its backlog and has no groups"),
+                match (gating_group, reason) {
+                    (Some(group), Some(reason)) => {
+                        write!(f, " because of group `{group}`: {reason}")
+                    }
+                    (None, Some(reason)) => write!(f, ": {reason}"),
+                    (_, None) => f.write_str(": the topic keeps its backlog and has no groups"),
                 }
             }
             Self::TooLarge { weight: u64::MAX, .. } => {
@@ -357,6 +386,10 @@ impl<T> fmt::Display for PublishError<T> {
             Self::SingleProducer { .. } => {
                 f.write_str("publish failed: only the topic's `Producer` can publish to it")
             }
+            Self::Storage { error, .. } => write!(f, "publish failed: {error}"),
+            Self::DelayNotDurable { .. } => {
+                f.write_str("publish failed: a durable topic cannot delay records")
+            }
         }
     }
 }
@@ -383,6 +416,10 @@ pub enum RecvError {
     /// The group has been deleted, or the broker is closed and all records of the consumer's
     /// partitions are settled.
     Closed,
+    /// The topic is durable, and the next record of a partition cannot be stored or read. No other
+    /// partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has the
+    /// details.
+    Storage(StorageErrorKind),
 }
 
 impl fmt::Display for RecvError {
@@ -392,6 +429,7 @@ impl fmt::Display for RecvError {
             Self::TimedOut => "timed out waiting for a record",
             Self::Cancelled => "the receive was cancelled",
             Self::Closed => "the broker is closed or the group is deleted",
+            Self::Storage(kind) => return write!(f, "receive failed: {kind}"),
         })
     }
 }

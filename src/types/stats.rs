@@ -12,6 +12,7 @@ use std::ops::AddAssign;
 use std::time::Duration;
 
 use super::error::Error;
+use super::storage::StorageError;
 use crate::time::Timestamp;
 
 /// A broker's lifecycle state.
@@ -69,14 +70,27 @@ pub enum PartitionStatus {
     NoMember,
     /// An [upstream group](crate::GroupConfig::after) has not committed the record.
     WaitingForUpstream,
+    /// The topic is durable, and the record is not on disk yet.
+    WaitingForStorage,
+    /// The topic is durable, and the record cannot be stored or read.
+    StorageFailed,
 }
 
 impl PartitionStatus {
     /// Converts the result of `status as u8` back.
     pub(crate) fn from_index(index: u8) -> Self {
         use PartitionStatus::*;
-        let all =
-            [CaughtUp, Pending, InFlight, RetryScheduled, Paused, NoMember, WaitingForUpstream];
+        let all = [
+            CaughtUp,
+            Pending,
+            InFlight,
+            RetryScheduled,
+            Paused,
+            NoMember,
+            WaitingForUpstream,
+            WaitingForStorage,
+            StorageFailed,
+        ];
         all[usize::from(index)]
     }
 }
@@ -91,6 +105,8 @@ impl fmt::Display for PartitionStatus {
             Self::Paused => "the group is paused",
             Self::NoMember => "no member reads the partition",
             Self::WaitingForUpstream => "an upstream group has not committed the oldest record",
+            Self::WaitingForStorage => "the oldest record is not on disk yet",
+            Self::StorageFailed => "the oldest record cannot be stored or read",
         })
     }
 }
@@ -114,6 +130,8 @@ pub struct Diagnosis {
     pub failed_attempts: u32,
     /// When the record's retry is due, if it is waiting for one.
     pub retry_at: Option<Timestamp>,
+    /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed).
+    pub storage_error: Option<StorageError>,
 }
 
 impl fmt::Display for Diagnosis {
@@ -123,6 +141,7 @@ impl fmt::Display for Diagnosis {
             write!(f, ", member `{member}`")?;
         }
         write!(f, ": {}", self.status)?;
+        self.storage_error.iter().try_for_each(|error| write!(f, " ({error})"))?;
         match self.failed_attempts {
             0 => Ok(()),
             1 => f.write_str(" after 1 failed attempt"),
@@ -370,7 +389,7 @@ pub struct CloseReport {
     /// They stop when their current handler call returns. After a timeout, this can include an idle
     /// member whose thread has not exited yet.
     pub running_members: Vec<String>,
-    /// The errors from saving offsets to offset stores.
+    /// The errors from offset stores and from the storage of durable topics.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize_messages"))]
     pub store_errors: Vec<Error>,
 }
@@ -387,9 +406,10 @@ impl CloseReport {
     }
 
     /// Returns `true` if every group, with or without members, has settled all of its records,
-    /// and no delayed record is left. Dead-lettered records count as settled.
+    /// no delayed record is left, and no storage of a durable topic has failed. Dead-lettered records count as settled.
     pub fn is_drained(&self) -> bool {
-        self.unacked() == 0 && self.delayed.is_empty()
+        let is_stored = !self.store_errors.iter().any(|error| matches!(error, Error::Storage(_)));
+        self.unacked() == 0 && self.delayed.is_empty() && is_stored
     }
 }
 

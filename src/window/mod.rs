@@ -54,7 +54,7 @@ use crate::types::{LogStart, MemberId};
 use keys::Keys;
 use queue::{Gap, Queue};
 use spans::{InFlight, Spans, State};
-use withheld::Withheld;
+pub(crate) use withheld::Withheld;
 
 /// The fewest key hashes to ask for at once, because the caller must lock again for each request.
 const MIN_KEYS: u64 = 32;
@@ -640,10 +640,29 @@ impl Window {
         self.withheld.end()
     }
 
-    /// Lets downstream groups receive the records before the start, because the group resumes
-    /// from a stored offset.
-    pub(crate) fn mark_resumed(&mut self) {
-        self.withheld.truncate(0);
+    /// Sets which records before the start are withheld, because the group resumes from a stored
+    /// offset.
+    pub(crate) fn resume_withheld(&mut self, mut withheld: Withheld) {
+        withheld.truncate(self.start);
+        self.withheld = withheld;
+    }
+
+    /// Returns the offset at which the group was created, and the withheld records.
+    #[cfg(feature = "durable")]
+    pub(crate) fn start_and_withheld(&self) -> (u64, &Withheld) {
+        (self.start, &self.withheld)
+    }
+
+    /// Withholds every record below `end`, which frees the memory of the ranges among them.
+    #[cfg(feature = "durable")]
+    pub(crate) fn withhold_below(&mut self, end: u64) {
+        let end = end.min(self.committed());
+        self.withheld.insert(0..end, end);
+    }
+
+    /// Returns the number of accepted records that have not entered the window.
+    pub(crate) fn queued(&self) -> u64 {
+        self.queue.as_ref().map_or(0, |queue| queue.len())
     }
 
     fn claim_exhausted(&mut self) -> Option<Exhausted> {
@@ -1103,6 +1122,7 @@ impl Window {
             member: None,
             failed_attempts: oldest.map_or(0, |span| span.attempts),
             retry_at,
+            storage_error: None,
         };
         (diagnosis, member.or(self.assigned.filter(|_| self.is_partition_order())))
     }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use rangemap::RangeSet;
 
-#[derive(Clone, Debug)]
-pub(super) struct Withheld {
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Withheld {
     /// Every record below this offset is withheld.
     start: u64,
     /// Shared, because reading the stats clones the window.
@@ -18,7 +18,7 @@ pub(super) struct Withheld {
 }
 
 impl Withheld {
-    pub(super) fn new(start: u64) -> Self {
+    pub(crate) fn new(start: u64) -> Self {
         Self { start, ranges: None }
     }
 
@@ -26,6 +26,19 @@ impl Withheld {
     pub(super) fn end(&self) -> u64 {
         let last = self.ranges.as_ref().and_then(|all| all.last());
         last.map_or(0, |last| last.end).max(self.start)
+    }
+
+    /// Returns the number of separate ranges.
+    #[cfg(feature = "durable")]
+    pub(crate) fn len(&self) -> usize {
+        self.ranges.as_ref().map_or(0, |ranges| ranges.len())
+    }
+
+    /// Returns all withheld records in order.
+    #[cfg(feature = "durable")]
+    pub(crate) fn ranges(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
+        let ranges = self.ranges.iter().flat_map(|ranges| ranges.iter().cloned());
+        std::iter::once(0..self.start).chain(ranges)
     }
 
     /// Returns the first withheld records that end after `offset`.
@@ -37,7 +50,7 @@ impl Withheld {
     }
 
     /// Adds records. To bound the memory, it also withholds everything below `log_start`.
-    pub(super) fn insert(&mut self, offsets: Range<u64>, log_start: u64) {
+    pub(crate) fn insert(&mut self, offsets: Range<u64>, log_start: u64) {
         if offsets.is_empty() {
             return;
         }
@@ -55,7 +68,7 @@ impl Withheld {
     }
 
     /// Removes the records from `offset` on, because the group will receive them again.
-    pub(super) fn truncate(&mut self, offset: u64) {
+    pub(crate) fn truncate(&mut self, offset: u64) {
         self.start = self.start.min(offset);
         self.ranges.iter_mut().for_each(|ranges| Arc::make_mut(ranges).remove(offset..u64::MAX));
     }

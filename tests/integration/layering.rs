@@ -20,7 +20,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("executor", &["wait"]),
     ("group", &["ring", "wait", "log", "window", "cursor", "executor"]),
     ("driver", &["ring", "wait", "log", "window", "cursor", "executor", "group"]),
-    ("codec", &[]),
+    ("codec", &["ring"]),
     ("durable", &["ring", "wait", "log", "window", "executor", "group", "codec"]),
     (
         "broker",

@@ -8,6 +8,7 @@ mod dedup;
 mod delay;
 mod delivery;
 mod diagnosis;
+mod durable;
 mod fairness;
 mod filters;
 mod fixtures;

@@ -22,9 +22,15 @@
 //! Either the publisher sees the sequence and keeps the record, or the join or seek sees
 //! `removing_end` and starts after the record.
 
+mod external;
+
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
+
+pub(crate) use external::ExternalLog;
+#[cfg(feature = "durable")]
+pub(crate) use external::LogSource;
 
 use crate::ring::{
     Advance, AdvanceSequence, Capacity, GatingRole, GatingSequence, Ring, RingConfig, ScanStart,
@@ -38,6 +44,7 @@ use crate::types::LogStart;
 use crate::types::error::Error;
 use crate::types::policy::{RetentionPolicy, WhenFull};
 use crate::types::stats::{PartitionStats, PartitionStatus};
+use crate::types::storage::StorageError;
 use crate::wait::{Interrupted, Parker, Registration, Sleep, Wait, WaitList};
 
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +87,8 @@ pub(crate) enum Deadlock {
 
 /// The group that keeps publishers waiting.
 pub(crate) struct GatingGroup {
-    pub(crate) name: Arc<str>,
+    /// `None` if publishers wait for the high watermark.
+    pub(crate) name: Option<Arc<str>>,
     /// The capacity that the group has used up.
     pub(crate) capacity: u64,
     pub(crate) status: PartitionStatus,
@@ -110,6 +118,7 @@ pub(crate) struct Log {
     counters: CachePadded<LogCounters>,
     /// Makes the groups skip their expired records. It is set if there is a `max_age`.
     trim_groups: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    external: Option<Box<ExternalLog>>,
 }
 
 #[derive(Default)]
@@ -135,27 +144,45 @@ impl Log {
         layout: SlotLayout,
         single_producer: Option<AsymmetricBarrier>,
         clock: Arc<dyn Clock>,
+        external: Option<Box<ExternalLog>>,
     ) -> Result<Self, Error> {
         let LogConfig { capacity, timestamps, .. } = config;
         let weights = config.max_bytes.is_some();
         let eager_drop = weights || config.retention == RetentionPolicy::Unacked;
-        let ring =
-            RingConfig { layout, capacity, timestamps, eager_drop, weights, single_producer };
+        let first_offset = external.as_ref().map_or(0, |external| external.high_watermark.offset());
+        let ring = RingConfig {
+            layout,
+            capacity,
+            first_offset,
+            timestamps,
+            eager_drop,
+            weights,
+            single_producer,
+        };
         let ring =
             Ring::new(ring).map_err(|error| Error::invalid("capacity", error.to_string()))?;
+        let (gating, counters) = (SequenceList::default(), LogCounters::default());
+        if let Some(external) = &external {
+            gating.insert(&external.high_watermark);
+            counters.counted_end.store(external.start(), Relaxed);
+            counters.expired_end.store(external.initial_expired_end, Relaxed);
+        }
         Ok(Self {
             ring: Arc::new(ring),
             config,
-            lossy: config.when_full == WhenFull::DropOldest || config.max_age.is_some(),
+            lossy: config.when_full == WhenFull::DropOldest
+                || config.max_age.is_some()
+                || external.is_some(),
             fast_append: !timestamps && !eager_drop,
             clock,
-            gating: SequenceList::default(),
+            gating,
             limit_scan: ScanStart::default(),
             commit_scan: ScanStart::default(),
             record_waiters: Arc::default(),
             commit_waiters: Arc::default(),
-            counters: CachePadded::default(),
+            counters: CachePadded::new(counters),
             trim_groups: OnceLock::new(),
+            external,
         })
     }
 
@@ -167,6 +194,10 @@ impl Log {
     #[inline(always)]
     pub(crate) fn ring(&self) -> &Arc<Ring> {
         &self.ring
+    }
+
+    pub(crate) fn external(&self) -> Option<&ExternalLog> {
+        self.external.as_deref()
     }
 
     pub(crate) fn config(&self) -> &LogConfig {
@@ -181,9 +212,45 @@ impl Log {
     /// Returns how far publishers may get ahead of a group that has no overflow policy.
     pub(crate) fn gating_capacity(&self) -> u64 {
         match self.config.when_full {
-            WhenFull::Block(_) => self.ring.capacity(),
-            WhenFull::DropOldest => UNLIMITED,
+            WhenFull::Block(_) if self.external.is_none() => self.ring.capacity(),
+            _ => UNLIMITED,
         }
+    }
+
+    /// Returns the oldest offset that groups can read when the log ends at `end`.
+    fn start(&self, end: u64) -> u64 {
+        let in_ring = self.ring.start(end);
+        self.external().map_or(in_ring, |external| {
+            let expired_end = self.counters.expired_end.load(Relaxed);
+            in_ring.min(external.start()).max(expired_end).min(end)
+        })
+    }
+
+    /// Returns the offset below which no gating sequence retains a record.
+    fn retention_start(&self) -> u64 {
+        match self.external {
+            Some(_) => self.start(self.ring.end()),
+            None => self.ring.retention_start(),
+        }
+    }
+
+    /// Announces that the external log is about to remove the records below `start`. The caller
+    /// must then trim the groups.
+    #[cfg(feature = "durable")]
+    pub(crate) fn advance_external_start(&self, start: LogStart) {
+        if start.expired_end > self.counters.expired_end.load(Relaxed) {
+            self.count_expired(self.start(self.ring.end()), start.expired_end);
+        }
+        self.external().inspect(|external| external.start.store(start.offset, Relaxed));
+        self.wake_commit_waiters();
+    }
+
+    /// Returns the first offset whose timestamp is not before `time`, in the ring or before it.
+    pub(crate) fn find_time(&self, time: Timestamp) -> Result<u64, StorageError> {
+        let (in_ring, _) = self.ring.find_time(self.ring.start(self.ring.end()), time);
+        // A record that was overwritten during that search is in the external log by now.
+        let stored = self.external().map(|external| external.source.find_time(time, in_ring));
+        Ok(stored.transpose()?.flatten().map_or(in_ring, |stored| stored.min(in_ring)))
     }
 
     /// Returns the timestamp for a record that is about to be appended, and removes old records.
@@ -423,7 +490,7 @@ impl Log {
         synchronize: bool,
         to_advance: &mut Option<(Weak<dyn AdvanceSequence>, u64)>,
     ) -> u64 {
-        let (start, mut oldest) = (self.ring.retention_start(), end);
+        let (start, mut oldest) = (self.retention_start(), end);
         let limit = self.gating.min_or_floor(end, &self.limit_scan, |sequence| {
             let mut offset = sequence.offset().max(start);
             if synchronize && offset + sequence.capacity <= end {
@@ -455,7 +522,7 @@ impl Log {
     }
 
     fn limit_of(&self, sequence: &GatingSequence) -> u64 {
-        sequence.offset().max(self.ring.retention_start()) + sequence.capacity
+        sequence.offset().max(self.retention_start()) + sequence.capacity
     }
 
     /// Runs `check`. If that fails, `waker` will be woken when a group commits, joins or leaves and
@@ -555,10 +622,7 @@ impl Log {
         let start = self.ring.start(end);
         let (oldest, timestamp) = self.ring.find_time(start, now.saturating_sub(max_age));
         if oldest > start {
-            self.count_dropped(start);
-            let counted = self.counters.counted_end.fetch_max(oldest, Relaxed);
-            self.counters.expired.fetch_add(oldest.saturating_sub(counted), Relaxed);
-            self.counters.expired_end.fetch_max(oldest, Relaxed);
+            self.count_expired(start, oldest);
             self.ring.advance_retention_start(oldest);
             self.ring.drop_removed_records();
             self.wake_commit_waiters();
@@ -569,11 +633,19 @@ impl Log {
         }
     }
 
+    /// Counts the records from the log's `start` to `end` as removed by age.
+    fn count_expired(&self, start: u64, end: u64) {
+        self.count_dropped(start);
+        let counted = self.counters.counted_end.fetch_max(end, Relaxed);
+        self.counters.expired.fetch_add(end.saturating_sub(counted), Relaxed);
+        self.counters.expired_end.fetch_max(end, Relaxed);
+    }
+
     /// Returns the start and the end of the log, after removing records that are too old.
     pub(crate) fn bounds(&self) -> (LogStart, u64) {
         self.expire_now();
         let end = self.ring.end();
-        let offset = self.ring.start(end);
+        let offset = self.start(end);
         let expired_end = self.counters.expired_end.load(Relaxed).min(offset);
         (LogStart { offset, expired_end }, end)
     }
@@ -624,7 +696,7 @@ impl Log {
                 .filter(|_| !lacks_bytes || sequence.retains_bytes())
         });
         slowest.map(|((.., name), capacity, status)| GatingGroup {
-            name,
+            name: Some(name).filter(|name| !name.is_empty()),
             capacity,
             status: PartitionStatus::from_index(status),
         })
@@ -649,9 +721,9 @@ impl Log {
         sequence.set_status(PartitionStatus::Pending);
         let key = self.gating.insert(&sequence);
         let mut end = self.ring.invalidate_limit();
-        let mut start = self.ring.start(end);
+        let mut start = self.start(end);
         self.count_dropped(start);
-        if self.config.max_bytes.is_some() {
+        if self.config.max_bytes.is_some() && self.external.is_none() {
             // Pairs with the fence in `try_remove`; see the module's documentation.
             fence(SeqCst);
             start = start.max(self.counters.removing_end.load(Relaxed));

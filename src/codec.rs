@@ -1,0 +1,175 @@
+//! Conversion between payloads and bytes.
+
+use std::any::Any;
+use std::error::Error;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::ring::{CopiedRecords, Reader};
+use crate::sync::unwind;
+use crate::time::Timestamp;
+
+/// The error type of a [`Codec`].
+pub type CodecError = Box<dyn Error + Send + Sync>;
+
+/// Converts the payloads of a topic to bytes and back.
+///
+/// The broker encodes on its storage thread, so a slow `encode` delays every durable topic. It
+/// decodes on the thread of the member that reads an old record. A panic counts as an error.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::durable::{Codec, CodecError};
+///
+/// struct Json;
+///
+/// impl Codec<Vec<u32>> for Json {
+///     fn encode(&self, value: &Vec<u32>, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+///         Ok(serde_json::to_writer(buffer, value)?)
+///     }
+///
+///     fn decode(&self, bytes: &[u8]) -> Result<Vec<u32>, CodecError> {
+///         Ok(serde_json::from_slice(bytes)?)
+///     }
+/// }
+///
+/// let config = ringlog::TopicConfig::new().durable_with(Json);
+/// ```
+pub trait Codec<T>: Send + Sync + 'static {
+    /// Writes `value` to `buffer`, which is empty.
+    ///
+    /// # Errors
+    ///
+    /// An error is a [failure of the storage](crate::durable#failures), so a codec should be able
+    /// to encode every value that the program publishes.
+    fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError>;
+
+    /// Rebuilds a value from the bytes that `encode` wrote, possibly in an earlier version of the
+    /// program.
+    ///
+    /// # Errors
+    ///
+    /// An error [stops the group](crate::durable#failures) at that record.
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
+}
+
+/// The default [`Codec`]: serde with the compact binary format of the `postcard` crate.
+///
+/// The format has no field names or type tags. Stored records therefore stay readable only while
+/// the payload type keeps its fields, their types and their order; adding variants at the end of an
+/// enum is safe. Types that need a self-describing format, such as those with
+/// `#[serde(flatten)]`, `untagged`, `tag` or `skip_serializing_if`, need another codec.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Postcard;
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
+    fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        *buffer = postcard::to_extend(value, std::mem::take(buffer))?;
+        Ok(())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
+        match postcard::take_from_bytes(bytes)? {
+            (value, []) => Ok(value),
+            (_, rest) => Err(format!("{} bytes are left after the value", rest.len()).into()),
+        }
+    }
+}
+
+/// A [`Codec`] that stores byte strings as they are, such as `Vec<u8>`, `Box<[u8]>` and `Bytes`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RawBytes;
+
+impl<T: AsRef<[u8]> + From<Vec<u8>>> Codec<T> for RawBytes {
+    fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        buffer.extend_from_slice(value.as_ref());
+        Ok(())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
+        Ok(bytes.to_vec().into())
+    }
+}
+
+/// A codec whose payload type is known only at run time. Its methods do not panic, and its errors
+/// are messages.
+pub(crate) trait AnyCodec: Send + Sync {
+    /// Returns the size of a decoded value, without the memory that it owns.
+    fn payload_size(&self) -> usize;
+
+    /// Replaces the contents of `buffer` with a value of the payload type.
+    fn encode(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String>;
+
+    /// Encodes the record that `reader` has borrowed at `offset`.
+    fn encode_record(
+        &self,
+        reader: &Reader,
+        offset: u64,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), String>;
+
+    fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String>;
+
+    /// Decodes records up to the first one that fails. That is an error only for the first record.
+    fn decode_records(
+        &self,
+        first_offset: u64,
+        records: &[(Timestamp, &[u8])],
+    ) -> Result<CopiedRecords, String>;
+}
+
+pub(crate) fn erase<T: Send + Sync + 'static>(codec: impl Codec<T>) -> Arc<dyn AnyCodec> {
+    Arc::new(Erased(codec, PhantomData))
+}
+
+struct Erased<C, T>(C, PhantomData<fn(T)>);
+
+/// Runs user code, and converts its error or panic to a message.
+fn call<R>(codec: impl FnOnce() -> Result<R, CodecError>) -> Result<R, String> {
+    let result = unwind::contain(|| codec().map_err(|error| error.to_string()));
+    result.unwrap_or_else(|| Err("the codec panicked".into()))
+}
+
+impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
+    fn payload_size(&self) -> usize {
+        size_of::<T>()
+    }
+
+    fn encode(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String> {
+        let value = value.downcast_ref().expect("the value has the topic's payload type");
+        buffer.clear();
+        call(|| self.0.encode(value, buffer))
+    }
+
+    fn encode_record(
+        &self,
+        reader: &Reader,
+        offset: u64,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        let record = reader.records::<T>().and_then(|records| records.get(offset));
+        self.encode(record.expect("the record is borrowed").0, buffer)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String> {
+        Ok(Arc::new(call(|| self.0.decode(bytes))?))
+    }
+
+    fn decode_records(
+        &self,
+        first_offset: u64,
+        records: &[(Timestamp, &[u8])],
+    ) -> Result<CopiedRecords, String> {
+        let (offsets, mut error) = (first_offset..first_offset + records.len() as u64, None);
+        let copies = CopiedRecords::from_fn(offsets, true, |offset| {
+            let (timestamp, bytes) = records[(offset - first_offset) as usize];
+            let value = error.is_none().then(|| call(|| self.0.decode(bytes)))?;
+            Some((value.map_err(|message| error = Some(message)).ok()?, Some(timestamp)))
+        });
+        error.filter(|_| !copies.contains(first_offset)).map_or(Ok(copies), Err)
+    }
+}

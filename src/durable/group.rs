@@ -1,0 +1,225 @@
+//! One group's offsets and dead letters in the store: restoring them and saving them.
+
+use std::collections::BTreeSet;
+use std::fmt::Write;
+use std::ops::{ControlFlow, Range};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use super::format::{DeadLetterRow, GroupField, Key, corrupt, parse};
+use super::store::{Change, Store};
+use crate::codec::AnyCodec;
+use crate::group::{DeadLetterIds, Group, RestoredGroup, TopicLogs};
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::dead_letter::{AnyDeadLetter, Details};
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::window::Withheld;
+
+/// The withheld ranges that a group keeps for a future stage if it has never had one. Otherwise its
+/// memory would grow with the number of its dead letters.
+const MAX_UNUSED_WITHHELD: usize = 1024;
+
+/// Returns the values of the rows whose keys start with `prefix`.
+pub(super) fn read_rows(store: &dyn Store, prefix: &Key) -> Result<Vec<Vec<u8>>, StorageError> {
+    let (Range { start, end }, mut values) = (prefix.prefixed(), Vec::new());
+    store.scan(&start[..]..&end[..], &mut |_, value| {
+        values.push(value.to_vec());
+        ControlFlow::Continue(())
+    })?;
+    Ok(values)
+}
+
+/// Reads the state of a group, which is empty if the group has never been stored.
+pub(super) fn restore(
+    store: &dyn Store,
+    codec: &dyn AnyCodec,
+    topic: &TopicLogs,
+    name: &Arc<str>,
+) -> Result<RestoredGroup, StorageError> {
+    let read = |field| read_rows(store, &Key::group(&topic.name, name).field(field));
+    let (offsets, withheld) = (read(GroupField::Offset)?, read(GroupField::Withheld)?);
+    if offsets.len() != withheld.len() || ![0, topic.logs.len()].contains(&offsets.len()) {
+        return Err(corrupt(format_args!("some offsets of {}/{name} are missing", topic.name)));
+    }
+    let mut restored = RestoredGroup::default();
+    for (offset, ranges) in offsets.iter().zip(&withheld) {
+        let mut withheld = Withheld::new(0);
+        for range in parse::<Vec<Range<u64>>>(ranges)? {
+            withheld.insert(range, 0);
+        }
+        restored.partitions.push((parse(offset)?, withheld));
+    }
+    for value in read(GroupField::DeadLetter)? {
+        let row: DeadLetterRow = parse(&value)?;
+        let details = Details {
+            topic: topic.name.clone(),
+            group: name.clone(),
+            position: Position { partition: row.partition, offset: row.offset },
+            timestamp: row.timestamp.map(Timestamp::from_nanos),
+            attempts: row.attempts,
+            kind: intern(row.kind),
+            error: Arc::<dyn std::error::Error + Send + Sync>::from(Box::from(row.error)).into(),
+            failed_at: Timestamp::from_nanos(row.failed_at),
+        };
+        let payload = row.payload.map(|bytes| codec.decode(&bytes)).transpose();
+        let payload =
+            payload.map_err(|reason| error(StorageErrorKind::Decode, &details, &reason))?;
+        restored.dead_letters.push(AnyDeadLetter { payload: payload.map(Into::into), details });
+    }
+    Ok(restored)
+}
+
+/// Leaks each distinct kind of error once. Kinds are type names, so there are few of them.
+fn intern(kind: String) -> &'static str {
+    static KINDS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    let mut kinds = KINDS.lock().unwrap_or_else(PoisonError::into_inner);
+    let kind = kinds.get(&*kind).copied().unwrap_or_else(|| kind.leak());
+    kinds.insert(kind);
+    kind
+}
+
+fn error(kind: StorageErrorKind, dead_letter: &Details, reason: &str) -> StorageError {
+    let Details { topic, group, position, .. } = dead_letter;
+    let details = format!("the dead letter of {topic}/{position} in group `{group}`: {reason}");
+    StorageError::new(kind, details)
+}
+
+fn encode(
+    dead_letter: &AnyDeadLetter,
+    codec: &dyn AnyCodec,
+) -> Result<DeadLetterRow, StorageError> {
+    let (details, mut message) = (&dead_letter.details, String::new());
+    let payload = dead_letter.payload().map(|value| {
+        let mut bytes = Vec::new();
+        codec.encode(value, &mut bytes).map(|()| bytes)
+    });
+    // If formatting the error panics, the dead letter keeps the part that was written.
+    unwind::contain(|| {
+        let mut causes = std::iter::successors(details.error.source(), |&cause| cause.source());
+        write!(message, "{}", &*details.error)?;
+        causes.try_for_each(|cause| write!(message, ": {cause}"))
+    });
+    Ok(DeadLetterRow {
+        partition: details.position.partition,
+        offset: details.position.offset,
+        timestamp: details.timestamp.map(Timestamp::as_nanos),
+        attempts: details.attempts,
+        kind: details.kind.into(),
+        error: message,
+        failed_at: details.failed_at.as_nanos(),
+        payload: payload.transpose().map_err(|r| error(StorageErrorKind::Encode, details, &r))?,
+    })
+}
+
+/// The state of a group at one time.
+pub(super) struct Snapshot {
+    /// The committed offset and the withheld records of each partition.
+    partitions: Vec<(u64, Withheld)>,
+    dead_letter_ids: DeadLetterIds,
+    new_dead_letters: Vec<(u64, AnyDeadLetter)>,
+}
+
+/// The writer's state for one group: what the store has, or will have after the next commit.
+pub(super) struct GroupWriter {
+    group: Weak<Group>,
+    key: Key,
+    /// Empty until the group is first saved.
+    partitions: Vec<(u64, Withheld)>,
+    dead_letter_ids: DeadLetterIds,
+    /// Whether a stage has run after the group, possibly before a restart.
+    pub(super) has_stages: bool,
+    saved_has_stages: bool,
+}
+
+impl GroupWriter {
+    pub(super) fn new(store: &dyn Store, group: &Arc<Group>) -> Result<Self, StorageError> {
+        let key = Key::group(&group.topic.name, &group.name);
+        Ok(Self {
+            group: Arc::downgrade(group),
+            has_stages: !read_rows(store, &key.field(GroupField::HasStages))?.is_empty(),
+            key,
+            partitions: Vec::new(),
+            dead_letter_ids: DeadLetterIds::default(),
+            saved_has_stages: false,
+        })
+    }
+
+    pub(super) fn is_for(&self, group: &Arc<Group>) -> bool {
+        self.group.as_ptr() == Arc::as_ptr(group)
+    }
+
+    /// Returns `true` if the group has not been saved since it was created or restored.
+    pub(super) fn is_new(&self) -> bool {
+        self.partitions.is_empty()
+    }
+
+    /// Returns `true` if the group differs from what is stored. This synchronizes with the group's
+    /// gating sequences.
+    pub(super) fn has_changed(&self, group: &Group) -> bool {
+        let offsets = group.partitions().map(|p| group.cursor(p).sequence().synchronize());
+        !offsets.eq(self.partitions.iter().map(|(offset, _)| *offset))
+            || group.dead_letters.since(u64::MAX).0 != self.dead_letter_ids
+    }
+
+    /// Reads the group's state. With `at_start`, the offsets are those at which it was created.
+    pub(super) fn snapshot(&self, group: &Group, at_start: bool) -> Snapshot {
+        let read = |partition| {
+            let (offset, withheld) = group.cursor(partition).inspect(|window| {
+                let (start, withheld) = window.start_and_withheld();
+                (if at_start { start } else { window.committed() }, withheld.clone())
+            });
+            if !self.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
+                let end = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2).map_or(0, |r| r.end);
+                group.update(partition, |window| window.withhold_below(end));
+            }
+            (offset, withheld)
+        };
+        let partitions = group.partitions().map(read).collect();
+        // A dead letter is queued before its record is committed, so none of them is missed.
+        let (dead_letter_ids, new_dead_letters) =
+            group.dead_letters.since(self.dead_letter_ids.queued.end);
+        Snapshot { partitions, dead_letter_ids, new_dead_letters }
+    }
+
+    /// Adds the rows in which `snapshot` differs from what is stored. `ends` has the end of each
+    /// partition in the same transaction.
+    pub(super) fn save(
+        &mut self,
+        mut snapshot: Snapshot,
+        ends: &[u64],
+        codec: &dyn AnyCodec,
+        changes: &mut Vec<Change>,
+    ) -> Result<(), StorageError> {
+        if self.is_new() {
+            // Restored dead letters have new ids, so the old rows are replaced.
+            changes.push(Change::Remove(self.key.prefixed()));
+        }
+        if self.has_stages && !std::mem::replace(&mut self.saved_has_stages, true) {
+            changes.push(self.key.field(GroupField::HasStages).put(&()));
+        }
+        for (partition, (offset, withheld)) in snapshot.partitions.iter_mut().enumerate() {
+            // A group that starts at or seeks to the end can be ahead of the stored records.
+            *offset = ends[partition].min(*offset);
+            let old = self.partitions.get(partition);
+            let key = |field| self.key.field(field).number(partition as u64);
+            if old.is_none_or(|(old, _)| old != offset) {
+                changes.push(key(GroupField::Offset).put(offset));
+            }
+            if old.is_none_or(|(_, old)| old != withheld) {
+                changes.push(key(GroupField::Withheld).put(&Vec::from_iter(withheld.ranges())));
+            }
+        }
+        let (key, old) = (self.key.field(GroupField::DeadLetter), &self.dead_letter_ids);
+        let new = &snapshot.dead_letter_ids;
+        let dequeued = old.queued.start..old.queued.end.min(new.queued.start);
+        let removed = old.in_redrive.iter().copied().chain(dequeued);
+        let removed = removed.filter(|id| !new.in_redrive.contains(id));
+        changes.extend(removed.map(|id| Change::Remove(key.numbered(id..id + 1))));
+        for (id, dead_letter) in &snapshot.new_dead_letters {
+            changes.push(key.number(*id).put(&encode(dead_letter, codec)?));
+        }
+        (self.partitions, self.dead_letter_ids) = (snapshot.partitions, snapshot.dead_letter_ids);
+        Ok(())
+    }
+}

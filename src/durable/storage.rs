@@ -1,0 +1,337 @@
+//! The state that a broker shares with the writer: the names of the stored topics, and requests.
+
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::format::{Key, PartitionRow, TopicRow, parse};
+use super::group::{read_rows, restore};
+use super::partition::{Chunks, PartitionWriter};
+use super::store::Store;
+use super::writer::{TopicWriter, Writer};
+use super::{StorageConfig, StoredTopicConfig};
+use crate::executor::Runtime;
+use crate::group::{Group, RestoredGroup, TopicLogs};
+use crate::log::ExternalLog;
+use crate::sync::Mutex;
+use crate::time::{Clock, Timestamp};
+use crate::trace;
+use crate::types::LogStart;
+use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::{CancellationToken, Registration, Sleep, WaitList};
+
+/// The broker's side of a durable topic.
+pub(crate) trait TopicHost: Send + Sync {
+    fn groups(&self) -> Vec<Arc<Group>>;
+
+    /// Makes all later publishes fail, and wakes the members.
+    fn seal(&self);
+}
+
+pub(super) enum Request {
+    AddTopic(TopicWriter),
+    /// Stops writing a topic and frees its name.
+    RemoveTopic {
+        name: String,
+        erase: bool,
+    },
+    EraseGroup(Arc<Group>),
+    Flush,
+    Stop,
+}
+
+/// The number of a request. Requests are completed in order.
+#[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
+pub(crate) struct Ticket(u64);
+
+pub(crate) struct Storage {
+    pub(super) store: Arc<dyn Store>,
+    pub(super) save_interval: Duration,
+    clock: Arc<dyn Clock>,
+    state: Mutex<State>,
+    /// The writer, while it waits for a request.
+    writer: Arc<WaitList>,
+    /// The callers that wait for their requests.
+    waiters: Arc<WaitList>,
+    /// Cancelled when the writer has finished and the directory is free.
+    pub(crate) finished: CancellationToken,
+}
+
+#[derive(Default)]
+struct State {
+    topics: BTreeMap<String, CatalogEntry>,
+    requests: Vec<Request>,
+    requested: Ticket,
+    completed: Ticket,
+    /// Why the writer has finished. The kind is `Closed` if nothing has failed.
+    end: Option<StorageError>,
+}
+
+struct CatalogEntry {
+    row: TopicRow,
+    /// Whether a topic of this name has been declared, or is being deleted.
+    is_open: bool,
+}
+
+impl Storage {
+    /// Opens the store and starts the writer.
+    pub(crate) fn open(config: StorageConfig, runtime: &Runtime) -> Result<Arc<Self>, Error> {
+        let store = config.open_store()?;
+        let state = State { topics: read_catalog(&*store)?, ..State::default() };
+        let storage = Arc::new(Self {
+            store,
+            save_interval: config.save_interval,
+            clock: runtime.clock.clone(),
+            state: Mutex::new(state),
+            writer: Arc::default(),
+            waiters: Arc::default(),
+            finished: CancellationToken::new(),
+        });
+        runtime.spawn("ringlog-storage", Writer::new(storage.clone()))?;
+        Ok(storage)
+    }
+
+    pub(super) fn now(&self) -> Timestamp {
+        self.clock.now()
+    }
+
+    /// Returns `true` if the directory has a topic with this name.
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.state.lock().topics.contains_key(name)
+    }
+
+    /// Reserves a topic's name and reads the state of its partitions. A new topic gets a log id
+    /// that is derived from `random`.
+    pub(crate) fn open_topic(
+        self: &Arc<Self>,
+        name: &str,
+        partitions: u32,
+        config: StoredTopicConfig,
+        random: u64,
+    ) -> Result<StoredTopic, Error> {
+        // A seeded broker repeats its random numbers after a restart.
+        let log_id = xxh3_64_with_seed(name.as_bytes(), random);
+        let mut state = self.state.lock();
+        state.end.clone().map_or(Ok(()), Err)?;
+        let is_new = !state.topics.contains_key(name);
+        let new = CatalogEntry {
+            row: TopicRow { name: name.into(), log_id, partitions },
+            is_open: false,
+        };
+        let entry = state.topics.entry(name.into()).or_insert(new);
+        if entry.is_open {
+            return Err(Error::TopicExists(name.into()));
+        } else if entry.row.partitions != partitions {
+            let stored = entry.row.partitions;
+            let details = format!("topic `{name}` is stored with {stored}, not {partitions}");
+            return Err(StorageError::new(StorageErrorKind::PartitionCount, details).into());
+        }
+        entry.is_open = true;
+        let (storage, row) = (self.clone(), entry.row.clone());
+        drop(state);
+        Ok(StoredTopic { storage, row, config, is_new })
+    }
+
+    /// Requests that a stored topic is erased. Returns `None` if there is none, or if the topic has
+    /// been declared and `is_declared` is `false`.
+    pub(crate) fn erase_topic(&self, name: &str, is_declared: bool) -> Option<Ticket> {
+        let mut state = self.state.lock();
+        state.topics.get_mut(name).filter(|entry| entry.is_open == is_declared)?.is_open = true;
+        drop(state);
+        Some(self.request(Request::RemoveTopic { name: name.into(), erase: true }))
+    }
+
+    /// Requests that the state of a deleted group is erased.
+    pub(crate) fn erase_group(&self, group: Arc<Group>) -> Ticket {
+        self.request(Request::EraseGroup(group))
+    }
+
+    /// Requests that everything which has happened so far is stored.
+    pub(crate) fn flush(&self) -> Ticket {
+        self.request(Request::Flush)
+    }
+
+    /// Requests a last transaction, after which the writer closes the store.
+    pub(crate) fn stop(&self) {
+        self.request(Request::Stop);
+    }
+
+    fn request(&self, request: Request) -> Ticket {
+        let mut state = self.state.lock();
+        state.requested.0 += 1;
+        let (ticket, end) = (state.requested, state.end.clone());
+        match end {
+            None => state.requests.push(request),
+            Some(end) => {
+                drop(state);
+                refuse(request, &end);
+                return ticket;
+            }
+        }
+        drop(state);
+        self.writer.fence_and_wake();
+        ticket
+    }
+
+    /// Returns a condition for a wait. It holds when a request has been completed or never will be.
+    pub(crate) fn completion(
+        &self,
+        ticket: Ticket,
+    ) -> impl FnMut(Option<&Waker>) -> Result<Result<(), StorageError>, Sleep> + use<'_> {
+        let mut registration = None;
+        move |waker| {
+            waker.inspect(|waker| self.waiters.arm_and_fence(&mut registration, waker));
+            let state = self.state.lock();
+            match state.completed >= ticket {
+                true => Ok(Ok(())),
+                false => state.end.clone().map(Err).ok_or(Sleep::UNTIL_WOKEN),
+            }
+        }
+    }
+
+    /// Returns the error with which the writer has finished, if any.
+    pub(crate) fn failure(&self) -> Option<StorageError> {
+        self.state.lock().end.clone().filter(|end| end.kind() != StorageErrorKind::Closed)
+    }
+
+    /// Returns `true` if there are requests. Otherwise the next one wakes `waker`.
+    pub(super) fn has_requests(
+        &self,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> bool {
+        waker.inspect(|waker| self.writer.arm_and_fence(registration, waker));
+        !self.state.lock().requests.is_empty()
+    }
+
+    /// Returns the requests and the ticket of the last one.
+    pub(super) fn take_requests(&self) -> (Vec<Request>, Ticket) {
+        let mut state = self.state.lock();
+        (std::mem::take(&mut state.requests), state.requested)
+    }
+
+    /// Completes the requests up to `ticket`. `removed` has the names of the topics that they have
+    /// removed, and whether each was erased.
+    pub(super) fn complete(&self, ticket: Ticket, removed: Vec<(String, bool)>) {
+        let mut state = self.state.lock();
+        state.completed = ticket;
+        for (name, is_erased) in removed {
+            match is_erased {
+                true => drop(state.topics.remove(&name)),
+                false => state.topics.get_mut(&name).into_iter().for_each(|e| e.is_open = false),
+            }
+        }
+        drop(state);
+        self.waiters.fence_and_wake();
+    }
+
+    /// Closes the store, and reports the writer's `outcome` to its topics and to all requests.
+    pub(super) fn finish(&self, outcome: Result<(), StorageError>, topics: Vec<TopicWriter>) {
+        let failure = outcome.and(self.store.close()).err();
+        failure.iter().for_each(trace::storage_failed);
+        let closed = || StorageError::new(StorageErrorKind::Closed, "the broker has closed");
+        let end = failure.unwrap_or_else(closed);
+        topics.iter().for_each(|topic| topic.fail(&end));
+        let mut state = self.state.lock();
+        state.end = Some(end.clone());
+        let requests = std::mem::take(&mut state.requests);
+        drop(state);
+        requests.into_iter().for_each(|request| refuse(request, &end));
+        self.waiters.fence_and_wake();
+        self.finished.cancel();
+    }
+}
+
+fn refuse(request: Request, error: &StorageError) {
+    if let Request::AddTopic(topic) = request {
+        topic.fail(error);
+    }
+}
+
+fn read_catalog(store: &dyn Store) -> Result<BTreeMap<String, CatalogEntry>, StorageError> {
+    let (mut topics, Range { mut start, end }) = (BTreeMap::new(), Key::topics().prefixed());
+    loop {
+        // A topic's own row is its first one.
+        let mut next = None;
+        store.scan(&start[..]..&end[..], &mut |_, value| {
+            next = Some(parse::<TopicRow>(value));
+            ControlFlow::Break(())
+        })?;
+        let Some(row) = next.transpose()? else { return Ok(topics) };
+        start = Key::topic(&row.name).prefixed().end;
+        topics.insert(row.name.clone(), CatalogEntry { row, is_open: false });
+    }
+}
+
+/// A durable topic whose name is reserved.
+#[derive(Clone)]
+pub(crate) struct StoredTopic {
+    pub(crate) storage: Arc<Storage>,
+    row: TopicRow,
+    config: StoredTopicConfig,
+    is_new: bool,
+}
+
+impl StoredTopic {
+    pub(crate) fn log_id(&self) -> u64 {
+        self.row.log_id
+    }
+
+    fn partition(&self, partition: u32) -> Result<(Chunks, PartitionRow), StorageError> {
+        let (store, topic) = (self.storage.store.clone(), Arc::from(&*self.row.name));
+        let rows = read_rows(&*store, &Key::partition(&topic, partition))?;
+        let row = rows.first().map_or(Ok(PartitionRow::default()), |value| parse(value))?;
+        Ok((Chunks { store, config: self.config.clone(), topic, partition }, row))
+    }
+
+    /// Returns the external log of a partition whose ring has this capacity.
+    pub(crate) fn external_log(
+        &self,
+        partition: u32,
+        capacity: usize,
+    ) -> Result<Box<ExternalLog>, StorageError> {
+        let (chunks, PartitionRow { start, expired_end, end, .. }) = self.partition(partition)?;
+        let start = LogStart { offset: start, expired_end };
+        Ok(ExternalLog::new(Box::new(chunks), start, end, capacity))
+    }
+
+    /// Makes the writer store the records and the groups of `topic`.
+    pub(crate) fn start(
+        &self,
+        topic: &TopicLogs,
+        host: Arc<dyn TopicHost>,
+    ) -> Result<(), StorageError> {
+        let partitions = (0..).zip(topic.logs.iter()).map(|(partition, log)| {
+            let (chunks, row) = self.partition(partition)?;
+            Ok(PartitionWriter::new(chunks, log.clone(), row))
+        });
+        self.storage.request(Request::AddTopic(TopicWriter {
+            row: self.row.clone(),
+            codec: self.config.codec.clone(),
+            host,
+            partitions: partitions.collect::<Result<_, StorageError>>()?,
+            groups: BTreeMap::new(),
+        }));
+        Ok(())
+    }
+
+    /// Frees the name of a topic that could not be created. What was stored before stays.
+    pub(crate) fn abandon(&self) -> Ticket {
+        let name = self.row.name.clone();
+        self.storage.request(Request::RemoveTopic { name, erase: self.is_new })
+    }
+
+    /// Reads the offsets and the dead letters of a group.
+    pub(crate) fn restore_group(
+        &self,
+        topic: &TopicLogs,
+        name: &Arc<str>,
+    ) -> Result<RestoredGroup, StorageError> {
+        restore(&*self.storage.store, &*self.config.codec, topic, name)
+    }
+}

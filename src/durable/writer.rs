@@ -1,0 +1,256 @@
+//! The job that writes everything to the store.
+//!
+//! # Protocol
+//!
+//! Each transaction covers all durable topics of the broker. The writer:
+//!
+//! 1. takes the requests to add, remove and flush;
+//! 2. reads the offsets and the dead letters of every group;
+//! 3. reads the end of every partition;
+//! 4. reads the start offsets of the groups that have been created since step 2;
+//! 5. encodes the new records, applies retention, and commits;
+//! 6. raises the high watermarks, and completes the requests.
+//!
+//! Records that are published during a commit share the next one.
+//!
+//! # Invariants
+//!
+//! 1. A handler publishes its output before it acknowledges its input, and step 2 precedes step 3.
+//!    So if an acknowledgement is stored, the handler's output to any durable topic is stored too.
+//! 2. A group's start is stored no later than any record that is published after its creation
+//!    (step 4). So a group that starts at the latest record misses none after a restart.
+//! 3. No stored offset is above the stored end of its partition.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::Waker;
+
+use super::format::{Key, TopicRow};
+use super::group::{GroupWriter, Snapshot};
+use super::partition::PartitionWriter;
+use super::storage::{Request, Storage, TopicHost};
+use super::store::Change;
+use crate::codec::AnyCodec;
+use crate::executor::{Job, Step};
+use crate::group::Group;
+use crate::sync::unwind::ContainedArc;
+use crate::time::Timestamp;
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::{Registration, Sleep};
+
+#[cfg(ringlog_loom)]
+use loom::thread_local;
+
+thread_local! {
+    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
+    static IS_WRITING: Cell<bool> = Cell::new(false);
+}
+
+/// Returns `true` if the caller is user code that a writer runs. It must not wait for the writer.
+pub(crate) fn is_writer_thread() -> bool {
+    IS_WRITING.with(Cell::get)
+}
+
+/// The writer's state for one topic.
+pub(super) struct TopicWriter {
+    pub(super) row: TopicRow,
+    pub(super) codec: ContainedArc<dyn AnyCodec>,
+    pub(super) host: Arc<dyn TopicHost>,
+    pub(super) partitions: Vec<PartitionWriter>,
+    pub(super) groups: BTreeMap<Arc<str>, GroupWriter>,
+}
+
+impl TopicWriter {
+    /// Returns `true` if some group differs from what is stored.
+    fn has_changed_group(&self) -> bool {
+        self.host.groups().iter().filter(|group| group.settings.is_stored()).any(|group| {
+            let writer = self.groups.get(&group.name).filter(|writer| writer.is_for(group));
+            writer.is_none_or(|writer| writer.has_changed(group))
+        })
+    }
+
+    /// Reads the state of the groups, or with `only_new` the start of those that are new.
+    fn snapshots(
+        &mut self,
+        storage: &Storage,
+        only_new: bool,
+    ) -> Result<Vec<(Arc<Group>, Snapshot)>, StorageError> {
+        let (all, mut selected) = (self.host.groups(), Vec::new());
+        for group in all.iter().filter(|group| group.settings.is_stored()) {
+            let is_new = !self.groups.get(&group.name).is_some_and(|writer| writer.is_for(group));
+            if is_new {
+                self.groups.insert(group.name.clone(), GroupWriter::new(&*storage.store, group)?);
+            }
+            selected.extend((is_new || !only_new).then_some(group));
+        }
+        for upstream in all.iter().flat_map(|group| &group.settings.upstream) {
+            self.groups.get_mut(&upstream.name).into_iter().for_each(|up| up.has_stages = true);
+        }
+        let snapshot = |group: &Arc<Group>| self.groups[&group.name].snapshot(group, only_new);
+        Ok(selected.into_iter().map(|group| (group.clone(), snapshot(group))).collect())
+    }
+
+    pub(super) fn fail(&self, error: &StorageError) {
+        self.partitions.iter().for_each(|partition| partition.fail(error));
+        self.host.seal();
+    }
+}
+
+pub(super) struct Writer {
+    storage: Arc<Storage>,
+    topics: Vec<TopicWriter>,
+    /// When the changes to groups are saved if no record needs a transaction before.
+    save_at: Option<Timestamp>,
+    request_waiter: Option<Registration>,
+    /// The reason for stopping. The destructor reports it.
+    outcome: Result<(), StorageError>,
+}
+
+impl Writer {
+    pub(super) fn new(storage: Arc<Storage>) -> Self {
+        let outcome =
+            Err(StorageError::new(StorageErrorKind::Io, "the storage thread has stopped"));
+        Self { storage, topics: Vec::new(), save_at: None, request_waiter: None, outcome }
+    }
+
+    fn partitions(&mut self) -> impl Iterator<Item = &mut PartitionWriter> {
+        self.topics.iter_mut().flat_map(|topic| &mut topic.partitions)
+    }
+
+    /// Returns when the next transaction is due. If that is in the future, `waker` will be woken
+    /// when the time changes.
+    fn next_transaction(&mut self, waker: Option<&Waker>) -> Result<Timestamp, StorageError> {
+        if self.storage.has_requests(&mut self.request_waiter, waker)
+            || self.partitions().any(|partition| partition.has_new_records())
+            || waker.is_some_and(|waker| self.partitions().any(|p| p.wait_for_record(waker)))
+        {
+            return Ok(Timestamp::ZERO);
+        }
+        if self.save_at.is_none() {
+            // After the first change, further commits need not wake the writer.
+            waker.inspect(|waker| self.partitions().for_each(|p| p.wait_for_commit(waker)));
+            if self.topics.iter().any(TopicWriter::has_changed_group) {
+                self.save_at = Some(self.storage.now().saturating_add(self.storage.save_interval));
+            }
+        }
+        let save_at = self.save_at.unwrap_or(Timestamp::MAX);
+        self.partitions().try_fold(save_at, |due, partition| Ok(due.min(partition.next_removal()?)))
+    }
+
+    /// Runs one transaction. Returns `false` if it was the last one.
+    fn run_transaction(&mut self) -> Result<bool, StorageError> {
+        let (requests, ticket) = self.storage.take_requests();
+        let (mut changes, mut released, mut is_last) = (Vec::new(), Vec::new(), false);
+        for request in requests {
+            match request {
+                Request::AddTopic(topic) => {
+                    changes.push(Key::topic(&topic.row.name).put(&topic.row));
+                    self.topics.push(topic);
+                }
+                Request::RemoveTopic { name, erase } => {
+                    self.remove_topic(&name, erase, &mut changes);
+                    released.push((name, erase));
+                }
+                Request::EraseGroup(group) => self.erase_group(&group, &mut changes),
+                Request::Flush => {}
+                Request::Stop => is_last = true,
+            }
+        }
+        let encoded = self.prepare(&mut changes)?;
+        if !changes.is_empty() {
+            self.storage.store.commit(changes)?;
+        }
+        self.save_at = None;
+        self.partitions().for_each(PartitionWriter::finish_commit);
+        encoded?;
+        self.storage.complete(ticket, released);
+        Ok(!is_last)
+    }
+
+    fn remove_topic(&mut self, name: &str, erase: bool, changes: &mut Vec<Change>) {
+        if let Some(index) = self.topics.iter().position(|topic| topic.row.name == name) {
+            let error = format!("topic `{name}` has been deleted");
+            self.topics.remove(index).fail(&StorageError::new(StorageErrorKind::Closed, error));
+        }
+        if erase {
+            let prefixes = [Key::topic(name), Key::chunks(name)];
+            changes.extend(prefixes.map(|prefix| Change::Remove(prefix.prefixed())));
+        }
+    }
+
+    fn erase_group(&mut self, group: &Group, changes: &mut Vec<Change>) {
+        if let Some(topic) = self.topics.iter_mut().find(|t| t.row.log_id == group.topic.log_id) {
+            // If the name already has a new group, this makes the writer save all of it again.
+            topic.groups.remove(&group.name);
+            changes.push(Change::Remove(Key::group(&topic.row.name, &group.name).prefixed()));
+        }
+    }
+
+    /// Performs steps 2 to 5, except for the commit. The inner error is that of a record which
+    /// cannot be encoded. The changes then contain the records before it, and no
+    /// acknowledgements.
+    fn prepare(
+        &mut self,
+        changes: &mut Vec<Change>,
+    ) -> Result<Result<(), StorageError>, StorageError> {
+        let (storage, now, mut encoded) = (&*self.storage, self.storage.now(), Ok(()));
+        let snapshots = self.topics.iter_mut().map(|topic| topic.snapshots(storage, false));
+        let mut snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
+        let ends_of = |topic: &TopicWriter| -> Vec<_> {
+            topic.partitions.iter().map(|partition| partition.log.ring().end()).collect()
+        };
+        let ends: Vec<_> = self.topics.iter().map(ends_of).collect();
+        for ((topic, ends), snapshots) in self.topics.iter_mut().zip(&ends).zip(&mut snapshots) {
+            snapshots.extend(topic.snapshots(storage, true)?);
+            for ((index, partition), &end) in (0..).zip(&mut topic.partitions).zip(ends) {
+                encoded = encoded.and(partition.append(end, changes));
+                if partition.apply_retention(now, changes)? {
+                    topic.host.groups().iter().for_each(|group| _ = group.trim(index));
+                }
+                partition.save_row(changes);
+            }
+        }
+        for (topic, snapshots) in self.topics.iter_mut().zip(snapshots) {
+            let ends: Vec<_> = topic.partitions.iter().map(PartitionWriter::end).collect();
+            for (group, snapshot) in snapshots {
+                let writer = topic.groups.get_mut(&group.name).filter(|w| w.is_for(&group));
+                let Some(writer) = writer else { continue };
+                let snapshot = match encoded {
+                    Ok(()) => snapshot,
+                    // Invariant 1 rules out the acknowledgements, but invariant 2 needs the start.
+                    Err(_) if writer.is_new() => writer.snapshot(&group, true),
+                    Err(_) => continue,
+                };
+                writer.save(snapshot, &ends, &*topic.codec, changes)?;
+            }
+        }
+        Ok(encoded)
+    }
+
+    fn step(&mut self, waker: Option<&Waker>) -> Result<Step, StorageError> {
+        let due = self.next_transaction(waker)?;
+        if due == Timestamp::MAX || due > self.storage.now() {
+            return Ok(Step::Idle(Sleep::until(due)));
+        }
+        Ok(if self.run_transaction()? { Step::Progress } else { Step::Done })
+    }
+}
+
+impl Job for Writer {
+    fn poll(&mut self, waker: Option<&Waker>) -> Step {
+        let outer = IS_WRITING.with(|is_writing| is_writing.replace(true));
+        let step = self.step(waker);
+        IS_WRITING.with(|is_writing| is_writing.set(outer));
+        if matches!(step, Ok(Step::Done) | Err(_)) {
+            self.outcome = step.clone().map(drop);
+        }
+        step.unwrap_or(Step::Done)
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        self.storage.finish(self.outcome.clone(), std::mem::take(&mut self.topics));
+    }
+}

@@ -1,0 +1,78 @@
+//! The part of a log that is stored outside its ring.
+//!
+//! ```text
+//!   start                     ring start      high watermark    end
+//!     |------- external log --------|---------------|            |
+//!                                   |---------------- ring ------|
+//! ```
+//!
+//! # Invariants
+//!
+//! 1. The high watermark is a gating sequence, so the ring overwrites only stored records. A record
+//!    that a reader misses in the ring is therefore in the external log, or below the log's start.
+//! 2. Groups acquire only below the high watermark, which they treat as an upstream group's offset.
+//!    They need not gate publishers.
+//! 3. The start is raised before records are removed, so a reader that misses a record in the
+//!    external log then finds it below the start.
+#![cfg_attr(not(feature = "durable"), allow(dead_code, reason = "only storage creates one"))]
+
+use std::sync::{Arc, OnceLock};
+
+use crate::ring::{CopiedRecords, GatingRole, GatingSequence};
+use crate::sync::atomic::AtomicU64;
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::time::Timestamp;
+use crate::types::LogStart;
+use crate::types::stats::PartitionStatus;
+use crate::types::storage::StorageError;
+use crate::wait::WaitList;
+
+/// Reads the stored records of one partition. The methods block and may run user code, but they do
+/// not panic.
+pub(crate) trait LogSource: Send + Sync {
+    /// Returns at least one record from `offset` on.
+    fn read(&self, offset: u64) -> Result<CopiedRecords, StorageError>;
+
+    /// Returns the first stored offset whose timestamp is not before `time`, if there is one.
+    /// The search may ignore the records from `end` on.
+    fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError>;
+}
+
+pub(crate) struct ExternalLog {
+    pub(crate) source: Box<dyn LogSource>,
+    /// The end of the stored records.
+    pub(crate) high_watermark: Arc<GatingSequence>,
+    /// Consumers and publishers that wait for the high watermark.
+    pub(crate) waiters: Arc<WaitList>,
+    /// The reason why the high watermark will not advance again.
+    pub(crate) failure: OnceLock<StorageError>,
+    /// The first stored record. The source's own locks order it with a removal (invariant 3).
+    pub(super) start: AtomicU64,
+    /// The end of the records that had been removed by age when the log was opened.
+    pub(super) initial_expired_end: u64,
+}
+
+impl ExternalLog {
+    pub(crate) fn new(
+        source: Box<dyn LogSource>,
+        start: LogStart,
+        end: u64,
+        ring_capacity: usize,
+    ) -> Box<Self> {
+        let role = GatingRole::Committed { depth: 0 };
+        let high_watermark = GatingSequence::new(role, "".into(), end, ring_capacity as u64);
+        high_watermark.set_status(PartitionStatus::WaitingForStorage);
+        Box::new(Self {
+            source,
+            high_watermark,
+            waiters: Arc::default(),
+            failure: OnceLock::new(),
+            start: AtomicU64::new(start.offset),
+            initial_expired_end: start.expired_end,
+        })
+    }
+
+    pub(super) fn start(&self) -> u64 {
+        self.start.load(Relaxed)
+    }
+}

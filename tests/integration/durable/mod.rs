@@ -1,0 +1,50 @@
+//! Durable topics.
+
+mod recovery;
+
+use ringlog::config::BrokerConfig;
+use ringlog::durable::StorageErrorKind;
+use ringlog::testing::SimulatedDisk;
+use ringlog::{Broker, Consumer, Error, Topic, TopicConfig};
+
+use crate::support::WATCHDOG;
+
+/// Opens a broker with real threads and the real clock.
+fn open(disk: &SimulatedDisk) -> Broker {
+    Broker::open_with_config(disk.storage(), BrokerConfig::new()).unwrap()
+}
+
+/// Cuts the power under `broker`, and opens a new broker on what has survived.
+fn crash(broker: Broker, disk: &mut SimulatedDisk) -> Broker {
+    *disk = disk.restart();
+    broker.close_timeout(std::time::Duration::ZERO);
+    open(disk)
+}
+
+fn config() -> TopicConfig<u64> {
+    TopicConfig::new().durable().block(WATCHDOG)
+}
+
+/// Publishes the values and waits until they are on disk.
+fn store(topic: &Topic<u64>, values: impl IntoIterator<Item = u64>) {
+    topic.publish_batch(&mut values.into_iter().collect()).unwrap();
+    topic.flush().unwrap();
+}
+
+/// Receives and acknowledges exactly `count` records.
+fn take<T: Clone + Send + Sync + 'static>(consumer: &mut Consumer<T>, count: usize) -> Vec<T> {
+    let mut values = Vec::new();
+    while values.len() < count {
+        let batch = consumer.recv_timeout(count - values.len(), WATCHDOG).unwrap();
+        values.extend(batch.iter().map(|record| record.value().clone()));
+        batch.ack().unwrap();
+    }
+    values
+}
+
+fn storage_kind<T: std::fmt::Debug>(result: Result<T, Error>) -> StorageErrorKind {
+    match result {
+        Err(Error::Storage(error)) => error.kind(),
+        other => panic!("expected a storage error, found {other:?}"),
+    }
+}

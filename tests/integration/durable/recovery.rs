@@ -1,0 +1,222 @@
+//! What comes back after a restart.
+
+use ringlog::durable::StorageErrorKind;
+use ringlog::testing::SimulatedDisk;
+use ringlog::{Broker, Error, Failure, GroupConfig, StartAt, TopicConfig};
+
+use super::{config, crash, open, storage_kind, store, take};
+use crate::support::{CAPACITIES, TestResult, at, consume};
+
+// A-E1, B-E1
+#[test]
+fn close_and_reopen_keep_records_and_offsets() -> TestResult {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = Broker::open(&directory)?;
+    let topic = broker.create_topic("t", config())?;
+    let mut consumer = topic.group("g", GroupConfig::latest())?.consumer("m")?;
+    topic.publish_batch(&mut (0..10).collect())?;
+    assert_eq!(take(&mut consumer, 4), [0, 1, 2, 3]);
+    drop(consumer);
+    assert!(broker.close().store_errors.is_empty());
+
+    // The old handles are still alive, and must not keep the directory locked.
+    let broker = Broker::open(&directory)?;
+    let reopened = broker.create_topic("t", config())?;
+    assert_eq!(reopened.log_id(), topic.log_id());
+    assert_eq!(reopened.publish(10)?, at(0, 10));
+    let mut consumer = reopened.group("g", GroupConfig::latest())?.consumer("m")?;
+    assert_eq!(take(&mut consumer, 7), Vec::from_iter(4..=10));
+    Ok(())
+}
+
+#[test]
+fn offsets_continue_for_each_capacity_and_producer() -> TestResult {
+    for (capacity, is_single) in CAPACITIES.into_iter().flat_map(|c| [(c, false), (c, true)]) {
+        let (mut disk, mut end) = (SimulatedDisk::new(capacity), 0);
+        let mut broker = open(&disk);
+        for count in [1, 6, 2 * capacity + 3] {
+            let (config, mut values) = (config().capacity(capacity as usize), Vec::new());
+            values.extend(end..end + count);
+            let topic = if is_single {
+                let (topic, mut producer) = broker.create_single_producer("t", config)?;
+                producer.publish_batch(&mut values)?;
+                topic
+            } else {
+                let topic = broker.create_topic("t", config)?;
+                topic.publish_batch(&mut values)?;
+                topic
+            };
+            end += count;
+            topic.confirm(at(0, end - 1))?;
+            let group = topic.group("g", GroupConfig::earliest())?;
+            let mut consumer = group.consumer("m")?;
+            for _ in 0..2 {
+                group.replay(StartAt::Earliest)?;
+                assert_eq!(consume(&mut consumer), Vec::from_iter(0..end));
+            }
+            broker = crash(broker, &mut disk);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn group_at_latest_misses_no_confirmed_record() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, 0..3);
+    topic.group("g", GroupConfig::latest())?;
+    topic.confirm(topic.publish(3)?)?;
+
+    let broker = crash(broker, &mut disk);
+    let group = broker.create_topic("t", config())?.group("g", GroupConfig::latest())?;
+    assert_eq!(consume(&mut group.consumer("m")?), [3]);
+    Ok(())
+}
+
+#[test]
+fn saved_offset_never_passes_the_stored_end() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, 0..3);
+    disk.pause_syncs();
+    topic.publish(3)?;
+    disk.wait_for_paused_sync();
+    topic.publish(4)?;
+    topic.group("g", GroupConfig::latest())?;
+
+    let broker = crash(broker, &mut disk);
+    let topic = broker.create_topic("t", config())?;
+    let mut consumer = topic.group("g", GroupConfig::latest())?.consumer("m")?;
+    store(&topic, [7]);
+    assert_eq!(consume(&mut consumer), [7]);
+    Ok(())
+}
+
+#[test]
+fn dead_letters_come_back_until_they_are_taken() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let mut broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    store(&topic, 10..13);
+    let mut consumer = group.consumer("m")?;
+    for _ in 0..3 {
+        consumer.recv(1)?.nack(Failure::reject("x".parse::<u8>().unwrap_err()))?;
+    }
+    let describe = |group: &ringlog::Group<u64>| -> Vec<_> {
+        let all = group.dead_letters().into_iter();
+        all.map(|dead| (dead.to_string(), dead.payload().copied(), dead.failed_at())).collect()
+    };
+    let mut expected = describe(&group);
+    group.save_offsets()?;
+
+    for step in 0..3 {
+        broker = crash(broker, &mut disk);
+        let topic = broker.create_topic("t", config())?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        assert_eq!((describe(&group), group.lag()), (expected, 0));
+        topic.flush()?;
+        match step {
+            0 => _ = group.redrive(|value| if *value == 11 { Ok(()) } else { Err("no".into()) }),
+            _ => _ = group.take_dead_letters(),
+        }
+        expected = describe(&group);
+        assert_eq!(expected.len(), if step == 0 { 2 } else { 0 });
+        topic.flush()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn crash_during_redrive_keeps_the_dead_letter() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    store(&topic, [7]);
+    group.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
+    let mut survivor = None;
+    group.redrive(|_| {
+        topic.flush()?;
+        survivor = Some(disk.restart());
+        Ok(())
+    });
+
+    let broker = open(&survivor.unwrap());
+    let group = broker.create_topic("t", config())?.group("g", GroupConfig::earliest())?;
+    assert_eq!(group.dead_letters()[0].payload(), Some(&7));
+    Ok(())
+}
+
+#[test]
+fn stage_skips_upstream_dead_letters_after_a_restart() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let declare = |broker: &Broker| -> Result<_, Error> {
+        let topic = broker.create_topic("t", config().capacity(2))?;
+        let risk = topic.group("risk", GroupConfig::earliest())?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["risk"]))?;
+        Ok((topic, risk, stage))
+    };
+    let broker = open(&disk);
+    let (topic, risk, _) = declare(&broker)?;
+    store(&topic, 0..20);
+    let mut checker = risk.consumer("m")?;
+    for value in 0..20 {
+        let result = if value % 7 == 1 { Err(Failure::reject("no")) } else { Ok(()) };
+        checker.recv(1)?.settle(value, result)?;
+    }
+    topic.flush()?;
+
+    let broker = crash(broker, &mut disk);
+    let (_, _, stage) = declare(&broker)?;
+    assert_eq!(consume(&mut stage.consumer("m")?), Vec::from_iter((0..20).filter(|v| v % 7 != 1)));
+    assert_eq!(stage.stats().counters.withheld, 3);
+    Ok(())
+}
+
+#[test]
+fn deleted_and_unnamed_groups_are_not_restored() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    store(&topic, 0..3);
+    let named = topic.group("g", GroupConfig::earliest())?;
+    let mut unnamed = topic.consumer(GroupConfig::earliest())?;
+    let name = unnamed.name().to_owned();
+    assert_eq!(consume(&mut named.consumer("m")?), consume(&mut unnamed));
+    topic.flush()?;
+    named.delete();
+
+    let broker = crash(broker, &mut disk);
+    let topic = broker.create_topic("t", config())?;
+    assert_eq!(topic.group("g", GroupConfig::earliest())?.lag(), 3);
+    assert_eq!(topic.group(&name, GroupConfig::earliest())?.lag(), 3);
+    Ok(())
+}
+
+#[test]
+fn stored_topic_keeps_its_shape_until_it_is_deleted() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let broker = open(&disk);
+    for name in ["t", "t2"] {
+        store(&broker.create_topic(name, config().partitions(2))?, 0..4);
+    }
+    assert!(matches!(broker.create_topic("t", config()), Err(Error::TopicExists(_))));
+
+    let broker = crash(broker, &mut disk);
+    assert_eq!(storage_kind(broker.create_topic("t", config())), StorageErrorKind::PartitionCount);
+    let in_memory = broker.create_topic("t", TopicConfig::<u64>::new());
+    assert!(matches!(in_memory, Err(Error::InvalidConfig { field: "durable", .. })));
+    for _ in 0..2 {
+        broker.delete_topic("t")?;
+        let topic = broker.create_topic("t", config())?;
+        assert_eq!(topic.publish(1)?, at(0, 0));
+        topic.flush()?;
+    }
+    let other = broker.create_topic("t2", config().partitions(2))?;
+    assert_eq!(consume(&mut other.consumer(GroupConfig::earliest())?).len(), 4);
+    Ok(())
+}
