@@ -12,7 +12,7 @@
 //!
 //! A commit takes one sync, so recovery cannot distinguish a damaged last commit from one that a
 //! power failure interrupted. It rolls both back. A clean close adds an empty two-phase commit,
-//! which is never rolled back.
+//! so that damage to a closed file never rolls back a row.
 
 mod file;
 #[cfg(all(test, feature = "testing"))]
@@ -207,6 +207,9 @@ impl Store for RedbStore {
         // redb doubles a file that has no free page, so the pages in use must stay within the
         // retention limit. The margin is for branch pages, fragmentation and the rows that a
         // commit removes, whose pages become free only afterwards.
+        //
+        // The margin suffices if a commit adds at most a fifth of the limit. If rows become much
+        // larger, the scattered pages of the earlier ones can make the file double once more.
         leaf_bytes as u64 * 5 / 4
     }
 

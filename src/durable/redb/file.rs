@@ -12,7 +12,7 @@ use crate::sync::unwind::contain;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The size of redb's smallest page. Every page is a power of two of these blocks, and redb reads
-/// and writes whole pages. The first block has the file header.
+/// and writes whole pages. The first block of the file has the file header.
 pub(super) const BLOCK_LEN: usize = 4096;
 
 pub(super) struct DataFile {
@@ -21,7 +21,8 @@ pub(super) struct DataFile {
     /// The first failed operation. redb fails all later ones without giving the cause.
     failure: OnceLock<StorageError>,
     /// For each page that has been read or written, the checksum of its first block, indexed by
-    /// block number. Zero means unknown. This takes 1 MiB per GiB of the file.
+    /// block number. Zero means unknown. This takes 1 MiB per GiB of the file. Unless keys are
+    /// several kilobytes long, the other blocks contain only values, which have their own checksums.
     checksums: Mutex<Vec<u32>>,
     deferred: Mutex<Deferred>,
 }
