@@ -22,7 +22,7 @@ pub(super) struct DataFile {
     failure: OnceLock<StorageError>,
     /// For each page that has been read or written, the checksum of its first block, indexed by
     /// block number. Zero means unknown. This takes 1 MiB per GiB of the file. Unless keys are
-    /// several kilobytes long, the other blocks contain only values, which have their own checksums.
+    /// several kilobytes long, the other blocks contain only values, which have row checksums.
     checksums: Mutex<Vec<u32>>,
     deferred: Mutex<Deferred>,
 }

@@ -88,6 +88,21 @@ fn power_failure_keeps_confirmed_commits() {
 }
 
 #[test]
+fn power_failure_while_the_file_grows_is_not_reported_as_truncation() {
+    for seed in 0..50 {
+        let disk = SimulatedDisk::new(seed);
+        let store = disk.open(CACHE_BYTES).unwrap();
+        disk.pause_syncs();
+        thread::scope(|scope| {
+            scope.spawn(|| store.commit(vec![put(0, 100_000)]));
+            disk.wait_for_paused_sync();
+            disk.cut_power();
+        });
+        assert_eq!(kind(disk.restart().open(CACHE_BYTES)), None, "seed {seed}");
+    }
+}
+
+#[test]
 fn full_disk_is_reported_by_every_later_commit() {
     let disk = SimulatedDisk::new(0);
     let store = disk.open(CACHE_BYTES).unwrap();
