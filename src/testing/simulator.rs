@@ -66,14 +66,25 @@ impl Simulator {
 
     /// Creates a simulator whose broker has these settings, apart from the clock and the executor.
     pub fn with_config(seed: u64, mut config: BrokerConfig) -> Self {
-        let state =
-            State { tasks: Vec::new(), rng: fastrand::Rng::with_seed(seed), stopped: false };
-        let scheduler = Scheduler { clock: ManualClock::new(), state: Arc::new(Mutex::new(state)) };
-        config.clock = Arc::new(scheduler.clone());
-        config.executor = Arc::new(scheduler.clone());
-        config.system_executor = config.executor.clone();
-        config.seed = Some(seed);
+        let scheduler = Scheduler::install(seed, &mut config);
         Self { broker: Broker::with_config(config), scheduler }
+    }
+
+    /// Creates a simulator whose broker has [durable](crate::durable) topics, usually on a
+    /// [`SimulatedDisk`](super::SimulatedDisk). Each transaction is one step. This needs the
+    /// `durable` feature.
+    ///
+    /// # Errors
+    ///
+    /// See [`Broker::open`].
+    #[cfg(feature = "durable")]
+    pub fn open(
+        seed: u64,
+        storage: crate::durable::StorageConfig,
+        mut config: BrokerConfig,
+    ) -> Result<Self, crate::types::error::Error> {
+        let scheduler = Scheduler::install(seed, &mut config);
+        Ok(Self { broker: Broker::open_with_config(storage, config)?, scheduler })
     }
 
     /// Returns the simulated broker.
@@ -156,6 +167,18 @@ impl Wake for Woken {
 }
 
 impl Scheduler {
+    /// Creates a scheduler, and makes it the clock and the executor of `config`.
+    fn install(seed: u64, config: &mut BrokerConfig) -> Self {
+        let state =
+            State { tasks: Vec::new(), rng: fastrand::Rng::with_seed(seed), stopped: false };
+        let scheduler = Self { clock: ManualClock::new(), state: Arc::new(Mutex::new(state)) };
+        config.clock = Arc::new(scheduler.clone());
+        config.executor = Arc::new(scheduler.clone());
+        config.system_executor = config.executor.clone();
+        config.seed = Some(seed);
+        scheduler
+    }
+
     fn step(&self) -> bool {
         let now = self.now();
         let mut state = self.state.lock();

@@ -125,6 +125,9 @@ impl Driver {
     }
 }
 
+/// The name of a fixture's durable topic.
+const DURABLE: &str = "durable";
+
 pub(crate) const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
 pub(crate) const CAPACITIES: [u64; 4] = [1, 2, 3, 1000];
 
@@ -170,17 +173,28 @@ pub(crate) fn each_driver_with(
     capacities: &[u64],
     test: impl Fn(&Fixture) -> TestResult,
 ) {
+    each_driver_on(Simulator::new, orders, capacities, test);
+}
+
+/// Does what `each_driver_with` does, on simulators that `simulator` creates from a seed.
+pub(crate) fn each_driver_on(
+    simulator: fn(u64) -> Simulator,
+    orders: &[Order],
+    capacities: &[u64],
+    test: impl Fn(&Fixture) -> TestResult,
+) {
     let takes_turns = orders.len().max(capacities.len()) >= EXECUTORS.len();
     for (row, &order) in orders.iter().enumerate() {
         for (column, &capacity) in capacities.iter().enumerate() {
             let turn = (row + column) % EXECUTORS.len();
             let executors = if takes_turns { &EXECUTORS[turn..=turn] } else { &EXECUTORS };
-            run_drivers(order, capacity, executors, &test);
+            run_drivers(simulator, order, capacity, executors, &test);
         }
     }
 }
 
 fn run_drivers(
+    simulator: fn(u64) -> Simulator,
     order: Order,
     capacity: u64,
     executors: &[Executor],
@@ -191,7 +205,7 @@ fn run_drivers(
         for &executor in if driver.is_async() { executors } else { &[LOCAL_POOL] } {
             // The test harness shows this line if the case fails.
             println!("{driver:?} in {order:?} order with capacity {capacity}, on {executor:?}");
-            let (simulator, tasks) = (Simulator::new(capacity), Tasks::new(executor, capacity));
+            let (simulator, tasks) = (simulator(capacity), Tasks::new(executor, capacity));
             let (members, tasks) = (RefCell::default(), RefCell::new(tasks));
             test(&Fixture { simulator, driver, order, capacity, members, tasks }).unwrap();
         }
@@ -225,10 +239,19 @@ impl Fixture {
     /// Creates the topic `events` with this case's capacity. In key order, the key of a value is
     /// its last decimal digit.
     pub(crate) fn topic(&self, config: TopicConfig<u64>) -> Topic<u64> {
+        self.named_topic("events", config)
+    }
+
+    fn named_topic(&self, name: &str, config: TopicConfig<u64>) -> Topic<u64> {
         let config = config.capacity(self.capacity as usize);
         let config =
             if self.order == Order::Key { config.key_with(|value| value % 10) } else { config };
-        self.simulator.broker().create_topic("events", config).unwrap()
+        self.simulator.broker().create_topic(name, config).unwrap()
+    }
+
+    /// Creates a topic as `topic` does, for durable settings. Its log can exceed its capacity.
+    pub(crate) fn durable_topic(&self, config: TopicConfig<u64>) -> Topic<u64> {
+        self.named_topic(DURABLE, config)
     }
 
     /// Creates a group with this case's order.
@@ -307,7 +330,8 @@ impl Fixture {
         self.run_members();
         // B-4
         for topic in self.simulator.broker().stats().topics {
-            assert!(topic.partitions.iter().all(|log| log.end - log.start <= log.capacity));
+            let is_durable = topic.name == DURABLE;
+            assert!(is_durable || topic.partitions.iter().all(|p| p.end - p.start <= p.capacity));
             for group in &topic.groups {
                 assert!(group.is_consistent(), "{group:?}");
                 for (log, cursor) in topic.partitions.iter().zip(&group.partitions) {

@@ -1,10 +1,12 @@
 //! Durable topics.
 
+mod failures;
+mod history;
 mod recovery;
 
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageErrorKind;
-use ringlog::testing::SimulatedDisk;
+use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Broker, Consumer, Error, Topic, TopicConfig};
 
 use crate::support::WATCHDOG;
@@ -12,6 +14,15 @@ use crate::support::WATCHDOG;
 /// Opens a broker with real threads and the real clock.
 fn open(disk: &SimulatedDisk) -> Broker {
     Broker::open_with_config(disk.storage(), BrokerConfig::new()).unwrap()
+}
+
+/// Returns a simulator with an empty disk.
+fn simulator(seed: u64) -> Simulator {
+    simulator_on(&SimulatedDisk::new(seed))
+}
+
+fn simulator_on(disk: &SimulatedDisk) -> Simulator {
+    Simulator::open(1, disk.storage(), BrokerConfig::new()).unwrap()
 }
 
 /// Cuts the power under `broker`, and opens a new broker on what has survived.

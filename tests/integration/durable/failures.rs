@@ -1,0 +1,219 @@
+//! Errors of the disk, the codec and the settings.
+
+use std::io::ErrorKind;
+use std::sync::{Arc, OnceLock};
+
+use ringlog::config::RetentionPolicy;
+use ringlog::durable::{Codec, CodecError, Postcard, StorageErrorKind};
+use ringlog::stats::PartitionStatus;
+use ringlog::testing::SimulatedDisk;
+use ringlog::{
+    Broker, Error, Failure, GroupConfig, PublishError, RecvError, StartAt, Topic, TopicConfig,
+};
+
+use super::{config, open, simulator, simulator_on, storage_kind, store, take};
+use crate::support::{ORDERS, TestResult, WATCHDOG, at, consume, each_driver_on, secs};
+
+/// Postcard, except that it calls a function first.
+struct Checked<E, D>(E, D);
+
+impl<E, D> Codec<u64> for Checked<E, D>
+where
+    E: Fn(u64) -> Result<(), CodecError> + Send + Sync + 'static,
+    D: Fn(u64) -> Result<(), CodecError> + Send + Sync + 'static,
+{
+    fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        self.0(*value)?;
+        Postcard.encode(value, buffer)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
+        let value = Postcard.decode(bytes)?;
+        self.1(value).map(|()| value)
+    }
+}
+
+fn accept(_: u64) -> Result<(), CodecError> {
+    Ok(())
+}
+
+fn refuse_3(value: u64) -> Result<(), CodecError> {
+    if value == 3 { Err("unknown field".into()) } else { Ok(()) }
+}
+
+fn panic_at_3(value: u64) -> Result<(), CodecError> {
+    assert_ne!(value, 3, "injected panic");
+    Ok(())
+}
+
+#[test]
+fn write_error_reaches_every_caller_and_damages_nothing() -> TestResult {
+    let errors = [
+        (ErrorKind::StorageFull, StorageErrorKind::DiskFull),
+        (ErrorKind::Other, StorageErrorKind::Io),
+    ];
+    for (io_kind, kind) in errors {
+        let disk = SimulatedDisk::new(1);
+        let broker = open(&disk);
+        let topic = broker.create_topic("t", config().capacity(2))?;
+        let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+        store(&topic, 0..3);
+        assert_eq!(take(&mut consumer, 3), [0, 1, 2]);
+        topic.flush()?;
+        disk.fail_with(io_kind);
+
+        // This publisher fills the ring, so the failure must end its wait.
+        let error = (3..).find_map(|value| topic.publish(value).err()).unwrap();
+        assert!(matches!(error, PublishError::Storage { error, .. } if error.kind() == kind));
+        topic.confirm(at(0, 2))?;
+        assert_eq!(storage_kind(topic.confirm(at(0, 3))), kind);
+        assert_eq!(storage_kind(topic.flush()), kind);
+        assert_eq!(storage_kind(broker.create_topic("u", config())), kind);
+        assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Storage(kind));
+        assert!(!broker.drain(WATCHDOG));
+        let report = broker.close_timeout(WATCHDOG);
+        assert!(matches!(&report.store_errors[..], [Error::Storage(e)] if e.kind() == kind));
+
+        let broker = open(&disk.restart());
+        let topic = broker.create_topic("t", config())?;
+        assert_eq!(consume(&mut topic.consumer(GroupConfig::earliest())?), [0, 1, 2]);
+    }
+    Ok(())
+}
+
+#[test]
+fn close_reports_unstored_records_of_a_topic_without_groups() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let simulator = simulator_on(&disk);
+    simulator.broker().create_topic("t", config())?.publish(1)?;
+    disk.cut_power();
+    assert!(!simulator.broker().close().is_drained());
+    Ok(())
+}
+
+#[test]
+fn encode_error_keeps_earlier_records_and_no_acknowledgement() -> TestResult {
+    for encode in [refuse_3, panic_at_3] {
+        let disk = SimulatedDisk::new(1);
+        let simulator = simulator_on(&disk);
+        let input = simulator.broker().create_topic("input", config())?;
+        let output = config().durable_with(Checked(encode, accept));
+        let output = simulator.broker().create_topic("output", output)?;
+        let mut stage = input.group("stage", GroupConfig::earliest())?.consumer("m")?;
+        store(&input, 0..5);
+        output.group("late", GroupConfig::latest())?;
+        output.publish_batch(&mut consume(&mut stage))?;
+        output.confirm(at(0, 2))?;
+        let error = output.confirm(at(0, 3)).unwrap_err().to_string();
+        assert!(error.starts_with("a value cannot be encoded: output/0@3: "), "{error}");
+
+        let restarted = simulator_on(&disk.restart());
+        let [input, output] =
+            ["input", "output"].map(|n| restarted.broker().create_topic(n, config()));
+        assert_eq!(input?.group("stage", GroupConfig::earliest())?.lag(), 5);
+        assert_eq!(
+            consume(&mut output?.group("late", GroupConfig::latest())?.consumer("m")?),
+            [0, 1, 2]
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn undecodable_record_stops_the_group_until_a_seek() {
+    each_driver_on(simulator, &ORDERS, &[1], |fixture| {
+        let topic = fixture.durable_topic(config().durable_with(Checked(accept, refuse_3)));
+        fixture.publish(&topic, 0..9);
+        let group = fixture.group(&topic, "g", GroupConfig::earliest())?;
+        let member = fixture.join(&group, "first");
+        fixture.run();
+
+        assert_eq!(member.values().len(), 3);
+        let diagnosis = group.diagnose(0)?;
+        assert_eq!((diagnosis.offset, diagnosis.status), (3, PartitionStatus::StorageFailed));
+        let message = diagnosis.storage_error.unwrap().to_string();
+        assert_eq!(message, "a stored value cannot be decoded: durable/0@3: unknown field");
+        assert!(!fixture.simulator.broker().drain(secs(1)));
+
+        // A stream ends at the error, so the group may need another member.
+        group.seek(0, StartAt::Offset(4))?;
+        fixture.join(&group, "second");
+        fixture.run();
+        assert_eq!((group.lag(), group.stats().counters.skipped), (0, 1));
+        Ok(())
+    });
+}
+
+#[test]
+fn consumer_gets_a_decode_error_after_the_other_partitions() -> TestResult {
+    for group_config in [GroupConfig::earliest(), GroupConfig::earliest().filter(|_| true)] {
+        let simulator = simulator(1);
+        let config = config().durable_with(Checked(accept, panic_at_3)).partitions(2).capacity(1);
+        let topic = simulator.broker().create_topic("t", config)?;
+        (0..12).try_for_each(|value| topic.publish_to(value as u32 % 2, value).map(drop))?;
+        topic.flush()?;
+        let mut consumer = topic.consumer(group_config)?;
+        let mut values = consume(&mut consumer);
+        values.sort_unstable();
+
+        assert_eq!(values, [0, 1, 2, 4, 6, 8, 10]);
+        assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Storage(StorageErrorKind::Decode));
+        assert_eq!(simulator.broker().close().store_errors.len(), 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn undecodable_dead_letter_stays_on_disk() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let open_group = |config| {
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config).unwrap();
+        (topic.group("g", GroupConfig::earliest()), topic, simulator)
+    };
+    let (group, topic, simulator) = open_group(config());
+    store(&topic, [3]);
+    group?.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
+    simulator.broker().close();
+
+    let (group, _, simulator) = open_group(config().durable_with(Checked(accept, refuse_3)));
+    assert_eq!(storage_kind(group), StorageErrorKind::Decode);
+    simulator.broker().close();
+    assert_eq!(open_group(config()).0?.dead_letters()[0].payload(), Some(&3));
+    Ok(())
+}
+
+#[test]
+fn codec_that_waits_for_the_storage_gets_an_error() -> TestResult {
+    let (broker, handle) = (open(&SimulatedDisk::new(1)), Arc::new(OnceLock::<Topic<u64>>::new()));
+    let weak = Arc::downgrade(&handle);
+    let encode = move |_| match weak.upgrade().unwrap().get().unwrap().flush() {
+        Err(Error::TimedOut) => Ok(()),
+        other => Err(format!("{other:?}").into()),
+    };
+    let topic = broker.create_topic("t", config().durable_with(Checked(encode, accept)))?;
+    handle.get_or_init(|| topic.clone());
+    topic.confirm_timeout(topic.publish(1)?, WATCHDOG)
+}
+
+#[test]
+fn settings_that_would_lose_records_are_rejected() -> TestResult {
+    let simulator = simulator(1);
+    let field = |broker: &Broker, config| match broker.create_topic("t", config) {
+        Err(Error::InvalidConfig { field, .. }) => field,
+        other => panic!("{other:?}"),
+    };
+    let broker = simulator.broker();
+    assert_eq!(field(&Broker::new(), config()), "durable");
+    assert_eq!(field(broker, config().drop_oldest()), "drop_oldest");
+    assert_eq!(field(broker, config().retention(RetentionPolicy::Unacked)), "retention");
+    assert_eq!(field(broker, config().max_disk_bytes(1000)), "max_disk_bytes");
+    assert_eq!(field(broker, TopicConfig::new().max_disk_bytes(1 << 20)), "max_disk_bytes");
+
+    let durable = broker.create_topic("t", config())?;
+    assert_eq!(durable.publish_after(7, secs(1)), Err(PublishError::DelayNotDurable { value: 7 }));
+    assert!(matches!(durable.confirm(at(0, 0)), Err(Error::OffsetOutOfRange { .. })));
+    let in_memory = broker.create_topic("u", TopicConfig::new())?;
+    assert!(matches!(in_memory.confirm(in_memory.publish(1)?), Err(Error::InvalidConfig { .. })));
+    Ok(())
+}

@@ -1,0 +1,209 @@
+//! Reading beyond the ring, and retention.
+
+use ringlog::durable::RawBytes;
+use ringlog::stats::PartitionStatus;
+use ringlog::testing::SimulatedDisk;
+use ringlog::{
+    Failure, GroupConfig, Order, Overflow, PublishError, RecvError, RetryPolicy, StartAt,
+    TopicConfig,
+};
+
+use super::{config, open, simulator, simulator_on, store, take};
+use crate::support::{ORDERS, TestResult, at, consume, each_driver_on, millis, secs};
+
+fn sorted(mut values: Vec<u64>) -> Vec<u64> {
+    values.sort_unstable();
+    values
+}
+
+// A-E1
+#[test]
+fn group_replays_history_and_joins_the_ring() {
+    each_driver_on(simulator, &ORDERS, &[1, 3, 1000], |fixture| {
+        let topic = fixture.durable_topic(config());
+        let group = fixture.group(&topic, "g", GroupConfig::earliest())?;
+        // The group has no member yet, and does not block the publisher.
+        fixture.publish(&topic, 0..12);
+        let member = fixture.join(&group, "m");
+        fixture.publish(&topic, 12..16);
+        fixture.run();
+        group.seek(0, StartAt::Offset(2))?;
+        fixture.run();
+
+        let mut first = member.values();
+        let replayed = first.split_off(16);
+        if fixture.order == Order::Partition {
+            assert!(first.is_sorted() && replayed.is_sorted());
+        }
+        assert_eq!((sorted(first), sorted(replayed)), ((0..16).collect(), (2..16).collect()));
+        Ok(())
+    });
+}
+
+#[test]
+fn old_records_are_filtered_retried_and_dead_lettered() {
+    each_driver_on(simulator, &ORDERS, &[2], |fixture| {
+        let topic = fixture.durable_topic(config());
+        fixture.publish(&topic, 0..12);
+        let config = GroupConfig::<u64>::earliest().retry(RetryPolicy::fixed(2, millis(1)));
+        let group = fixture.group(&topic, "g", config.filter(|value| value % 3 != 0))?;
+        let fails = |value: u64| if value == 4 { Err(Failure::from("no")) } else { Ok(()) };
+        let member = fixture.join_with(&group, "m", move |record| fails(*record));
+        fixture.advance(2);
+
+        assert_eq!(sorted(member.values()), [1, 2, 4, 4, 5, 7, 8, 10, 11]);
+        assert_eq!((group.dead_letters()[0].payload(), group.lag()), (Some(&4), 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn replay_races_with_publishers_without_gap_or_duplicate() -> TestResult {
+    let weigh = |config: TopicConfig<u64>| config.max_bytes(100, |_| 1);
+    for config in [config().capacity(64), weigh(config())] {
+        let broker = open(&SimulatedDisk::new(1));
+        let topic = broker.create_topic("t", config)?;
+        store(&topic, 0..1000);
+        let mut consumer = topic.consumer(GroupConfig::earliest())?;
+        std::thread::scope(|scope| {
+            scope.spawn(|| (1000..3000).for_each(|value| _ = topic.publish(value).unwrap()));
+            assert_eq!(take(&mut consumer, 3000), Vec::from_iter(0..3000));
+        });
+    }
+    Ok(())
+}
+
+#[test]
+fn overflow_policies_apply_to_history() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config().capacity(4))?;
+    let mut oldest = topic.consumer(GroupConfig::latest().overflow(Overflow::DropOldest(2)))?;
+    let mut newest = topic.consumer(GroupConfig::latest().overflow(Overflow::DropNewest(2)))?;
+    store(&topic, 0..20);
+    assert_eq!((consume(&mut oldest), consume(&mut newest)), (vec![18, 19], vec![0, 1]));
+
+    let mut blocking = topic.consumer(GroupConfig::earliest().overflow(Overflow::Block(2)))?;
+    assert!(matches!(topic.try_publish(20), Err(PublishError::Full { capacity: 2, .. })));
+    assert_eq!(consume(&mut blocking), Vec::from_iter(0..20));
+    topic.try_publish(20)?;
+    Ok(())
+}
+
+#[test]
+fn seek_finds_a_time_on_disk_or_in_the_ring() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config().capacity(4))?;
+    let mut times = Vec::new();
+    for value in 0..30 {
+        simulator.advance(millis(value % 2));
+        times.push(simulator.now());
+        topic.publish(value)?;
+    }
+    let group = topic.group("g", GroupConfig::latest())?;
+    for nanos in (0..17_000_000).step_by(500_000) {
+        let time = times[0].saturating_add(std::time::Duration::from_nanos(nanos));
+        let expected = times.partition_point(|&published| published < time) as u64;
+        assert_eq!(group.seek(0, StartAt::Time(time))?, expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn record_is_delivered_and_confirmed_only_after_its_sync() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config().capacity(8))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut consumer = group.consumer("m")?;
+    store(&topic, [0]);
+    disk.pause_syncs();
+    topic.publish(1)?;
+    disk.wait_for_paused_sync();
+    topic.publish_batch(&mut (2..9).collect())?;
+
+    assert_eq!(consume(&mut consumer), [0]);
+    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+    assert_eq!(group.diagnose(0)?.status, PartitionStatus::WaitingForStorage);
+    assert!(matches!(topic.confirm_timeout(at(0, 1), millis(0)), Err(ringlog::Error::TimedOut)));
+    let full = topic.try_publish(9).unwrap_err().to_string();
+    assert_eq!(full, "t/0 is full (capacity 8): the oldest record is not on disk yet");
+    disk.resume_syncs();
+    futures::executor::block_on(topic.confirm_async(at(0, 8)))?;
+    assert_eq!(consume(&mut consumer), Vec::from_iter(1..9));
+    Ok(())
+}
+
+#[test]
+fn waiting_records_share_a_sync_and_an_idle_broker_makes_none() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let simulator = simulator_on(&disk);
+    let [first, second] = ["a", "b"].map(|name| simulator.broker().create_topic(name, config()));
+    let (first, second) = (first?, second?);
+    let mut consumer = first.group("g", GroupConfig::earliest())?.consumer("m")?;
+    store(&first, [0]);
+    let before = disk.syncs();
+    let positions = [first.publish(1)?, second.publish(2)?, second.publish(3)?];
+    second.confirm(positions[2])?;
+    first.confirm(positions[0])?;
+    simulator.advance(secs(10));
+    assert_eq!(disk.syncs() - before, 1);
+
+    // Acknowledgements are saved after the interval.
+    consume(&mut consumer);
+    simulator.advance(millis(99));
+    assert_eq!(disk.syncs() - before, 1);
+    simulator.advance(millis(1));
+    let restarted = simulator_on(&disk.restart());
+    let topic = restarted.broker().create_topic("a", config())?;
+    assert_eq!(topic.group("g", GroupConfig::earliest())?.lag(), 0);
+    Ok(())
+}
+
+#[test]
+fn size_retention_removes_the_oldest_records_and_reports_a_gap() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes).capacity(4);
+    let config = config.max_disk_bytes(100_000);
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", config.clone())?;
+    let live = topic.group("live", GroupConfig::earliest())?;
+    topic.group("resumed", GroupConfig::earliest())?;
+    topic.publish_batch(&mut (0..200).map(|index| vec![index; 2000]).collect())?;
+    simulator.run_until_idle();
+    let start = topic.stats().partitions[0].start;
+    assert!((150..196).contains(&start), "{start}");
+
+    let restarted = simulator_on(&disk.restart());
+    let reopened = restarted.broker().create_topic("t", config)?;
+    for group in [live, reopened.group("resumed", GroupConfig::earliest())?] {
+        assert_eq!(group.stats().counters.skipped, start);
+        assert!(group.stats().is_consistent());
+    }
+    let mut consumer = reopened.find_group("resumed")?.consumer("m")?;
+    let batch = consumer.try_recv(1)?;
+    assert_eq!((batch.gap(), batch.iter().next().unwrap()[0]), (start, start as u8));
+    Ok(())
+}
+
+#[test]
+fn age_retention_removes_records_of_an_idle_topic() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let simulator = simulator_on(&disk);
+    let topic = simulator.broker().create_topic("t", config().max_age(secs(10)))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    store(&topic, 0..3);
+    simulator.advance(secs(5));
+    store(&topic, 3..5);
+    simulator.advance(secs(5));
+    assert_eq!(group.lag(), 5);
+    simulator.advance(millis(1));
+    assert_eq!((group.stats().counters.expired, topic.stats().partitions[0].expired), (3, 3));
+    simulator.advance(secs(5));
+
+    let restarted = simulator_on(&disk.restart());
+    let topic = restarted.broker().create_topic("t", config())?;
+    store(&topic, [5]);
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+    assert_eq!(consumer.try_recv(10)?.offsets(), 5..6);
+    Ok(())
+}
