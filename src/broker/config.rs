@@ -628,8 +628,9 @@ impl<T> TopicConfig<T> {
     ///
     /// The oldest records are removed, even if a group has not received them. The group counts them
     /// as [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap). The
-    /// limit includes the database's overhead for each record. The data file also has free space,
-    /// and can be twice as large as the limits of all partitions together.
+    /// limit includes the database's overhead, so payloads get from about a third of it, if each
+    /// small record has its own sync, to three quarters. The data file also has free space. With
+    /// limits of 4 MiB or more, it uses at most twice the limits of all partitions together.
     pub fn max_disk_bytes(self, limit: u64) -> Self {
         Self { max_disk_bytes: Some(limit), ..self }
     }

@@ -185,12 +185,26 @@ pub(super) struct ChunkBuilder {
     max_time: u64,
     /// The end and the value of each finished chunk.
     finished: Vec<(u64, Vec<u8>)>,
+    finished_len: usize,
 }
 
 impl ChunkBuilder {
     pub(super) fn new(row: &PartitionRow, max_len: usize) -> Self {
         let (offsets, max_time) = (row.end..row.end, row.max_time);
-        Self { max_len, bytes: Vec::new(), offsets, last_time: 0, max_time, finished: Vec::new() }
+        Self {
+            max_len,
+            bytes: Vec::new(),
+            offsets,
+            last_time: 0,
+            max_time,
+            finished: Vec::new(),
+            finished_len: 0,
+        }
+    }
+
+    /// Returns the number of bytes in all chunks.
+    pub(super) fn len(&self) -> usize {
+        self.finished_len + self.bytes.len()
     }
 
     pub(super) fn push(&mut self, timestamp: Timestamp, payload: &[u8]) {
@@ -214,6 +228,7 @@ impl ChunkBuilder {
             let header = [start, end, self.max_time].map(u64::to_le_bytes);
             self.bytes[..HEADER_LEN].copy_from_slice(header.as_flattened());
             self.bytes.shrink_to_fit();
+            self.finished_len += self.bytes.len();
             self.finished.push((end, std::mem::take(&mut self.bytes)));
             (self.offsets.start, self.last_time) = (end, 0);
         }

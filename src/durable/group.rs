@@ -14,7 +14,7 @@ use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, Details};
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::window::Withheld;
+use crate::window::{Checkpoint, Withheld};
 
 /// The withheld ranges that a group keeps for a future stage if it has never had one. Otherwise its
 /// memory would grow with the number of its dead letters.
@@ -114,8 +114,7 @@ fn encode(
 
 /// The state of a group at one time.
 pub(super) struct Snapshot {
-    /// The committed offset and the withheld records of each partition.
-    partitions: Vec<(u64, Withheld)>,
+    partitions: Vec<Checkpoint>,
     dead_letter_ids: DeadLetterIds,
     new_dead_letters: Vec<(u64, AnyDeadLetter)>,
 }
@@ -125,7 +124,7 @@ pub(super) struct GroupWriter {
     group: Weak<Group>,
     key: Key,
     /// Empty until the group is first saved.
-    partitions: Vec<(u64, Withheld)>,
+    partitions: Vec<Checkpoint>,
     dead_letter_ids: DeadLetterIds,
     /// Whether a stage has run after the group, possibly before a restart.
     pub(super) has_stages: bool,
@@ -158,22 +157,18 @@ impl GroupWriter {
     /// gating sequences.
     pub(super) fn has_changed(&self, group: &Group) -> bool {
         let offsets = group.partitions().map(|p| group.cursor(p).sequence().synchronize());
-        !offsets.eq(self.partitions.iter().map(|(offset, _)| *offset))
+        !offsets.eq(self.partitions.iter().map(|saved| saved.committed))
             || group.dead_letters.since(u64::MAX).0 != self.dead_letter_ids
     }
 
-    /// Reads the group's state. With `at_start`, the offsets are those at which it was created.
-    pub(super) fn snapshot(&self, group: &Group, at_start: bool) -> Snapshot {
+    pub(super) fn snapshot(&self, group: &Group) -> Snapshot {
         let read = |partition| {
-            let (offset, withheld) = group.cursor(partition).inspect(|window| {
-                let (start, withheld) = window.start_and_withheld();
-                (if at_start { start } else { window.committed() }, withheld.clone())
-            });
-            if !self.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
-                let end = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2).map_or(0, |r| r.end);
-                group.update(partition, |window| window.withhold_below(end));
+            let checkpoint = group.cursor(partition).inspect(|window| window.checkpoint());
+            if !self.has_stages && checkpoint.withheld.len() > MAX_UNUSED_WITHHELD {
+                let last = checkpoint.withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2);
+                group.update(partition, |window| window.withhold_below(last.map_or(0, |r| r.end)));
             }
-            (offset, withheld)
+            checkpoint
         };
         let partitions = group.partitions().map(read).collect();
         // A dead letter is queued before its record is committed, so none of them is missed.
@@ -183,10 +178,12 @@ impl GroupWriter {
     }
 
     /// Adds the rows in which `snapshot` differs from what is stored. `ends` has the end of each
-    /// partition in the same transaction.
+    /// partition in the same transaction. With `at_start`, the saved offsets are those at which the
+    /// group was created.
     pub(super) fn save(
         &mut self,
-        mut snapshot: Snapshot,
+        snapshot: &Snapshot,
+        at_start: bool,
         ends: &[u64],
         codec: &dyn AnyCodec,
         changes: &mut Vec<Change>,
@@ -198,16 +195,20 @@ impl GroupWriter {
         if self.has_stages && !std::mem::replace(&mut self.saved_has_stages, true) {
             changes.push(self.key.field(GroupField::HasStages).put(&()));
         }
-        for (partition, (offset, withheld)) in snapshot.partitions.iter_mut().enumerate() {
+        let mut partitions = snapshot.partitions.clone();
+        for (partition, new) in partitions.iter_mut().enumerate() {
+            if at_start {
+                (new.committed, new.unreported) = (new.start, 0);
+            }
             // A group that starts at or seeks to the end can be ahead of the stored records.
-            *offset = ends[partition].min(*offset);
+            new.committed = new.committed.min(ends[partition]);
             let old = self.partitions.get(partition);
             let key = |field| self.key.field(field).number(partition as u64);
-            if old.is_none_or(|(old, _)| old != offset) {
-                changes.push(key(GroupField::Offset).put(offset));
+            if old.is_none_or(|old| old.offset() != new.offset()) {
+                changes.push(key(GroupField::Offset).put(&new.offset()));
             }
-            if old.is_none_or(|(_, old)| old != withheld) {
-                changes.push(key(GroupField::Withheld).put(&Vec::from_iter(withheld.ranges())));
+            if old.is_none_or(|old| old.withheld != new.withheld) {
+                changes.push(key(GroupField::Withheld).put(&Vec::from_iter(new.withheld.ranges())));
             }
         }
         let (key, old) = (self.key.field(GroupField::DeadLetter), &self.dead_letter_ids);
@@ -219,7 +220,7 @@ impl GroupWriter {
         for (id, dead_letter) in &snapshot.new_dead_letters {
             changes.push(key.number(*id).put(&encode(dead_letter, codec)?));
         }
-        (self.partitions, self.dead_letter_ids) = (snapshot.partitions, snapshot.dead_letter_ids);
+        (self.partitions, self.dead_letter_ids) = (partitions, new.clone());
         Ok(())
     }
 }

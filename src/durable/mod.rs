@@ -31,6 +31,8 @@
 //!
 //! A process crash and a power failure have the same guarantees, provided that the disk does not
 //! lie about a sync. After either, the directory has the state of the last complete transaction.
+//! If the disk also damages that transaction before the directory is opened again, it looks like an
+//! incomplete one and is discarded. All other damage is reported.
 //!
 //! | What | Is certain to survive once |
 //! |---|---|

@@ -20,6 +20,9 @@ const MIN_READ_BYTES: usize = 32 * 1024;
 /// The most memory for the slots of the records that one read decodes.
 const MAX_SLOT_BYTES: usize = 256 * 1024;
 
+/// The most bytes that one transaction appends to a partition, which bounds the writer's memory.
+const MAX_APPEND_BYTES: u64 = 8 << 20;
+
 /// The chunks of one partition. The ring reads from them as its [`LogSource`].
 #[derive(Clone)]
 pub(super) struct Chunks {
@@ -196,8 +199,8 @@ impl PartitionWriter {
         self.oldest.ok_or_else(|| corrupt("the oldest records of a partition are missing"))
     }
 
-    /// Encodes the records below `end` as new chunks. After an error, the chunks have the records
-    /// before the one that failed.
+    /// Encodes the records below `end` as new chunks, or as many as fit in one transaction. After
+    /// an error, the chunks have the records before the one that failed.
     pub(super) fn append(
         &mut self,
         end: u64,
@@ -224,6 +227,9 @@ impl PartitionWriter {
         builder: &mut ChunkBuilder,
     ) -> Result<(), StorageError> {
         let (Self { chunks, reader, .. }, mut payload) = (self, Vec::new());
+        // Retention frees space only after a transaction, so each must be small beside the limit.
+        let max_len =
+            chunks.config.max_bytes.map_or(u64::MAX, |max| max / 16).min(MAX_APPEND_BYTES);
         while !offsets.is_empty() {
             let count = reader.fetch(offsets.start, offsets.end - offsets.start);
             let count = count.expect("the high watermark retains the record");
@@ -237,6 +243,9 @@ impl PartitionWriter {
                     .map_err(|message| chunks.error(StorageErrorKind::Encode, offset, &message))?;
                 let timestamp = reader.timestamp(offset).expect("a durable topic has timestamps");
                 builder.push(timestamp, &payload);
+                if builder.len() as u64 >= max_len {
+                    return Ok(());
+                }
             }
         }
         Ok(())

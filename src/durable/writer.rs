@@ -2,16 +2,17 @@
 //!
 //! # Protocol
 //!
-//! Each transaction covers all durable topics of the broker. The writer:
+//! In each round, the writer:
 //!
 //! 1. takes the requests to add, remove and flush;
-//! 2. reads the offsets and the dead letters of every group;
+//! 2. reads the offsets and the dead letters of every group of every topic;
 //! 3. reads the end of every partition;
 //! 4. reads the start offsets of the groups that have been created since step 2;
 //! 5. encodes the new records, applies retention, and commits;
 //! 6. raises the high watermarks, and completes the requests.
 //!
-//! Records that are published during a commit share the next one.
+//! Records that are published during a round share the next one. If the records are too large for
+//! one transaction, steps 5 and 6 repeat, and only the last transaction has the acknowledgements.
 //!
 //! # Invariants
 //!
@@ -52,6 +53,13 @@ pub(crate) fn is_writer_thread() -> bool {
     IS_WRITING.with(Cell::get)
 }
 
+struct GroupSnapshot {
+    group: Arc<Group>,
+    snapshot: Snapshot,
+    /// Whether it was taken in step 4.
+    is_late: bool,
+}
+
 /// The writer's state for one topic.
 pub(super) struct TopicWriter {
     pub(super) row: TopicRow,
@@ -70,12 +78,12 @@ impl TopicWriter {
         })
     }
 
-    /// Reads the state of the groups, or with `only_new` the start of those that are new.
+    /// Reads the state of all groups, or only of those that the writer has not seen before.
     fn snapshots(
         &mut self,
         storage: &Storage,
         only_new: bool,
-    ) -> Result<Vec<(Arc<Group>, Snapshot)>, StorageError> {
+    ) -> Result<Vec<GroupSnapshot>, StorageError> {
         let (all, mut selected) = (self.host.groups(), Vec::new());
         for group in all.iter().filter(|group| group.settings.is_stored()) {
             let is_new = !self.groups.get(&group.name).is_some_and(|writer| writer.is_for(group));
@@ -87,8 +95,53 @@ impl TopicWriter {
         for upstream in all.iter().flat_map(|group| &group.settings.upstream) {
             self.groups.get_mut(&upstream.name).into_iter().for_each(|up| up.has_stages = true);
         }
-        let snapshot = |group: &Arc<Group>| self.groups[&group.name].snapshot(group, only_new);
-        Ok(selected.into_iter().map(|group| (group.clone(), snapshot(group))).collect())
+        let snapshot = |group: &Arc<Group>| GroupSnapshot {
+            snapshot: self.groups[&group.name].snapshot(group),
+            group: group.clone(),
+            is_late: only_new,
+        };
+        Ok(selected.into_iter().map(snapshot).collect())
+    }
+
+    /// Adds the changes for the next records below `ends`, and for retention.
+    fn append(
+        &mut self,
+        ends: &[u64],
+        now: Timestamp,
+        encoded: &mut Result<(), StorageError>,
+        changes: &mut Vec<Change>,
+    ) -> Result<(), StorageError> {
+        for ((index, partition), &end) in (0..).zip(&mut self.partitions).zip(ends) {
+            *encoded = encoded.clone().and(partition.append(end, changes));
+            if partition.apply_retention(now, changes)? {
+                self.host.groups().iter().for_each(|group| _ = group.trim(index));
+            }
+            partition.save_row(changes);
+        }
+        Ok(())
+    }
+
+    /// Returns the end of the stored or prepared records of each partition.
+    fn prepared_ends(&self) -> Vec<u64> {
+        self.partitions.iter().map(PartitionWriter::end).collect()
+    }
+
+    /// Adds the changes to groups. Unless the transaction `is_last` of its round, invariant 1 rules
+    /// out acknowledgements, but invariant 2 still needs the starts of new groups.
+    fn save_groups(
+        &mut self,
+        snapshots: &[GroupSnapshot],
+        is_last: bool,
+        changes: &mut Vec<Change>,
+    ) -> Result<(), StorageError> {
+        let ends = self.prepared_ends();
+        for GroupSnapshot { group, snapshot, is_late } in snapshots {
+            let writer = self.groups.get_mut(&group.name).filter(|writer| writer.is_for(group));
+            if let Some(writer) = writer.filter(|writer| is_last || writer.is_new()) {
+                writer.save(snapshot, *is_late || !is_last, &ends, &*self.codec, changes)?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn fail(&self, error: &StorageError) {
@@ -118,9 +171,9 @@ impl Writer {
         self.topics.iter_mut().flat_map(|topic| &mut topic.partitions)
     }
 
-    /// Returns when the next transaction is due. If that is in the future, `waker` will be woken
+    /// Returns when the next round is due. If that is in the future, `waker` will be woken
     /// when the time changes.
-    fn next_transaction(&mut self, waker: Option<&Waker>) -> Result<Timestamp, StorageError> {
+    fn next_round(&mut self, waker: Option<&Waker>) -> Result<Timestamp, StorageError> {
         if self.storage.has_requests(&mut self.request_waiter, waker)
             || self.partitions().any(|partition| partition.has_new_records())
             || waker.is_some_and(|waker| self.partitions().any(|p| p.wait_for_record(waker)))
@@ -138,8 +191,8 @@ impl Writer {
         self.partitions().try_fold(save_at, |due, partition| Ok(due.min(partition.next_removal()?)))
     }
 
-    /// Runs one transaction. Returns `false` if it was the last one.
-    fn run_transaction(&mut self) -> Result<bool, StorageError> {
+    /// Runs one round. Returns `false` if it was the last one.
+    fn run_round(&mut self) -> Result<bool, StorageError> {
         let (requests, ticket) = self.storage.take_requests();
         let (mut changes, mut released, mut is_last) = (Vec::new(), Vec::new(), false);
         for request in requests {
@@ -157,13 +210,8 @@ impl Writer {
                 Request::Stop => is_last = true,
             }
         }
-        let encoded = self.prepare(&mut changes)?;
-        if !changes.is_empty() {
-            self.storage.store.commit(changes)?;
-        }
+        self.store_topics(changes)?;
         self.save_at = None;
-        self.partitions().for_each(PartitionWriter::finish_commit);
-        encoded?;
         self.storage.complete(ticket, released);
         Ok(!is_last)
     }
@@ -187,53 +235,43 @@ impl Writer {
         }
     }
 
-    /// Performs steps 2 to 5, except for the commit. The inner error is that of a record which
-    /// cannot be encoded. The changes then contain the records before it, and no
-    /// acknowledgements.
-    fn prepare(
-        &mut self,
-        changes: &mut Vec<Change>,
-    ) -> Result<Result<(), StorageError>, StorageError> {
-        let (storage, now, mut encoded) = (&*self.storage, self.storage.now(), Ok(()));
-        let snapshots = self.topics.iter_mut().map(|topic| topic.snapshots(storage, false));
+    /// Performs steps 2 to 6. `changes` are those of the requests.
+    fn store_topics(&mut self, mut changes: Vec<Change>) -> Result<(), StorageError> {
+        let snapshots = self.topics.iter_mut().map(|topic| topic.snapshots(&self.storage, false));
         let mut snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
         let ends_of = |topic: &TopicWriter| -> Vec<_> {
             topic.partitions.iter().map(|partition| partition.log.ring().end()).collect()
         };
         let ends: Vec<_> = self.topics.iter().map(ends_of).collect();
-        for ((topic, ends), snapshots) in self.topics.iter_mut().zip(&ends).zip(&mut snapshots) {
-            snapshots.extend(topic.snapshots(storage, true)?);
-            for ((index, partition), &end) in (0..).zip(&mut topic.partitions).zip(ends) {
-                encoded = encoded.and(partition.append(end, changes));
-                if partition.apply_retention(now, changes)? {
-                    topic.host.groups().iter().for_each(|group| _ = group.trim(index));
-                }
-                partition.save_row(changes);
+        for (topic, snapshots) in self.topics.iter_mut().zip(&mut snapshots) {
+            snapshots.extend(topic.snapshots(&self.storage, true)?);
+        }
+        loop {
+            // The records before one that cannot be encoded are still committed.
+            let (now, mut encoded, mut is_last) = (self.storage.now(), Ok(()), true);
+            for (topic, ends) in self.topics.iter_mut().zip(&ends) {
+                topic.append(ends, now, &mut encoded, &mut changes)?;
+                is_last &= topic.prepared_ends() == *ends;
+            }
+            for (topic, snapshots) in self.topics.iter_mut().zip(&snapshots) {
+                topic.save_groups(snapshots, is_last, &mut changes)?;
+            }
+            if !changes.is_empty() {
+                self.storage.store.commit(std::mem::take(&mut changes))?;
+            }
+            self.partitions().for_each(PartitionWriter::finish_commit);
+            if is_last || encoded.is_err() {
+                return encoded;
             }
         }
-        for (topic, snapshots) in self.topics.iter_mut().zip(snapshots) {
-            let ends: Vec<_> = topic.partitions.iter().map(PartitionWriter::end).collect();
-            for (group, snapshot) in snapshots {
-                let writer = topic.groups.get_mut(&group.name).filter(|w| w.is_for(&group));
-                let Some(writer) = writer else { continue };
-                let snapshot = match encoded {
-                    Ok(()) => snapshot,
-                    // Invariant 1 rules out the acknowledgements, but invariant 2 needs the start.
-                    Err(_) if writer.is_new() => writer.snapshot(&group, true),
-                    Err(_) => continue,
-                };
-                writer.save(snapshot, &ends, &*topic.codec, changes)?;
-            }
-        }
-        Ok(encoded)
     }
 
     fn step(&mut self, waker: Option<&Waker>) -> Result<Step, StorageError> {
-        let due = self.next_transaction(waker)?;
+        let due = self.next_round(waker)?;
         if due == Timestamp::MAX || due > self.storage.now() {
             return Ok(Step::Idle(Sleep::until(due)));
         }
-        Ok(if self.run_transaction()? { Step::Progress } else { Step::Done })
+        Ok(if self.run_round()? { Step::Progress } else { Step::Done })
     }
 }
 

@@ -235,6 +235,26 @@ pub(crate) struct ExpiredLease {
     pub(crate) count: u64,
 }
 
+/// The state from which a group can resume after a restart.
+#[cfg(feature = "durable")]
+#[derive(Clone)]
+pub(crate) struct Checkpoint {
+    /// The offset at which the group was created.
+    pub(crate) start: u64,
+    pub(crate) committed: u64,
+    /// The number of lost records just before `committed` that no delivery has reported.
+    pub(crate) unreported: u64,
+    pub(crate) withheld: Withheld,
+}
+
+#[cfg(feature = "durable")]
+impl Checkpoint {
+    /// Returns the offset to resume at. A group that resumes before a gap finds it again.
+    pub(crate) fn offset(&self) -> u64 {
+        self.committed.saturating_sub(self.unreported)
+    }
+}
+
 /// The lowest consecutive records in the window that may be delivered.
 struct Eligible {
     /// An empty range if there are none.
@@ -647,10 +667,12 @@ impl Window {
         self.withheld = withheld;
     }
 
-    /// Returns the offset at which the group was created, and the withheld records.
+    /// Returns what a durable topic stores about the window.
     #[cfg(feature = "durable")]
-    pub(crate) fn start_and_withheld(&self) -> (u64, &Withheld) {
-        (self.start, &self.withheld)
+    pub(crate) fn checkpoint(&self) -> Checkpoint {
+        let (start, committed) = (self.start, self.committed());
+        let unreported = if self.gap.end == committed { self.gap.count } else { 0 };
+        Checkpoint { start, committed, unreported, withheld: self.withheld.clone() }
     }
 
     /// Withholds every record below `end`, which frees the memory of the ranges among them.

@@ -207,3 +207,34 @@ fn age_retention_removes_records_of_an_idle_topic() -> TestResult {
     assert_eq!(consumer.try_recv(10)?.offsets(), 5..6);
     Ok(())
 }
+
+#[test]
+fn acknowledgement_is_saved_only_with_all_output_of_a_split_round() -> TestResult {
+    let (mut partial, mut complete) = (0, 0);
+    for operations in (0..200).step_by(5) {
+        let disk = SimulatedDisk::new(operations);
+        let declare = |simulator: &ringlog::testing::Simulator| -> Result<_, ringlog::Error> {
+            let input = simulator.broker().create_topic("input", config())?;
+            let output = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+            let output =
+                simulator.broker().create_topic("output", output.max_disk_bytes(1 << 20))?;
+            Ok((input.group("stage", GroupConfig::earliest())?, input, output))
+        };
+        let simulator = simulator_on(&disk);
+        let (stage, input, output) = declare(&simulator)?;
+        store(&input, [0]);
+        output.publish_batch(&mut vec![vec![0; 70_000]; 4])?;
+        consume(&mut stage.consumer("m")?);
+        disk.cut_power_after(operations);
+        simulator.run_until_idle();
+
+        let restarted = simulator_on(&disk.restart());
+        let (stage, _, output) = declare(&restarted)?;
+        let stored = output.stats().partitions[0].end;
+        assert_eq!(stage.lag() == 0, stored == 4);
+        partial += u32::from((1..4).contains(&stored));
+        complete += u32::from(stored == 4);
+    }
+    assert!(partial > 0 && complete > 0);
+    Ok(())
+}
