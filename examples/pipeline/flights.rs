@@ -10,6 +10,7 @@ use std::time::Instant;
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use arrayvec::ArrayString;
 use csv::{ByteRecord, Position, ReaderBuilder, StringRecord, Terminator};
+use serde::{Deserialize, Serialize};
 
 /// The maximum length of a line in bytes. A longer line is skipped without being stored.
 const MAX_LINE_LEN: usize = 64 * 1024;
@@ -21,7 +22,7 @@ pub(crate) type Code = ArrayString<12>;
 pub(crate) type Date = [u16; 3];
 
 /// The payload of a record: one scheduled flight.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Departure {
     /// The position among the valid rows, starting at 1.
     pub(crate) row: u64,
@@ -34,8 +35,10 @@ pub(crate) struct Departure {
     pub(crate) destination: Code,
     /// The delay in minutes, or `None` if the flight was cancelled.
     pub(crate) delay: Option<i32>,
-    /// The time at which the row was parsed, immediately before it is published.
-    pub(crate) created: Instant,
+    /// The time at which the row was parsed, immediately before it is published. It is `None`
+    /// if the record has been read from disk.
+    #[serde(skip)]
+    pub(crate) created: Option<Instant>,
 }
 
 /// Counts of the rows that have been read.
@@ -105,7 +108,7 @@ impl<R: Read> FlightReader<R> {
             origin: row.parse(columns.origin, "an airport code", |text| text.parse().ok())?,
             destination: row.parse(columns.dest, "an airport code", |text| text.parse().ok())?,
             delay: row.delay(columns)?,
-            created: Instant::now(),
+            created: Some(Instant::now()),
         };
 
         self.stats.rows += 1;

@@ -45,8 +45,8 @@ impl<J> Worker<J> {
 
 impl<J: Job + ?Sized> Worker<J> {
     pub(crate) fn handle(&mut self, departure: &Departure, attempt: u32) -> Result<(), JobError> {
-        if attempt == 1 {
-            self.latency.saturating_record(departure.created.elapsed().as_nanos() as u64);
+        if let (1, Some(created)) = (attempt, departure.created) {
+            self.latency.saturating_record(created.elapsed().as_nanos() as u64);
         }
         self.job.handle(departure, attempt)?;
         self.succeeded += 1;

@@ -3,9 +3,11 @@
 //! `cargo run --release --example pipeline` processes the embedded sample of January 2013. Append
 //! `-- --help` to list the options.
 //!
-//! Start reading at `pipeline.rs`, which contains all the code that uses ringlog. `input.rs` and
-//! `flights.rs` read the CSV file, `jobs.rs` contains the work of each group, and `progress.rs` and
-//! `report.rs` produce the output.
+//! Start reading at `pipeline.rs`, which sets up the broker, and `resume.rs`, which continues an
+//! interrupted run. `input.rs` and `flights.rs` read the CSV file, `jobs.rs` contains the work of
+//! each group, and `progress.rs` and `report.rs` produce the output.
+//!
+//! `--data-dir` uses the `durable` feature, which this package enables for all of its examples.
 #![forbid(unsafe_code)]
 
 mod flights;
@@ -14,6 +16,7 @@ mod jobs;
 mod pipeline;
 mod progress;
 mod report;
+mod resume;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -43,10 +46,11 @@ Examples:
   pipeline flights.csv.zip              process another file
   pipeline --slow-audit --capacity 64   watch a slow group apply backpressure
   pipeline --attempts 1 --fail-every 9  dead-letter every failure without a retry
+  pipeline --data-dir data              store the rows; kill it and run it again to continue
 
 Exit status:
   0  all rows were read and all checks passed
-  1  an option is invalid, the input is unusable or the output cannot be written
+  1  an option is invalid, the input or the data directory is unusable, or writing fails
   2  malformed rows were reported and skipped
   3  a check failed";
 
@@ -56,6 +60,10 @@ Exit status:
 struct Args {
     /// CSV file, or zip archive with one CSV file [default: the embedded sample of January 2013]
     file: Option<PathBuf>,
+
+    /// Store the topic in this directory, and continue after the rows that it already has
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
 
     /// Column to use as the record key
     #[arg(short, long, value_name = "COLUMN", default_value = "tailnum")]

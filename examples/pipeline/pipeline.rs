@@ -4,16 +4,16 @@ use std::mem::take;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 use ringlog::{
     Broker, Failure, Group, GroupConfig, PublishError, Record, RetryPolicy, Topic, TopicConfig,
 };
 
-use crate::Args;
 use crate::flights::Departure;
 use crate::jobs::{Audit, Delays, Job, JobError, Notices, Order, Routes, Worker};
 use crate::progress::{GroupProgress, Progress};
 use crate::report::{Backpressure, GroupSummary, Summary};
+use crate::{Args, resume};
 
 /// The backoff before the first retry.
 const FIRST_BACKOFF: Duration = Duration::from_micros(100);
@@ -21,18 +21,11 @@ const FIRST_BACKOFF: Duration = Duration::from_micros(100);
 /// Publishes `departures` and waits until every group has processed them.
 pub(crate) fn run(
     args: &Args,
-    departures: impl Iterator<Item = Result<Departure>>,
+    mut departures: impl Iterator<Item = Result<Departure>>,
     progress: &Progress,
 ) -> Result<Summary> {
-    let broker = Broker::new();
-    // Records with the same key go to the same partition, so each group receives them in order.
-    // When a partition is full, the publisher waits for the slowest group without a time limit.
-    let config = TopicConfig::<Departure>::new()
-        .partitions(args.partitions)
-        .capacity(args.capacity as usize)
-        .key(|departure| &departure.key)
-        .block(Duration::MAX);
-    let topic = broker.create_topic("departures", config)?;
+    let (broker, topic) = open(args)?;
+    let (recovered, missing) = resume::skip_stored(&topic, &mut departures)?;
 
     let delays = Worker::shared(Delays::default());
     let routes = Worker::shared(Routes::default());
@@ -48,12 +41,12 @@ pub(crate) fn run(
     ];
 
     let start = Instant::now();
-    let mut published = 0;
+    let mut published = recovered;
     let mut backpressure = Backpressure::default();
     let max_lag = u64::from(args.partitions) * u64::from(args.capacity);
     let sample = || subscribers.each_ref().map(Subscriber::progress);
     let close_report = progress.show_while(max_lag, sample, || -> Result<_> {
-        for departure in departures {
+        for departure in missing.into_iter().map(Ok).chain(departures) {
             publish(&topic, departure?, &mut backpressure)?;
             published += 1;
             progress.set_rows(published);
@@ -61,9 +54,13 @@ pub(crate) fn run(
         // Closing the broker waits until the groups have processed their backlog.
         Ok(broker.close_timeout(Duration::MAX))
     })?;
+    if let Some(error) = close_report.store_errors.first() {
+        bail!("{error}");
+    }
 
     Ok(Summary {
         published,
+        recovered,
         elapsed: start.elapsed(),
         drained: close_report.is_drained(),
         backpressure,
@@ -74,6 +71,27 @@ pub(crate) fn run(
         order: take(&mut lock(&order).job),
         audit: take(&mut lock(&audit).job),
     })
+}
+
+/// Creates the broker and the topic, which is durable if there is a data directory.
+pub(crate) fn open(args: &Args) -> Result<(Broker, Topic<Departure>)> {
+    // Records with the same key go to the same partition, so each group receives them in order.
+    // When a partition is full, the publisher waits for the slowest group without a time limit. On
+    // a durable topic it waits only for the disk, and a slow group reads from there.
+    let config = TopicConfig::<Departure>::new()
+        .partitions(args.partitions)
+        .capacity(args.capacity as usize)
+        .block(Duration::MAX);
+    let (broker, config) = match &args.data_dir {
+        None => (Broker::new(), config.key(|departure| &departure.key)),
+        // A row must go to the same partition in every run, so rows without a key share one.
+        Some(directory) => (
+            Broker::open(directory)?,
+            config.durable().key(|departure| departure.key.as_deref().unwrap_or("")),
+        ),
+    };
+    let topic = broker.create_topic("departures", config)?;
+    Ok((broker, topic))
 }
 
 /// Publishes one departure and measures how long it waits for capacity.
@@ -111,8 +129,11 @@ impl Subscriber {
         attempts: u32,
         worker: Arc<Mutex<Worker<dyn Job>>>,
     ) -> Result<Self, ringlog::Error> {
+        // The jobs keep their totals in memory, so each run rebuilds them from the first record.
+        // The group is therefore ephemeral: a stored group would resume at its committed offsets.
         // The report shows only the latest dead letter. The stats also count the evicted ones.
         let config = GroupConfig::earliest()
+            .ephemeral()
             .retry(RetryPolicy::exponential(attempts, FIRST_BACKOFF))
             .dead_letter_capacity(1);
         let group = topic.group(name, config)?;

@@ -18,7 +18,10 @@ const BAR_WIDTH: usize = 28;
 /// The results of a run.
 #[derive(Default)]
 pub(crate) struct Summary {
+    /// The number of records in the topic, including the `recovered` ones.
     pub(crate) published: u64,
+    /// The number of records that earlier runs had stored.
+    pub(crate) recovered: u64,
     pub(crate) elapsed: Duration,
     /// Whether the broker had no unacknowledged records when it closed.
     pub(crate) drained: bool,
@@ -129,7 +132,7 @@ fn row_counts(stats: InputStats) -> String {
 fn overview(args: &Args, stats: InputStats, summary: &Summary) -> Vec<String> {
     let date = |[year, month, day]: [u16; 3]| format!("{year:04}-{month:02}-{day:02}");
     let dates = stats.dates.map(|(first, last)| format!(", {} to {}", date(first), date(last)));
-    vec![
+    let mut lines = vec![
         format!("Departures from New York{}", dates.unwrap_or_default()),
         format!("  input    {}", input::name(args.file.as_deref())),
         format!("  read     {}", row_counts(stats)),
@@ -145,7 +148,13 @@ fn overview(args: &Args, stats: InputStats, summary: &Summary) -> Vec<String> {
             rate(summary.published, summary.elapsed),
             rate(summary.published * summary.groups.len() as u64, summary.elapsed),
         ),
-    ]
+    ];
+    if let Some(directory) = &args.data_dir {
+        let recovered = count_of(summary.recovered, "row");
+        lines.push(format!("  storage  {}, {recovered} from earlier runs", directory.display()));
+        lines.push("           the latencies omit records that were read from disk".to_owned());
+    }
+    lines
 }
 
 fn groups(summary: &Summary) -> Vec<String> {
@@ -157,11 +166,13 @@ fn groups(summary: &Summary) -> Vec<String> {
     for group in &summary.groups {
         let [acked, retried, dead_lettered] =
             [group.acked, group.retried, group.dead_lettered].map(count);
-        let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0]
-            .map(|quantile| Duration::from_nanos(group.latency.value_at_quantile(quantile)));
+        let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|quantile| {
+            let latency = Duration::from_nanos(group.latency.value_at_quantile(quantile));
+            if group.latency.is_empty() { "-".to_owned() } else { format!("{latency:.1?}") }
+        });
         lines.push(format!(
             "  {:<8} {acked:>9} {retried:>8} {dead_lettered:>13} \
-             {p50:>8.1?} {p90:>8.1?} {p99:>8.1?} {max:>8.1?}",
+             {p50:>8} {p90:>8} {p99:>8} {max:>8}",
             group.name,
         ));
     }
@@ -292,8 +303,6 @@ fn carrier_name(code: &str) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
     use crate::flights::{Code, Departure};
     use crate::jobs::Job;
@@ -310,7 +319,7 @@ mod tests {
                 origin: Code::new(),
                 destination: Code::new(),
                 delay: None,
-                created: Instant::now(),
+                created: None,
             };
             summary.order.handle(&departure, 1).unwrap();
             summary.audit.handle(&departure, 1).unwrap();

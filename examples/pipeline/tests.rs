@@ -3,11 +3,13 @@
 use std::ffi::OsString;
 use std::io::{self, Cursor, Write};
 
+use clap::Parser;
 use tempfile::NamedTempFile;
 use zip::ZipWriter;
 use zip::write::SimpleFileOptions;
 
-use crate::{Status, run};
+use crate::flights::FlightReader;
+use crate::{Args, Status, pipeline, run};
 
 const HEADER: &str = "dep_time,dep_delay,carrier,tailnum,origin,dest\n";
 const ROW: &str = "517,2,UA,N14228,EWR,IAH\n";
@@ -88,6 +90,73 @@ fn failures_are_retried_or_dead_lettered() {
     }
 }
 
+/// Returns an input with several keys, cancelled flights and rows without a key.
+fn varied_rows(count: usize) -> String {
+    let row = |n: usize| {
+        let time = if n % 11 == 0 { "NA" } else { "517" };
+        let key = if n % 7 == 0 { "NA".to_owned() } else { format!("N{}", n % 13) };
+        format!("{time},{n},C{},{key},EWR,A{}\n", n % 3, n % 5)
+    };
+    HEADER.to_owned() + &(0..count).map(row).collect::<String>()
+}
+
+/// Returns the parts of a successful run's report that do not depend on timing.
+#[track_caller]
+fn totals((status, report, stderr): &(Status, String, String)) -> Vec<&str> {
+    assert_eq!((*status, &**stderr), (Status::Success, ""));
+    let is_total = |section: &&str| {
+        ["Mean", "Busiest", "Checks"].iter().any(|title| section.starts_with(title))
+    };
+    let sections: Vec<_> = report.split("\n\n").filter(is_total).collect();
+    assert_eq!(sections.len(), 3, "{report}");
+    sections
+}
+
+#[test]
+fn interrupted_run_continues_with_the_same_totals() {
+    let (input, directory) = (varied_rows(100), tempfile::tempdir().unwrap());
+    let (file, option) = (temp_file(&input), format!("--data-dir={}", directory.path().display()));
+
+    // Store prefixes of the partitions that are not a prefix of the input, as a crash can.
+    let (broker, topic) = pipeline::open(&Args::parse_from(["pipeline", &option])).unwrap();
+    let mut reader = FlightReader::new(input.as_bytes(), "tailnum").unwrap();
+    let mut stored = 0;
+    while let Some(departure) = reader.next_departure(drop).unwrap() {
+        if departure.row <= [60, 0, 25, 90][topic.partition_for(&departure).unwrap() as usize] {
+            topic.publish(departure).unwrap();
+            stored += 1;
+        }
+    }
+    broker.close();
+
+    let in_memory = run_with(&[path(&file)]);
+    for recovered in [stored, 100] {
+        let resumed = run_with(&[&option, "--capacity=16", path(&file)]);
+        assert_eq!(totals(&resumed), totals(&in_memory));
+        assert_contains(&resumed.1, &format!(", {recovered} rows from earlier runs"));
+    }
+}
+
+#[test]
+fn data_directory_rejects_other_input_and_options() {
+    let (input, directory) = (varied_rows(20), tempfile::tempdir().unwrap());
+    let (file, option) = (temp_file(&input), format!("--data-dir={}", directory.path().display()));
+    let first = run_with(&[&option, path(&file)]);
+
+    let (changed, shorter) = (temp_file(input.replace(",9,", ",8,")), temp_file(varied_rows(19)));
+    for (other_option, file, expected) in [
+        ("--quiet", &changed, "another input or with another --key: line 11 differs"),
+        ("--quiet", &shorter, "another input or with another --key: the input is shorter"),
+        ("--key=dest", &file, "another input or with another --key"),
+        ("--partitions=3", &file, "the number of partitions has changed"),
+    ] {
+        let (status, stdout, stderr) = run_with(&[&option, other_option, path(file)]);
+        assert_eq!((status, &*stdout), (Status::Error, ""));
+        assert_contains(&stderr, expected);
+    }
+    assert_eq!(totals(&run_with(&[&option, path(&file)])), totals(&first));
+}
+
 #[test]
 fn malformed_rows_are_reported_with_line_numbers() {
     let file = temp_file(format!("{HEADER}a,b\n{ROW}\"\n{ROW}"));
@@ -149,7 +218,7 @@ fn invalid_option_fails() {
 
 #[test]
 fn slow_audit_does_not_consume_the_file_argument() {
-    let args = <crate::Args as clap::Parser>::parse_from(["pipeline", "--slow-audit", "a.csv"]);
+    let args = Args::parse_from(["pipeline", "--slow-audit", "a.csv"]);
     assert_eq!((args.slow_audit, args.file), (Some(200), Some("a.csv".into())));
 }
 
