@@ -61,6 +61,16 @@ skip() {
 # Adds a reservation to the current step's line in the summary.
 note() { echo "$*" >"$scratch/note"; }
 
+# Usage: skippable DESCRIPTION COMMAND...
+# Runs a part of a step. If that part calls `skip`, the step continues and passes with a note.
+skippable() {
+    ("${@:2}")
+    if [ -e "$scratch/skipped" ]; then
+        note "$1 did not run: $(cat "$scratch/skipped")"
+        rm "$scratch/skipped"
+    fi
+}
+
 # Usage: install_or_skip DESCRIPTION COMMAND...
 # Runs a command that installs a tool, and skips the current step if the command fails twice.
 install_or_skip() {
