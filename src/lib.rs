@@ -219,6 +219,10 @@ struct Guide;
 #[doc = include_str!("../docs/monitoring.md")]
 struct Monitoring;
 
+#[cfg(all(doctest, feature = "durable"))]
+#[doc = include_str!("../docs/durability.md")]
+struct DurabilityGuide;
+
 #[cfg(all(doctest, feature = "tokio"))]
 #[doc = include_str!("../docs/async.md")]
 struct AsyncGuide;

@@ -21,14 +21,23 @@ const SECTOR_LEN: usize = 512;
 /// # Examples
 ///
 /// ```
+/// use ringlog::config::BrokerConfig;
 /// use ringlog::testing::SimulatedDisk;
+/// use ringlog::{Broker, TopicConfig};
 ///
-/// let disk = SimulatedDisk::new(7);
-/// disk.cut_power_after(100);
-/// // Run a broker on `disk` until it fails.
+/// let (disk, config) = (SimulatedDisk::new(7), TopicConfig::<u64>::new().durable());
+/// let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new())?;
+/// let payments = broker.create_topic("payments", config.clone())?;
+/// payments.confirm(payments.publish(250)?)?;
 ///
-/// let disk = disk.restart();
-/// // Open a broker on the new disk, and check that it has every confirmed record.
+/// disk.cut_power();
+/// assert!(payments.confirm(payments.publish(100)?).is_err());
+///
+/// // Only the confirmed record has survived.
+/// let broker = Broker::open_with_config(disk.restart().storage(), BrokerConfig::new())?;
+/// let payments = broker.create_topic("payments", config)?;
+/// assert_eq!(payments.stats().partitions[0].end, 1);
+/// # Ok::<(), ringlog::Error>(())
 /// ```
 #[derive(Clone)]
 pub struct SimulatedDisk(Arc<Shared>);
