@@ -120,6 +120,22 @@ fn encode_error_keeps_earlier_records_and_no_acknowledgement() -> TestResult {
 }
 
 #[test]
+#[cfg(debug_assertions)]
+fn postcard_refuses_a_type_that_it_could_not_decode() -> TestResult {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    #[serde(untagged)]
+    enum Untagged {
+        Number(u8),
+    }
+
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().durable())?;
+    let position = topic.publish(Untagged::Number(1))?;
+    assert_eq!(storage_kind(topic.confirm(position)), StorageErrorKind::Encode);
+    Ok(())
+}
+
+#[test]
 fn undecodable_record_stops_the_group_until_a_seek() {
     each_driver_on(simulator, &ORDERS, &[1], |fixture| {
         let topic = fixture.durable_topic(config().durable_with(Checked(accept, refuse_3)));
