@@ -79,6 +79,8 @@
 
 mod format;
 mod group;
+#[cfg(ringlog_loom)]
+mod memory;
 mod partition;
 #[cfg(not(ringlog_loom))]
 pub(crate) mod redb;
@@ -87,12 +89,13 @@ pub(crate) mod store;
 mod writer;
 
 use std::fmt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 pub use crate::codec::{Codec, CodecError, Postcard, RawBytes};
 pub use crate::types::storage::{StorageError, StorageErrorKind};
+#[cfg(ringlog_loom)]
+pub use memory::MemoryStore;
 pub(crate) use storage::{Storage, StoredTopic, Ticket, TopicHost};
 pub(crate) use writer::is_writer_thread;
 
@@ -129,8 +132,8 @@ pub struct StorageConfig {
 impl StorageConfig {
     /// Returns the default settings for a directory, which is created if it does not exist.
     #[cfg(not(ringlog_loom))]
-    pub fn new(directory: impl AsRef<Path>) -> Self {
-        let directory = PathBuf::from(directory.as_ref());
+    pub fn new(directory: impl AsRef<std::path::Path>) -> Self {
+        let directory = directory.as_ref().to_owned();
         Self::with_store(move |cache| Ok(Arc::new(redb::RedbStore::open(&directory, cache)?)))
     }
 

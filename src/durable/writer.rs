@@ -172,11 +172,10 @@ impl Writer {
     }
 
     /// Returns when the next round is due. If that is in the future, `waker` will be woken
-    /// when the time changes.
+    /// when a request or a change to a group makes it earlier.
     fn next_round(&mut self, waker: Option<&Waker>) -> Result<Timestamp, StorageError> {
         if self.storage.has_requests(&mut self.request_waiter, waker)
             || self.partitions().any(|partition| partition.has_new_records())
-            || waker.is_some_and(|waker| self.partitions().any(|p| p.wait_for_record(waker)))
         {
             return Ok(Timestamp::ZERO);
         }
@@ -267,9 +266,11 @@ impl Writer {
     }
 
     fn step(&mut self, waker: Option<&Waker>) -> Result<Step, StorageError> {
+        // A publish that has already begun may not notice the waker.
+        let recheck = waker.is_some_and(|w| self.partitions().any(|p| p.wait_for_record(w)));
         let due = self.next_round(waker)?;
         if due == Timestamp::MAX || due > self.storage.now() {
-            return Ok(Step::Idle(Sleep::until(due)));
+            return Ok(Step::Idle(Sleep { until: due, recheck }));
         }
         Ok(if self.run_round()? { Step::Progress } else { Step::Done })
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use std::{io, iter};
 
 use ringlog::config::{BrokerConfig, WaitStrategy};
+use ringlog::durable::{Codec, CodecError, MemoryStore};
 use ringlog::executor::{Executor, Step, Task};
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
@@ -28,6 +29,11 @@ pub(crate) struct Payload {
 }
 
 impl Payload {
+    fn new(id: u64, live: &Arc<Mutex<Vec<u64>>>) -> Self {
+        live.lock().unwrap().push(id);
+        Self { id, memory: Memory::default(), live: live.clone() }
+    }
+
     pub(crate) fn id(&self) -> u64 {
         self.memory.read();
         assert!(self.live.lock().unwrap().contains(&self.id), "read a dropped payload");
@@ -38,9 +44,7 @@ impl Payload {
 impl Clone for Payload {
     fn clone(&self) -> Self {
         preemption_point();
-        let id = self.id();
-        self.live.lock().unwrap().push(id);
-        Self { id, memory: Memory::default(), live: self.live.clone() }
+        Self::new(self.id(), &self.live)
     }
 }
 
@@ -60,6 +64,24 @@ struct LivePayloads(Arc<Mutex<Vec<u64>>>);
 impl Drop for LivePayloads {
     fn drop(&mut self) {
         assert_eq!(*self.0.lock().unwrap(), [], "leaked payloads");
+    }
+}
+
+struct PayloadCodec {
+    live: Arc<Mutex<Vec<u64>>>,
+    decoded: Arc<Mutex<Vec<u64>>>,
+}
+
+impl Codec<Payload> for PayloadCodec {
+    fn encode(&self, payload: &Payload, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        buffer.extend(payload.id().to_le_bytes());
+        Ok(())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<Payload, CodecError> {
+        let id = u64::from_le_bytes(bytes.try_into()?);
+        self.decoded.lock().unwrap().push(id);
+        Ok(Payload::new(id, &self.live))
     }
 }
 
@@ -120,6 +142,7 @@ pub(crate) struct Fixture {
     tasks: Mutex<mpsc::Receiver<Task>>,
     pub(crate) broker: Broker,
     clock: ModelClock,
+    decoded: Arc<Mutex<Vec<u64>>>,
     /// Declared last, so that it is dropped after the topic.
     live: LivePayloads,
 }
@@ -130,15 +153,43 @@ impl Fixture {
     }
 
     pub(crate) fn with_producers(producers: Producers, config: TopicConfig<Payload>) -> Self {
+        Self::with_store(producers, config, None)
+    }
+
+    /// Returns a fixture whose topic is durable, its store, and its writer, which is idle. Drop the
+    /// writer first, because the broker waits for it when it closes.
+    pub(crate) fn durable(
+        producers: Producers,
+        config: TopicConfig<Payload>,
+    ) -> (Self, MemoryStore, Task) {
+        let store = MemoryStore::default();
+        let fixture = Self::with_store(producers, config, Some(&store));
+        let mut writer = fixture.take_task();
+        run_until_idle(&mut writer);
+        (fixture, store, writer)
+    }
+
+    fn with_store(
+        producers: Producers,
+        config: TopicConfig<Payload>,
+        store: Option<&MemoryStore>,
+    ) -> Self {
         let (clock, (sender, tasks)) = (ModelClock::default(), mpsc::channel());
-        let broker = Broker::with_config(
-            BrokerConfig::new()
-                .clock(clock.clone())
-                .executor(ModelExecutor(sender.clone()))
-                .system_executor(ModelExecutor(sender))
-                .wait_strategy(WaitStrategy::Park)
-                .close_timeout(Duration::ZERO),
-        );
+        let (live, decoded) = (LivePayloads::default(), Arc::default());
+        let broker = BrokerConfig::new()
+            .clock(clock.clone())
+            .executor(ModelExecutor(sender.clone()))
+            .system_executor(ModelExecutor(sender))
+            .wait_strategy(WaitStrategy::Park)
+            .close_timeout(Duration::ZERO);
+        let (broker, config) = match store {
+            None => (Broker::with_config(broker), config),
+            Some(store) => {
+                let storage = store.config().save_interval(Duration::ZERO);
+                let codec = PayloadCodec { live: live.0.clone(), decoded: Arc::clone(&decoded) };
+                (Broker::open_with_config(storage, broker).unwrap(), config.durable_with(codec))
+            }
+        };
         let (topic, producer) = match producers {
             Producers::Multi => (broker.create_topic("topic", config).unwrap(), None),
             Producers::Single => {
@@ -146,12 +197,16 @@ impl Fixture {
                 (topic, Some(Mutex::new(producer)))
             }
         };
-        Self { topic, producer, tasks: Mutex::new(tasks), broker, clock, live: Default::default() }
+        Self { topic, producer, tasks: Mutex::new(tasks), broker, clock, decoded, live }
     }
 
     pub(crate) fn payload(&self, id: u64) -> Payload {
-        self.live.0.lock().unwrap().push(id);
-        Payload { id, memory: Memory::default(), live: self.live.0.clone() }
+        Payload::new(id, &self.live.0)
+    }
+
+    /// Returns the ids of the payloads that have been read from the store, in order.
+    pub(crate) fn decoded(&self) -> Vec<u64> {
+        self.decoded.lock().unwrap().clone()
     }
 
     /// Returns the ids of the payloads that have not been dropped.

@@ -13,6 +13,7 @@ mod backpressure;
 mod byte_limit;
 mod claim_limit;
 mod close;
+mod durable;
 mod filter;
 mod fixture;
 mod futures;

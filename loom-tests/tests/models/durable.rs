@@ -1,0 +1,154 @@
+//! The writer of durable topics against publishers and consumers, on a store in memory. Loom
+//! reports a lost wake-up as a deadlock.
+
+use std::sync::Arc;
+use std::task::{Wake, Waker};
+
+use loom::sync::Notify;
+use ringlog::durable::MemoryStore;
+use ringlog::executor::{Step, Task};
+use ringlog::{Position, TopicConfig, preemption_point};
+
+use crate::fixture::{Fixture, Producers, capacity, consume, consume_all, run_until_idle};
+use crate::harness::{check, race, uninterrupted};
+
+struct Wakeup(Notify);
+
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        self.0.notify();
+    }
+}
+
+/// Runs the writer until `is_done` returns `true` after a transaction. Returns `true` if it slept.
+fn write_until(writer: &mut Task, mut is_done: impl FnMut() -> bool) -> bool {
+    let (wakeup, mut has_slept) = (Arc::new(Wakeup(Notify::new())), false);
+    let waker = Waker::from(wakeup.clone());
+    loop {
+        match writer.poll(Some(&waker)) {
+            Step::Progress if is_done() => return has_slept,
+            Step::Progress => {}
+            Step::Done => panic!("the writer has stopped"),
+            Step::Idle(sleep) if sleep.recheck => loom::thread::yield_now(),
+            Step::Idle(_) => {
+                wakeup.0.wait();
+                has_slept = true;
+            }
+        }
+    }
+}
+
+/// Returns the end of the stored records, after letting the writer run.
+fn stored_end(store: &MemoryStore) -> u64 {
+    preemption_point();
+    store.end("topic")
+}
+
+/// The outcome is whether the writer and the publisher have slept.
+fn confirm_against_writer(producers: Producers) {
+    check(2, [(false, false), (false, true), (true, false), (true, true)], move || {
+        let (fixture, store, mut writer) = Fixture::durable(producers, capacity(2));
+        let publish = || {
+            let offset = fixture.publish(0);
+            fixture.topic.confirm(Position { partition: 0, offset }).unwrap();
+            assert_eq!(stored_end(&store), 1);
+        };
+        (
+            race(|| write_until(&mut writer, || store.end("topic") == 1), publish).0,
+            fixture.sleeps() > 0,
+        )
+    });
+}
+
+#[test]
+fn multi_producer_confirm_against_writer() {
+    confirm_against_writer(Producers::Multi);
+}
+
+#[test]
+fn single_producer_confirm_against_writer() {
+    confirm_against_writer(Producers::Single);
+}
+
+#[test]
+fn sleeping_consumer_against_transaction() {
+    check(2, [(vec![0], false), (vec![0], true)], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        let receive = || {
+            let batch = consumer.recv(1).unwrap();
+            assert_eq!(stored_end(&store), 1, "received a record that is not stored");
+            consume(batch)
+        };
+        (race(|| writer.poll(None), receive).1, fixture.sleeps() > 0)
+    });
+}
+
+/// The publisher must wait for the high watermark, because the topic has no group.
+#[test]
+fn blocked_publisher_against_writer() {
+    check(2, [false, true], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(1));
+        fixture.publish(0);
+        let publish = || {
+            fixture.publish(1);
+            assert_eq!(stored_end(&store), 1, "the publisher has passed the high watermark");
+        };
+        race(|| writer.poll(None), publish);
+        fixture.sleeps() > 0
+    });
+}
+
+/// The third publish retires the first record's page and the fourth reuses it. The outcome is the
+/// first record that the consumer has read from the store.
+#[test]
+fn consumer_against_overwrite() {
+    check(1, [None, Some(0), Some(1)], || {
+        let (fixture, _, mut writer) = Fixture::durable(Producers::Multi, capacity(1));
+        let (_group, mut consumer) = fixture.consumer("group");
+        let mut publish = |id| {
+            fixture.publish(id);
+            uninterrupted(|| run_until_idle(&mut writer));
+        };
+        (0..2).for_each(&mut publish);
+        let mut ids = race(|| (2..4).for_each(publish), || consume_all(&mut consumer)).1;
+        ids.extend(consume_all(&mut consumer));
+        assert_eq!(ids, [0, 1, 2, 3]);
+        fixture.decoded().first().copied()
+    });
+}
+
+#[test]
+fn ack_against_sleeping_writer() {
+    check(2, [false, true], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(2));
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        run_until_idle(&mut writer);
+        let save = || write_until(&mut writer, || store.offset("topic", "group") == 1);
+        race(save, || consume(consumer.try_recv(1).unwrap())).0
+    });
+}
+
+/// A second record starts the transaction. The outcome is the stored offset of the input and the
+/// stored end of the output, and the first must never be above the second.
+#[test]
+fn output_and_ack_against_transaction() {
+    check(2, [(0, 0), (0, 1), (1, 1)], || {
+        let (fixture, store, mut writer) = Fixture::durable(Producers::Multi, capacity(2));
+        let config = TopicConfig::<u64>::new().capacity(1).durable();
+        let output = fixture.broker.create_topic("output", config).unwrap();
+        let (_group, mut consumer) = fixture.consumer("group");
+        fixture.publish(0);
+        run_until_idle(&mut writer);
+        fixture.publish(1);
+        let handle = || {
+            let batch = consumer.try_recv(1).unwrap();
+            output.publish(0).unwrap();
+            batch.ack().unwrap();
+        };
+        race(|| writer.poll(None), handle);
+        (store.offset("topic", "group"), store.end("output"))
+    });
+}
