@@ -1,7 +1,10 @@
 //! Durable topics.
 
+mod corruption;
+mod crashes;
 mod failures;
 mod history;
+mod large_logs;
 mod recovery;
 
 use ringlog::config::BrokerConfig;
@@ -10,6 +13,8 @@ use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Broker, Consumer, Error, Topic, TopicConfig};
 
 use crate::support::WATCHDOG;
+
+const DATA_FILE: &str = "ringlog.redb";
 
 /// Opens a broker with real threads and the real clock.
 fn open(disk: &SimulatedDisk) -> Broker {
@@ -58,4 +63,21 @@ fn storage_kind<T: std::fmt::Debug>(result: Result<T, Error>) -> StorageErrorKin
         Err(Error::Storage(error)) => error.kind(),
         other => panic!("expected a storage error, found {other:?}"),
     }
+}
+
+/// Returns a command that runs the calling test again, in a process in which [`child_argument`]
+/// returns `argument`.
+#[cfg(unix)]
+fn child_command(argument: impl serde::Serialize) -> std::process::Command {
+    let thread = std::thread::current();
+    let test = thread.name().expect("a test thread has the test's name");
+    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+    command.args([test, "--exact", "--include-ignored", "--nocapture", "--quiet"]);
+    command.env("RINGLOG_TEST_CHILD", serde_json::to_string(&argument).unwrap());
+    command
+}
+
+#[cfg(unix)]
+fn child_argument<T: serde::de::DeserializeOwned>() -> Option<T> {
+    Some(serde_json::from_str(&std::env::var("RINGLOG_TEST_CHILD").ok()?).unwrap())
 }
