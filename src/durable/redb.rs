@@ -49,8 +49,8 @@ const LEAF_HEADER_LEN: usize = 4;
 const CHUNK_PAGE_LEN: usize = 64 * 1024;
 
 pub(crate) struct RedbStore {
-    /// Scans and commits share this lock, and `close` takes its contents.
-    open: RwLock<Option<OpenDatabase>>,
+    /// Scans and commits share this lock, and `close` replaces the database with their error.
+    open: RwLock<Result<OpenDatabase, StorageError>>,
 }
 
 /// The fields are in the order in which they must be dropped.
@@ -112,7 +112,7 @@ impl RedbStore {
             Ok(builder.create_with_backend(file.backend())?)
         })?;
         let open = OpenDatabase { database, file: Arc::clone(&file), _lock: lock };
-        let store = Self { open: RwLock::new(Some(open)) };
+        let store = Self { open: RwLock::new(Ok(open)) };
         store.check_version(&file)?;
         file.apply_deferred_writes()?;
         Ok(store)
@@ -138,12 +138,7 @@ impl RedbStore {
         operation: impl FnOnce(&Database) -> Result<R, redb::Error>,
     ) -> Result<R, StorageError> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        let Some(open) = &*open else {
-            return Err(StorageError::new(
-                StorageErrorKind::Closed,
-                "the data file has been released",
-            ));
-        };
+        let open = open.as_ref().map_err(Clone::clone)?;
         open.file.run(|| operation(&open.database))
     }
 }
@@ -213,9 +208,12 @@ impl Store for RedbStore {
         leaf_bytes as u64 * 5 / 4
     }
 
-    fn close(&self) -> Result<(), StorageError> {
+    fn close(&self, cause: Option<&StorageError>) -> Result<(), StorageError> {
         let mut guard = self.open.write().unwrap_or_else(PoisonError::into_inner);
-        let Some(open) = guard.take() else { return Ok(()) };
+        let closed =
+            || StorageError::new(StorageErrorKind::Closed, "the data file has been released");
+        let error = cause.cloned().unwrap_or_else(closed);
+        let Ok(open) = std::mem::replace(&mut *guard, Err(error)) else { return Ok(()) };
         open.file.run(|| Ok(open.database.close()?))
     }
 }
@@ -223,7 +221,7 @@ impl Store for RedbStore {
 impl Drop for RedbStore {
     fn drop(&mut self) {
         // Every commit is already on disk, so an error loses nothing.
-        _ = self.close();
+        _ = self.close(None);
     }
 }
 

@@ -232,7 +232,8 @@ impl Storage {
 
     /// Closes the store, and reports the writer's `outcome` to its topics and to all requests.
     pub(super) fn finish(&self, outcome: Result<(), StorageError>, topics: Vec<TopicWriter>) {
-        let failure = outcome.and(self.store.close()).err();
+        let closing = self.store.close(outcome.as_ref().err());
+        let failure = outcome.and(closing).err();
         failure.iter().for_each(trace::storage_failed);
         let closed = || StorageError::new(StorageErrorKind::Closed, "the broker has closed");
         let end = failure.unwrap_or_else(closed);

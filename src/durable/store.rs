@@ -32,6 +32,7 @@ pub(crate) trait Store: Send + Sync {
     /// Returns the disk space that retention charges for a row of this size.
     fn footprint(&self, key_len: usize, value_len: usize) -> u64;
 
-    /// Waits for the calls in progress, and releases the file. Later calls fail with `Closed`.
-    fn close(&self) -> Result<(), StorageError>;
+    /// Waits for the calls in progress, and releases the file. Later scans and commits fail with
+    /// `cause`, or with `Closed` if there is none.
+    fn close(&self, cause: Option<&StorageError>) -> Result<(), StorageError>;
 }

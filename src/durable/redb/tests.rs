@@ -43,7 +43,7 @@ fn reopen_returns_committed_rows() {
     let store = RedbStore::open(&dir, CACHE_BYTES).unwrap();
     store.commit(vec![put(1, 5), put(2, 5), Change::Remove(key(0)..key(2)), put(0, 0)]).unwrap();
     assert_eq!(kind(RedbStore::open(&dir, CACHE_BYTES)), Some(StorageErrorKind::Locked));
-    store.close().unwrap();
+    store.close(None).unwrap();
     assert_eq!(kind(read_all(&store)), Some(StorageErrorKind::Closed));
 
     let rows = read_all(&RedbStore::open(&dir, CACHE_BYTES).unwrap()).unwrap();
@@ -63,7 +63,7 @@ fn survives_power_failures(prepare: fn(&SimulatedDisk)) -> bool {
                 store.commit(vec![put(2 * index, 20_000), put(2 * index + 1, 40)])?;
                 confirmed += 2;
             }
-            store.close()
+            store.close(None)
         });
         // The power also fails during the first recovery.
         let disk = disk.restart();
@@ -112,7 +112,7 @@ fn full_disk_is_reported_by_every_later_commit() {
     for index in 1..3 {
         assert_eq!(kind(store.commit(vec![put(index, 10)])), Some(StorageErrorKind::DiskFull));
     }
-    assert_eq!(kind(store.close()), Some(StorageErrorKind::DiskFull));
+    assert_eq!(kind(store.close(None)), Some(StorageErrorKind::DiskFull));
     assert_eq!(kind(disk.open(CACHE_BYTES)), Some(StorageErrorKind::DiskFull));
     assert_eq!(read_all(&disk.restart().open(CACHE_BYTES).unwrap()).unwrap().len(), 1);
 }
@@ -264,7 +264,7 @@ impl Sample {
             store.commit(changes).unwrap();
         }
         let (rows, crashed) = (read_all(&store).unwrap(), file.bytes());
-        store.close().unwrap();
+        store.close(None).unwrap();
         Self { closed: file.bytes(), crashed, rows, rows_before_last_commit }
     }
 }

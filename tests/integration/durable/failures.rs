@@ -233,3 +233,17 @@ fn settings_that_would_lose_records_are_rejected() -> TestResult {
     assert!(matches!(in_memory.confirm(in_memory.publish(1)?), Err(Error::InvalidConfig { .. })));
     Ok(())
 }
+
+#[test]
+fn read_from_disk_after_a_failed_write_reports_that_failure() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config().capacity(1))?;
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+    store(&topic, 0..10);
+    disk.fail_with(ErrorKind::StorageFull);
+    topic.publish(10)?;
+    assert_eq!(storage_kind(topic.flush()), StorageErrorKind::DiskFull);
+    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Storage(StorageErrorKind::DiskFull));
+    Ok(())
+}
