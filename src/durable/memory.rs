@@ -66,7 +66,7 @@ impl Store for MemoryStore {
         (key_len + value_len) as u64
     }
 
-    fn close(&self) -> Result<(), StorageError> {
+    fn close(&self, _: Option<&StorageError>) -> Result<(), StorageError> {
         Ok(())
     }
 }
