@@ -20,6 +20,9 @@ pub type CodecError = Box<dyn Error + Send + Sync>;
 /// The broker encodes on its storage thread, so a slow `encode` delays every durable topic. It
 /// decodes on the thread of the member that reads an old record. A panic counts as an error.
 ///
+/// `encode` cannot wait for the storage, so if it publishes to a durable topic that is full, the
+/// publish fails at once.
+///
 /// # Examples
 ///
 /// ```

@@ -133,7 +133,8 @@ pub(crate) struct MemberState {
     pub(crate) keys: Option<Box<KeyHashes>>,
     /// Whether the next acquire continues one that stopped to compute `keys`.
     pub(crate) has_new_keys: bool,
-    /// A record that the member has failed to read from the external log, or `u64::MAX`.
+    /// The lowest record that the member has failed to read from the external log during its
+    /// current acquire, or `u64::MAX`. That acquire tries no later record.
     pub(crate) unreadable: u64,
 }
 
@@ -225,7 +226,7 @@ impl Available for Source<'_> {
             return self.reader.fetch_with_copies(offset, max);
         }
         match self.cursor.upstream_state(offset) {
-            UpstreamState::Processed(_) if offset == self.unreadable => Some(0),
+            UpstreamState::Processed(_) if offset >= self.unreadable => Some(0),
             UpstreamState::Processed(end) => {
                 self.reader.fetch_with_copies(offset, max.min(end - offset))
             }

@@ -188,10 +188,10 @@ impl TopicState {
     }
 
     /// Erases the offsets and the dead letters of deleted groups, and blocks until that is done.
-    pub(super) fn erase_groups(&self, groups: Vec<Arc<Group>>) {
+    pub(super) fn erase_stored_groups(&self, groups: &[Arc<Group>]) {
         let Some(StoredTopic { storage, .. }) = &self.stored else { return };
-        let stored = groups.into_iter().filter(|group| group.settings.is_stored());
-        let tickets: Vec<_> = stored.map(|group| storage.erase_group(group)).collect();
+        let stored = groups.iter().filter(|group| group.settings.is_stored());
+        let tickets: Vec<_> = stored.map(|group| storage.erase_group(group.clone())).collect();
         // A failure closes the storage, which reports it.
         let _ = tickets.last().map(|&ticket| self.context.wait_for_storage(ticket));
     }

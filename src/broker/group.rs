@@ -806,9 +806,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn delete(&self) -> GroupStats {
-        let _removed = self.topic.remove_group(&self.inner);
-        #[cfg(feature = "durable")]
-        self.topic.erase_groups(_removed);
+        self.topic.erase_group(&self.inner);
         self.stats()
     }
 }
@@ -879,22 +877,31 @@ impl Subscription {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::TimedOut`] if that takes longer than `timeout`. The member stops anyway,
-    /// after its current call.
+    /// Returns [`Error::TimedOut`] if that takes longer than `timeout`, and [`Error::Storage`] if a
+    /// failure of a durable topic's storage prevents it. The member stops anyway, after its current
+    /// call.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
         let (group, wait) = (&self.group, self.group.runtime().wait(timeout));
         let ends: Vec<_> = group.topic.logs.iter().map(|log| log.ring().end()).collect();
         group.seal_for_last_member(&self.member, &ends);
         // The group may have accepted later records before it was sealed.
         let ends: Vec<_> = group.partitions().map(|p| group.partition_stats(p).end).collect();
+        let mut failure = None;
         let drained = self.is_current()
             || (0..).zip(ends).all(|(partition, end)| {
                 let readers = || group.membership.readers(partition);
                 let moved = || readers().iter().all(|reader| reader.member.id != self.member.id);
-                let has_committed = group.has_committed(partition, end, moved);
-                wait.block_on(&mut Parker::default(), has_committed).is_ok()
+                let give_up = || moved() || group.blocking_storage_error(partition).is_some();
+                let has_committed = group.has_committed(partition, end, give_up);
+                let is_done = wait.block_on(&mut Parker::default(), has_committed).is_ok();
+                if group.committed(partition) < end && !moved() {
+                    failure = failure.take().or(group.blocking_storage_error(partition));
+                }
+                is_done
             });
-        if self.stop_and_wait(wait) && drained { Ok(()) } else { Err(Error::TimedOut) }
+        let is_stopped = self.stop_and_wait(wait);
+        failure.map_or(Ok(()), Err)?;
+        if is_stopped && drained { Ok(()) } else { Err(Error::TimedOut) }
     }
 
     /// Stops the member, and blocks until its current handler call has returned and the handler is

@@ -402,10 +402,13 @@ impl Broker {
             let new = Registry { by_name: registry.by_name.remove(name), ..registry.clone() };
             (new, registry.by_name.get(name).map(|entry| entry.state.clone()))
         });
-        let is_found = removed.inspect(|state| state.delete()).is_some();
+        let is_stored = removed.inspect(|state| state.delete()).map(|state| state.stored.is_some());
         #[cfg(feature = "durable")]
-        let is_found = self.erase_stored(name, is_found)? || is_found;
-        is_found.then_some(()).ok_or_else(|| Error::TopicNotFound(name.into()))
+        // The name of an in-memory topic is free by now, and a new durable topic may have it.
+        if is_stored != Some(false) && self.erase_stored(name, is_stored.is_some())? {
+            return Ok(());
+        }
+        is_stored.map(drop).ok_or_else(|| Error::TopicNotFound(name.into()))
     }
 
     /// Blocks until every group has settled every record, including those that stages publish in
@@ -438,11 +441,7 @@ impl Broker {
         let runtime = &self.0.context.runtime;
         let timeout = if current_member(runtime).is_some() { Duration::ZERO } else { timeout };
         let waits = Waits::new(runtime, mode, timeout);
-        let has_failed = |group: &Group, partition| group.storage_error(partition).is_some();
-        let skip = |group: &Group, partition| {
-            has_failed(group, partition)
-                || group.is_stalled_by_upstream(partition, &|group| has_failed(group, partition))
-        };
+        let skip = |group: &Group, partition| group.blocking_storage_error(partition).is_some();
         let topics = self.0.topics();
         close::drain(&topics, waits, Delayed::All, skip).await
             && topics.iter().all(|topic| close::storage_errors(&topic.groups()).is_empty())

@@ -374,6 +374,9 @@ impl Publisher {
     /// Returns how long a call with this timeout may wait for capacity.
     fn max_wait(&self, log: &Log, timeout: Duration) -> Duration {
         match log.config().when_full {
+            // Only the storage's writer can free the capacity of a durable topic.
+            #[cfg(feature = "durable")]
+            _ if log.external().is_some() && crate::durable::is_writer_thread() => Duration::ZERO,
             WhenFull::Block(limit) if self.stage.is_none() => timeout.min(limit),
             _ => timeout,
         }

@@ -24,7 +24,6 @@ pub(super) struct TopicState {
     pub(super) topic: Arc<TopicLogs>,
     pub(super) single_producer: bool,
     pub(super) delay_capacity: usize,
-    #[cfg_attr(not(feature = "durable"), expect(dead_code))]
     pub(super) stored: Option<StoredTopic>,
     /// It is set under the lock on `groups`, so that `seal` cannot miss it.
     delay_queue: OnceLock<Arc<DelayQueue>>,
@@ -36,6 +35,8 @@ struct Groups {
     by_name: BTreeMap<Arc<str>, Arc<Group>>,
     /// The groups that have upstream groups.
     stages: Vec<Arc<Group>>,
+    /// The deleted groups whose state may still be on disk. A new group must not resume from it.
+    erasing: Vec<Arc<Group>>,
     sealed: bool,
 }
 
@@ -172,9 +173,11 @@ impl TopicState {
         let (name, topic) = (Arc::from(name), self.topic.clone());
         let restored = RestoredGroup::default();
         #[cfg(feature = "durable")]
-        let restored = match self.stored.as_ref().filter(|_| settings.is_stored()) {
-            Some(stored) => stored.restore_group(&topic, &name)?,
-            None => restored,
+        let restored = match &self.stored {
+            Some(stored) if settings.is_stored() && !self.is_erasing(&name) => {
+                stored.restore_group(&topic, &name)?
+            }
+            _ => restored,
         };
         let new = Arc::new(Group::new(name, topic, settings, runtime, list, restored)?);
         let winner = self.groups.lock().insert(&new);
@@ -186,11 +189,34 @@ impl TopicState {
         Ok((winner?, created))
     }
 
-    /// Deletes a group and everything downstream of it, and returns them.
-    pub(super) fn remove_group(&self, group: &Arc<Group>) -> Vec<Arc<Group>> {
-        let removed = self.groups.lock().remove(group);
+    #[cfg(feature = "durable")]
+    fn is_erasing(&self, name: &Arc<str>) -> bool {
+        self.groups.lock().erasing.iter().any(|group| group.name == *name)
+    }
+
+    /// Deletes a group and everything downstream of it. On a durable topic, this blocks until they
+    /// are erased from disk.
+    pub(super) fn erase_group(&self, group: &Arc<Group>) {
+        let mut groups = self.groups.lock();
+        let removed = groups.remove(group);
+        groups.erasing.extend(removed.iter().cloned());
+        drop(groups);
         removed.iter().rev().for_each(|group| group.delete());
-        removed
+        #[cfg(feature = "durable")]
+        self.erase_stored_groups(&removed);
+        let is_removed = |group: &Arc<Group>| removed.iter().any(|own| Arc::ptr_eq(own, group));
+        self.groups.lock().erasing.retain(|group| !is_removed(group));
+    }
+
+    /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
+    /// their state is on disk, from which later groups with their names resume.
+    pub(super) fn save_and_delete_group(&self, group: &Arc<Group>) {
+        #[cfg(feature = "durable")]
+        if self.stored.is_some() && group.settings.is_stored() && !group.deleted.is_cancelled() {
+            // A failure closes the storage, which reports it.
+            let _ = super::close::complete(self.flush(super::close::Mode::Block));
+        }
+        self.delete_group(group);
     }
 
     /// Makes all later publishes fail, and refuses new groups and members.
@@ -246,6 +272,7 @@ impl TopicState {
 
 impl GroupList for TopicState {
     fn delete_group(&self, group: &Arc<Group>) {
-        self.remove_group(group);
+        let removed = self.groups.lock().remove(group);
+        removed.iter().rev().for_each(|group| group.delete());
     }
 }

@@ -398,7 +398,7 @@ impl WildcardSubscription {
     /// then does what [`stop`](Self::stop) does. The groups receive no later records.
     ///
     /// After a timeout, the stats count the rest as [unacknowledged](GroupStats::unacked). Called
-    /// from a handler of the same broker, this does not block.
+    /// from a handler of the same broker, this does not wait for the groups.
     pub fn unsubscribe(&self, timeout: Duration) -> Vec<GroupStats> {
         let groups = self.shared.groups.lock().take();
         let groups = live(groups);
@@ -417,7 +417,7 @@ impl WildcardSubscription {
             }
             delete_when_drained(&groups, wait);
         }
-        groups.iter().for_each(|(topic, group)| topic.delete_group(group));
+        groups.iter().for_each(|(topic, group)| topic.save_and_delete_group(group));
         let dead_letters =
             Vec::from_iter(groups.iter().flat_map(|(_, g)| g.dead_letters.snapshot()));
         self.shared.dead_letters.lock().extend(dead_letters);
@@ -426,6 +426,9 @@ impl WildcardSubscription {
 
     /// Stops matching new topics, [deletes](Group::delete) the groups without waiting for their
     /// members, and returns their final stats. A later call returns none.
+    ///
+    /// The group of a durable topic is not erased from disk. This blocks until its offsets and
+    /// dead letters are stored, and a later group with the same name resumes from them.
     pub fn stop(&self) -> Vec<GroupStats> {
         self.unsubscribe(Duration::ZERO)
     }
@@ -435,7 +438,10 @@ impl WildcardSubscription {
 /// such a group stayed until the others had finished, it would block its topic's publishers.
 fn delete_when_drained(groups: &[(Arc<TopicState>, Arc<group::Group>)], wait: Wait<'_>) {
     let mut pending = Vec::from_iter(groups.iter().map(|(topic, group)| {
-        let condition = |p| group.has_committed(p, group.partition_stats(p).end, || false);
+        let condition = |p| {
+            let has_failed = move || group.blocking_storage_error(p).is_some();
+            group.has_committed(p, group.partition_stats(p).end, has_failed)
+        };
         (topic, group, Vec::from_iter(group.partitions().map(condition)))
     }));
     let _ = wait.block_on(&mut Parker::default(), |waker| {
@@ -448,7 +454,7 @@ fn delete_when_drained(groups: &[(Arc<TopicState>, Arc<group::Group>)], wait: Wa
                 true
             });
             if conditions.is_empty() {
-                topic.delete_group(group);
+                topic.save_and_delete_group(group);
             }
             !conditions.is_empty()
         });

@@ -58,7 +58,8 @@
 //! publishers wait unless it has [`Overflow::Block`](crate::Overflow::Block). Its members read and
 //! decode about 64 KiB at a time on their own threads, even in `try_recv` and in async code. Records
 //! are kept until [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes) or
-//! [`max_age`](crate::TopicConfig::max_age) removes them.
+//! [`max_age`](crate::TopicConfig::max_age) removes them. Once the broker has closed, a consumer
+//! can receive only the records that are still in memory.
 //!
 //! # Failures
 //!

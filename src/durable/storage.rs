@@ -215,6 +215,19 @@ impl Storage {
         (std::mem::take(&mut state.requests), state.requested)
     }
 
+    /// Returns the topics that requests add, and leaves the other requests for the next round.
+    pub(super) fn take_new_topics(&self) -> Vec<TopicWriter> {
+        let mut state = self.state.lock();
+        let mut topics = Vec::new();
+        for request in std::mem::take(&mut state.requests) {
+            match request {
+                Request::AddTopic(topic) => topics.push(topic),
+                other => state.requests.push(other),
+            }
+        }
+        topics
+    }
+
     /// Completes the requests up to `ticket`. `removed` has the names of the topics that they have
     /// removed, and whether each was erased.
     pub(super) fn complete(&self, ticket: Ticket, removed: Vec<(String, bool)>) {

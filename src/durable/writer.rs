@@ -6,7 +6,7 @@
 //!
 //! 1. takes the requests to add, remove and flush;
 //! 2. reads the offsets and the dead letters of every group of every topic;
-//! 3. reads the end of every partition;
+//! 3. adds the topics that have been created since step 1, and reads the end of every partition;
 //! 4. reads the start offsets of the groups that have been created since step 2;
 //! 5. encodes the new records, applies retention, and commits;
 //! 6. raises the high watermarks, and completes the requests.
@@ -196,10 +196,7 @@ impl Writer {
         let (mut changes, mut released, mut is_last) = (Vec::new(), Vec::new(), false);
         for request in requests {
             match request {
-                Request::AddTopic(topic) => {
-                    changes.push(Key::topic(&topic.row.name).put(&topic.row));
-                    self.topics.push(topic);
-                }
+                Request::AddTopic(topic) => self.add_topic(topic, &mut changes),
                 Request::RemoveTopic { name, erase } => {
                     self.remove_topic(&name, erase, &mut changes);
                     released.push((name, erase));
@@ -213,6 +210,11 @@ impl Writer {
         self.save_at = None;
         self.storage.complete(ticket, released);
         Ok(!is_last)
+    }
+
+    fn add_topic(&mut self, topic: TopicWriter, changes: &mut Vec<Change>) {
+        changes.push(Key::topic(&topic.row.name).put(&topic.row));
+        self.topics.push(topic);
     }
 
     fn remove_topic(&mut self, name: &str, erase: bool, changes: &mut Vec<Change>) {
@@ -238,6 +240,10 @@ impl Writer {
     fn store_topics(&mut self, mut changes: Vec<Change>) -> Result<(), StorageError> {
         let snapshots = self.topics.iter_mut().map(|topic| topic.snapshots(&self.storage, false));
         let mut snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
+        for topic in self.storage.take_new_topics() {
+            self.add_topic(topic, &mut changes);
+            snapshots.push(Vec::new());
+        }
         let ends_of = |topic: &TopicWriter| -> Vec<_> {
             topic.partitions.iter().map(|partition| partition.log.ring().end()).collect()
         };

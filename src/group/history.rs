@@ -10,7 +10,7 @@ use crate::log::{ExternalLog, Log};
 use crate::ring::{CopiedRecords, Reader};
 use crate::sync::Mutex;
 use crate::trace;
-use crate::types::storage::StorageError;
+use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// What one group has read from one partition's external log.
 pub(super) struct History {
@@ -74,16 +74,23 @@ impl History {
     /// Returns the reason why the record at `offset` cannot be delivered, if there is one.
     pub(super) fn error_at(&self, offset: u64) -> Option<StorageError> {
         let ExternalLog { failure, high_watermark, .. } = self.external();
-        let failure = failure.get().filter(|_| offset >= high_watermark.offset());
+        // A close has stored every record, so it keeps none from being delivered.
+        let failure = failure.get().filter(|error| error.kind() != StorageErrorKind::Closed);
+        let failure = failure.filter(|_| offset >= high_watermark.offset());
         let state = self.state.lock();
         let unreadable = state.unreadable.as_ref().filter(|(at, _)| *at == offset);
         failure.or(unreadable.map(|(_, error)| error)).cloned()
     }
 
-    /// Drops the copies if all of them are below `committed`.
-    pub(super) fn after_commit(&self, committed: u64) {
-        let old = self.state.lock().copies.take_if(|copies| copies.offsets().end <= committed);
-        drop(old);
+    /// Drops the copies if all of them are below `committed`. Returns `true` if the group has
+    /// reached or passed an unreadable record, so that the members which wait at it must be woken.
+    pub(super) fn after_commit(&self, committed: u64) -> bool {
+        let mut state = self.state.lock();
+        let old = state.copies.take_if(|copies| copies.offsets().end <= committed);
+        let is_reached = state.unreadable.as_ref().is_some_and(|(at, _)| *at <= committed);
+        state.unreadable.take_if(|(at, _)| *at < committed);
+        drop((state, old));
+        is_reached
     }
 
     /// Drops the copies, and lets the group try an unreadable record again.

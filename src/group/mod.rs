@@ -9,6 +9,7 @@ mod history;
 mod membership;
 mod selector;
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::iter;
 use std::ops::Range;
@@ -334,6 +335,18 @@ impl Group {
         error.filter(|_| !self.deleted.is_cancelled())
     }
 
+    /// Returns the failure that keeps the group, or an upstream group that it has caught up with,
+    /// from advancing in a partition.
+    pub(crate) fn blocking_storage_error(&self, partition: u32) -> Option<StorageError> {
+        self.storage_error(partition).or_else(|| {
+            let error = Cell::new(None);
+            let has_failed = |upstream: &Self| {
+                upstream.storage_error(partition).map(|found| error.set(Some(found))).is_some()
+            };
+            self.is_stalled_by_upstream(partition, &has_failed).then(|| error.take())?
+        })
+    }
+
     /// Tells a durable topic's storage about a change other than a commit.
     pub(crate) fn notify_storage(&self) {
         if self.topic.is_durable() {
@@ -423,11 +436,13 @@ impl Group {
     }
 
     /// Carries out the effects of a window operation.
-    pub(crate) fn apply(&self, partition: u32, effects: Effects) {
+    pub(crate) fn apply(&self, partition: u32, mut effects: Effects) {
         if effects.sequence_moved {
             let GroupPartition { copies, history, .. } = &self.partitions[partition as usize];
             copies.iter().for_each(|copies| copies.after_commit());
-            history.iter().for_each(|history| history.after_commit(self.committed(partition)));
+            if let Some(history) = history {
+                effects.wake |= history.after_commit(self.committed(partition));
+            }
             self.log(partition).after_commit();
         }
         // An expired lease always sets `wake`, so the membership has no work unless `wake` or

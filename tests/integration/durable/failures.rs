@@ -1,14 +1,20 @@
 //! Errors of the disk, the codec and the settings.
 
 use std::io::ErrorKind;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use ringlog::config::RetentionPolicy;
 use ringlog::durable::{Codec, CodecError, Postcard, StorageErrorKind};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
+use ringlog::time::Timestamp;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, PublishError, RecvError, StartAt, Topic, TopicConfig,
+    Broker, Error, Failure, GroupConfig, Order, PublishError, RecvError, RetryPolicy, StartAt,
+    Topic, TopicConfig,
 };
 
 use super::{config, open, simulator, simulator_on, storage_kind, store, take};
@@ -245,5 +251,100 @@ fn read_from_disk_after_a_failed_write_reports_that_failure() -> TestResult {
     topic.publish(10)?;
     assert_eq!(storage_kind(topic.flush()), StorageErrorKind::DiskFull);
     assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Storage(StorageErrorKind::DiskFull));
+    Ok(())
+}
+
+#[test]
+fn member_continues_when_an_undecodable_record_expires() -> TestResult {
+    let simulator = simulator(1);
+    let config = config().durable_with(Checked(accept, refuse_3)).capacity(1).max_age(secs(10));
+    let topic = simulator.broker().create_topic("t", config)?;
+    store(&topic, 0..9);
+    simulator.advance(secs(5));
+    store(&topic, 9..12);
+    let group = topic.group("g", GroupConfig::earliest())?;
+    group.subscribe("m", |_| Ok(()))?;
+    simulator.advance(secs(6));
+    assert_eq!((group.stats().counters.acked, group.lag()), (6, 0));
+    Ok(())
+}
+
+#[test]
+fn waiting_consumer_is_woken_when_its_group_reaches_an_undecodable_record() -> TestResult {
+    let simulator = simulator(1);
+    let config = config().durable_with(Checked(accept, refuse_3)).capacity(1);
+    let topic = simulator.broker().create_topic("t", config)?;
+    store(&topic, 2..9);
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared))?;
+    let (mut first, mut second) = (group.consumer("first")?, group.consumer("second")?);
+    let batch = first.recv(1)?;
+    let mut waiting = FuturesUnordered::from_iter([second.recv_async(1)]);
+    assert!(waiting.next().now_or_never().is_none());
+    batch.ack()?;
+
+    // The set polls its future again only if that has been woken.
+    let error = waiting.next().now_or_never().flatten().and_then(Result::err);
+    assert_eq!(error, Some(RecvError::Storage(StorageErrorKind::Decode)));
+    Ok(())
+}
+
+#[test]
+fn unreadable_retry_and_unreadable_new_record_give_an_error() -> TestResult {
+    let simulator = simulator(1);
+    let (is_broken, failures) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+    let (flag, count) = (is_broken.clone(), failures.clone());
+    // The limit ends a loop that would otherwise read the records forever.
+    let decode = move |value| match flag.load(Relaxed) && count.fetch_add(1, Relaxed) < 100 {
+        true => Err("broken".into()),
+        false => refuse_3(value),
+    };
+    let config = config().durable_with(Checked(accept, decode)).capacity(1);
+    let topic = simulator.broker().create_topic("t", config)?;
+    store(&topic, 2..9);
+    let retry = RetryPolicy::fixed(10, secs(0));
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared).retry(retry))?;
+    let mut consumer = group.consumer("m")?;
+    for _ in 0..2 {
+        consumer.recv(1)?.nack("no")?;
+    }
+    // A commit that fails still discards the group's decoded copies.
+    assert!(!group.commit(0, 5, 6)?);
+    drop(consumer);
+    is_broken.store(true, Relaxed);
+
+    let error = group.consumer("m")?.try_recv(1).err();
+    assert_eq!(error, Some(RecvError::Storage(StorageErrorKind::Decode)));
+    assert_eq!(failures.load(Relaxed), 2);
+    Ok(())
+}
+
+#[test]
+fn unsubscribe_returns_the_error_that_stops_its_group() -> TestResult {
+    let simulator = simulator(1);
+    let config = config().durable_with(Checked(accept, refuse_3)).capacity(1);
+    let topic = simulator.broker().create_topic("t", config)?;
+    store(&topic, 0..9);
+    let subscription = topic.subscribe_with_config(GroupConfig::earliest(), |_| Ok(()))?;
+    assert_eq!(storage_kind(subscription.unsubscribe(Duration::MAX)), StorageErrorKind::Decode);
+
+    let group_config = GroupConfig::<u64>::earliest();
+    let join = |group: ringlog::Group<u64>| group.subscribe("m", |_| Ok(())).map(drop);
+    let wildcard = simulator.broker().group_matching("*", "g", group_config, join)?;
+    assert_eq!(wildcard.unsubscribe(Duration::MAX)[0].lag, 6);
+    Ok(())
+}
+
+#[test]
+fn codec_that_publishes_to_a_full_durable_topic_does_not_wait() -> TestResult {
+    let simulator = simulator(1);
+    let audit = simulator.broker().create_topic("audit", config().capacity(1))?;
+    let encode = move |value| match audit.publish(value).and_then(|_| audit.publish(value)) {
+        Err(PublishError::Full { .. }) => Ok(()),
+        other => Err(format!("{other:?}").into()),
+    };
+    let topic = config().durable_with(Checked(encode, accept));
+    let topic = simulator.broker().create_topic("t", topic)?;
+    topic.confirm(topic.publish(1)?)?;
+    assert_eq!(simulator.now(), Timestamp::ZERO);
     Ok(())
 }

@@ -5,6 +5,7 @@ mod crashes;
 mod failures;
 mod history;
 mod large_logs;
+mod lifecycle;
 mod recovery;
 
 use ringlog::config::BrokerConfig;

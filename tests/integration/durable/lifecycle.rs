@@ -1,0 +1,131 @@
+//! Creating, deleting and closing, also concurrently.
+
+use std::sync::Mutex;
+
+use ringlog::durable::{Codec, CodecError, Postcard};
+use ringlog::stats::PartitionStatus;
+use ringlog::testing::SimulatedDisk;
+use ringlog::{Failure, GroupConfig, TopicConfig};
+
+use super::{config, crash, open, simulator, simulator_on, store};
+use crate::support::{TestResult, consume, secs};
+
+/// A payload or a codec whose destructor calls a function.
+struct OnDrop(Mutex<Option<Box<dyn FnOnce() + Send>>>);
+
+impl OnDrop {
+    fn new(call: impl FnOnce() + Send + 'static) -> Self {
+        Self(Mutex::new(Some(Box::new(call))))
+    }
+}
+
+impl Drop for OnDrop {
+    fn drop(&mut self) {
+        self.0.get_mut().unwrap().take().unwrap()();
+    }
+}
+
+impl Codec<u64> for OnDrop {
+    fn encode(&self, value: &u64, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        Postcard.encode(value, buffer)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<u64, CodecError> {
+        Postcard.decode(bytes)
+    }
+}
+
+#[test]
+fn acknowledgement_is_saved_only_with_output_to_a_new_topic() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let simulator = simulator_on(&disk);
+    let broker = simulator.broker().clone();
+    let input = broker.create_topic("input", config())?;
+    let mut stage = input.group("stage", GroupConfig::earliest())?.consumer("m")?;
+    // The writer drops this codec after it has taken its requests and before it reads the offsets.
+    let codec = OnDrop::new(move || {
+        broker.create_topic("output", config()).unwrap().publish(7).unwrap();
+        consume(&mut stage);
+    });
+    simulator.broker().create_topic("deleted", config().durable_with(codec))?;
+    store(&input, [7]);
+    simulator.broker().delete_topic("deleted")?;
+
+    let restarted = simulator_on(&disk.restart());
+    let [input, output] = ["input", "output"].map(|n| restarted.broker().create_topic(n, config()));
+    assert_eq!(input?.group("stage", GroupConfig::earliest())?.lag(), 0);
+    assert_eq!(consume(&mut output?.consumer(GroupConfig::earliest())?), [7]);
+    Ok(())
+}
+
+#[test]
+fn deleting_an_in_memory_topic_keeps_its_durable_successor() -> TestResult {
+    let simulator = simulator(1);
+    let broker = simulator.broker().clone();
+    let payload = OnDrop::new(move || drop(broker.create_topic("t", config())));
+    assert!(simulator.broker().create_topic("t", TopicConfig::new())?.publish(payload).is_ok());
+    simulator.broker().delete_topic("t")?;
+
+    let successor = simulator.broker().topic::<u64>("t")?;
+    successor.confirm(successor.publish(1)?)
+}
+
+#[test]
+fn group_created_during_a_deletion_starts_afresh() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let broker = open(&disk);
+    let topic = broker.create_topic("t", config())?;
+    let old = topic.group("g", GroupConfig::earliest())?;
+    store(&topic, 0..3);
+    consume(&mut old.consumer("m")?);
+    topic.flush()?;
+    disk.pause_syncs();
+    let deletion = std::thread::spawn(move || old.delete());
+    disk.wait_for_paused_sync();
+    let new = topic.group("g", GroupConfig::earliest());
+    disk.resume_syncs();
+    deletion.join().unwrap();
+    assert_eq!(new?.lag(), 3);
+    topic.flush()?;
+
+    let broker = crash(broker, &mut disk);
+    assert_eq!(broker.create_topic("t", config())?.group("g", GroupConfig::latest())?.lag(), 3);
+    Ok(())
+}
+
+#[test]
+fn wildcard_group_is_saved_when_it_unsubscribes() -> TestResult {
+    for timeout in [secs(0), secs(1)] {
+        let disk = SimulatedDisk::new(1);
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config())?;
+        let config_of_group = GroupConfig::<u64>::earliest();
+        let wildcard = simulator.broker().group_matching("*", "g", config_of_group, |group| {
+            group.subscribe("m", |_| Err(Failure::reject("no"))).map(drop)
+        })?;
+        store(&topic, 0..3);
+        simulator.run_until_idle();
+        wildcard.unsubscribe(timeout);
+        simulator.broker().close();
+
+        let restarted = simulator_on(&disk);
+        let topic = restarted.broker().create_topic("t", config())?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        assert_eq!((group.lag(), group.dead_letters().len()), (0, 3));
+    }
+    Ok(())
+}
+
+#[test]
+fn clean_close_is_not_a_storage_failure() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    group.subscribe("m", |_| Ok(()))?;
+    topic.publish(1)?;
+    assert!(simulator.broker().close().is_drained());
+
+    assert_eq!(group.diagnose(0)?.status, PartitionStatus::CaughtUp);
+    assert!(simulator.broker().drain(secs(0)));
+    Ok(())
+}
