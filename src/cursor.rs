@@ -270,10 +270,7 @@ impl Cursor {
             }
             _ => QueueLimit::None,
         };
-        let depths = upstream.iter().map(|cursor| match cursor.sequence.role {
-            GatingRole::Committed { depth } => depth + 1,
-            _ => 0,
-        });
+        let depths = upstream.iter().map(|cursor| cursor.depth() + 1);
         let role = GatingRole::Committed { depth: depths.max().unwrap_or(0) };
         let window = Window::new(config, start);
         let state = State { window, fast_path: None, permit_taken: false, timer: Timestamp::MAX };
@@ -286,6 +283,14 @@ impl Cursor {
             high_watermark,
             withheld_end: AtomicU64::new(start),
             state: Mutex::new(state),
+        }
+    }
+
+    /// Returns the length of the longest chain of groups that this one runs after.
+    pub(crate) fn depth(&self) -> usize {
+        match self.sequence.role {
+            GatingRole::Committed { depth } => depth,
+            _ => 0,
         }
     }
 

@@ -190,10 +190,12 @@ impl<T: Send + Sync + 'static> Topic<T> {
         let reason = "conflation needs a topic with a key function";
         Error::require(digest.is_some() == conflates, "conflate", reason)?;
         let (select, log) = (config.select(digest), &self.state().topic.logs[0]);
+        let is_stored = config.settings.is_stored();
         let window = Arc::make_mut(&mut config.settings.window);
         // A publish that races with a join or a seek can get up to a page further than it should.
         let in_ring = log.ring().capacity() + log.ring().page_len();
-        window.history = log.external().map_or(in_ring, |_| u64::MAX);
+        // The storage limits the withheld records of the groups that it stores.
+        window.history = log.external().filter(|_| is_stored).map_or(in_ring, |_| u64::MAX);
         config.validate(log.config())?;
         let upstream = config.after.iter().map(|name| self.find_upstream(name));
         let upstream = upstream.collect::<Result<_, _>>()?;

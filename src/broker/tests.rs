@@ -79,3 +79,31 @@ fn join_or_seek_in_progress_protects_only_the_records_from_its_target() {
     assert!(!accepts(RetentionPolicy::default(), |start, _| start));
     assert!(!accepts(RetentionPolicy::Backlog, |_, end| end));
 }
+
+#[cfg(all(feature = "durable", feature = "testing"))]
+#[test]
+fn withheld_ranges_do_not_grow_with_a_durable_log() {
+    use crate::testing::{SimulatedDisk, Simulator};
+    use crate::types::failure::Failure;
+
+    let (storage, age) = (SimulatedDisk::new(1).storage(), std::time::Duration::from_secs(1));
+    let simulator = Simulator::open(1, storage, super::BrokerConfig::new()).unwrap();
+    let config = TopicConfig::<u64>::new().durable().capacity(4).max_age(age);
+    let topic = simulator.broker().create_topic("t", config).unwrap();
+    let groups =
+        [("upstream", GroupConfig::latest()), ("ephemeral", GroupConfig::latest().ephemeral())];
+    let groups = groups.map(|(name, config)| topic.group(name, config).unwrap());
+    topic.group("stage", GroupConfig::latest().after(["upstream"])).unwrap();
+    for group in &groups {
+        let reject_odd = |value: u64| (value % 2 == 0).then_some(()).ok_or(Failure::reject("odd"));
+        group.subscribe("m", move |record| reject_odd(*record)).unwrap();
+    }
+    let ranges_after_round = || {
+        topic.publish_batch(&mut (0..20).collect()).unwrap();
+        simulator.advance(2 * age);
+        let groups = groups.each_ref().map(|group| topic.state().find_group(group.name()).unwrap());
+        groups.map(|group| group.cursor(0).inspect(|window| window.checkpoint().withheld.len()))
+    };
+    let first = ranges_after_round();
+    assert_eq!(ranges_after_round(), first);
+}

@@ -164,9 +164,15 @@ impl GroupWriter {
     pub(super) fn snapshot(&self, group: &Group) -> Snapshot {
         let read = |partition| {
             let checkpoint = group.cursor(partition).inspect(|window| window.checkpoint());
-            if !self.has_stages && checkpoint.withheld.len() > MAX_UNUSED_WITHHELD {
-                let last = checkpoint.withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2);
-                group.update(partition, |window| window.withhold_below(last.map_or(0, |r| r.end)));
+            let withheld = &checkpoint.withheld;
+            // No stage can read the records that retention has removed.
+            let mut end = group.log(partition).bounds().0.offset;
+            if !self.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
+                let last = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2);
+                end = end.max(last.map_or(0, |range| range.end));
+            }
+            if withheld.ranges().nth(1).is_some_and(|first| first.end <= end) {
+                group.update(partition, |window| window.withhold_below(end));
             }
             checkpoint
         };

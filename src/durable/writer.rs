@@ -21,8 +21,11 @@
 //! 2. A group's start is stored no later than any record that is published after its creation
 //!    (step 4). So a group that starts at the latest record misses none after a restart.
 //! 3. No stored offset is above the stored end of its partition.
+//! 4. Step 2 reads a stage before its upstream groups. So if a stage's stored offset has passed a
+//!    record that an upstream group has dead-lettered, that dead letter is stored too.
 
 use std::cell::Cell;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
@@ -95,6 +98,8 @@ impl TopicWriter {
         for upstream in all.iter().flat_map(|group| &group.settings.upstream) {
             self.groups.get_mut(&upstream.name).into_iter().for_each(|up| up.has_stages = true);
         }
+        // Read a stage before its upstream groups (invariant 4).
+        selected.sort_by_key(|group| Reverse(group.cursor(0).depth()));
         let snapshot = |group: &Arc<Group>| GroupSnapshot {
             snapshot: self.groups[&group.name].snapshot(group),
             group: group.clone(),

@@ -95,7 +95,6 @@ pub(crate) struct GroupSettings {
 
 impl GroupSettings {
     /// Returns `true` if a durable topic stores the group's offsets and dead letters.
-    #[cfg(feature = "durable")]
     pub(crate) fn is_stored(&self) -> bool {
         !self.ephemeral && !self.has_generated_name
     }

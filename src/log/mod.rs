@@ -780,6 +780,14 @@ impl Log {
         };
         let backlog = end.saturating_sub(oldest.max(start));
         self.record_backlog(backlog);
+        // The backlog includes the records that are not stored, but the high watermark is no group.
+        let min_committed = self.external().map_or(min_committed, |external| {
+            self.gating.min(|sequence| {
+                let is_group = matches!(sequence.role, GatingRole::Committed { .. })
+                    && !std::ptr::eq(sequence, &*external.high_watermark);
+                is_group.then(|| sequence.offset().min(end))
+            })
+        });
         PartitionStats {
             start,
             end,

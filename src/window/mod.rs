@@ -671,7 +671,10 @@ impl Window {
     #[cfg(feature = "durable")]
     pub(crate) fn checkpoint(&self) -> Checkpoint {
         let (start, committed) = (self.start, self.committed());
-        let unreported = if self.gap.end == committed { self.gap.count } else { 0 };
+        // A drop-newest group would accept the records that it has dropped, instead of new ones.
+        let drops_newest = matches!(self.config.overflow, Some(Overflow::DropNewest(_)));
+        let unreported =
+            if self.gap.end == committed && !drops_newest { self.gap.count } else { 0 };
         Checkpoint { start, committed, unreported, withheld: self.withheld.clone() }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use ringlog::durable::{Codec, CodecError, Postcard};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Failure, GroupConfig, TopicConfig};
+use ringlog::{Failure, GroupConfig, Overflow, TopicConfig};
 
 use super::{config, crash, open, simulator, simulator_on, store};
 use crate::support::{TestResult, consume, secs};
@@ -127,5 +127,30 @@ fn clean_close_is_not_a_storage_failure() -> TestResult {
 
     assert_eq!(group.diagnose(0)?.status, PartitionStatus::CaughtUp);
     assert!(simulator.broker().drain(secs(0)));
+    Ok(())
+}
+
+#[test]
+fn drop_newest_group_does_not_resume_at_dropped_records() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    for values in [0..9, 9..10] {
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config())?;
+        let group = topic.group("g", GroupConfig::latest().overflow(Overflow::DropNewest(1)))?;
+        store(&topic, values.clone());
+        assert_eq!(consume(&mut group.consumer("m")?), [values.start]);
+        simulator.broker().close();
+    }
+    Ok(())
+}
+
+#[test]
+fn min_committed_counts_only_groups() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config())?;
+    topic.publish(1)?;
+    assert_eq!(topic.stats().partitions[0].min_committed, None);
+    topic.group("g", GroupConfig::latest())?;
+    assert_eq!(topic.stats().partitions[0].min_committed, Some(1));
     Ok(())
 }
