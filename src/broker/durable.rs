@@ -15,6 +15,7 @@ use crate::durable::{
 };
 use crate::group::Group;
 use crate::log::ExternalLog;
+use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -160,6 +161,7 @@ impl TopicState {
             return Err(Error::OffsetOutOfRange { offset, valid: start.offset..=end });
         }
         let external = log.external().expect("a durable topic has an external log");
+        external.awaited_end.fetch_max(offset + 1, Relaxed);
         let (ExternalLog { high_watermark, waiters, failure, .. }, mut registration) =
             (external, None);
         let check = |waker: Option<&Waker>| {

@@ -9,6 +9,7 @@ use super::format::{Chunk, ChunkBuilder, Key, PartitionRow, corrupt};
 use super::store::{Change, Store};
 use crate::log::{ExternalLog, Log, LogSource, expiry};
 use crate::ring::{CopiedRecords, Reader};
+use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::yield_now;
 use crate::time::Timestamp;
 use crate::types::LogStart;
@@ -158,9 +159,15 @@ impl PartitionWriter {
         self.row.end
     }
 
-    /// Returns `true` if the ring has records that are not stored.
-    pub(super) fn has_new_records(&self) -> bool {
-        self.log.ring().end() > self.row.end
+    /// Returns the number of records in the ring that are not stored.
+    pub(super) fn new_records(&self) -> u64 {
+        self.log.ring().end().saturating_sub(self.row.end)
+    }
+
+    /// Returns `true` if a publisher waits for the new records, or may soon wait for capacity.
+    pub(super) fn is_urgent(&self) -> bool {
+        self.external().awaited_end.load(Relaxed) > self.row.end
+            || self.new_records() > self.log.ring().capacity() / 2
     }
 
     /// Arranges for the next publish to wake `waker`. Returns `true` if one has already begun.

@@ -29,6 +29,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
+use std::time::{Duration, Instant};
 
 use super::format::{Key, TopicRow};
 use super::group::{GroupWriter, Snapshot};
@@ -45,6 +46,14 @@ use crate::wait::{Registration, Sleep};
 
 #[cfg(ringlog_loom)]
 use loom::thread_local;
+
+/// The longest time for which a round waits for a burst of publishes to end. Loom has no clock.
+const MAX_LINGER: Duration = Duration::from_millis(if cfg!(ringlog_loom) { 0 } else { 1 });
+/// A burst has ended after this time without a publish. It exceeds the pause in which a publisher
+/// drops the records of a page.
+const BURST_GAP: Duration = Duration::from_micros(50);
+/// Reading the end of a ring slows its publishers down, so a lingering writer does it rarely.
+const LINGER_INTERVAL: Duration = Duration::from_micros(5);
 
 thread_local! {
     #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
@@ -180,7 +189,7 @@ impl Writer {
     /// when a request or a change to a group makes it earlier.
     fn next_round(&mut self, waker: Option<&Waker>) -> Result<Timestamp, StorageError> {
         if self.storage.has_requests(&mut self.request_waiter, waker)
-            || self.partitions().any(|partition| partition.has_new_records())
+            || self.partitions().any(|partition| partition.new_records() > 0)
         {
             return Ok(Timestamp::ZERO);
         }
@@ -193,6 +202,28 @@ impl Writer {
         }
         let save_at = self.save_at.unwrap_or(Timestamp::MAX);
         self.partitions().try_fold(save_at, |due, partition| Ok(due.min(partition.next_removal()?)))
+    }
+
+    /// Spins while records keep arriving and no caller waits for them. Otherwise the first record
+    /// of a burst would get a sync of its own, and the others would have to wait for that.
+    fn linger(&mut self) {
+        let start = Instant::now();
+        let (mut now, mut last_publish, mut seen) = (start, start, 0);
+        while now - start < MAX_LINGER
+            && now - last_publish < BURST_GAP
+            && !self.storage.has_requests(&mut self.request_waiter, None)
+            && !self.partitions().any(|partition| partition.is_urgent())
+        {
+            match self.partitions().map(|partition| partition.new_records()).sum() {
+                0 => return,
+                count if count > seen => (seen, last_publish) = (count, now),
+                _ => {}
+            }
+            while now.elapsed() < LINGER_INTERVAL {
+                std::hint::spin_loop();
+            }
+            now = Instant::now();
+        }
     }
 
     /// Runs one round. Returns `false` if it was the last one.
@@ -283,6 +314,7 @@ impl Writer {
         if due == Timestamp::MAX || due > self.storage.now() {
             return Ok(Step::Idle(Sleep { until: due, recheck }));
         }
+        self.linger();
         Ok(if self.run_round()? { Step::Progress } else { Step::Done })
     }
 }

@@ -44,6 +44,8 @@ pub(crate) struct ExternalLog {
     pub(crate) high_watermark: Arc<GatingSequence>,
     /// Consumers and publishers that wait for the high watermark.
     pub(crate) waiters: Arc<WaitList>,
+    /// The end of the records that publishers have asked to confirm. This is only a hint.
+    pub(crate) awaited_end: AtomicU64,
     /// The reason why the high watermark will not advance again.
     pub(crate) failure: OnceLock<StorageError>,
     /// The first stored record. The source's own locks order it with a removal (invariant 3).
@@ -66,6 +68,7 @@ impl ExternalLog {
             source,
             high_watermark,
             waiters: Arc::default(),
+            awaited_end: AtomicU64::new(0),
             failure: OnceLock::new(),
             start: AtomicU64::new(start.offset),
             initial_expired_end: start.expired_end,
