@@ -7,6 +7,7 @@
 //! Absolute times vary between machines and from minute to minute, so each round runs every queue
 //! of a scenario, in alternating order, and ratios are taken within a round.
 
+mod durable;
 mod harness;
 mod queues;
 mod scenarios;

@@ -10,8 +10,8 @@ use ringlog_benches::workload::Receive;
 use crate::harness::{Placement, Receivers, Sample, Setup, Traffic};
 use crate::queues::ringlog::Options;
 use crate::queues::{self, Wait};
-use crate::subscriptions;
 use crate::tasks::{self, Budget, Scheduler};
+use crate::{durable, subscriptions};
 
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
@@ -155,7 +155,7 @@ fn scenario<const N: usize>(
 }
 
 pub(crate) fn all() -> Vec<Scenario> {
-    [latency(), throughput(), async_tasks(), few_cores()].into_iter().flatten().collect()
+    [latency(), throughput(), async_tasks(), few_cores(), on_disk()].into_iter().flatten().collect()
 }
 
 fn latency() -> Vec<Scenario> {
@@ -436,6 +436,50 @@ fn async_tasks() -> Vec<Scenario> {
         one_to_eight("Async 1 to 8, two runtimes", TwoRuntimes),
         by_record("Async by record, current-thread", CurrentThread),
         by_record("Async by record, multi-thread", MultiThread),
+    ]
+}
+
+fn on_disk() -> Vec<Scenario> {
+    const FILE: &[&str] = &["write + fdatasync"];
+
+    let publishers = || {
+        vec![
+            Queue::new("ringlog", |setup| durable::ringlog(setup, false).0),
+            Queue::new(FILE[0], durable::file),
+            Queue::new("kafko", |setup| durable::kafko_publish(setup, 4096)),
+            Queue::new("kafko, no index", |setup| durable::kafko_publish(setup, u64::MAX)),
+        ]
+    };
+    let against_file = || compare(Time, FILE).required(3.0).goal(1.3);
+    let against_kafko = || compare(Time, &["kafko"]).required(1.0).goal(0.3);
+    let batch = Queue::new(PUBLISH_BATCH, |setup| durable::ringlog(setup, true).0);
+    vec![
+        scenario(
+            "Durable publish, 1,000 per sync",
+            Setup { records: 100_000, batch: 1000, ..THROUGHPUT },
+            Vec::from_iter(publishers().into_iter().chain([batch])),
+            [
+                against_file(),
+                against_file().of(PUBLISH_BATCH),
+                against_kafko(),
+                against_kafko().of(PUBLISH_BATCH),
+            ],
+        ),
+        scenario(
+            "Durable publish, 1 per sync",
+            Setup { records: 300, ..THROUGHPUT },
+            publishers(),
+            [compare(Time, FILE), against_kafko()],
+        ),
+        scenario(
+            "Durable replay after a restart",
+            Setup { records: 20_000, batch: 1000, ..THROUGHPUT },
+            [
+                Queue::new("ringlog", |setup| durable::ringlog(setup, true).1),
+                Queue::new("kafko", durable::kafko_replay),
+            ],
+            [against_kafko()],
+        ),
     ]
 }
 

@@ -1,0 +1,148 @@
+//! Logs on disk. A publisher waits for a sync after each batch, and every run reads the log back.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+
+use kafko::{LogConfig, Partition};
+use ringlog::durable::RawBytes;
+use ringlog::{Broker, GroupConfig, Topic, TopicConfig};
+use ringlog_benches::{Verifier, WATCHDOG, payload, verify};
+use tempfile::TempDir;
+
+use crate::harness::{Sample, Setup, Stopwatch};
+
+const RECORD_LEN: usize = 256;
+
+/// Returns a directory under `target`, because the system's temporary one may be in memory.
+fn directory() -> TempDir {
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+}
+
+/// Returns the batches of a run. Each record consists of copies of its payload.
+fn batches(records: u64, batch: u64) -> Vec<Vec<Vec<u8>>> {
+    let record = |n| payload(n).map(u64::to_le_bytes).as_flattened().repeat(RECORD_LEN / 32);
+    let firsts = (0..records).step_by(batch as usize);
+    firsts.map(|first| (first..records.min(first + batch)).map(record).collect()).collect()
+}
+
+fn check(verifier: &mut Verifier, record: &[u8]) {
+    assert!(record.len() == RECORD_LEN && record[32..] == record[..RECORD_LEN - 32]);
+    let word = |index: usize| u64::from_le_bytes(record[8 * index..][..8].try_into().unwrap());
+    verifier.check(&std::array::from_fn(word));
+}
+
+/// Appends each batch to a file with one `write` and one `fdatasync`.
+pub(crate) fn file(setup: &Setup) -> Sample {
+    let directory = directory();
+    let path = directory.path().join("log");
+    let mut file = File::create(&path).unwrap();
+    file.sync_all().unwrap();
+    let batches = Vec::from_iter(batches(setup.records, setup.batch).iter().map(|b| b.concat()));
+    let stopwatch = Stopwatch::start();
+    for batch in &batches {
+        file.write_all(batch).unwrap();
+        file.sync_data().unwrap();
+    }
+    let sample = stopwatch.stop(setup.records);
+    let mut verifier = Verifier::new(1);
+    fs::read(path).unwrap().chunks(RECORD_LEN).for_each(|record| check(&mut verifier, record));
+    verify(&[verifier], setup.records, 0);
+    sample
+}
+
+fn open(directory: &Path) -> (Broker, Topic<Vec<u8>>) {
+    let broker = Broker::open(directory).unwrap();
+    let config = TopicConfig::new().durable_with(RawBytes).block(WATCHDOG);
+    let topic = broker.create_topic("topic", config).unwrap();
+    (broker, topic)
+}
+
+/// Returns the time that publishing takes, and the time that opening and replaying takes.
+pub(crate) fn ringlog(setup: &Setup, publish_batch: bool) -> (Sample, Sample) {
+    let directory = directory();
+    let (broker, topic) = open(directory.path());
+    topic.flush().unwrap();
+    let batches = batches(setup.records, setup.batch);
+    let stopwatch = Stopwatch::start();
+    for mut batch in batches {
+        if publish_batch {
+            topic.publish_batch(&mut batch).unwrap();
+            topic.flush().unwrap();
+        } else {
+            let last =
+                batch.into_iter().fold(None, |_, value| topic.publish(value).unwrap().into());
+            topic.confirm(last.unwrap()).unwrap();
+        }
+    }
+    let publish = stopwatch.stop(setup.records);
+    assert!(broker.close().store_errors.is_empty());
+
+    let (stopwatch, mut verifier) = (Stopwatch::start(), Verifier::new(1));
+    let (_broker, topic) = open(directory.path());
+    let group = topic.group("group", GroupConfig::earliest()).unwrap();
+    let mut consumer = group.consumer("consumer").unwrap();
+    while let Ok(batch) = consumer.try_recv(usize::MAX) {
+        batch.iter().for_each(|record| check(&mut verifier, &record));
+        batch.ack().unwrap();
+    }
+    let replay = stopwatch.stop(setup.records);
+    verify(&[verifier], setup.records, 0);
+    (publish, replay)
+}
+
+/// kafko's writer is a task. On this scheduler, a call to it does not wake another thread.
+fn block_on<F: Future>(future: F) -> F::Output {
+    tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(future)
+}
+
+/// kafko syncs only on request. Its producers and consumers are wrappers around a `Partition`.
+async fn kafko_write(directory: &Path, config: LogConfig, records: u64, batch: u64) -> Sample {
+    let partition = Partition::open(directory, config).await.unwrap();
+    partition.sync().await.unwrap();
+    let record = |value: Vec<u8>| kafko::Record::new(0, None, value.into());
+    let batches = batches(records, batch).into_iter();
+    let batches = Vec::from_iter(batches.map(|batch| batch.into_iter().map(record).collect()));
+    let stopwatch = Stopwatch::start();
+    for batch in batches {
+        partition.append_batch(batch).await.unwrap();
+        partition.sync().await.unwrap();
+    }
+    let sample = stopwatch.stop(records);
+    partition.shutdown().await.unwrap();
+    sample
+}
+
+/// Writes an index entry for every `index_interval` bytes. A changed index needs a sync of its own.
+pub(crate) fn kafko_publish(setup: &Setup, index_interval: u64) -> Sample {
+    let (directory, config) = (directory(), LogConfig { index_interval, ..LogConfig::default() });
+    let sample = block_on(kafko_write(directory.path(), config, setup.records, setup.batch));
+    // With these settings `read_record_at` is too slow, so this decodes the only segment.
+    let segment = fs::read(directory.path().join(format!("{:020}.log", 0))).unwrap();
+    let (mut bytes, mut verifier) = (&segment[..], Verifier::new(1));
+    while !bytes.is_empty() {
+        check(&mut verifier, kafko::Record::decode(&mut bytes).unwrap().value());
+    }
+    verify(&[verifier], setup.records, 0);
+    sample
+}
+
+/// kafko reads the rest of the segment for each record, so this uses small segments and indexes
+/// every record. Each segment keeps two files open, which rules out much smaller ones.
+pub(crate) fn kafko_replay(setup: &Setup) -> Sample {
+    let directory = directory();
+    let config =
+        LogConfig { segment_size_threshold: 32 * 1024, index_interval: 1, ..LogConfig::default() };
+    block_on(async {
+        // A batch cannot span segments.
+        kafko_write(directory.path(), config, setup.records, 100).await;
+        let (stopwatch, mut verifier) = (Stopwatch::start(), Verifier::new(1));
+        let partition = Partition::open(directory.path(), config).await.unwrap();
+        while let Some(record) = partition.read_record_at(verifier.count()).await.unwrap() {
+            check(&mut verifier, record.value());
+        }
+        let sample = stopwatch.stop(setup.records);
+        verify(&[verifier], setup.records, 0);
+        sample
+    })
+}
