@@ -164,6 +164,7 @@ pub use types::failure::Failure;
 pub use types::policy::{Order, Overflow, StartAt};
 pub use types::retry::RetryPolicy;
 pub use types::stats::CloseReport;
+pub use types::storage::{StorageError, StorageErrorKind};
 pub use types::{Position, message, stats, store};
 pub use wait::CancellationToken;
 

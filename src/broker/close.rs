@@ -238,12 +238,13 @@ pub(super) async fn close(
         }
     }
     let mut store_errors = save_offsets(&groups, waits).await;
-    store_errors.extend(storage_errors(&groups).into_iter().map(Error::from));
+    let failures = storage_errors(&groups);
     #[cfg(feature = "durable")]
-    if let Some(error) = context.close_storage(waits).await {
-        store_errors.retain(|other| other.to_string() != error.to_string());
-        store_errors.push(error);
-    }
+    let failures = {
+        let last = context.close_storage(waits).await.filter(|error| !failures.contains(error));
+        Vec::from_iter(last.into_iter().chain(failures))
+    };
+    store_errors.extend(failures.into_iter().map(Error::from));
     let dropped = all_topics.iter().filter_map(|state| {
         let count = state.topic.logs.iter().map(|log| log.stats().dropped).sum();
         (count > 0).then(|| (state.topic.name.to_string(), count))

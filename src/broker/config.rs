@@ -482,8 +482,8 @@ impl<T> TopicConfig<T> {
     ///
     /// Age counts from the start of the publish call, including any time that it waits for
     /// capacity. The age of a [delayed](crate::Topic::publish_after) record counts from when it
-    /// enters its partition. A durable topic removes the records of one sync, up to 64 KiB of them,
-    /// together when the newest one is too old.
+    /// enters its partition. A durable topic removes records in chunks of up to 64 KiB, when the
+    /// newest record of a chunk is too old.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.log.max_age = Some(max_age);
         self.timestamps()
@@ -580,7 +580,8 @@ impl<T> TopicConfig<T> {
     /// same number of partitions. [`capacity`](Self::capacity) and [`max_bytes`](Self::max_bytes)
     /// limit only the records in memory, and publishers wait when that many are not on disk yet.
     ///
-    /// A durable topic has [timestamps](Self::timestamps). It cannot
+    /// It keeps every record unless you set [`max_disk_bytes`](Self::max_disk_bytes) or
+    /// [`max_age`](Self::max_age). It has [timestamps](Self::timestamps). It cannot
     /// [drop its oldest records](Self::drop_oldest) or use [`RetentionPolicy::Unacked`].
     ///
     /// # Examples
@@ -628,9 +629,9 @@ impl<T> TopicConfig<T> {
     ///
     /// The oldest records are removed, even if a group has not received them. The group counts them
     /// as [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap). The
-    /// limit includes the database's overhead, so payloads get from about a third of it, if each
-    /// small record has its own sync, to three quarters. The data file also has free space. With
-    /// limits of 4 MiB or more, it uses at most twice the limits of all partitions together.
+    /// limit includes the database's overhead. Payloads use about two thirds of it, or a third if
+    /// each small record is synced separately. The data file also has free space. With limits of
+    /// 4 MiB or more, it uses at most twice the limits of all partitions together.
     pub fn max_disk_bytes(self, limit: u64) -> Self {
         Self { max_disk_bytes: Some(limit), ..self }
     }
@@ -816,6 +817,10 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// [redrive](crate::Group::redrive) in that group does not change this. The stage does receive
     /// a record that an upstream group has [filtered](Self::filter), or has acknowledged with
     /// [`commit`](crate::Group::commit).
+    ///
+    /// On a durable topic, a group that has never had a stage remembers only its last 512 to 1,024
+    /// separate dead letters in each partition. A stage that is added later also counts all records
+    /// before those as withheld.
     ///
     /// | If an upstream group | The stage |
     /// |---|---|

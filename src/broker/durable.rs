@@ -30,7 +30,6 @@ impl Broker {
     ///
     /// The call blocks while it verifies the checksums of all stored data. The broker has no topics
     /// until you [create](Self::create_topic) them again. It locks the directory until it closes.
-    /// Closing also stores everything, and may exceed its timeout by up to 30 seconds for that.
     ///
     /// # Errors
     ///
@@ -40,8 +39,7 @@ impl Broker {
     /// # Examples
     ///
     /// ```
-    /// use ringlog::durable::StorageErrorKind;
-    /// use ringlog::{Broker, Error};
+    /// use ringlog::{Broker, Error, StorageErrorKind};
     ///
     /// # let directory = tempfile::tempdir().unwrap();
     /// let broker = Broker::open(&directory)?;
@@ -54,7 +52,11 @@ impl Broker {
         Self::open_with_config(StorageConfig::new(directory), BrokerConfig::new())
     }
 
-    /// Opens a broker with the given settings; see [`open`](Self::open).
+    /// Opens a broker with the given settings. [`StorageConfig`] has an example.
+    ///
+    /// # Errors
+    ///
+    /// See [`open`](Self::open).
     pub fn open_with_config(storage: StorageConfig, config: BrokerConfig) -> Result<Self, Error> {
         let broker = Self::with_config(config);
         let storage = Storage::open(storage, &broker.0.context.runtime)?;
@@ -89,6 +91,21 @@ impl Broker {
             .map(Some)
     }
 
+    /// Makes the writer store a new topic.
+    pub(super) fn start_stored(
+        &self,
+        state: &Arc<TopicState>,
+        has_max_age: bool,
+    ) -> Result<(), Error> {
+        let Some(stored) = &state.stored else { return Ok(()) };
+        stored.start(&state.topic, state.clone())?;
+        // No group may receive the records that have become too old while the broker was down.
+        if has_max_age && !is_writer_thread() {
+            self.0.context.wait_for_storage(stored.storage.flush())?;
+        }
+        Ok(())
+    }
+
     /// Erases a topic from the storage. Returns `false` if it is not there.
     pub(super) fn erase_stored(&self, name: &str, is_declared: bool) -> Result<bool, Error> {
         let context = &self.0.context;
@@ -120,13 +137,13 @@ impl Context {
     }
 
     /// Stores everything, closes the directory, and returns the error if that fails.
-    pub(super) async fn close_storage(&self, waits: Waits<'_>) -> Option<Error> {
+    pub(super) async fn close_storage(&self, waits: Waits<'_>) -> Option<StorageError> {
         let storage = self.storage.get()?;
         storage.stop();
         let is_finished = !is_writer_thread()
             && waits.for_at_least(MIN_CLOSE_TIME).until_cancelled(&storage.finished).await;
         let late = || StorageError::new(StorageErrorKind::Io, "the last sync has not finished");
-        storage.failure().or((!is_finished).then(late)).map(Error::from)
+        storage.failure().or((!is_finished).then(late))
     }
 }
 
@@ -194,7 +211,7 @@ impl TopicState {
         let Some(StoredTopic { storage, .. }) = &self.stored else { return };
         let stored = groups.iter().filter(|group| group.settings.is_stored());
         let tickets: Vec<_> = stored.map(|group| storage.erase_group(group.clone())).collect();
-        // A failure closes the storage, which reports it.
+        // `Group::delete` documents that it cannot report a failure.
         let _ = tickets.last().map(|&ticket| self.context.wait_for_storage(ticket));
     }
 }
@@ -210,9 +227,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Errors
     ///
     /// Returns [`Error::Storage`] if the storage has failed or the topic was deleted first. The
-    /// record may or may not be there after a restart. Returns [`Error::InvalidConfig`] if the topic
-    /// is not durable, and [`Error::PartitionNotFound`] or [`Error::OffsetOutOfRange`] if nothing
-    /// has been published at `position`. Called from a codec's `encode`, it returns
+    /// record may or may not be there after a restart. Returns [`Error::InvalidConfig`] if the
+    /// topic is not durable, and [`Error::PartitionNotFound`] or [`Error::OffsetOutOfRange`] if
+    /// nothing has been published at `position`. Called from a codec's `encode`, it returns
     /// [`Error::TimedOut`] instead of blocking.
     ///
     /// # Examples
@@ -265,6 +282,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Does what [`confirm`](Self::confirm) does without blocking the thread. This also needs the
     /// `async` feature.
     ///
+    /// # Errors
+    ///
+    /// See [`confirm`](Self::confirm).
+    ///
     /// # Cancel safety
     ///
     /// Dropping the future only ends the wait. The broker still stores the record.
@@ -290,6 +311,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
 
     /// Does what [`flush`](Self::flush) does without blocking the thread. This also needs the
     /// `async` feature.
+    ///
+    /// # Errors
+    ///
+    /// See [`flush`](Self::flush).
     ///
     /// # Cancel safety
     ///

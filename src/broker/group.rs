@@ -29,7 +29,8 @@ use crate::wait::{Parker, Wait};
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns the group with this name, creating it if there is none. An existing group keeps its
     /// offsets and its settings, and `config` is only validated. On a durable topic, a group that
-    /// was stored before a restart resumes at its committed offsets instead of the configured start.
+    /// was stored before a restart resumes at its committed offsets instead of the configured
+    /// start.
     ///
     /// # Errors
     ///
@@ -232,7 +233,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
 ///
 /// A group lives until it is [deleted](Self::delete), even if it has no members and all handles
 /// are dropped. Until then it makes publishers wait when it is a full partition behind, unless the
-/// topic is durable.
+/// topic is durable and the group has no [`Overflow::Block`](crate::Overflow::Block).
 ///
 /// # Examples
 ///
@@ -486,13 +487,14 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Deliveries in flight are [fenced](crate::SettleError::Fenced), though a running handler is
     /// not interrupted. Publishers cannot overwrite the records that are being replayed. A replayed
-    /// record that fails again gets a second dead letter.
+    /// record that fails again gets a second dead letter. On a durable topic, a seek to a time
+    /// blocks while it searches the disk.
     ///
     /// # Errors
     ///
     /// Returns [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the topic or the group
-    /// lacks what `to` needs or the group [cannot seek](crate::Overflow), [`Error::Store`], or
-    /// [`Error::Closed`] if the group is deleted.
+    /// lacks what `to` needs or the group [cannot seek](crate::Overflow), [`Error::Store`],
+    /// [`Error::Storage`], or [`Error::Closed`] if the group is deleted.
     ///
     /// # Examples
     ///
@@ -694,18 +696,19 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Writes the committed offsets to the group's
-    /// [offset store](crate::GroupConfig::offset_store). It does nothing if there is none. On a
-    /// durable topic, it first blocks until the topic's own storage has them.
+    /// [offset store](crate::GroupConfig::offset_store). It does nothing if there is none, except
+    /// on a durable topic, where it also blocks until the topic's own storage has the offsets.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Store`] at the first write that fails, or [`Error::Storage`].
     pub fn save_offsets(&self) -> Result<(), Error> {
+        self.inner.save_offsets()?;
         #[cfg(feature = "durable")]
         if self.inner.topic.is_durable() {
             super::close::complete(self.topic.flush(super::close::Mode::Block))?;
         }
-        self.inner.save_offsets()
+        Ok(())
     }
 
     /// Returns the state of one record in this group.
@@ -793,6 +796,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// call. This does not wait for them. The stats and the dead letters stay readable through
     /// existing handles. The groups that run [after](GroupConfig::after) this one are deleted too.
     /// On a durable topic, this blocks until their offsets and dead letters are erased from disk.
+    /// They stay there if the broker has closed or its storage has failed.
     ///
     /// # Examples
     ///

@@ -29,8 +29,6 @@ use std::time::Duration;
 use rpds::RedBlackTreeMapSync;
 
 use crate::driver::push::current_member;
-#[cfg(feature = "durable")]
-use crate::durable::StoredTopic;
 use crate::executor::Runtime;
 use crate::group::{Group, TopicLogs};
 use crate::log::{Log, LogConfig};
@@ -46,9 +44,7 @@ use config::{BrokerConfig, TopicConfig, validate_name};
 use context::{Context, OutputGraph};
 use publish::{Publisher, Router};
 use topic::{Producer, Topic};
-#[cfg(not(feature = "durable"))]
-use topic_state::StoredTopic;
-use topic_state::TopicState;
+use topic_state::{StoredTopic, TopicState};
 use wildcard::{Rollback, Wildcard};
 
 static GLOBAL: std::sync::Mutex<Option<Broker>> = std::sync::Mutex::new(None);
@@ -311,7 +307,7 @@ impl Broker {
             stored.cloned(),
         );
         #[cfg(feature = "durable")]
-        stored.map(|stored| stored.start(&state.topic, state.clone())).transpose()?;
+        self.start_stored(&state, config.log.max_age.is_some())?;
         let (partitioner, has_custom_partitioner) =
             (config.partitioner_or_default(), config.partitioner.is_some());
         let router = Router {
@@ -460,11 +456,13 @@ impl Broker {
     /// 2. The call waits until the members have settled all records of their partitions, for at
     ///    most `timeout` on the broker's clock.
     /// 3. All publishes fail, push members stop, and offsets are saved. Offset stores get at least
-    ///    100 ms, even if the timeout has passed.
+    ///    100 ms, and the storage of durable topics at least 30 seconds, even if the timeout has
+    ///    passed.
     ///
     /// Pull consumers can still read their backlog afterwards, and then get
-    /// [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused, so resume it
-    /// first.
+    /// [`RecvError::Closed`](crate::RecvError::Closed). On a durable topic they receive only the
+    /// records that are still in memory, and their acknowledgements are not stored. A paused group
+    /// stays paused, so resume it first.
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
     /// records as unacknowledged. It publishes the [delayed](Topic::publish_after) records that are

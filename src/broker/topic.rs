@@ -73,7 +73,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     /// Returns a random number that distinguishes this topic from earlier ones of the same name,
-    /// whose offsets refer to other records.
+    /// whose offsets refer to other records. A durable topic keeps it across restarts.
     pub fn log_id(&self) -> u64 {
         self.state().topic.log_id
     }

@@ -122,7 +122,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         self.recv_timeout(max, Duration::MAX)
     }
 
-    /// Returns from 1 to `max` records without blocking; see [`recv`](Self::recv).
+    /// Returns from 1 to `max` records without blocking; see [`recv`](Self::recv). On a durable
+    /// topic, this can read from disk.
     ///
     /// # Errors
     ///

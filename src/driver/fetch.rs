@@ -505,7 +505,7 @@ impl PartitionReader {
 
     /// Replaces `reason` if a failure of the topic's storage is the cause.
     fn check_storage(&mut self, reason: NoRecords) -> NoRecords {
-        // The record is published, so awaiting it would poll.
+        // The record is published but unreadable, so waiting for its publication would spin.
         self.awaiting.take_if(|next| self.group.storage_error_at(self.partition, *next).is_some());
         let is_consumer = self.worker.member.kind == MemberKind::Pull;
         match self.group.storage_error(self.partition).filter(|_| is_consumer).map(|e| e.kind()) {

@@ -57,6 +57,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// `run` starts no more calls once the consumer is [closed](crate::RecvError::Closed), its
     /// token is cancelled, or a handler has failed to publish because the broker has finished
     /// closing. It keeps its partitions until the running calls have finished, and then completes.
+    /// It also stops at a [failure of storage](crate::RecvError::Storage), which
+    /// [`Group::diagnose`](crate::Group::diagnose) then reports.
     ///
     /// # Cancel safety
     ///

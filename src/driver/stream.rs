@@ -29,7 +29,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// own record. To process records concurrently and keep their order, use [`run`](Self::run).
     ///
     /// The stream ends when the consumer is [closed](crate::RecvError::Closed) or its token is
-    /// cancelled, even if records are available. It yields to other tasks as
+    /// cancelled, even if records are available. It also ends at a
+    /// [failure of storage](crate::RecvError::Storage). It yields to other tasks as
     /// [`recv_async`](Self::recv_async) does. If `T::clone` panics, the stream nacks
     /// that record and continues.
     ///

@@ -20,6 +20,9 @@ use crate::window::{Checkpoint, Withheld};
 /// memory would grow with the number of its dead letters.
 const MAX_UNUSED_WITHHELD: usize = 1024;
 
+/// The most causes of a dead letter's error that are stored. A chain of causes can be cyclic.
+const MAX_CAUSES: usize = 32;
+
 /// Returns the values of the rows whose keys start with `prefix`.
 pub(super) fn read_rows(store: &dyn Store, prefix: &Key) -> Result<Vec<Vec<u8>>, StorageError> {
     let (Range { start, end }, mut values) = (prefix.prefixed(), Vec::new());
@@ -96,7 +99,8 @@ fn encode(
     });
     // If formatting the error panics, the dead letter keeps the part that was written.
     unwind::contain(|| {
-        let mut causes = std::iter::successors(details.error.source(), |&cause| cause.source());
+        let mut causes =
+            std::iter::successors(details.error.source(), |&cause| cause.source()).take(MAX_CAUSES);
         write!(message, "{}", &*details.error)?;
         causes.try_for_each(|cause| write!(message, ": {cause}"))
     });
@@ -158,9 +162,10 @@ impl GroupWriter {
     pub(super) fn has_changed(&self, group: &Group) -> bool {
         let offsets = group.partitions().map(|p| group.cursor(p).sequence().synchronize());
         !offsets.eq(self.partitions.iter().map(|saved| saved.committed))
-            || group.dead_letters.since(u64::MAX).0 != self.dead_letter_ids
+            || group.dead_letters.ids() != self.dead_letter_ids
     }
 
+    /// Reads the group's state, and makes it forget the withheld ranges that no stage needs.
     pub(super) fn snapshot(&self, group: &Group) -> Snapshot {
         let read = |partition| {
             let checkpoint = group.cursor(partition).inspect(|window| window.checkpoint());

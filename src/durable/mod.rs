@@ -29,10 +29,10 @@
 //!
 //! # What survives
 //!
-//! A process crash and a power failure have the same guarantees, provided that the disk does not
-//! lie about a sync. After either, the directory has the state of the last complete transaction.
-//! If the disk also damages that transaction before the directory is opened again, it looks like an
-//! incomplete one and is discarded. All other damage is reported.
+//! A process crash and a power failure have the same guarantees, provided that the disk has stored
+//! the data when it reports a sync. After either, the directory has the state of the last complete
+//! transaction. Recovery cannot distinguish a damaged last transaction from an incomplete one, and
+//! discards it even if its records were confirmed. It reports all other damage.
 //!
 //! | What | Is certain to survive once |
 //! |---|---|
@@ -41,9 +41,9 @@
 //! | Everything so far | [`flush`](crate::Topic::flush) has succeeded, or a close has reported no error |
 //!
 //! A record that was not confirmed may be lost, and its offset is then used again. Records whose
-//! acknowledgements were lost are delivered again. If an acknowledgement survives, so does
-//! everything that was published to the broker's durable topics before it, such as a handler's
-//! output.
+//! acknowledgements were lost are delivered again, and can get a second dead letter. If an
+//! acknowledgement survives, so does everything that was published to the broker's durable topics
+//! before it, such as a handler's output.
 //!
 //! Settings, members, pauses, counters and the attempts of unsettled records are not stored.
 //! Neither are [ephemeral](crate::GroupConfig::ephemeral) groups and groups with generated names,
@@ -56,17 +56,16 @@
 //!
 //! A group that falls behind the ring reads from disk until it has caught up, so it does not make
 //! publishers wait unless it has [`Overflow::Block`](crate::Overflow::Block). Its members read and
-//! decode about 64 KiB at a time on their own threads, even in `try_recv` and in async code. Records
-//! are kept until [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes) or
-//! [`max_age`](crate::TopicConfig::max_age) removes them. Once the broker has closed, a consumer
-//! can receive only the records that are still in memory.
+//! decode about 64 KiB at a time on their own threads, even in `try_recv` and in async code.
+//! Records are kept until [`max_disk_bytes`](crate::TopicConfig::max_disk_bytes) or
+//! [`max_age`](crate::TopicConfig::max_age) removes them.
 //!
 //! # Failures
 //!
-//! Every failure has a [`StorageError`] with a specific [kind](StorageErrorKind).
+//! Every failure has a [`StorageError`] with a specific [kind](crate::StorageErrorKind).
 //!
 //! - **Writing.** If a transaction fails or a value cannot be encoded, the broker closes the
-//!   directory. All of its durable topics then refuse publishes with
+//!   directory. All of its durable topics then fail each publish with
 //!   [`PublishError::Storage`](crate::PublishError::Storage), and the records that were not stored
 //!   fail to confirm and are never delivered. What was stored is intact. To continue, remove the
 //!   cause and open a new broker.
@@ -94,7 +93,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use crate::codec::{Codec, CodecError, Postcard, RawBytes};
-pub use crate::types::storage::{StorageError, StorageErrorKind};
 #[cfg(ringlog_loom)]
 pub use memory::MemoryStore;
 pub(crate) use storage::{Storage, StoredTopic, Ticket, TopicHost};
@@ -102,6 +100,7 @@ pub(crate) use writer::is_writer_thread;
 
 use crate::codec::AnyCodec;
 use crate::sync::unwind::ContainedArc;
+use crate::types::storage::StorageError;
 use store::Store;
 
 /// Opens a store with a cache of this many bytes.

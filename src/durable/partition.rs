@@ -24,7 +24,7 @@ const MAX_SLOT_BYTES: usize = 256 * 1024;
 /// The most bytes that one transaction appends to a partition, which bounds the writer's memory.
 const MAX_APPEND_BYTES: u64 = 8 << 20;
 
-/// The chunks of one partition. The ring reads from them as its [`LogSource`].
+/// The chunks of one partition. Groups read them through [`LogSource`].
 #[derive(Clone)]
 pub(super) struct Chunks {
     pub(super) store: Arc<dyn Store>,
@@ -93,6 +93,14 @@ impl LogSource for Chunks {
         }
         let copies = self.config.codec.decode_records(offset, &records);
         copies.map_err(|message| self.error(StorageErrorKind::Decode, offset, &message))
+    }
+
+    #[cfg(feature = "metrics")]
+    fn timestamp(&self, offset: u64) -> Option<Timestamp> {
+        let found = self.find(offset, |chunk, _| {
+            Ok(chunk.records().flatten().find(|(found, ..)| *found >= offset).map(|(_, t, _)| t))
+        });
+        found.ok()??
     }
 
     /// This is a binary search over the offsets.
@@ -234,7 +242,8 @@ impl PartitionWriter {
         builder: &mut ChunkBuilder,
     ) -> Result<(), StorageError> {
         let (Self { chunks, reader, .. }, mut payload) = (self, Vec::new());
-        // Retention frees space only after a transaction, so each must be small beside the limit.
+        // Retention frees space only after a transaction, so a transaction must be much smaller
+        // than the limit.
         let max_len =
             chunks.config.max_bytes.map_or(u64::MAX, |max| max / 16).min(MAX_APPEND_BYTES);
         while !offsets.is_empty() {
@@ -292,6 +301,8 @@ impl PartitionWriter {
     /// Lets groups and publishers continue, now that the prepared changes are on disk.
     pub(super) fn finish_commit(&mut self) {
         if std::mem::replace(&mut self.stored, self.row).end < self.row.end {
+            // This read-modify-write makes armed waiters visible, so waking needs no fence. Pairs
+            // with `GatingSequence::synchronize` in `confirm` and `Cursor::awaits_upstream`.
             self.external().high_watermark.set(self.row.end);
             self.external().waiters.wake();
             self.log.after_commit();

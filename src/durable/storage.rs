@@ -169,7 +169,7 @@ impl Storage {
             None => state.requests.push(request),
             Some(end) => {
                 drop(state);
-                refuse(request, &end);
+                fail_request(request, &end);
                 return ticket;
             }
         }
@@ -255,13 +255,13 @@ impl Storage {
         state.end = Some(end.clone());
         let requests = std::mem::take(&mut state.requests);
         drop(state);
-        requests.into_iter().for_each(|request| refuse(request, &end));
+        requests.into_iter().for_each(|request| fail_request(request, &end));
         self.waiters.fence_and_wake();
         self.finished.cancel();
     }
 }
 
-fn refuse(request: Request, error: &StorageError) {
+fn fail_request(request: Request, error: &StorageError) {
     if let Request::AddTopic(topic) = request {
         topic.fail(error);
     }

@@ -140,8 +140,8 @@ impl TopicWriter {
         self.partitions.iter().map(PartitionWriter::end).collect()
     }
 
-    /// Adds the changes to groups. Unless the transaction `is_last` of its round, invariant 1 rules
-    /// out acknowledgements, but invariant 2 still needs the starts of new groups.
+    /// Adds the changes to groups. Only the last transaction of a round saves acknowledgements
+    /// (invariant 1). Earlier ones save the starts of new groups (invariant 2).
     fn save_groups(
         &mut self,
         snapshots: &[GroupSnapshot],

@@ -62,6 +62,12 @@ impl State {
     fn first_id(&self) -> u64 {
         self.next_id - self.queue.len() as u64
     }
+
+    #[cfg(feature = "durable")]
+    fn ids(&self) -> DeadLetterIds {
+        let in_redrive = self.in_redrive.iter().map(|(id, _)| *id).collect();
+        DeadLetterIds { in_redrive, queued: self.first_id()..self.next_id }
+    }
 }
 
 impl DeadLetterQueue {
@@ -107,12 +113,13 @@ impl DeadLetterQueue {
         let in_redrive = state.in_redrive.iter().map(|(id, dead_letter)| (*id, dead_letter));
         let known = first_id.saturating_sub(state.first_id()) as usize;
         let queued = (state.first_id()..state.next_id).zip(&state.queue).skip(known);
-        let new = in_redrive.clone().filter(|(id, _)| *id >= first_id).chain(queued);
-        let ids = DeadLetterIds {
-            in_redrive: in_redrive.map(|(id, _)| id).collect(),
-            queued: state.first_id()..state.next_id,
-        };
-        (ids, new.map(|(id, dead_letter)| (id, dead_letter.clone())).collect())
+        let new = in_redrive.filter(|(id, _)| *id >= first_id).chain(queued);
+        (state.ids(), new.map(|(id, dead_letter)| (id, dead_letter.clone())).collect())
+    }
+
+    #[cfg(feature = "durable")]
+    pub(crate) fn ids(&self) -> DeadLetterIds {
+        self.state.lock().ids()
     }
 
     pub(crate) fn snapshot(&self) -> VecDeque<AnyDeadLetter> {

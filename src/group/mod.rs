@@ -866,14 +866,14 @@ impl Group {
     /// Returns the timestamp of a record, or of a later one if it has been overwritten.
     #[cfg(feature = "metrics")]
     pub(crate) fn timestamp(&self, partition: u32, offset: u64) -> Option<Timestamp> {
-        let copies = self.partitions[partition as usize].copies.as_ref();
-        match copies.and_then(|copies| copies.find(offset)) {
-            Some(copy) => copy.timestamp(offset),
-            None => {
-                let ring = self.log(partition).ring();
-                let oldest = self.topic.is_durable().then(|| ring.start(ring.end()));
-                ring.find_time(offset.max(oldest.unwrap_or(0)), Timestamp::ZERO).1
+        let (log, copies) = (self.log(partition), &self.partitions[partition as usize].copies);
+        let ring = log.ring();
+        match (copies.as_ref().and_then(|copies| copies.find(offset)), log.external()) {
+            (Some(copy), _) => copy.timestamp(offset),
+            (_, Some(external)) if offset < ring.start(ring.end()) => {
+                external.source.timestamp(offset)
             }
+            _ => ring.find_time(offset, Timestamp::ZERO).1,
         }
     }
 

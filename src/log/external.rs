@@ -33,6 +33,10 @@ pub(crate) trait LogSource: Send + Sync {
     /// Returns at least one record from `offset` on.
     fn read(&self, offset: u64) -> Result<CopiedRecords, StorageError>;
 
+    /// Returns the timestamp of a stored record, if it can be read.
+    #[cfg(feature = "metrics")]
+    fn timestamp(&self, offset: u64) -> Option<Timestamp>;
+
     /// Returns the first stored offset whose timestamp is not before `time`, if there is one.
     /// The search may ignore the records from `end` on.
     fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError>;
@@ -48,7 +52,7 @@ pub(crate) struct ExternalLog {
     pub(crate) awaited_end: AtomicU64,
     /// The reason why the high watermark will not advance again.
     pub(crate) failure: OnceLock<StorageError>,
-    /// The first stored record. The source's own locks order it with a removal (invariant 3).
+    /// The first stored record.
     pub(super) start: AtomicU64,
     /// The end of the records that had been removed by age when the log was opened.
     pub(super) initial_expired_end: u64,
@@ -76,6 +80,8 @@ impl ExternalLog {
     }
 
     pub(super) fn start(&self) -> u64 {
+        // Relaxed: a read that misses a record follows the commit that has removed it, and that
+        // commit follows the store (invariant 3). Pairs with `Log::advance_external_start`.
         self.start.load(Relaxed)
     }
 }

@@ -241,6 +241,7 @@ impl Log {
         if start.expired_end > self.counters.expired_end.load(Relaxed) {
             self.count_expired(self.start(self.ring.end()), start.expired_end);
         }
+        // Relaxed: the caller's commit orders this store. Pairs with `ExternalLog::start`.
         self.external().inspect(|external| external.start.store(start.offset, Relaxed));
         self.wake_commit_waiters();
     }

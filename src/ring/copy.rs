@@ -7,8 +7,8 @@ use super::reader::Records;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 
-/// Consecutive records, cloned or decoded into a page of their own so that a [`Reader`](super::Reader) can
-/// borrow them as it does any others. The page never changes.
+/// Consecutive records, cloned or decoded into a page of their own so that a
+/// [`Reader`](super::Reader) can borrow them as it does any others. The page never changes.
 pub(crate) struct CopiedRecords {
     pub(super) page: Page,
     offsets: Range<u64>,

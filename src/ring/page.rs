@@ -232,6 +232,7 @@ impl Page {
     /// Marks a slot of a new page as published and dropped, so that the page can become complete
     /// although the ring starts after that slot.
     pub(super) fn publish_empty(&self, offset: u64) {
+        // Relaxed: the page is not shared yet.
         self.header(offset).sequence.store(sequence_of(offset) & !OCCUPIED, Relaxed);
     }
 

@@ -181,7 +181,7 @@ impl Reader {
     pub(crate) fn release_below(&mut self, offset: u64) {
         let Some((hazard, _)) = self.hazard.as_ref().filter(|_| self.has_weights()) else { return };
         if self.page.as_ref().is_some_and(|page| page.base.load(Relaxed) == UNUSED) {
-            // Copies have no weights.
+            // Only a page of copies has this base, which never changes. It has no weights.
             return;
         }
         let start = offset.clamp(self.borrowed.start, self.borrowed.end);

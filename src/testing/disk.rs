@@ -160,7 +160,8 @@ impl SimulatedDisk {
     }
 
     /// Returns the settings with which
-    /// [`Broker::open_with_config`](crate::Broker::open_with_config) stores its topics on this disk.
+    /// [`Broker::open_with_config`](crate::Broker::open_with_config) stores its topics on this
+    /// disk.
     pub fn storage(&self) -> StorageConfig {
         let disk = self.clone();
         StorageConfig::with_store(move |cache_bytes| Ok(Arc::new(disk.open(cache_bytes)?)))

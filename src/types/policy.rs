@@ -36,6 +36,9 @@ pub enum StartAt {
     /// The offset in the group's [offset store](crate::GroupConfig::offset_store), or the oldest
     /// retained record if the store has none for this log. A new group counts the records that
     /// the log has lost since that offset as a [gap](crate::Record::gap).
+    ///
+    /// On a durable topic, only a seek needs an offset store. Without one, a new group resumes at
+    /// the topic's own stored offset, or starts at the oldest record.
     Committed,
 }
 

@@ -25,7 +25,7 @@ pub enum BrokerState {
     /// The broker is closing. It delivers what it has accepted, and only handlers, dead-letter
     /// hooks and outputs can publish.
     Draining,
-    /// The broker is closed. Pull consumers can still read their backlog.
+    /// The broker is closed. Pull consumers can still read the backlog that is in memory.
     Stopped,
 }
 
@@ -406,7 +406,8 @@ impl CloseReport {
     }
 
     /// Returns `true` if every group, with or without members, has settled all of its records,
-    /// no delayed record is left, and no storage of a durable topic has failed. Dead-lettered records count as settled.
+    /// no delayed record is left, and no storage of a durable topic has failed. Dead-lettered
+    /// records count as settled.
     pub fn is_drained(&self) -> bool {
         let is_stored = !self.store_errors.iter().any(|error| matches!(error, Error::Storage(_)));
         self.unacked() == 0 && self.delayed.is_empty() && is_stored

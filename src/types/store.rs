@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
 
-pub use super::storage::{StorageError, StorageErrorKind};
 use crate::sync::Mutex;
 
 /// Identifies the offset of one group in one partition.

@@ -681,8 +681,7 @@ impl Window {
     /// Withholds every record below `end`, which frees the memory of the ranges among them.
     #[cfg(feature = "durable")]
     pub(crate) fn withhold_below(&mut self, end: u64) {
-        let end = end.min(self.committed());
-        self.withheld.insert(0..end, end);
+        self.withheld.insert_below(end.min(self.committed()));
     }
 
     /// Returns the number of accepted records that have not entered the window.

@@ -54,21 +54,23 @@ impl Withheld {
         if offsets.is_empty() {
             return;
         }
-        let ranges = Arc::make_mut(self.ranges.get_or_insert_default());
-        ranges.insert(offsets);
-        self.start = self.start.max(log_start);
-        if self.start > 0 {
-            ranges.remove(0..self.start);
-        }
+        Arc::make_mut(self.ranges.get_or_insert_default()).insert(offsets);
+        self.insert_below(log_start);
     }
 
     /// Adds every record below `end`.
     pub(super) fn insert_below(&mut self, end: u64) {
         self.start = self.start.max(end);
+        let overlaps = |ranges: &&mut Arc<RangeSet<u64>>| {
+            ranges.first().is_some_and(|first| first.start < self.start)
+        };
+        if let Some(ranges) = self.ranges.as_mut().filter(overlaps) {
+            Arc::make_mut(ranges).remove(0..self.start);
+        }
     }
 
     /// Removes the records from `offset` on, because the group will receive them again.
-    pub(crate) fn truncate(&mut self, offset: u64) {
+    pub(super) fn truncate(&mut self, offset: u64) {
         self.start = self.start.min(offset);
         self.ranges.iter_mut().for_each(|ranges| Arc::make_mut(ranges).remove(offset..u64::MAX));
     }

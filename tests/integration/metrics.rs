@@ -242,6 +242,20 @@ fn age_covers_records_that_only_a_drop_newest_group_keeps() -> TestResult {
 }
 
 #[test]
+fn age_covers_records_that_are_only_on_disk() -> TestResult {
+    let storage = ringlog::testing::SimulatedDisk::new(1).storage();
+    let simulator = Simulator::open(1, storage, Default::default())?;
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(2).durable())?;
+    topic.group("g", GroupConfig::latest())?;
+    for value in 0..10_u64 {
+        topic.publish(value)?;
+        simulator.advance(secs(1));
+    }
+    assert_eq!(Registry::default().scrape(&Reporter::new(simulator.broker()))[AGE], 10.0);
+    Ok(())
+}
+
+#[test]
 fn age_keeps_growing_after_a_record_in_flight_is_overwritten() -> TestResult {
     let (simulator, reporter, registry) = setup();
     let config = TopicConfig::new().capacity(2).drop_oldest().timestamps();

@@ -6,8 +6,10 @@ use std::{env, fs};
 
 use fastrand::Rng;
 use ringlog::config::BrokerConfig;
-use ringlog::durable::{StorageConfig, StorageErrorKind};
-use ringlog::{Broker, Error, Failure, GroupConfig, RecvError, Topic, TopicConfig};
+use ringlog::durable::StorageConfig;
+use ringlog::{
+    Broker, Error, Failure, GroupConfig, RecvError, StorageErrorKind, Topic, TopicConfig,
+};
 
 use super::{DATA_FILE, take};
 use crate::support::{TestResult, WATCHDOG};

@@ -8,13 +8,13 @@ use std::time::Duration;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use ringlog::config::RetentionPolicy;
-use ringlog::durable::{Codec, CodecError, Postcard, StorageErrorKind};
+use ringlog::durable::{Codec, CodecError, Postcard};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::time::Timestamp;
 use ringlog::{
     Broker, Error, Failure, GroupConfig, Order, PublishError, RecvError, RetryPolicy, StartAt,
-    Topic, TopicConfig,
+    StorageErrorKind, Topic, TopicConfig,
 };
 
 use super::{config, open, simulator, simulator_on, storage_kind, store, take};

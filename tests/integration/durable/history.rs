@@ -74,6 +74,21 @@ fn replay_races_with_publishers_without_gap_or_duplicate() -> TestResult {
 }
 
 #[test]
+fn consumer_moves_between_the_disk_and_the_ring() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config().capacity(4))?;
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+    let (mut end, mut values) = (0, Vec::new());
+    for (published, received) in [(20, 3), (1, 17), (30, 1), (2, 32), (1, 1)] {
+        store(&topic, end..end + published);
+        end += published;
+        values.extend(take(&mut consumer, received));
+    }
+    assert_eq!(values, Vec::from_iter(0..end));
+    Ok(())
+}
+
+#[test]
 fn overflow_policies_apply_to_history() -> TestResult {
     let simulator = simulator(1);
     let topic = simulator.broker().create_topic("t", config().capacity(4))?;

@@ -9,9 +9,8 @@ mod lifecycle;
 mod recovery;
 
 use ringlog::config::BrokerConfig;
-use ringlog::durable::StorageErrorKind;
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::{Broker, Consumer, Error, Topic, TopicConfig};
+use ringlog::{Broker, Consumer, Error, StorageErrorKind, Topic, TopicConfig};
 
 use crate::support::WATCHDOG;
 

@@ -1,11 +1,10 @@
-//! What comes back after a restart.
-
-use ringlog::durable::StorageErrorKind;
+//! What is restored after a restart.
+use ringlog::durable::RawBytes;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Broker, Error, Failure, GroupConfig, StartAt, TopicConfig};
+use ringlog::{Broker, Error, Failure, GroupConfig, StartAt, StorageErrorKind, TopicConfig};
 
-use super::{config, crash, open, storage_kind, store, take};
-use crate::support::{CAPACITIES, TestResult, at, consume};
+use super::{config, crash, open, simulator_on, storage_kind, store, take};
+use crate::support::{CAPACITIES, TestResult, at, consume, secs};
 
 // A-E1, B-E1
 #[test]
@@ -77,26 +76,75 @@ fn group_at_latest_misses_no_confirmed_record() -> TestResult {
 
 #[test]
 fn saved_offset_never_passes_the_stored_end() -> TestResult {
-    let mut disk = SimulatedDisk::new(1);
-    let broker = open(&disk);
-    let topic = broker.create_topic("t", config())?;
-    store(&topic, 0..3);
-    disk.pause_syncs();
-    topic.publish(3)?;
-    disk.wait_for_paused_sync();
-    topic.publish(4)?;
-    topic.group("g", GroupConfig::latest())?;
+    // With this limit, each of the large records needs a transaction of its own.
+    let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes).max_disk_bytes(1 << 20);
+    let mut partial = 0;
+    for operations in (0..100).step_by(5) {
+        let disk = SimulatedDisk::new(operations);
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config.clone())?;
+        topic.publish_batch(&mut vec![vec![0; 70_000]; 3])?;
+        topic.group("g", GroupConfig::latest())?;
+        disk.cut_power_after(operations);
+        simulator.run_until_idle();
 
-    let broker = crash(broker, &mut disk);
-    let topic = broker.create_topic("t", config())?;
-    let mut consumer = topic.group("g", GroupConfig::latest())?.consumer("m")?;
-    store(&topic, [7]);
-    assert_eq!(consume(&mut consumer), [7]);
+        let restarted = simulator_on(&disk.restart());
+        let topic = restarted.broker().create_topic("t", config.clone())?;
+        let offset = topic.publish(vec![7])?.offset;
+        topic.flush()?;
+        let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+        assert_eq!(consume(&mut consumer).last(), Some(&vec![7]));
+        partial += u32::from((1..3).contains(&offset));
+    }
+    assert!(partial > 0);
     Ok(())
 }
 
 #[test]
-fn dead_letters_come_back_until_they_are_taken() -> TestResult {
+fn records_that_expired_during_the_downtime_are_not_delivered() -> TestResult {
+    let (disk, config) = (SimulatedDisk::new(1), config().max_age(secs(10)));
+    let simulator = simulator_on(&disk);
+    store(&simulator.broker().create_topic("t", config.clone())?, 0..3);
+
+    let restarted = simulator_on(&disk.restart());
+    restarted.advance(secs(11));
+    let topic = restarted.broker().create_topic("t", config)?;
+    assert_eq!(consume(&mut topic.consumer(GroupConfig::earliest())?), [0; 0]);
+    Ok(())
+}
+
+#[test]
+fn failed_declaration_keeps_the_stored_records() -> TestResult {
+    let mut disk = SimulatedDisk::new(1);
+    let broker = open(&disk);
+    store(&broker.create_topic("t", config())?, 0..3);
+
+    let broker = crash(broker, &mut disk);
+    let failing =
+        broker.group_matching("t", "g", GroupConfig::<u64>::latest(), |_| Err(Error::TimedOut))?;
+    assert!(matches!(broker.create_topic("t", config()), Err(Error::TimedOut)));
+    failing.stop();
+    let topic = broker.create_topic("t", config())?;
+    assert_eq!(consume(&mut topic.consumer(GroupConfig::earliest())?), [0, 1, 2]);
+    Ok(())
+}
+
+#[test]
+fn wildcard_group_with_a_generated_name_is_not_restored() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    for run in 0..2 {
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config())?;
+        store(&topic, [0]);
+        let subscription = simulator.broker().subscribe_matching::<u64>("t", |_| Ok(()))?;
+        assert_eq!(subscription.stats()[0].partitions[0].start, run + 1);
+        simulator.broker().close();
+    }
+    Ok(())
+}
+
+#[test]
+fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
     let mut disk = SimulatedDisk::new(1);
     let mut broker = open(&disk);
     let topic = broker.create_topic("t", config())?;
