@@ -64,10 +64,10 @@ pub trait Codec<T>: Send + Sync + 'static {
 ///
 /// The format has no field names or type tags. Stored records therefore stay readable only while
 /// the payload type keeps its fields, their types and their order; adding variants at the end of an
-/// enum is safe. Types that need a self-describing format, such as those with
-/// `#[serde(flatten)]`, `untagged`, `tag` or `skip_serializing_if`, need another codec. A build
-/// with debug assertions decodes each value again, so that such a type fails when it is stored
-/// instead of after a restart.
+/// enum is safe. Adding a field is not, even an `Option` or one with a default. Types that need a
+/// self-describing format, such as those with `#[serde(flatten)]`, `untagged`, `tag` or
+/// `skip_serializing_if`, need another codec. A build with debug assertions decodes each value
+/// again, so that such a type fails when it is stored instead of after a restart.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Postcard;
 
@@ -75,8 +75,9 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         *buffer = postcard::to_extend(value, std::mem::take(buffer))?;
         if cfg!(debug_assertions) {
-            Codec::<T>::decode(self, buffer)
-                .map_err(|error| format!("postcard could not decode this value again: {error}"))?;
+            let advice =
+                "the type needs a self-describing codec, because postcard cannot decode it";
+            Codec::<T>::decode(self, buffer).map_err(|error| format!("{advice}: {error}"))?;
         }
         Ok(())
     }

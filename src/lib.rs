@@ -34,7 +34,7 @@
 //! - A member settles each record. An ack finishes it. A nack retries it according to the
 //!   [`RetryPolicy`], until it becomes a [`DeadLetter`].
 //! - A group that falls behind makes publishers wait, unless its [`Overflow`] policy or the topic
-//!   drops records instead.
+//!   drops records instead, or the topic is durable.
 //!
 //! # Finding the right API
 //!
@@ -74,11 +74,12 @@
 //!   [`Order`] or the topic has priorities. There is no order across partitions.
 //! - **No silent loss.** Each group acknowledges a record, dead-letters it, or counts it as lost to
 //!   a rule that you chose, such as [`Overflow::DropOldest`]. See [`stats::Counters`].
-//!   Two defaults discard data, and the [`CloseReport`] counts both: a topic without groups keeps
-//!   only its most recent records (see [`config::RetentionPolicy`]), and a group keeps its last
-//!   1,024 dead letters.
+//!   Two defaults discard data, and the [`CloseReport`] counts both: an in-memory topic without
+//!   groups keeps only its most recent records (see [`config::RetentionPolicy`]), and a group keeps
+//!   its last 1,024 dead letters.
 //! - **Bounded memory.** When the slowest group is a full partition behind, publishers wait, and
-//!   then get their value back in a [`PublishError`].
+//!   then get their value back in a [`PublishError`]. On a durable topic, that group reads from
+//!   disk instead, and by default the log grows until the disk is full.
 //! - **Panics are contained.** A handler's panic is a nack. Panics in hooks, wakers and the
 //!   destructors of stored payloads are caught. This needs `panic = "unwind"`.
 //!

@@ -627,11 +627,12 @@ impl<T> TopicConfig<T> {
     /// Limits the disk space of each partition of a durable topic, in bytes. The limit must be at
     /// least 65,536, and by default there is none.
     ///
-    /// The oldest records are removed, even if a group has not received them. The group counts them
-    /// as [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap). The
+    /// The oldest records are removed, even if a group has not received them, though groups can
+    /// still read those that are in memory. The group counts them as
+    /// [skipped](crate::stats::Counters::skipped) and reports a [gap](crate::Record::gap). The
     /// limit includes the database's overhead. Payloads use about two thirds of it, or a third if
-    /// each small record is synced separately. The data file also has free space. With limits of
-    /// 4 MiB or more, it uses at most twice the limits of all partitions together.
+    /// each small record is synced separately. The data file also has free space. With limits of 4
+    /// MiB or more, it uses at most twice the limits of all partitions together.
     pub fn max_disk_bytes(self, limit: u64) -> Self {
         Self { max_disk_bytes: Some(limit), ..self }
     }
@@ -806,7 +807,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Makes the group a stage that receives a record only after each of these groups has committed
     /// it. All of them read the same slot, as in the LMAX Disruptor's dependency graphs.
-    /// Each call adds to the upstream groups.
+    /// On a durable topic, a stage that falls behind decodes its own copy instead, which lacks
+    /// anything that upstream handlers have written to the payload. Each call adds to the upstream
+    /// groups.
     ///
     /// A group commits in offset order, so one unsettled upstream record delays the rest of its
     /// partition for the stage, even in shared order. Records that wait for an upstream group count

@@ -5,7 +5,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::Broker;
-use super::close::{Mode, Waits, complete};
+use super::close::{self, Mode, Waits, complete};
 use super::config::{BrokerConfig, TopicConfig};
 use super::context::Context;
 use super::topic::Topic;
@@ -64,6 +64,27 @@ impl Broker {
         Ok(broker)
     }
 
+    /// Returns the [failures](crate::durable#failures) that have stopped the storage or any group.
+    /// The result is empty while the broker is healthy.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let directory = tempfile::tempdir().unwrap();
+    /// # let broker = ringlog::Broker::open(&directory)?;
+    /// for error in broker.storage_errors() {
+    ///     eprintln!("unhealthy: {error}");
+    /// }
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn storage_errors(&self) -> Vec<StorageError> {
+        let groups: Vec<_> = self.0.topics().iter().flat_map(|topic| topic.groups()).collect();
+        let mut errors = close::storage_errors(&groups);
+        let failure = self.0.context.storage.get().and_then(|storage| storage.failure());
+        errors.extend(failure.filter(|failure| !errors.contains(failure)));
+        errors
+    }
+
     /// Reserves the name of a durable topic in the storage. Returns `None` for another topic.
     pub(super) fn open_stored<T>(
         &self,
@@ -81,7 +102,9 @@ impl Broker {
             Error::require(!storage.is_some_and(|s| s.contains(name)), "durable", &reason)?;
             return Ok(None);
         };
-        let no_storage = || Error::invalid("durable", "create the broker with `Broker::open`");
+        let no_storage = || {
+            Error::invalid("durable", format!("topic `{name}` needs a broker from `Broker::open`"))
+        };
         self.0.context.check_running()?;
         let (max_bytes, max_age) = (config.max_disk_bytes, config.log.max_age);
         let stored = StoredTopicConfig { codec, max_bytes, max_age };

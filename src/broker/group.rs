@@ -406,7 +406,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         config.validate()?;
         self.topic.context.check_running()?;
         let workers =
-            self.inner.membership.join(config.name.clone(), kind, config.partitions.clone())?;
+            self.inner.membership.join(config.name.clone(), kind, config.partitions.clone());
+        let workers = workers.map_err(|error| self.topic.explain_closed(error))?;
         // An `unsubscribe` may be waiting for a partition that has now moved to the new member.
         self.inner.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
         Ok(workers.into_iter().map(|worker| Fetcher::new(self.inner.clone(), worker)).collect())
@@ -614,6 +615,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Empties the dead-letter queue and returns its contents, oldest first.
+    ///
+    /// A durable topic also removes them from disk, so a crash can then lose them. It keeps each
+    /// one during a [`redrive`](Self::redrive).
     pub fn take_dead_letters(&self) -> Vec<DeadLetter<T>> {
         let dead_letters = self.inner.dead_letters.take_all();
         self.inner.notify_storage();

@@ -20,7 +20,6 @@ use crate::types::Position;
 use crate::types::error::PublishError;
 use crate::types::partitioner::{Partitioner, RecordKey, xxh3_partition};
 use crate::types::policy::WhenFull;
-use crate::types::storage::StorageErrorKind;
 use crate::wait::{CancellationToken, Wait};
 
 thread_local! {
@@ -502,13 +501,10 @@ impl Publisher {
             }
             PublishErrorKind::Spawn => PublishError::Spawn { value: () },
             PublishErrorKind::DelayNotDurable => PublishError::DelayNotDurable { value: () },
-            PublishErrorKind::Closed => {
-                let failure = self.logs[0].external().and_then(|external| external.failure.get());
-                match failure.filter(|error| error.kind() != StorageErrorKind::Closed) {
-                    Some(error) => PublishError::Storage { value: (), error: error.clone() },
-                    None => PublishError::Closed { value: () },
-                }
-            }
+            PublishErrorKind::Closed => match self.logs[0].storage_failure() {
+                Some(error) => PublishError::Storage { value: (), error: error.clone() },
+                None => PublishError::Closed { value: () },
+            },
             PublishErrorKind::Cancelled => PublishError::Cancelled { value: () },
             PublishErrorKind::PartitionNotFound => {
                 PublishError::PartitionNotFound { value: (), partition }

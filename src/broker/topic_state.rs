@@ -186,7 +186,7 @@ impl TopicState {
             new.delete();
         }
         new.notify_storage();
-        Ok((winner?, created))
+        Ok((winner.map_err(|error| self.explain_closed(error))?, created))
     }
 
     #[cfg(feature = "durable")]
@@ -217,6 +217,14 @@ impl TopicState {
             let _ = super::close::complete(self.flush(super::close::Mode::Block));
         }
         self.delete_group(group);
+    }
+
+    /// Replaces [`Error::Closed`] if a failure of storage has sealed the topic.
+    pub(super) fn explain_closed(&self, error: Error) -> Error {
+        match (error, self.topic.logs[0].storage_failure()) {
+            (Error::Closed, Some(failure)) => failure.clone().into(),
+            (error, _) => error,
+        }
     }
 
     /// Makes all later publishes fail, and refuses new groups and members.

@@ -508,11 +508,8 @@ impl PartitionReader {
         // The record is published but unreadable, so waiting for its publication would spin.
         self.awaiting.take_if(|next| self.group.storage_error_at(self.partition, *next).is_some());
         let is_consumer = self.worker.member.kind == MemberKind::Pull;
-        match self.group.storage_error(self.partition).filter(|_| is_consumer).map(|e| e.kind()) {
-            Some(StorageErrorKind::Closed) => NoRecords::Closed,
-            Some(kind) => NoRecords::Storage(kind),
-            None => reason,
-        }
+        let error = self.group.storage_error(self.partition).filter(|_| is_consumer);
+        error.map_or(reason, |error| NoRecords::Storage(error.kind()))
     }
 
     /// Ends the borrow of the last batch.

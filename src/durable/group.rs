@@ -1,7 +1,8 @@
 //! One group's offsets and dead letters in the store: restoring them and saving them.
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
+use std::error::Error;
+use std::fmt::{self, Write};
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -55,6 +56,14 @@ pub(super) fn restore(
     }
     for value in read(GroupField::DeadLetter)? {
         let row: DeadLetterRow = parse(&value)?;
+        let decoded =
+            row.payload.map(|bytes| codec.decode(&bytes).map_err(|reason| (bytes, reason)));
+        let (payload, undecoded) = match decoded.transpose() {
+            Ok(payload) => (payload.map(Into::into), None),
+            Err(undecoded) => (None, Some(undecoded)),
+        };
+        let error: Arc<dyn Error + Send + Sync> =
+            Arc::new(RestoredError { message: row.error, undecoded });
         let details = Details {
             topic: topic.name.clone(),
             group: name.clone(),
@@ -62,16 +71,31 @@ pub(super) fn restore(
             timestamp: row.timestamp.map(Timestamp::from_nanos),
             attempts: row.attempts,
             kind: intern(row.kind),
-            error: Arc::<dyn std::error::Error + Send + Sync>::from(Box::from(row.error)).into(),
+            error: error.into(),
             failed_at: Timestamp::from_nanos(row.failed_at),
         };
-        let payload = row.payload.map(|bytes| codec.decode(&bytes)).transpose();
-        let payload =
-            payload.map_err(|reason| error(StorageErrorKind::Decode, &details, &reason))?;
-        restored.dead_letters.push(AnyDeadLetter { payload: payload.map(Into::into), details });
+        restored.dead_letters.push(AnyDeadLetter { payload, details });
     }
     Ok(restored)
 }
+
+/// The error of a dead letter that was stored before a restart.
+#[derive(Debug)]
+struct RestoredError {
+    message: String,
+    /// A payload that the codec cannot decode, and the reason. It is stored again unchanged.
+    undecoded: Option<(Vec<u8>, String)>,
+}
+
+impl fmt::Display for RestoredError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        let Some((_, reason)) = &self.undecoded else { return Ok(()) };
+        write!(f, " (the payload cannot be decoded: {reason})")
+    }
+}
+
+impl Error for RestoredError {}
 
 /// Leaks each distinct kind of error once. Kinds are type names, so there are few of them.
 fn intern(kind: String) -> &'static str {
@@ -82,37 +106,45 @@ fn intern(kind: String) -> &'static str {
     kind
 }
 
-fn error(kind: StorageErrorKind, dead_letter: &Details, reason: &str) -> StorageError {
-    let Details { topic, group, position, .. } = dead_letter;
-    let details = format!("the dead letter of {topic}/{position} in group `{group}`: {reason}");
-    StorageError::new(kind, details)
+/// Returns the messages of an error and its causes. If formatting panics, the result is the part
+/// that was written.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    let mut message = String::new();
+    unwind::contain(|| {
+        write!(message, "{error}")?;
+        let causes = std::iter::successors(error.source(), |&cause| cause.source());
+        causes.take(MAX_CAUSES).try_for_each(|cause| write!(message, ": {cause}"))
+    });
+    message
 }
 
 fn encode(
     dead_letter: &AnyDeadLetter,
     codec: &dyn AnyCodec,
 ) -> Result<DeadLetterRow, StorageError> {
-    let (details, mut message) = (&dead_letter.details, String::new());
-    let payload = dead_letter.payload().map(|value| {
-        let mut bytes = Vec::new();
-        codec.encode(value, &mut bytes).map(|()| bytes)
-    });
-    // If formatting the error panics, the dead letter keeps the part that was written.
-    unwind::contain(|| {
-        let mut causes =
-            std::iter::successors(details.error.source(), |&cause| cause.source()).take(MAX_CAUSES);
-        write!(message, "{}", &*details.error)?;
-        causes.try_for_each(|cause| write!(message, ": {cause}"))
-    });
+    let Details { topic, group, position, timestamp, attempts, kind, error, failed_at } =
+        &dead_letter.details;
+    let (error, mut payload) = match error.downcast_ref() {
+        Some(RestoredError { message, undecoded }) => {
+            (message.clone(), undecoded.clone().map(|(bytes, _)| bytes))
+        }
+        None => (describe(&**error), None),
+    };
+    if let Some(value) = dead_letter.payload() {
+        codec.encode(value, payload.insert(Vec::new())).map_err(|reason| {
+            let record = format!("the dead letter of {topic}/{position} in group `{group}`");
+            StorageError::new(StorageErrorKind::Encode, format_args!("{record}: {reason}"))
+        })?;
+    }
     Ok(DeadLetterRow {
-        partition: details.position.partition,
-        offset: details.position.offset,
-        timestamp: details.timestamp.map(Timestamp::as_nanos),
-        attempts: details.attempts,
-        kind: details.kind.into(),
-        error: message,
-        failed_at: details.failed_at.as_nanos(),
-        payload: payload.transpose().map_err(|r| error(StorageErrorKind::Encode, details, &r))?,
+        partition: position.partition,
+        offset: position.offset,
+        timestamp: timestamp.map(Timestamp::as_nanos),
+        attempts: *attempts,
+        kind: (*kind).into(),
+        error,
+        failed_at: failed_at.as_nanos(),
+        payload,
     })
 }
 

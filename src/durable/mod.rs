@@ -52,7 +52,9 @@
 //! # Groups
 //!
 //! A group that has been stored resumes at its committed offsets, with its dead letters, and
-//! ignores its configured start. The error of a restored dead letter is only a message.
+//! ignores its configured start, unless that is `StartAt::Committed` with an offset store. The
+//! error of a restored dead letter is only a message. If its payload cannot be decoded, the
+//! dead letter has none and its message says so, but the bytes stay on disk.
 //!
 //! A group that falls behind the ring reads from disk until it has caught up, so it does not make
 //! publishers wait unless it has [`Overflow::Block`](crate::Overflow::Block). Its members read and
@@ -73,7 +75,9 @@
 //!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record.
 //!
 //! In both cases a consumer gets [`RecvError::Storage`](crate::RecvError::Storage), a stream or
-//! `Consumer::run` ends, and a push member waits. [`Group::diagnose`](crate::Group::diagnose) and
+//! `Consumer::run` ends, and a push member waits.
+//! [`Broker::storage_errors`](crate::Broker::storage_errors),
+//! [`Group::diagnose`](crate::Group::diagnose) and
 //! [`CloseReport::store_errors`](crate::CloseReport::store_errors) have the error, and a drain
 //! returns `false`.
 

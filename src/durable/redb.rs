@@ -250,6 +250,9 @@ fn open_file(path: &Path, is_new: bool) -> Result<Arc<DataFile>, StorageError> {
 /// Creates a directory and its missing ancestors, and syncs the parent of each.
 fn create_dir(dir: &Path) -> io::Result<()> {
     let missing = dir.ancestors().take_while(|ancestor| !ancestor.exists()).count();
+    if missing == 0 && !dir.is_dir() {
+        return Err(io::ErrorKind::NotADirectory.into());
+    }
     fs::create_dir_all(dir)?;
     dir.ancestors().skip(1).take(missing).try_for_each(sync_dir)
 }

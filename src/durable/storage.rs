@@ -128,7 +128,9 @@ impl Storage {
             return Err(Error::TopicExists(name.into()));
         } else if entry.row.partitions != partitions {
             let stored = entry.row.partitions;
-            let details = format!("topic `{name}` is stored with {stored}, not {partitions}");
+            let details = format!(
+                "topic `{name}` is stored with {stored} partitions and declared with {partitions}"
+            );
             return Err(StorageError::new(StorageErrorKind::PartitionCount, details).into());
         }
         entry.is_open = true;

@@ -10,7 +10,7 @@ use crate::log::{ExternalLog, Log};
 use crate::ring::{CopiedRecords, Reader};
 use crate::sync::Mutex;
 use crate::trace;
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::types::storage::StorageError;
 
 /// What one group has read from one partition's external log.
 pub(super) struct History {
@@ -73,10 +73,8 @@ impl History {
 
     /// Returns the reason why the record at `offset` cannot be delivered, if there is one.
     pub(super) fn error_at(&self, offset: u64) -> Option<StorageError> {
-        let ExternalLog { failure, high_watermark, .. } = self.external();
-        // A close has stored every record, so it keeps none from being delivered.
-        let failure = failure.get().filter(|error| error.kind() != StorageErrorKind::Closed);
-        let failure = failure.filter(|_| offset >= high_watermark.offset());
+        let is_unstored = |_: &_| offset >= self.external().high_watermark.offset();
+        let failure = self.log.storage_failure().filter(is_unstored);
         let state = self.state.lock();
         let unreadable = state.unreadable.as_ref().filter(|(at, _)| *at == offset);
         failure.or(unreadable.map(|(_, error)| error)).cloned()

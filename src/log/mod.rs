@@ -44,7 +44,7 @@ use crate::types::LogStart;
 use crate::types::error::Error;
 use crate::types::policy::{RetentionPolicy, WhenFull};
 use crate::types::stats::{PartitionStats, PartitionStatus};
-use crate::types::storage::StorageError;
+use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{Interrupted, Parker, Registration, Sleep, Wait, WaitList};
 
 #[derive(Clone, Copy, Debug)]
@@ -198,6 +198,12 @@ impl Log {
 
     pub(crate) fn external(&self) -> Option<&ExternalLog> {
         self.external.as_deref()
+    }
+
+    /// Returns the failure after which the external log stores no more records. A close is not a
+    /// failure, because it stores every record first.
+    pub(crate) fn storage_failure(&self) -> Option<&StorageError> {
+        self.external()?.failure.get().filter(|error| error.kind() != StorageErrorKind::Closed)
     }
 
     pub(crate) fn config(&self) -> &LogConfig {
@@ -602,7 +608,7 @@ impl Log {
     }
 
     fn record_backlog(&self, backlog: u64) {
-        let backlog = backlog.min(self.ring.capacity());
+        let backlog = backlog.min(self.external().map_or(self.ring.capacity(), |_| u64::MAX));
         if backlog > self.counters.peak_backlog.load(Relaxed) {
             self.counters.peak_backlog.fetch_max(backlog, Relaxed);
         }

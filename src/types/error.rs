@@ -418,7 +418,7 @@ pub enum RecvError {
     Closed,
     /// The topic is durable, and the next record of a partition cannot be stored or read. No other
     /// partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has the
-    /// details.
+    /// details. The kind is `Closed` if the broker has closed and the record is only on disk.
     Storage(StorageErrorKind),
 }
 
@@ -429,7 +429,9 @@ impl fmt::Display for RecvError {
             Self::TimedOut => "timed out waiting for a record",
             Self::Cancelled => "the receive was cancelled",
             Self::Closed => "the broker is closed or the group is deleted",
-            Self::Storage(kind) => return write!(f, "receive failed: {kind}"),
+            Self::Storage(kind) => {
+                return write!(f, "receive failed: {kind}; see `Group::diagnose`");
+            }
         })
     }
 }

@@ -106,7 +106,7 @@ impl fmt::Display for PartitionStatus {
             Self::NoMember => "no member reads the partition",
             Self::WaitingForUpstream => "an upstream group has not committed the oldest record",
             Self::WaitingForStorage => "the oldest record is not on disk yet",
-            Self::StorageFailed => "the oldest record cannot be stored or read",
+            Self::StorageFailed => "the storage has failed",
         })
     }
 }
@@ -182,7 +182,8 @@ pub struct TopicStats {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct PartitionStats {
-    /// The offset of the oldest retained record. `end - start` is at most the capacity.
+    /// The offset of the oldest retained record. `end - start` is at most the capacity, unless the
+    /// topic is durable.
     pub start: u64,
     /// The offset of the next record, which is also the number of records published.
     pub end: u64,
@@ -195,7 +196,8 @@ pub struct PartitionStats {
     pub max_bytes: Option<u64>,
     /// The lowest committed offset of any group, or `None` if there are no groups.
     pub min_committed: Option<u64>,
-    /// The retained records that some group has not committed, from 0 to the capacity.
+    /// The retained records that some group has not committed. Only on a durable topic can they
+    /// exceed the capacity.
     pub backlog: u64,
     /// The highest backlog seen. It is measured after each publish under
     /// [`RetentionPolicy::Unacked`](crate::config::RetentionPolicy::Unacked). Otherwise it is
@@ -343,10 +345,10 @@ pub struct GroupPartitionStats {
     pub end: u64,
     /// `end - committed`.
     ///
-    /// This is at most the capacity, with exceptions. A group whose records publishers
-    /// [clone](crate::Overflow::DropNewest) can have older records. A record may stay in flight or
-    /// wait for its dead letter after the topic has dropped it. One publish call that races with a
-    /// join or a backward seek may still use the capacity that was free before.
+    /// On an in-memory topic this is at most the capacity, with exceptions. A group whose records
+    /// publishers [clone](crate::Overflow::DropNewest) can have older records. A record may stay in
+    /// flight or wait for its dead letter after the topic has dropped it. One publish call that
+    /// races with a join or a backward seek may still use the capacity that was free before.
     pub lag: u64,
     /// The records from `committed` to `end` that are not settled.
     pub unacked: u64,

@@ -111,7 +111,7 @@ fn run_workload(storage: StorageConfig, run: u32, seed: u64, report: Report) -> 
     };
     report(Event::Opened);
     let error = publish_and_consume(&broker, run, Rng::with_seed(seed), &report).unwrap_err();
-    assert!(matches!(error, Error::Storage(_) | Error::Closed), "{error}");
+    assert!(matches!(error, Error::Storage(_)), "{error}");
     // The last error is the failure that has closed the storage.
     broker.close_timeout(Duration::ZERO).store_errors.pop().unwrap()
 }

@@ -75,6 +75,9 @@ fn write_error_reaches_every_caller_and_damages_nothing() -> TestResult {
         assert_eq!(storage_kind(topic.confirm(at(0, 3))), kind);
         assert_eq!(storage_kind(topic.flush()), kind);
         assert_eq!(storage_kind(broker.create_topic("u", config())), kind);
+        assert_eq!(storage_kind(topic.group("late", GroupConfig::earliest())), kind);
+        assert_eq!(storage_kind(topic.find_group("g")?.consumer("late")), kind);
+        assert_eq!(Vec::from_iter(broker.storage_errors().iter().map(|e| e.kind())), [kind]);
         assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Storage(kind));
         assert!(!broker.drain(WATCHDOG));
         let report = broker.close_timeout(WATCHDOG);
@@ -84,6 +87,18 @@ fn write_error_reaches_every_caller_and_damages_nothing() -> TestResult {
         let topic = broker.create_topic("t", config())?;
         assert_eq!(consume(&mut topic.consumer(GroupConfig::earliest())?), [0, 1, 2]);
     }
+    Ok(())
+}
+
+#[test]
+fn consumer_is_told_if_a_close_leaves_its_backlog_on_disk() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config().capacity(1))?;
+    let mut consumer = topic.consumer(GroupConfig::earliest())?;
+    store(&topic, 0..9);
+    simulator.broker().close();
+    assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Storage(StorageErrorKind::Closed));
+    assert_eq!(topic.stats().partitions[0].peak_backlog, 9);
     Ok(())
 }
 
@@ -199,7 +214,14 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
     simulator.broker().close();
 
     let (group, _, simulator) = open_group(config().durable_with(Checked(accept, refuse_3)));
-    assert_eq!(storage_kind(group), StorageErrorKind::Decode);
+    let group = group?;
+    let dead_letter = &group.dead_letters()[0];
+    assert_eq!(dead_letter.payload(), None);
+    assert_eq!(
+        dead_letter.error().to_string(),
+        "no (the payload cannot be decoded: unknown field)"
+    );
+    assert_eq!(group.redrive(|_| Ok(())), 0);
     simulator.broker().close();
     assert_eq!(open_group(config()).0?.dead_letters()[0].payload(), Some(&3));
     Ok(())
