@@ -1,0 +1,141 @@
+//! A TCP proxy that injects network faults between clients and one server.
+//!
+//! A client of a cluster must be built with `ignore_discovered_servers`, or it reconnects to the
+//! servers directly.
+
+// Each target that includes this file uses a part of it.
+#![allow(dead_code)]
+
+use std::collections::HashMap;
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Condvar, Mutex};
+use std::thread;
+
+/// One direction of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Direction {
+    ToServer,
+    ToClient,
+}
+
+/// A running proxy. Dropping it closes its port and its connections.
+#[derive(Debug)]
+pub(crate) struct Proxy {
+    address: SocketAddr,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug, Default)]
+struct Shared {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The client's and the server's socket of each open connection.
+    connections: HashMap<usize, Arc<[TcpStream; 2]>>,
+    /// Indexed by `Direction`.
+    stalled: [bool; 2],
+    refusing: bool,
+    stopped: bool,
+}
+
+impl Proxy {
+    /// Starts forwarding from a free loopback port to the server at `url`.
+    pub(crate) fn start(url: &str) -> Self {
+        let server: SocketAddr = url.trim_start_matches("nats://").parse().unwrap();
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let proxy = Self { address: listener.local_addr().unwrap(), shared: Arc::default() };
+        let shared = proxy.shared.clone();
+        thread::spawn(move || {
+            for (id, client) in listener.incoming().flatten().enumerate() {
+                let mut state = shared.state.lock().unwrap();
+                if state.stopped {
+                    return;
+                }
+                if state.refusing {
+                    continue;
+                }
+                let Ok(server) = TcpStream::connect(server) else { continue };
+                let sockets = Arc::new([client, server]);
+                state.connections.insert(id, sockets.clone());
+                for direction in [Direction::ToServer, Direction::ToClient] {
+                    let (shared, sockets) = (shared.clone(), sockets.clone());
+                    thread::spawn(move || {
+                        // An error ends the connection in the same way as the end of the input.
+                        let _ = shared.forward(id, &sockets, direction);
+                        shared.update(|state| state.connections.remove(&id).map(close));
+                    });
+                }
+            }
+        });
+        proxy
+    }
+
+    /// Returns the URL for clients.
+    pub(crate) fn url(&self) -> String {
+        format!("nats://{}", self.address)
+    }
+
+    /// Closes the open connections and discards their stalled data. Clients can reconnect.
+    pub(crate) fn cut(&self) {
+        self.shared.update(|state| state.connections.drain().for_each(|(_, pair)| close(pair)));
+    }
+
+    /// Closes new connections immediately, until [`Proxy::restore`]. Open ones are not affected.
+    pub(crate) fn refuse(&self) {
+        self.shared.update(|state| state.refusing = true);
+    }
+
+    /// Delays all data in one direction until [`Proxy::restore`].
+    pub(crate) fn stall(&self, direction: Direction) {
+        self.shared.update(|state| state.stalled[direction as usize] = true);
+    }
+
+    /// Accepts connections again, and forwards the stalled data of those that were not cut.
+    pub(crate) fn restore(&self) {
+        self.shared.update(|state| (state.refusing, state.stalled) = (false, [false; 2]));
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.shared.update(|state| state.stopped = true);
+        self.cut();
+        // Wake the thread that waits for connections.
+        let _ = TcpStream::connect(self.address);
+    }
+}
+
+impl Shared {
+    fn update<R>(&self, change: impl FnOnce(&mut State) -> R) {
+        change(&mut self.state.lock().unwrap());
+        self.changed.notify_all();
+    }
+
+    /// Copies one direction of a connection until the connection ends.
+    fn forward(&self, id: usize, sockets: &[TcpStream; 2], direction: Direction) -> io::Result<()> {
+        let index = direction as usize;
+        let (mut source, mut destination) = (&sockets[index], &sockets[1 - index]);
+        destination.set_nodelay(true)?;
+        let mut buffer = vec![0; 64 * 1024];
+        loop {
+            let length = source.read(&mut buffer)?;
+            let stalled = |s: &mut State| s.stalled[index] && s.connections.contains_key(&id);
+            drop(self.changed.wait_while(self.state.lock().unwrap(), stalled));
+            if length == 0 {
+                return Ok(());
+            }
+            // This fails if the connection was cut.
+            destination.write_all(&buffer[..length])?;
+        }
+    }
+}
+
+fn close(sockets: Arc<[TcpStream; 2]>) {
+    for socket in &*sockets {
+        let _ = socket.shutdown(Shutdown::Both);
+    }
+}
