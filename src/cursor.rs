@@ -48,7 +48,7 @@
 //!
 //! A stage may hold its own lock at that point. The groups form no cycle, so neither do the locks.
 //!
-//! On a durable topic, the log's high watermark limits every group in the same way.
+//! On a durable or remote topic, the log's high watermark limits every group in the same way.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -220,6 +220,10 @@ impl Available for Source<'_> {
     }
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
+        // The ring of a remote topic would report a record that has not been fetched as lost.
+        if self.cursor.high_watermark.as_ref().is_some_and(|limit| limit.offset() <= offset) {
+            return Some(0);
+        }
         // A record below the start is a copy, which had passed the upstream groups when it was
         // made.
         if !self.cursor.has_upstream() || offset < self.log_start {

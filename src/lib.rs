@@ -56,6 +56,7 @@
 //! | Publish after a delay | [`Topic::publish_after`] |
 //! | Limit memory in bytes | [`TopicConfig::max_bytes`] |
 //! | Keep records across a restart | The `durable` module (needs the `durable` feature) |
+//! | Spread a group over several processes | The `jetstream` module (needs the `jetstream` feature) |
 //! | Shut down gracefully | [`Broker::close_timeout`], [`CloseReport`] |
 //! | Run thousands of handlers on a few threads | [`executor::Pool`] |
 //! | Reduce latency | [`Producer`], [`config::WaitStrategy`], [`executor::PinnedThreads`] |
@@ -87,6 +88,8 @@
 //!
 //! - `async`: futures and streams for any executor; see the `future` module.
 //! - `durable`: topics that survive a crash; see the `durable` module. It needs Rust 1.90.
+//! - `jetstream`: topics on a NATS server, with groups that span processes; see the `jetstream`
+//!   module. It includes `durable` and `tokio`.
 //! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time.
 //! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
 //! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
@@ -106,7 +109,7 @@
 //! | `ringlog::lease` | `WARN` | A delivery's lease has expired. | `member`, the first `offset` and the `count` of its unsettled records |
 //! | `ringlog::rebalance` | `INFO` between two members, otherwise `DEBUG` | In partition order, a partition gets another member, or none. | the members `from` and `to`, if any |
 //! | `ringlog::publish` | `DEBUG` | A blocking or async publish begins to wait for capacity. | `topic`, `partition`, and the gating `group` and its `reason`, if any |
-//! | `ringlog::storage` | `ERROR` | The storage of durable topics has failed, or a group cannot read a stored record. | `error` |
+//! | `ringlog::storage` | `ERROR` | The storage of durable topics has failed, a group cannot read a stored record, or a request to a NATS server has begun to fail. | `error` |
 //! | `ringlog::close` | `INFO` | The broker begins to close, and when it has closed cleanly. | |
 //! | `ringlog::close` | `WARN` | The broker has closed with unfinished work. | the counts `unacked`, `running_members` and `store_errors` |
 //!
@@ -138,6 +141,8 @@ mod group;
 mod log;
 #[cfg(feature = "metrics")]
 pub mod metrics;
+#[cfg(feature = "jetstream")]
+mod nats;
 mod ring;
 pub mod select;
 mod sync;
@@ -207,6 +212,62 @@ pub mod config {
 pub mod future {
     pub use crate::broker::publish_async::Publish;
     pub use crate::driver::stream::{Deliveries, OwnedRecord};
+}
+
+/// Topics on a NATS JetStream server, with consumer groups that span processes.
+///
+/// Handlers, consumers, records and settings are those of local topics. The server, which must be
+/// version 2.10.27 or later, stores and replicates the records, the offsets and the dead letters.
+/// Add the `async-nats` crate, version 0.53, to your own dependencies, and configure TLS and
+/// credentials there. `docs/scaling-out.md` in the source distribution lists the guarantees that
+/// differ from those of a local topic, and the layout on the server.
+///
+/// ```no_run
+/// use ringlog::jetstream::JetStreamConfig;
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// #[tokio::main]
+/// async fn main() -> Result<(), ringlog::Error> {
+///     let broker = Broker::new();
+///     let client = async_nats::connect("localhost:4222").await?;
+///     broker.connect(client, JetStreamConfig::new()).await?;
+///
+///     let config = TopicConfig::<String>::new().partitions(8).key(|name| name).durable();
+///     let names = broker.remote_topic("names", config).await?;
+///     let greeters = names.group("greeters", GroupConfig::earliest()).await?;
+///     greeters.subscribe("worker", |name| Ok(println!("hello, {name}")))?;
+///
+///     names.publish_async("world".into()).await?;
+///     println!("{}", broker.close_async().await);
+///     Ok(())
+/// }
+/// ```
+///
+/// # Draining and closing
+///
+/// [`Broker::drain_async`] waits until the server has confirmed this process's publishes, and until
+/// its groups have committed the records that the server has by then, in whichever process.
+///
+/// [`Broker::close_async`] waits for the publishes and for the partitions that this process owns,
+/// up to its timeout. It then commits and releases those partitions, for which it takes at most
+/// twice the [request timeout](jetstream::JetStreamConfig::request_timeout). Consumers receive no
+/// more records after that. [`CloseReport::store_errors`] lists the publishes and commits that the
+/// server has not confirmed.
+///
+/// The blocking versions, and dropping the broker, also work. On the only thread of a
+/// current-thread runtime they cannot wait for the server, and report that work as unfinished.
+///
+/// # Failures
+///
+/// The broker retries publishes, fetches and commits for as long as it is open, and
+/// [`Broker::storage_errors`] returns the failures in the meantime. A record that cannot be decoded
+/// stops its partition, [as on a durable topic](durable#failures), until the group seeks past it.
+/// Records that the server's retention has removed are reported as a [gap](Record::gap).
+#[cfg(feature = "jetstream")]
+pub mod jetstream {
+    pub use crate::broker::jetstream::{RemoteGroup, RemoteTopic};
+    pub use crate::nats::config::JetStreamConfig;
+    pub use crate::nats::{Confirmation, PartitionOwner};
 }
 
 #[cfg(doctest)]

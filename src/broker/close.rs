@@ -66,6 +66,16 @@ impl<'a> Waits<'a> {
         self
     }
 
+    #[cfg(feature = "jetstream")]
+    pub(super) fn cancelled_by(self, tokens: [Option<&'a CancellationToken>; 3]) -> Self {
+        Self { wait: Wait { tokens, ..self.wait }, ..self }
+    }
+
+    #[cfg(feature = "jetstream")]
+    pub(super) fn blocks(self) -> bool {
+        self.mode == Mode::Block
+    }
+
     /// Waits for a condition as [`Wait::block_on`] does.
     pub(super) async fn until(
         self,
@@ -93,21 +103,23 @@ impl<'a> Waits<'a> {
     }
 }
 
-/// The delayed records that a drain includes.
+/// The records that a drain includes, besides those in the local logs.
 #[derive(Clone, Copy)]
-pub(super) enum Delayed {
+pub(super) enum Extent {
+    /// All delayed records, and all records of remote groups.
     All,
-    /// Those that are due and fit in their partitions.
-    Due,
+    /// The delayed records that are due and fit in their partitions, and the records of the remote
+    /// partitions that this process owns.
+    Close,
 }
 
 /// Waits until the delayed records are in their logs. Returns `false` on timeout.
-async fn append_delayed(topics: &[Arc<TopicState>], waits: Waits<'_>, which: Delayed) -> bool {
+async fn append_delayed(topics: &[Arc<TopicState>], waits: Waits<'_>, extent: Extent) -> bool {
     let mut is_done = true;
     for queue in topics.iter().filter_map(|topic| topic.delay_queue()) {
-        is_done &= match which {
-            Delayed::All => waits.until(queue.until_empty()).await.is_ok(),
-            Delayed::Due => waits.until(queue.flush()).await.is_ok(),
+        is_done &= match extent {
+            Extent::All => waits.until(queue.until_empty()).await.is_ok(),
+            Extent::Close => waits.until(queue.flush()).await.is_ok(),
         };
     }
     is_done
@@ -125,15 +137,23 @@ pub(super) fn count_delayed(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
 /// A stage publishes its output before it commits its input. So if a pass finds every group caught
 /// up and no log has grown during it, no record is between two topics. The delay queues are checked
 /// after the groups for the same reason.
+#[cfg_attr(not(feature = "jetstream"), expect(unused_variables))]
 pub(super) async fn drain(
+    context: &Context,
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
-    delayed: Delayed,
+    extent: Extent,
     skip: impl Fn(&Group, u32) -> bool,
 ) -> bool {
     let published = || topics.iter().map(|topic| topic.published()).sum::<u64>();
+    #[cfg(feature = "jetstream")]
+    let published = || published() + context.connection.get().map_or(0, |c| c.published());
     loop {
         let before = published();
+        #[cfg(feature = "jetstream")]
+        if !context.synchronize_remote(waits, extent).await {
+            return false;
+        }
         for topic in topics {
             for group in topic.groups() {
                 for partition in group.partitions() {
@@ -145,7 +165,7 @@ pub(super) async fn drain(
                 }
             }
         }
-        if !append_delayed(topics, waits, delayed).await {
+        if !append_delayed(topics, waits, extent).await {
             return false;
         }
         if published() == before {
@@ -205,7 +225,7 @@ pub(super) async fn close(
         is_stuck(group, partition)
             || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
     };
-    drain(&topics, waits, Delayed::Due, skip).await;
+    drain(context, &topics, waits, Extent::Close, skip).await;
 
     // A publish that began before the broker was closing can still succeed until its topic is
     // sealed. Seal upstream topics first, so that stages can forward such a record.
@@ -217,9 +237,9 @@ pub(super) async fn close(
         if now.is_empty() {
             now = mem::take(&mut later);
         }
-        append_delayed(&now, waits, Delayed::Due).await;
+        append_delayed(&now, waits, Extent::Close).await;
         now.iter().for_each(|topic| topic.seal());
-        drain(&now, waits, Delayed::Due, skip).await;
+        drain(context, &now, waits, Extent::Close, skip).await;
         topics = later;
     }
 
@@ -245,6 +265,8 @@ pub(super) async fn close(
         Vec::from_iter(last.into_iter().chain(failures))
     };
     store_errors.extend(failures.into_iter().map(Error::from));
+    #[cfg(feature = "jetstream")]
+    store_errors.extend(context.close_remote(waits).await.into_iter().map(Error::from));
     let dropped = all_topics.iter().filter_map(|state| {
         let count = state.topic.logs.iter().map(|log| log.stats().dropped).sum();
         (count > 0).then(|| (state.topic.name.to_string(), count))

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::publish::{DigestKey, RouteByKey, Weigher, partition_of, run_hook};
+use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of, run_hook};
 #[cfg(feature = "durable")]
 use crate::codec::{self, AnyCodec, Codec, Postcard};
 use crate::executor::{Executor, Threads};
@@ -565,8 +565,17 @@ impl<T> TopicConfig<T> {
         })
     }
 
-    pub(super) fn partitioner_or_default(&self) -> ContainedArc<dyn Partitioner> {
-        self.partitioner.clone().unwrap_or_else(|| ContainedArc::new(Arc::new(KeyHash::new())))
+    pub(super) fn router(&self) -> Router<T> {
+        let level = self.priorities.as_ref().map(|(_, level)| level.clone());
+        let default = || ContainedArc::<dyn Partitioner>::new(Arc::new(KeyHash::new()));
+        Router {
+            partitions: self.partition_count(),
+            route: level.or_else(|| self.key.clone()),
+            key: self.key.clone(),
+            key_digest: self.key_digest.clone(),
+            partitioner: self.partitioner.clone().unwrap_or_else(default),
+            has_custom_partitioner: self.partitioner.is_some(),
+        }
     }
 }
 

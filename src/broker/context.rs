@@ -18,6 +18,8 @@ pub(super) struct Context {
     /// Set if the broker was opened on a directory.
     #[cfg(feature = "durable")]
     pub(super) storage: std::sync::OnceLock<Arc<crate::durable::Storage>>,
+    #[cfg(feature = "jetstream")]
+    pub(super) connection: std::sync::OnceLock<crate::nats::Connection>,
 }
 
 impl Context {

@@ -65,7 +65,8 @@ impl Broker {
     }
 
     /// Returns the [failures](crate::durable#failures) that have stopped the storage or any group.
-    /// The result is empty while the broker is healthy.
+    /// For remote topics, it also has the failures of the requests that the broker is retrying. The
+    /// result is empty while the broker is healthy.
     ///
     /// # Examples
     ///
@@ -81,7 +82,13 @@ impl Broker {
         let groups: Vec<_> = self.0.topics().iter().flat_map(|topic| topic.groups()).collect();
         let mut errors = close::storage_errors(&groups);
         let failure = self.0.context.storage.get().and_then(|storage| storage.failure());
-        errors.extend(failure.filter(|failure| !errors.contains(failure)));
+        let failures = failure.into_iter();
+        #[cfg(feature = "jetstream")]
+        let failures =
+            failures.chain(self.0.context.connection.get().into_iter().flat_map(|c| c.errors()));
+        for failure in failures {
+            errors.extend((!errors.contains(&failure)).then_some(failure));
+        }
         errors
     }
 

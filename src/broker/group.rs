@@ -191,12 +191,12 @@ impl<T: Send + Sync + 'static> Topic<T> {
         let reason = "conflation needs a topic with a key function";
         Error::require(digest.is_some() == conflates, "conflate", reason)?;
         let (select, log) = (config.select(digest), &self.state().topic.logs[0]);
-        let is_stored = config.settings.is_stored();
+        let is_stored = self.state().stored.is_some() && config.settings.is_stored();
         let window = Arc::make_mut(&mut config.settings.window);
         // A publish that races with a join or a seek can get up to a page further than it should.
         let in_ring = log.ring().capacity() + log.ring().page_len();
         // The storage limits the withheld records of the groups that it stores.
-        window.history = log.external().filter(|_| is_stored).map_or(in_ring, |_| u64::MAX);
+        window.history = if is_stored { u64::MAX } else { in_ring };
         config.validate(log.config())?;
         let upstream = config.after.iter().map(|name| self.find_upstream(name));
         let upstream = upstream.collect::<Result<_, _>>()?;
@@ -253,7 +253,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
 /// ```
 pub struct Group<T> {
     topic: Arc<TopicState>,
-    inner: Arc<group::Group>,
+    pub(super) inner: Arc<group::Group>,
     payload: PhantomData<fn() -> T>,
 }
 
@@ -690,10 +690,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         let mut succeeded = 0;
         for redrive in Redrive::all(&self.inner) {
             let Some(record) = redrive.record::<T>() else { continue };
-            let mut call = Box::pin(async { handler(record.into()).await });
-            let poll = |cx: &mut std::task::Context<'_>| push::poll_call(call.as_mut(), cx);
-            let result = std::future::poll_fn(poll).await;
-            crate::sync::unwind::drop_contained(call);
+            let call = async { handler(record.into()).await };
+            let result = crate::driver::redrive::call_async(call).await;
             succeeded += usize::from(redrive.finish(result));
         }
         succeeded

@@ -9,6 +9,8 @@ mod delay;
 #[cfg(feature = "durable")]
 mod durable;
 pub(crate) mod group;
+#[cfg(feature = "jetstream")]
+pub(crate) mod jetstream;
 #[cfg(feature = "metrics")]
 pub(crate) mod monitor;
 pub(crate) mod presets;
@@ -39,10 +41,10 @@ use crate::trace;
 use crate::types::error::Error;
 use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
 use crate::wait::CancellationToken;
-use close::{Delayed, Mode, Waits, complete};
+use close::{Extent, Mode, Waits, complete};
 use config::{BrokerConfig, TopicConfig, validate_name};
 use context::{Context, OutputGraph};
-use publish::{Publisher, Router};
+use publish::Publisher;
 use topic::{Producer, Topic};
 use topic_state::{StoredTopic, TopicState};
 use wildcard::{Rollback, Wildcard};
@@ -135,6 +137,8 @@ impl Broker {
                 stages,
                 #[cfg(feature = "durable")]
                 storage: OnceLock::new(),
+                #[cfg(feature = "jetstream")]
+                connection: OnceLock::new(),
             }),
             topics: Arc::default(),
             log_ids: Mutex::new(rng),
@@ -291,7 +295,7 @@ impl Broker {
         };
         let partitions = config.partition_count();
         let logs = (0..partitions).map(new_log).collect::<Result<_, _>>()?;
-        let (weights, level) = config.priorities.clone().unzip();
+        let weights = config.priorities.as_ref().map(|(weights, _)| weights.clone());
         let logs = TopicLogs {
             name: name.into(),
             log_id,
@@ -308,16 +312,7 @@ impl Broker {
         );
         #[cfg(feature = "durable")]
         self.start_stored(&state, config.log.max_age.is_some())?;
-        let (partitioner, has_custom_partitioner) =
-            (config.partitioner_or_default(), config.partitioner.is_some());
-        let router = Router {
-            partitions,
-            route: level.or_else(|| config.key.clone()),
-            key: config.key,
-            key_digest: config.key_digest,
-            partitioner,
-            has_custom_partitioner,
-        };
+        let router = config.router();
         let topic = Topic::new(Publisher::new(state.clone(), config.weigher), router);
         let handle = Arc::new(topic.clone());
         self.0.register(Entry { state, handle, payload_type: type_name::<T>() })?;
@@ -439,7 +434,7 @@ impl Broker {
         let waits = Waits::new(runtime, mode, timeout);
         let skip = |group: &Group, partition| group.blocking_storage_error(partition).is_some();
         let topics = self.0.topics();
-        close::drain(&topics, waits, Delayed::All, skip).await
+        close::drain(&self.0.context, &topics, waits, Extent::All, skip).await
             && topics.iter().all(|topic| close::storage_errors(&topic.groups()).is_empty())
     }
 
@@ -519,7 +514,8 @@ impl Broker {
         }
     }
 
-    /// Returns the stats of all topics and groups.
+    /// Returns the stats of all topics and groups. A remote topic is included once this process has
+    /// opened one of its groups, and has no stats for its partitions.
     ///
     /// # Examples
     ///
@@ -534,7 +530,15 @@ impl Broker {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn stats(&self) -> BrokerStats {
-        let topics = self.0.topics().iter().map(|topic| topic.stats()).collect();
+        let mut topics: Vec<_> = self.0.topics().iter().map(|topic| topic.stats()).collect();
+        // The registry has an entry for each group of a remote topic.
+        topics.dedup_by(|next, first| {
+            let is_same = next.name == first.name;
+            if is_same {
+                first.groups.append(&mut next.groups);
+            }
+            is_same
+        });
         BrokerStats { state: self.state(), topics }
     }
 }

@@ -52,7 +52,7 @@ fn read_topic(state: Arc<TopicState>) -> TopicSnapshot {
         identity: Arc::<TopicState>::downgrade(&state),
         name: state.topic.name.clone(),
         delayed: state.delayed(),
-        partitions: state.topic.logs.iter().map(|log| log.stats()).collect(),
+        partitions: state.partition_stats(),
         groups: state.groups().iter().map(read_group).collect(),
         time: state.context.runtime.clock.now(),
     }

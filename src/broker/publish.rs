@@ -9,6 +9,7 @@ use super::context::OutputStage;
 use super::topic_state::TopicState;
 use crate::cursor::KeyHashes;
 use crate::driver::push::{current_member, current_worker};
+use crate::executor::Runtime;
 use crate::group::{Group, HashKeys, Member};
 use crate::log::{AppendError, Deadlock, Log};
 use crate::ring::{Reader, ValueBatch, Values};
@@ -32,6 +33,11 @@ pub(super) fn run_hook(hook: impl FnOnce()) {
     let outer = IN_HOOK.replace(true);
     unwind::contain(hook);
     IN_HOOK.set(outer);
+}
+
+/// Returns `true` if this thread is running a dead-letter hook, or a handler of this broker.
+pub(super) fn is_in_handler(runtime: &Arc<Runtime>) -> bool {
+    IN_HOOK.get() || current_member(runtime).is_some()
 }
 
 /// Extracts a value's key and passes it to [`partition_of`].
@@ -365,9 +371,7 @@ impl Publisher {
 
     #[cold]
     fn may_publish_while_closing(&self) -> bool {
-        self.stage.is_some()
-            || IN_HOOK.get()
-            || current_member(&self.state.context.runtime).is_some()
+        self.stage.is_some() || is_in_handler(&self.state.context.runtime)
     }
 
     /// Returns how long a call with this timeout may wait for capacity.

@@ -246,16 +246,21 @@ impl TopicState {
         self.groups.lock().sealed && !self.context.closing.is_cancelled()
     }
 
-    /// Returns the number of records that have been published.
+    /// Returns the number of records that this process has published to the logs.
     pub(super) fn published(&self) -> u64 {
-        self.topic.logs.iter().map(|log| log.ring().end()).sum()
+        self.topic.logs.iter().filter(|log| !log.is_remote()).map(|log| log.ring().end()).sum()
+    }
+
+    /// Returns the stats of the logs. A remote topic has none, because the server has its logs.
+    pub(super) fn partition_stats(&self) -> Vec<PartitionStats> {
+        self.topic.logs.iter().filter(|log| !log.is_remote()).map(|log| log.stats()).collect()
     }
 
     pub(super) fn stats(&self) -> TopicStats {
         TopicStats {
             name: self.topic.name.to_string(),
             delayed: self.delayed(),
-            partitions: self.topic.logs.iter().map(|log| log.stats()).collect(),
+            partitions: self.partition_stats(),
             groups: self.groups().iter().map(|group| group.stats()).collect(),
         }
     }

@@ -171,7 +171,8 @@ impl<'a, T: 'static> Batch<'a, T> {
     #[inline(always)]
     fn settle_or_release_rest(&self, offset: u64, action: Action) -> bool {
         let continues = self.settle_locked(offset..offset + 1, action).unwrap_or(false)
-            && !self.source.worker.member.stopping.is_cancelled();
+            && !self.source.worker.member.stopping.is_cancelled()
+            && self.source.log.check_lease();
         if !continues {
             let _ = self.settle_rest(Action::Release);
         }
@@ -191,13 +192,14 @@ impl<'a, T: 'static> Batch<'a, T> {
 
     #[inline(never)]
     fn settle_each_locked(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
-        let PartitionReader { cursor, delivery, worker, group, .. } = &*self.source;
+        let PartitionReader { cursor, delivery, worker, group, log, .. } = &*self.source;
         let (cursor, stopping): (&Cursor, _) = (cursor, &worker.member.stopping);
         // The ack of the last record ends the delivery, which needs the general operation. So does
         // each ack of a group that keeps copies, to advance their gating sequence.
         let end = if group.settings.window.keeps_copies() { 0 } else { delivery.offsets.end - 1 };
         self.settle_each_with(handler, |offset| {
-            offset < end && !stopping.is_cancelled() && cursor.try_ack(delivery.id, offset)
+            let may_continue = offset < end && !stopping.is_cancelled() && log.check_lease();
+            may_continue && cursor.try_ack(delivery.id, offset)
         });
     }
 

@@ -5,6 +5,24 @@ use crate::group::Group;
 use crate::types::dead_letter::{AnyDeadLetter, Details};
 use crate::types::failure::Failure;
 
+/// Returns the record for the next attempt, unless the dead letter has no payload.
+pub(crate) fn record_of<T: 'static>(dead_letter: &AnyDeadLetter) -> Option<Record<'_, T>> {
+    let Details { ref topic, position, timestamp, attempts, .. } = dead_letter.details;
+    let (value, attempt) = (dead_letter.payload()?.downcast_ref()?, attempts.saturating_add(1));
+    Some(Record { value, topic, position, attempt, gap: 0, timestamp })
+}
+
+/// Runs a call of an async handler, and turns a panic into a failure.
+#[cfg(feature = "async")]
+pub(crate) async fn call_async(
+    call: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
+    let mut call = Box::pin(call);
+    let result = std::future::poll_fn(|cx| super::push::poll_call(call.as_mut(), cx)).await;
+    crate::sync::unwind::drop_contained(call);
+    result
+}
+
 /// A dead letter that has been taken from its group's queue. Dropping this queues it again.
 pub(crate) struct Redrive<'a> {
     group: &'a Group,
@@ -25,12 +43,8 @@ impl<'a> Redrive<'a> {
         })
     }
 
-    /// Returns the record for the next attempt, unless the dead letter has no payload.
     pub(crate) fn record<T: 'static>(&self) -> Option<Record<'_, T>> {
-        let AnyDeadLetter { payload, details } = self.dead_letter.as_ref()?;
-        let Details { ref topic, position, timestamp, attempts, .. } = *details;
-        let (value, attempt) = (payload.as_deref()?.downcast_ref()?, attempts.saturating_add(1));
-        Some(Record { value, topic, position, attempt, gap: 0, timestamp })
+        record_of(self.dead_letter.as_ref()?)
     }
 
     /// Records the result of the attempt, and returns `true` if it has succeeded.

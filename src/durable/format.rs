@@ -130,16 +130,16 @@ pub(super) struct PartitionRow {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct DeadLetterRow {
-    pub(super) partition: u32,
-    pub(super) offset: u64,
-    pub(super) timestamp: Option<u64>,
-    pub(super) attempts: u32,
-    pub(super) kind: String,
+pub(crate) struct DeadLetterRow {
+    pub(crate) partition: u32,
+    pub(crate) offset: u64,
+    pub(crate) timestamp: Option<u64>,
+    pub(crate) attempts: u32,
+    pub(crate) kind: String,
     /// The messages of the error and its causes.
-    pub(super) error: String,
-    pub(super) failed_at: u64,
-    pub(super) payload: Option<Vec<u8>>,
+    pub(crate) error: String,
+    pub(crate) failed_at: u64,
+    pub(crate) payload: Option<Vec<u8>>,
 }
 
 /// The header of a chunk: its first offset, its end and its `max_time`, as three `u64`.

@@ -55,28 +55,35 @@ pub(super) fn restore(
         restored.partitions.push((parse(offset)?, withheld));
     }
     for value in read(GroupField::DeadLetter)? {
-        let row: DeadLetterRow = parse(&value)?;
-        let decoded =
-            row.payload.map(|bytes| codec.decode(&bytes).map_err(|reason| (bytes, reason)));
-        let (payload, undecoded) = match decoded.transpose() {
-            Ok(payload) => (payload.map(Into::into), None),
-            Err(undecoded) => (None, Some(undecoded)),
-        };
-        let error: Arc<dyn Error + Send + Sync> =
-            Arc::new(RestoredError { message: row.error, undecoded });
-        let details = Details {
-            topic: topic.name.clone(),
-            group: name.clone(),
-            position: Position { partition: row.partition, offset: row.offset },
-            timestamp: row.timestamp.map(Timestamp::from_nanos),
-            attempts: row.attempts,
-            kind: intern(row.kind),
-            error: error.into(),
-            failed_at: Timestamp::from_nanos(row.failed_at),
-        };
-        restored.dead_letters.push(AnyDeadLetter { payload, details });
+        restored.dead_letters.push(decode_dead_letter(parse(&value)?, codec, &topic.name, name));
     }
     Ok(restored)
+}
+
+pub(crate) fn decode_dead_letter(
+    row: DeadLetterRow,
+    codec: &dyn AnyCodec,
+    topic: &Arc<str>,
+    group: &Arc<str>,
+) -> AnyDeadLetter {
+    let decoded = row.payload.map(|bytes| codec.decode(&bytes).map_err(|reason| (bytes, reason)));
+    let (payload, undecoded) = match decoded.transpose() {
+        Ok(payload) => (payload.map(Into::into), None),
+        Err(undecoded) => (None, Some(undecoded)),
+    };
+    let error: Arc<dyn Error + Send + Sync> =
+        Arc::new(RestoredError { message: row.error, undecoded });
+    let details = Details {
+        topic: topic.clone(),
+        group: group.clone(),
+        position: Position { partition: row.partition, offset: row.offset },
+        timestamp: row.timestamp.map(Timestamp::from_nanos),
+        attempts: row.attempts,
+        kind: intern(row.kind),
+        error: error.into(),
+        failed_at: Timestamp::from_nanos(row.failed_at),
+    };
+    AnyDeadLetter { payload, details }
 }
 
 /// The error of a dead letter that was stored before a restart.
@@ -118,7 +125,7 @@ fn describe(error: &(dyn Error + 'static)) -> String {
     message
 }
 
-fn encode(
+pub(crate) fn encode_dead_letter(
     dead_letter: &AnyDeadLetter,
     codec: &dyn AnyCodec,
 ) -> Result<DeadLetterRow, StorageError> {
@@ -261,7 +268,7 @@ impl GroupWriter {
         let removed = removed.filter(|id| !new.in_redrive.contains(id));
         changes.extend(removed.map(|id| Change::Remove(key.numbered(id..id + 1))));
         for (id, dead_letter) in &snapshot.new_dead_letters {
-            changes.push(key.number(*id).put(&encode(dead_letter, codec)?));
+            changes.push(key.number(*id).put(&encode_dead_letter(dead_letter, codec)?));
         }
         (self.partitions, self.dead_letter_ids) = (partitions, new.clone());
         Ok(())

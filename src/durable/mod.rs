@@ -101,6 +101,11 @@ pub use crate::codec::{Codec, CodecError, Postcard, RawBytes};
 pub use memory::MemoryStore;
 pub(crate) use storage::{Storage, StoredTopic, Ticket, TopicHost};
 pub(crate) use writer::is_writer_thread;
+#[cfg(feature = "jetstream")]
+pub(crate) use {
+    format::DeadLetterRow,
+    group::{decode_dead_letter, encode_dead_letter},
+};
 
 use crate::codec::AnyCodec;
 use crate::sync::unwind::ContainedArc;

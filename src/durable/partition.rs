@@ -70,7 +70,7 @@ impl Chunks {
 }
 
 impl LogSource for Chunks {
-    fn read(&self, offset: u64) -> Result<CopiedRecords, StorageError> {
+    fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError> {
         // The bytes are copied, so that the codec does not run inside the store's transaction.
         let (mut values, mut len) = (Vec::new(), 0);
         self.scan(offset, |value| {
@@ -91,7 +91,7 @@ impl LogSource for Chunks {
         if records.is_empty() {
             return Err(self.error(StorageErrorKind::Corrupt, offset, "the record is missing"));
         }
-        let copies = self.config.codec.decode_records(offset, &records);
+        let copies = self.config.codec.decode_records(offset, &records).map(Some);
         copies.map_err(|message| self.error(StorageErrorKind::Decode, offset, &message))
     }
 

@@ -32,6 +32,8 @@ pub(super) enum Loaded {
     Copies,
     /// Retention has removed the record.
     Removed,
+    /// The record is no longer below the high watermark.
+    Unavailable,
     Unreadable,
 }
 
@@ -53,8 +55,10 @@ impl History {
             return Loaded::Unreadable;
         }
         let cached = self.state.lock().copies.clone().filter(|copies| copies.contains(offset));
-        match cached.map_or_else(|| self.external().source.read(offset).map(Arc::new), Ok) {
-            Ok(copies) => {
+        let read = || self.external().source.read(offset).map(|copies| copies.map(Arc::new));
+        match cached.map_or_else(read, |copies| Ok(Some(copies))) {
+            Ok(None) => Loaded::Unavailable,
+            Ok(Some(copies)) => {
                 let old = self.state.lock().copies.replace(copies.clone());
                 drop(old);
                 reader.set_copies(Some(copies));

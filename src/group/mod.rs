@@ -659,6 +659,17 @@ impl Group {
         })
     }
 
+    /// Fences all deliveries of a remote partition and continues at `offset`. Unless that is a
+    /// seek, other processes have settled or will settle the records in between.
+    #[cfg(feature = "jetstream")]
+    pub(crate) fn restart(&self, partition: u32, offset: u64, is_seek: bool) {
+        self.partitions[partition as usize].history.iter().for_each(|history| history.clear());
+        self.update(partition, |window| match is_seek {
+            true => window.seek(offset, false),
+            false => window.relocate(offset),
+        });
+    }
+
     pub(crate) fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
         // Later stages would receive records that the upstream groups have not processed.
         let reason = "a group that runs after other groups can only seek";

@@ -83,6 +83,7 @@ impl Selector {
                         }),
                         None => match self.history.as_ref().map(|h| h.load(first, reader)) {
                             Some(Loaded::Copies) => continue,
+                            Some(Loaded::Unavailable) => break,
                             Some(Loaded::Unreadable) => return u64::MAX,
                             // The record is lost, but a member that has pinned its page could
                             // deliver it. Only a group that keeps copies still needs a verdict

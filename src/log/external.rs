@@ -14,6 +14,9 @@
 //!    They need not gate publishers.
 //! 3. The start is raised before records are removed, so a reader that misses a record in the
 //!    external log then finds it below the start.
+//!
+//! All records of a remote topic are in the external log. Its ring only tracks the end, and its
+//! high watermark is the end of the records that the process has fetched and may deliver.
 #![cfg_attr(not(feature = "durable"), allow(dead_code, reason = "only storage creates one"))]
 
 use std::sync::{Arc, OnceLock};
@@ -30,8 +33,9 @@ use crate::wait::WaitList;
 /// Reads the stored records of one partition. The methods block and may run user code, but they do
 /// not panic.
 pub(crate) trait LogSource: Send + Sync {
-    /// Returns at least one record from `offset` on.
-    fn read(&self, offset: u64) -> Result<CopiedRecords, StorageError>;
+    /// Returns at least one record from `offset` on, or `None` if the high watermark has moved back
+    /// since the caller checked it.
+    fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError>;
 
     /// Returns the timestamp of a stored record, if it can be read.
     #[cfg(feature = "metrics")]
@@ -40,10 +44,16 @@ pub(crate) trait LogSource: Send + Sync {
     /// Returns the first stored offset whose timestamp is not before `time`, if there is one.
     /// The search may ignore the records from `end` on.
     fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError>;
+
+    /// Returns `false`, and lowers the high watermark, if the process may not deliver records now.
+    fn check_lease(&self, _high_watermark: &GatingSequence) -> bool {
+        true
+    }
 }
 
 pub(crate) struct ExternalLog {
     pub(crate) source: Box<dyn LogSource>,
+    pub(crate) is_remote: bool,
     /// The end of the stored records.
     pub(crate) high_watermark: Arc<GatingSequence>,
     /// Consumers and publishers that wait for the high watermark.
@@ -70,6 +80,7 @@ impl ExternalLog {
         high_watermark.set_status(PartitionStatus::WaitingForStorage);
         Box::new(Self {
             source,
+            is_remote: false,
             high_watermark,
             waiters: Arc::default(),
             awaited_end: AtomicU64::new(0),

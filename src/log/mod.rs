@@ -149,7 +149,10 @@ impl Log {
         let LogConfig { capacity, timestamps, .. } = config;
         let weights = config.max_bytes.is_some();
         let eager_drop = weights || config.retention == RetentionPolicy::Unacked;
-        let first_offset = external.as_ref().map_or(0, |external| external.high_watermark.offset());
+        let first_offset = external.as_ref().map_or(0, |external| match external.is_remote {
+            true => UNLIMITED,
+            false => external.high_watermark.offset(),
+        });
         let ring = RingConfig {
             layout,
             capacity,
@@ -162,7 +165,7 @@ impl Log {
         let ring =
             Ring::new(ring).map_err(|error| Error::invalid("capacity", error.to_string()))?;
         let (gating, counters) = (SequenceList::default(), LogCounters::default());
-        if let Some(external) = &external {
+        if let Some(external) = external.as_ref().filter(|external| !external.is_remote) {
             gating.insert(&external.high_watermark);
             counters.counted_end.store(external.start(), Relaxed);
             counters.expired_end.store(external.initial_expired_end, Relaxed);
@@ -198,6 +201,19 @@ impl Log {
 
     pub(crate) fn external(&self) -> Option<&ExternalLog> {
         self.external.as_deref()
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_remote(&self) -> bool {
+        cfg!(feature = "jetstream") && self.external().is_some_and(|external| external.is_remote)
+    }
+
+    /// Returns `false` if the topic is remote and this process may not deliver its records now.
+    /// Members then acquire none until the high watermark is raised again.
+    #[inline(always)]
+    pub(crate) fn check_lease(&self) -> bool {
+        let remote = self.external().filter(|_| self.is_remote());
+        remote.is_none_or(|external| external.source.check_lease(&external.high_watermark))
     }
 
     /// Returns the failure after which the external log stores no more records. A close is not a
@@ -247,9 +263,14 @@ impl Log {
         if start.expired_end > self.counters.expired_end.load(Relaxed) {
             self.count_expired(self.start(self.ring.end()), start.expired_end);
         }
-        // Relaxed: the caller's commit orders this store. Pairs with `ExternalLog::start`.
-        self.external().inspect(|external| external.start.store(start.offset, Relaxed));
+        self.set_external_start(start.offset);
         self.wake_commit_waiters();
+    }
+
+    #[cfg(feature = "durable")]
+    pub(crate) fn set_external_start(&self, offset: u64) {
+        // Relaxed: the caller's commit or lock orders this store. Pairs with `ExternalLog::start`.
+        self.external().inspect(|external| external.start.store(offset, Relaxed));
     }
 
     /// Returns the first offset whose timestamp is not before `time`, in the ring or before it.

@@ -77,7 +77,8 @@ const BUSY: u64 = 1 << 63;
 pub(crate) struct RingConfig {
     pub(crate) layout: SlotLayout,
     pub(crate) capacity: usize,
-    /// The offset of the first record.
+    /// The offset of the first record. With [`UNLIMITED`], the ring stores no records, and its end
+    /// starts at zero.
     pub(crate) first_offset: u64,
     pub(crate) timestamps: bool,
     /// Whether records below the retention start are dropped without waiting to be overwritten.
@@ -126,7 +127,7 @@ impl Ring {
         let eager_drop = config.eager_drop && (config.layout.needs_drop() || config.weights);
         let first = || AtomicU64::new(config.first_offset);
         Ok(Self {
-            tail: CachePadded::new(first()),
+            tail: CachePadded::new(AtomicU64::new(config.first_offset % UNLIMITED)),
             limit: CachePadded::new(ClaimLimit::new()),
             pages,
             capacity: config.capacity as u64,
@@ -142,6 +143,14 @@ impl Ring {
 
     pub(crate) fn capacity(&self) -> u64 {
         self.capacity
+    }
+
+    /// Raises the end of a ring that stores no records to at least `end`, unless it is sealed.
+    #[cfg(feature = "jetstream")]
+    pub(crate) fn extend(&self, end: u64) {
+        debug_assert_eq!(self.first_offset, UNLIMITED);
+        // Relaxed: no slot is published. A sealed tail is greater than any offset.
+        self.tail.fetch_max(end.min(UNLIMITED - 1), Relaxed);
     }
 
     pub(crate) fn page_len(&self) -> u64 {

@@ -70,7 +70,7 @@ pub enum PartitionStatus {
     NoMember,
     /// An [upstream group](crate::GroupConfig::after) has not committed the record.
     WaitingForUpstream,
-    /// The topic is durable, and the record is not on disk yet.
+    /// The record is not on disk yet. On a remote topic, it has not been sent or fetched yet.
     WaitingForStorage,
     /// The topic is durable, and the record cannot be stored or read.
     StorageFailed,
@@ -105,7 +105,7 @@ impl fmt::Display for PartitionStatus {
             Self::Paused => "the group is paused",
             Self::NoMember => "no member reads the partition",
             Self::WaitingForUpstream => "an upstream group has not committed the oldest record",
-            Self::WaitingForStorage => "the oldest record is not on disk yet",
+            Self::WaitingForStorage => "the oldest record is waiting for storage",
             Self::StorageFailed => "the storage has failed",
         })
     }
@@ -391,7 +391,7 @@ pub struct CloseReport {
     /// They stop when their current handler call returns. After a timeout, this can include an idle
     /// member whose thread has not exited yet.
     pub running_members: Vec<String>,
-    /// The errors from offset stores and from the storage of durable topics.
+    /// The errors from offset stores and from the storage of durable and remote topics.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize_messages"))]
     pub store_errors: Vec<Error>,
 }

@@ -1,8 +1,8 @@
-//! The errors of durable storage.
+//! The errors of the storage of durable and remote topics.
 
 use std::{error, fmt};
 
-/// A failure to open, write or read the storage of durable topics.
+/// A failure to open, write or read the storage of durable or remote topics.
 ///
 /// Its message has the details, such as the file, the record or the operating system's error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,14 +36,31 @@ pub enum StorageErrorKind {
     Encode,
     /// The codec failed or panicked while it decoded a value. The stored bytes are intact.
     Decode,
-    /// The broker has closed its directory, or the topic has been deleted.
+    /// The broker has closed its directory or its connection, or the topic has been deleted.
     Closed,
+    /// The NATS server cannot be reached, does not answer, or has no leader for a stream.
+    Unreachable,
+    /// The NATS server has rejected the client's credentials.
+    Unauthorized,
+    /// The NATS server, or the client's account, does not have JetStream enabled.
+    JetStreamDisabled,
+    /// The NATS server is older than 2.10.27.
+    ServerTooOld,
+    /// A stream on the NATS server has other settings than the topic needs.
+    SettingsMismatch,
+    /// The NATS server has refused a request, for example because its storage is full.
+    Rejected,
 }
 
 impl StorageError {
     #[cfg(feature = "durable")]
     pub(crate) fn new(kind: StorageErrorKind, details: impl fmt::Display) -> Self {
         Self { kind, details: details.to_string() }
+    }
+
+    #[cfg(feature = "jetstream")]
+    pub(crate) fn details(&self) -> &str {
+        &self.details
     }
 
     /// Returns the cause of the error.
@@ -73,6 +90,12 @@ impl fmt::Display for StorageErrorKind {
             Self::Encode => "a value cannot be encoded",
             Self::Decode => "a stored value cannot be decoded",
             Self::Closed => "the storage is closed",
+            Self::Unreachable => "the NATS server is unavailable",
+            Self::Unauthorized => "the NATS server has rejected the credentials",
+            Self::JetStreamDisabled => "JetStream is not enabled",
+            Self::ServerTooOld => "the NATS server is too old",
+            Self::SettingsMismatch => "a stream has different settings",
+            Self::Rejected => "the NATS server has rejected a request",
         })
     }
 }

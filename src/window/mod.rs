@@ -1037,6 +1037,19 @@ impl Window {
         self.wake();
     }
 
+    /// Does what [`seek`](Self::seek) does, but counts no record as settled, and as few as possible
+    /// as replayed. It moves the start instead, which keeps the counters consistent.
+    #[cfg(feature = "jetstream")]
+    pub(crate) fn relocate(&mut self, offset: u64) {
+        let before = self.counters;
+        self.seek(offset, true);
+        let start = self.start + (self.counters.acked - before.acked);
+        let replayed = self.counters.replayed - before.replayed;
+        self.start = start.saturating_sub(replayed);
+        self.counters = before;
+        self.counters.replayed += replayed.saturating_sub(start);
+    }
+
     /// Makes the group receive no new records from `end` on.
     pub(crate) fn seal(&mut self, end: u64) {
         self.final_end = self.final_end.or(Some(end.max(self.accepted_end())));

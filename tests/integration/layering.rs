@@ -22,9 +22,13 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("driver", &["ring", "wait", "log", "window", "cursor", "executor", "group"]),
     ("codec", &["ring"]),
     ("durable", &["ring", "wait", "log", "window", "executor", "group", "codec"]),
+    ("nats", &["ring", "wait", "log", "group", "codec", "durable"]),
     (
         "broker",
-        &["ring", "wait", "log", "cursor", "executor", "group", "driver", "codec", "durable"],
+        &[
+            "ring", "wait", "log", "cursor", "executor", "group", "driver", "codec", "durable",
+            "nats",
+        ],
     ),
     ("select", &["wait", "driver"]),
     ("metrics", &["broker"]),

@@ -141,7 +141,7 @@ fn record_is_delivered_and_confirmed_only_after_its_sync() -> TestResult {
     assert_eq!(group.diagnose(0)?.status, PartitionStatus::WaitingForStorage);
     assert!(matches!(topic.confirm_timeout(at(0, 1), millis(0)), Err(ringlog::Error::TimedOut)));
     let full = topic.try_publish(9).unwrap_err().to_string();
-    assert_eq!(full, "t/0 is full (capacity 8): the oldest record is not on disk yet");
+    assert_eq!(full, "t/0 is full (capacity 8): the oldest record is waiting for storage");
     disk.resume_syncs();
     futures::executor::block_on(topic.confirm_async(at(0, 8)))?;
     assert_eq!(consume(&mut consumer), Vec::from_iter(1..9));

@@ -1,0 +1,204 @@
+//! The records that a process has fetched from a partition that it owns.
+//!
+//! The log's high watermark is the end of these records while the process may deliver them, and
+//! zero otherwise. It changes only under the buffer's lock.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use crate::codec::AnyCodec;
+use crate::log::{ExternalLog, Log, LogSource};
+use crate::ring::{CopiedRecords, GatingSequence};
+use crate::sync::Mutex;
+use crate::sync::unwind::ContainedArc;
+use crate::time::Timestamp;
+use crate::types::LogStart;
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// The most records, and the most memory for their slots, that one read decodes.
+const MAX_READ_RECORDS: usize = 256;
+const MAX_SLOT_BYTES: usize = 256 * 1024;
+
+/// The right of a session to deliver records until a time.
+#[derive(Clone)]
+pub(super) struct Lease {
+    pub(super) session: Arc<str>,
+    pub(super) until: Instant,
+}
+
+/// Identifies one call to [`Buffer::open`]. A task that has been aborted can still be running, and
+/// must not change the buffer afterwards.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Generation(u64);
+
+#[derive(Default)]
+struct State {
+    first: u64,
+    records: VecDeque<(Timestamp, Bytes)>,
+    bytes: usize,
+    generation: u64,
+    /// The session that has claimed the partition.
+    owner: Option<Arc<str>>,
+    lease: Option<Lease>,
+    is_handing_over: bool,
+}
+
+impl State {
+    fn offsets(&self) -> Range<u64> {
+        self.first..self.first + self.records.len() as u64
+    }
+
+    fn may_deliver(&self) -> bool {
+        let is_valid = |lease: &Lease| {
+            self.owner.as_ref() == Some(&lease.session) && Instant::now() < lease.until
+        };
+        !self.is_handing_over && self.lease.as_ref().is_some_and(is_valid)
+    }
+}
+
+pub(crate) struct Buffer {
+    codec: ContainedArc<dyn AnyCodec>,
+    topic: Arc<str>,
+    partition: u32,
+    state: Mutex<State>,
+}
+
+impl Buffer {
+    /// Returns an empty buffer, and the external log that reads from it.
+    pub(crate) fn new(
+        codec: ContainedArc<dyn AnyCodec>,
+        topic: Arc<str>,
+        partition: u32,
+    ) -> (Arc<Self>, Box<ExternalLog>) {
+        let buffer = Arc::new(Self { codec, topic, partition, state: Mutex::default() });
+        let mut external = ExternalLog::new(Box::new(buffer.clone()), LogStart::default(), 0, 0);
+        external.is_remote = true;
+        (buffer, external)
+    }
+
+    /// Changes the state, and then makes the log and its waiting members follow it.
+    fn update<R>(&self, log: &Log, change: impl FnOnce(&mut State) -> R) -> R {
+        let external = log.external().expect("a remote topic has an external log");
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        log.ring().extend(state.offsets().end);
+        let end = if state.may_deliver() { state.offsets().end } else { 0 };
+        let has_grown = end > external.high_watermark.offset();
+        // This read-modify-write makes armed waiters visible, so waking needs no fence. Pairs with
+        // `GatingSequence::synchronize` in `Cursor::awaits_upstream`.
+        external.high_watermark.set(end);
+        drop(state);
+        if has_grown {
+            external.waiters.wake();
+        }
+        result
+    }
+
+    /// Runs [`update`](Self::update) unless the buffer has been closed since `generation`.
+    fn update_if(&self, log: &Log, generation: Generation, change: impl FnOnce(&mut State)) {
+        self.update(log, |state| (state.generation == generation.0).then(|| change(state)));
+    }
+
+    /// Prepares a closed buffer for the records from `offset` on.
+    pub(super) fn open(&self, log: &Log, session: Arc<str>, offset: u64) -> Generation {
+        self.update(log, |state| {
+            (state.owner, state.first) = (Some(session), offset);
+            Generation(state.generation)
+        })
+    }
+
+    /// Discards the records, and stops their delivery.
+    pub(super) fn close(&self, log: &Log) {
+        self.update(log, |state| {
+            let (generation, lease) = (state.generation + 1, state.lease.take());
+            *state = State { generation, lease, ..State::default() };
+        });
+    }
+
+    pub(super) fn set_lease(&self, log: &Log, lease: Option<Lease>) {
+        self.update(log, |state| state.lease = lease);
+    }
+
+    pub(super) fn set_handing_over(&self, log: &Log, is_handing_over: bool) {
+        self.update(log, |state| state.is_handing_over = is_handing_over);
+    }
+
+    /// Appends records, and raises the end of the log to at least `stream_end`.
+    pub(super) fn append(
+        &self,
+        log: &Log,
+        generation: Generation,
+        records: impl IntoIterator<Item = (Timestamp, Bytes)>,
+        stream_end: u64,
+    ) {
+        self.update_if(log, generation, |state| {
+            for record in records {
+                state.bytes += record.1.len();
+                state.records.push_back(record);
+            }
+            log.ring().extend(stream_end);
+        });
+    }
+
+    /// Discards the records, and makes the log start at `start`.
+    pub(super) fn skip_to(&self, log: &Log, generation: Generation, start: u64) {
+        self.update_if(log, generation, |state| {
+            state.records.clear();
+            (state.first, state.bytes) = (start, 0);
+            log.ring().extend(start);
+            log.set_external_start(start);
+        });
+    }
+
+    /// Discards the records below `committed`. Returns the offsets and the size of the others.
+    pub(super) fn trim(&self, generation: Generation, committed: u64) -> (Range<u64>, usize) {
+        let state = &mut *self.state.lock();
+        while state.generation == generation.0 && state.first < committed {
+            let Some((_, payload)) = state.records.pop_front() else { break };
+            (state.first, state.bytes) = (state.first + 1, state.bytes - payload.len());
+        }
+        (state.offsets(), state.bytes)
+    }
+}
+
+impl LogSource for Arc<Buffer> {
+    fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError> {
+        let state = self.state.lock();
+        if !state.offsets().contains(&offset) {
+            return Ok(None);
+        }
+        let max = (MAX_SLOT_BYTES / (self.codec.payload_size() + 16)).clamp(1, MAX_READ_RECORDS);
+        let records = state.records.range((offset - state.first) as usize..).take(max);
+        let records: Vec<_> = records.cloned().collect();
+        drop(state);
+        let records: Vec<_> = records.iter().map(|(time, payload)| (*time, &payload[..])).collect();
+        self.codec.decode_records(offset, &records).map(Some).map_err(|reason| {
+            let details = format_args!("{}/{}@{offset}: {reason}", self.topic, self.partition);
+            StorageError::new(StorageErrorKind::Decode, details)
+        })
+    }
+
+    #[cfg(feature = "metrics")]
+    fn timestamp(&self, offset: u64) -> Option<Timestamp> {
+        let state = self.state.lock();
+        Some(state.records.get(offset.checked_sub(state.first)? as usize)?.0)
+    }
+
+    /// A remote group searches the stream itself, because that needs requests to the server.
+    fn find_time(&self, _: Timestamp, _: u64) -> Result<Option<u64>, StorageError> {
+        Ok(None)
+    }
+
+    fn check_lease(&self, high_watermark: &GatingSequence) -> bool {
+        let state = self.state.lock();
+        let may_deliver = state.may_deliver();
+        if !may_deliver {
+            high_watermark.set(0);
+        }
+        may_deliver
+    }
+}

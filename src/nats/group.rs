@@ -1,0 +1,319 @@
+//! One process's part in a group: its session, and the operations that span the partitions.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::future::{join_all, try_join_all};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::buffer::{Buffer, Lease};
+use super::dead_letters::DeadLetterStream;
+use super::partition::{Assignment, Partition, Shared};
+use super::sessions::{Observations, Sessions};
+use super::streams::Streams;
+use super::{AbortOnDrop, Connection, LastError, POLL_INTERVAL, Synchronize, unique_id};
+use crate::codec::AnyCodec;
+use crate::group::Group;
+use crate::sync::Mutex;
+use crate::sync::unwind::ContainedArc;
+use crate::types::policy::StartAt;
+use crate::types::storage::StorageError;
+
+/// The owner and the committed offset of one partition of a remote group, as the server has them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize))]
+#[non_exhaustive]
+pub struct PartitionOwner {
+    /// The [name](crate::jetstream::JetStreamConfig::process_name) of the process that has claimed
+    /// the partition. A process that has died stays the owner until another one takes over.
+    pub process: Option<String>,
+    /// The offset at which the next owner would start.
+    pub committed: u64,
+}
+
+struct Session {
+    /// The id under which the last successful heartbeat has listed this process.
+    id: Option<Arc<str>>,
+    /// The id to use if that session has ended. A failed heartbeat may have listed it already.
+    next_id: Arc<str>,
+    observations: Observations,
+}
+
+pub(crate) struct Coordinator {
+    shared: Arc<Shared>,
+    partitions: Vec<Partition>,
+    session: tokio::sync::Mutex<Session>,
+    /// Asks for a heartbeat now.
+    wake: Notify,
+    last_error: LastError,
+    tasks: Mutex<Vec<AbortOnDrop>>,
+}
+
+impl Coordinator {
+    /// Creates the entries of a group, unless the server has them.
+    pub(crate) async fn create_entries(
+        streams: &Streams,
+        name: &str,
+        start: StartAt,
+    ) -> Result<(), StorageError> {
+        let create =
+            |index| streams.server.retry(move || Partition::create(streams, name, index, start));
+        try_join_all((0..streams.partitions.len() as u32).map(create)).await.map(drop)
+    }
+
+    /// Creates the coordinator of a local group whose logs read from `buffers`.
+    pub(crate) fn new(
+        connection: &Connection,
+        streams: Arc<Streams>,
+        group: Arc<Group>,
+        buffers: Vec<Arc<Buffer>>,
+        codec: ContainedArc<dyn AnyCodec>,
+    ) -> Arc<Self> {
+        let next_id = session_id(&streams);
+        let shared = Arc::new(Shared {
+            dead_letters: Arc::new(DeadLetterStream::new(group.clone(), streams.clone(), codec)),
+            sessions_key: streams.key(&group.name, "sessions"),
+            outboxes: connection.outboxes.clone(),
+            runtime: connection.runtime.clone(),
+            group,
+            streams,
+        });
+        let partition = |(index, buffer)| Partition::new(shared.clone(), index, buffer);
+        Arc::new(Self {
+            partitions: (0..).zip(buffers).map(partition).collect(),
+            session: Session { id: None, next_id, observations: Observations::new() }.into(),
+            wake: Notify::new(),
+            last_error: LastError::default(),
+            tasks: Mutex::default(),
+            shared,
+        })
+    }
+
+    pub(super) fn start(self: &Arc<Self>) {
+        let (runtime, mut tasks) = (&self.shared.runtime, self.tasks.lock());
+        tasks.push(AbortOnDrop(runtime.spawn(self.clone().send_heartbeats())));
+        for index in 0..self.partitions.len() {
+            let this = self.clone();
+            tasks.push(AbortOnDrop(
+                runtime.spawn(async move { this.partitions[index].run().await }),
+            ));
+        }
+    }
+
+    pub(crate) fn dead_letters(&self) -> &DeadLetterStream {
+        &self.shared.dead_letters
+    }
+
+    /// Waits for the confirmation of everything that the process has published so far.
+    pub(crate) async fn flush_publishes(&self) -> Result<(), StorageError> {
+        self.shared.outboxes.flush().await
+    }
+
+    /// Makes the process join the group without delay, because it has a new member.
+    pub(crate) fn wake(&self) {
+        self.wake.notify_one();
+    }
+
+    async fn send_heartbeats(self: Arc<Self>) {
+        let interval = self.shared.streams.server.config.heartbeat_interval();
+        loop {
+            let pause = if self.heartbeat().await.is_ok() { interval } else { POLL_INTERVAL };
+            // The jitter keeps processes from writing the entry at the same moments.
+            let _ = timeout(pause.mul_f64(1.0 - fastrand::f64() / 4.0), self.wake.notified()).await;
+        }
+    }
+
+    /// Returns `true` if the process should own partitions.
+    fn wants_partitions(&self, session: &Session) -> bool {
+        let group = &self.shared.group;
+        match group.log(0).ring().is_sealed() {
+            _ if group.deleted.is_cancelled() => false,
+            // A close stops the members, and then reports what they have left in their partitions.
+            true => session.id.is_some(),
+            false => group.membership.members().iter().any(|m| !m.stopping.is_cancelled()),
+        }
+    }
+
+    fn assign(&self, session: &Option<Arc<str>>, partitions: &BTreeSet<u32>) {
+        for (index, partition) in (0..).zip(&self.partitions) {
+            let new =
+                Assignment { session: session.clone(), is_assigned: partitions.contains(&index) };
+            partition.assignment.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
+        }
+    }
+
+    /// Joins the group, renews the session or leaves. Returns `true` if the process has a session.
+    async fn heartbeat(&self) -> Result<bool, StorageError> {
+        let session = &mut *self.session.lock().await;
+        let result = loop {
+            match self.try_heartbeat(session).await {
+                Ok(true) => break Ok(session.id.is_some()),
+                Ok(false) => sleep(POLL_INTERVAL.mul_f64(fastrand::f64() / 10.0)).await,
+                Err(error) => {
+                    // The other processes may have been unable to write too.
+                    session.observations.clear();
+                    break Err(error);
+                }
+            }
+        };
+        self.last_error.update(result)
+    }
+
+    /// Returns `false` if another process has written the entry first.
+    async fn try_heartbeat(&self, session: &mut Session) -> Result<bool, StorageError> {
+        let Shared { streams, sessions_key, .. } = &*self.shared;
+        let wants_partitions = self.wants_partitions(session);
+        if !wants_partitions {
+            self.assign(&session.id, &BTreeSet::new());
+            if session.id.is_none() {
+                return Ok(true);
+            }
+        }
+        let requested = Instant::now();
+        let (revision, sessions) = streams.read::<Sessions>(sessions_key).await?;
+        streams.server.check_version()?;
+        let mut sessions = sessions.unwrap_or_default();
+        let current = session.id.clone().filter(|id| sessions.timeout(id).is_some());
+        let id = current.unwrap_or_else(|| session.next_id.clone());
+        let session_timeout = streams.server.config.session_timeout;
+        // The session keeps other processes from claiming a partition until it is released.
+        let stays = wants_partitions || self.partitions.iter().any(Partition::is_owned);
+        if stays {
+            sessions.renew(&id, session_timeout);
+        } else {
+            sessions.remove(&id);
+        }
+        sessions.expire(&mut session.observations, requested, Instant::now());
+        sessions.rebalance(self.partitions.len() as u32);
+
+        let until = Instant::now() + session_timeout;
+        if streams.write(sessions_key, revision, &sessions).await?.is_none() {
+            return Ok(false);
+        }
+        if id == session.next_id {
+            session.next_id = session_id(streams);
+        }
+        let assigned = if wants_partitions { sessions.partitions(&id) } else { BTreeSet::new() };
+        session.id = stays.then_some(id);
+        let lease = session.id.clone().map(|session| Lease { session, until });
+        self.partitions.iter().for_each(|partition| partition.set_lease(lease.clone()));
+        self.assign(&session.id, &assigned);
+        Ok(true)
+    }
+
+    async fn reconcile(&self, verify: bool) -> Result<(), StorageError> {
+        let results = join_all(self.partitions.iter().map(|p| p.reconcile(verify))).await;
+        results.into_iter().collect()
+    }
+
+    pub(super) async fn synchronize(&self, what: Synchronize) -> Result<(), StorageError> {
+        let group = &self.shared.group;
+        if group.deleted.is_cancelled() {
+            return Ok(());
+        }
+        self.heartbeat().await?;
+        self.reconcile(true).await?;
+        if let Synchronize::Commits = what {
+            let ends = try_join_all(self.partitions.iter().map(|p| p.stream().bounds())).await?;
+            for ((index, partition), end) in (0..).zip(&self.partitions).zip(ends) {
+                // The caller reports a record that cannot be decoded.
+                while partition.position().await?.0 < end.end
+                    && group.storage_error(index).is_none()
+                {
+                    sleep(POLL_INTERVAL / 5).await;
+                    partition.reconcile(false).await?;
+                }
+            }
+            return Ok(());
+        }
+        try_join_all(self.partitions.iter().map(Partition::update_end)).await.map(drop)
+    }
+
+    pub(crate) async fn seek(&self, partition: u32, to: StartAt) -> Result<u64, StorageError> {
+        let (server, partition) =
+            (&self.shared.streams.server, &self.partitions[partition as usize]);
+        let offset = server.retry(|| partition.stream().resolve(to)).await?;
+        server.retry(|| partition.seek(offset)).await?;
+        server.retry(|| partition.reconcile(true)).await?;
+        Ok(offset)
+    }
+
+    /// Commits what this process has settled, and then calls `read` for each partition.
+    async fn read_each<'a, T, F>(
+        &'a self,
+        read: impl Fn(&'a Partition) -> F,
+    ) -> Result<Vec<T>, StorageError>
+    where
+        F: Future<Output = Result<T, StorageError>>,
+    {
+        let read_all = || async {
+            self.reconcile(false).await?;
+            try_join_all(self.partitions.iter().map(&read)).await
+        };
+        self.shared.streams.server.retry(read_all).await
+    }
+
+    pub(crate) async fn lag(&self) -> Result<u64, StorageError> {
+        let positions = self.read_each(Partition::position).await?;
+        Ok(positions.into_iter().map(|(next, end)| end.saturating_sub(next)).sum())
+    }
+
+    pub(crate) async fn owners(&self) -> Result<Vec<PartitionOwner>, StorageError> {
+        let entries = self.read_each(Partition::read).await?.into_iter();
+        let name = |id: String| id.rsplit_once('/').map_or(&*id, |(name, _)| name).to_owned();
+        let owners = entries.map(|(_, entry)| PartitionOwner {
+            process: entry.owner.map(name),
+            committed: entry.committed,
+        });
+        Ok(owners.collect())
+    }
+
+    pub(super) fn errors(&self) -> Vec<StorageError> {
+        let partitions = self.partitions.iter().flat_map(Partition::errors);
+        self.last_error.get().into_iter().chain(partitions).collect()
+    }
+
+    /// Fences the deliveries, so that the offsets are final, and lets the consumers finish.
+    pub(super) fn stop_delivery(&self) {
+        self.shared.group.delete();
+    }
+
+    /// Commits, releases the partitions and ends the session. Call `stop_delivery` first.
+    pub(super) async fn leave(&self) {
+        for partition in &self.partitions {
+            partition.assignment.send_modify(|assignment| assignment.is_assigned = false);
+        }
+        loop {
+            let result = async {
+                self.reconcile(false).await?;
+                self.shared.dead_letters.flush().await?;
+                self.heartbeat().await
+            };
+            match result.await {
+                Ok(false) => return,
+                Ok(true) | Err(_) => sleep(POLL_INTERVAL / 10).await,
+            }
+        }
+    }
+
+    /// Stops all tasks.
+    pub(super) async fn stop(&self) {
+        self.tasks.lock().clear();
+        join_all(self.partitions.iter().map(Partition::stop)).await;
+    }
+
+    pub(super) fn unfinished(&self) -> Option<StorageError> {
+        let Shared { group, dead_letters, .. } = &*self.shared;
+        let is_unfinished =
+            dead_letters.unsent() > 0 || self.partitions.iter().any(Partition::has_uncommitted);
+        let what =
+            format!("{}/{} has not committed its last records", group.topic.name, group.name);
+        is_unfinished.then(|| super::unfinished(what, self.errors().into_iter().next()))
+    }
+}
+
+fn session_id(streams: &Streams) -> Arc<str> {
+    format!("{}/{}", streams.server.config.process_name, unique_id()).into()
+}

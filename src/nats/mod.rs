@@ -1,0 +1,269 @@
+//! The tasks that connect a broker to NATS JetStream. This layer does not know the payload type.
+//!
+//! ```text
+//! publish -> outbox -> stream of a partition -> buffer -> window -> member
+//!                                                           |
+//!               bucket: sessions, owners and offsets <------+------> stream of dead letters
+//! ```
+//!
+//! Each process has an ordinary [`Group`](crate::group::Group) for a remote group. Its logs have no
+//! records of their own: members read decoded copies from the [`buffer`], as a group that is behind
+//! on a durable topic reads them from disk. The window of a partition that the process does not own
+//! stays at the end of its log.
+//!
+//! # Invariants
+//!
+//! 1. Every write to the bucket is a compare-and-set, and no entry expires. After a write whose
+//!    result is unknown, the writer reads the entry again.
+//! 2. A process writes an offset only at a revision at which the partition's entry names its
+//!    session and has the number of seeks that it started with. A claim or a seek therefore fences
+//!    all later commits of records that were delivered before it.
+//! 3. A new owner starts at the committed offset, and all earlier records are settled. Each key's
+//!    records are therefore first delivered in order, even if a fenced owner is still running.
+//! 4. An offset is committed only after the server has confirmed the dead letters and the remote
+//!    publishes that the process made before it settled those records.
+//! 5. A process delivers records only until one session timeout after it sent its last successful
+//!    heartbeat. Others remove its session no earlier than that. This only limits duplicates;
+//!    invariants 2 and 3 depend on no clock.
+
+mod buffer;
+pub(crate) mod config;
+mod dead_letters;
+mod fetcher;
+mod group;
+mod outbox;
+mod partition;
+mod sessions;
+mod streams;
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use async_nats::Client;
+use futures_util::future::join_all;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
+
+pub(crate) use buffer::Buffer;
+pub(crate) use group::Coordinator;
+pub use group::PartitionOwner;
+pub use outbox::Confirmation;
+pub(crate) use outbox::{Outbox, OutgoingRecord};
+pub(crate) use streams::{StreamLimits, Streams};
+
+use crate::sync::Mutex;
+use crate::trace;
+use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::CancellationToken;
+use config::JetStreamConfig;
+use streams::Server;
+
+/// The time between commits, and between attempts after a failure.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns a string that no other call returns, in any process.
+fn unique_id() -> String {
+    format!("{:016x}", RandomState::new().hash_one(()))
+}
+
+/// Returns the error for work that the server had not stored when the broker closed.
+fn unfinished(what: String, cause: Option<StorageError>) -> StorageError {
+    match cause {
+        Some(cause) => StorageError::new(cause.kind(), format_args!("{what}: {}", cause.details())),
+        None => StorageError::new(StorageErrorKind::Closed, what),
+    }
+}
+
+/// A tokio task that is aborted when this is dropped.
+pub(crate) struct AbortOnDrop<T = ()>(JoinHandle<T>);
+
+impl<T> Drop for AbortOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The failure of the last attempt of an operation that is repeated in the background.
+#[derive(Default)]
+struct LastError(Mutex<Option<StorageError>>);
+
+impl LastError {
+    /// Stores the result of an attempt, and reports the first failure of a series.
+    fn update<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
+        let previous = std::mem::replace(&mut *self.0.lock(), result.as_ref().err().cloned());
+        result.inspect_err(|error| _ = previous.is_none().then(|| trace::storage_failed(error)))
+    }
+
+    fn get(&self) -> Option<StorageError> {
+        self.0.lock().clone()
+    }
+}
+
+/// The outboxes of all remote topics of a broker.
+#[derive(Default)]
+struct Outboxes(Mutex<Vec<Arc<Outbox>>>);
+
+impl Outboxes {
+    fn all(&self) -> Vec<Arc<Outbox>> {
+        self.0.lock().clone()
+    }
+
+    /// Waits for the confirmation of the records that were accepted before this call.
+    fn flush(&self) -> impl Future<Output = Result<(), StorageError>> + use<> {
+        let flushes = join_all(self.all().iter().map(Outbox::flush));
+        async { flushes.await.into_iter().collect() }
+    }
+}
+
+/// What a broker waits for on the server before it waits for its own members.
+#[derive(Clone, Copy)]
+pub(crate) enum Synchronize {
+    /// The process knows the ends of the partitions that it owns.
+    Ends,
+    /// The groups have committed everything, whichever processes own the partitions.
+    Commits,
+}
+
+/// A broker's connection, with its remote topics and groups.
+pub(crate) struct Connection {
+    server: Server,
+    runtime: Handle,
+    /// The only thread that runs the tasks, if the runtime has no others.
+    runtime_thread: Option<ThreadId>,
+    outboxes: Arc<Outboxes>,
+    /// It is locked while a topic or a group is added, so that a close cannot miss one.
+    is_open: Mutex<bool>,
+    groups: Mutex<Vec<Arc<Coordinator>>>,
+}
+
+impl Connection {
+    pub(crate) async fn new(client: Client, config: JetStreamConfig) -> Result<Self, Error> {
+        config.validate()?;
+        let runtime = Handle::try_current()
+            .map_err(|_| Error::invalid("runtime", "`connect` must run on a tokio runtime"))?;
+        let is_single = runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
+        Ok(Self {
+            runtime_thread: is_single.then(|| thread::current().id()),
+            server: Server::connect(client, config).await?,
+            runtime,
+            outboxes: Arc::default(),
+            is_open: Mutex::new(true),
+            groups: Mutex::default(),
+        })
+    }
+
+    /// Creates the streams and the bucket of a topic, or checks the existing ones.
+    pub(crate) async fn open_streams(
+        &self,
+        topic: &str,
+        limits: StreamLimits,
+    ) -> Result<Arc<Streams>, StorageError> {
+        Streams::open(self.server.clone(), topic, limits).await.map(Arc::new)
+    }
+
+    /// Starts to send the records of a topic.
+    pub(crate) fn add_outbox(
+        &self,
+        streams: &Arc<Streams>,
+        capacity: usize,
+    ) -> Result<Arc<Outbox>, Error> {
+        let is_open = self.is_open.lock();
+        is_open.then_some(()).ok_or(Error::Closed)?;
+        let mut outboxes = self.outboxes.0.lock();
+        if outboxes.iter().any(|outbox| outbox.streams.topic == streams.topic) {
+            return Err(Error::TopicExists(streams.topic.to_string()));
+        }
+        let outbox = Outbox::start(streams.clone(), capacity, &self.runtime);
+        outboxes.push(outbox.clone());
+        Ok(outbox)
+    }
+
+    /// Starts to coordinate a group with the other processes.
+    pub(crate) fn add_group(&self, group: &Arc<Coordinator>) -> Result<(), Error> {
+        let is_open = self.is_open.lock();
+        is_open.then_some(()).ok_or(Error::Closed)?;
+        group.start();
+        self.groups.lock().push(group.clone());
+        Ok(())
+    }
+
+    fn groups(&self) -> Vec<Arc<Coordinator>> {
+        self.groups.lock().clone()
+    }
+
+    /// Returns `true` if the tasks cannot run while the calling thread blocks.
+    pub(crate) fn needs_current_thread(&self) -> bool {
+        self.runtime_thread == Some(thread::current().id())
+    }
+
+    /// Returns the number of records that the remote topics have accepted.
+    pub(crate) fn published(&self) -> u64 {
+        self.outboxes.all().iter().map(|outbox| outbox.accepted()).sum()
+    }
+
+    /// Returns the failures of the operations that are being retried.
+    pub(crate) fn errors(&self) -> Vec<StorageError> {
+        let sends = self.outboxes.all().into_iter().filter_map(|outbox| outbox.error());
+        sends.chain(self.groups().iter().flat_map(|group| group.errors())).collect()
+    }
+
+    /// Starts a task that waits for all publishes and then for `what`, and then cancels `done`.
+    pub(crate) fn synchronize(&self, what: Synchronize, done: CancellationToken) -> AbortOnDrop {
+        let (flush, groups) = (self.outboxes.flush(), self.groups());
+        AbortOnDrop(self.runtime.spawn(async move {
+            // This fails only after a close, which has reported the unconfirmed records.
+            let _ = flush.await;
+            join_all(groups.iter().map(async |group| {
+                while group.synchronize(what).await.is_err() {
+                    sleep(POLL_INTERVAL).await;
+                }
+            }))
+            .await;
+            done.cancel();
+        }))
+    }
+
+    /// Stops accepting and delivering records. A task then sends the remaining ones, commits and
+    /// leaves the groups. It cancels the returned token when it has finished or given up.
+    pub(crate) fn close(&self) -> CancellationToken {
+        struct CancelOnDrop(CancellationToken);
+
+        impl Drop for CancelOnDrop {
+            fn drop(&mut self) {
+                self.0.cancel();
+            }
+        }
+
+        *self.is_open.lock() = false;
+        let (outboxes, groups) = (self.outboxes.clone(), self.groups());
+        outboxes.all().iter().for_each(|outbox| outbox.seal());
+        groups.iter().for_each(|group| group.stop_delivery());
+        let (done, timeout) = (CancellationToken::new(), self.close_timeout());
+        // The guard also cancels the token if the runtime has shut down.
+        let guard = CancelOnDrop(done.clone());
+        self.runtime.spawn(async move {
+            let _guard = guard;
+            let leave = join_all(groups.iter().map(|group| group.leave()));
+            let finish = futures_util::future::join(outboxes.flush(), leave);
+            let _ = tokio::time::timeout(timeout, finish).await;
+            outboxes.all().iter().for_each(|outbox| outbox.stop());
+            join_all(groups.iter().map(|group| group.stop())).await;
+        });
+        done
+    }
+
+    /// Returns the time after which the task of [`close`](Self::close) gives up.
+    pub(crate) fn close_timeout(&self) -> Duration {
+        self.server.config.request_timeout * 2
+    }
+
+    /// Returns what the server has not stored of the work that was done before a close.
+    pub(crate) fn unfinished(&self) -> Vec<StorageError> {
+        let sends = self.outboxes.all().into_iter().filter_map(|outbox| outbox.unfinished());
+        sends.chain(self.groups().iter().filter_map(|group| group.unfinished())).collect()
+    }
+}

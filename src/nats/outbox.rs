@@ -1,0 +1,281 @@
+//! The records that a process has accepted for a topic and that the server has not confirmed.
+//!
+//! A task sends each record until the server confirms it. Every attempt has the same message id, so
+//! the server stores the record once. A record is sent only after the previous one with its key is
+//! confirmed, because a change of leader can lose a publish and store the one that follows it.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use async_nats::jetstream::message::PublishMessage;
+use bytes::Bytes;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use rustc_hash::FxHashMap;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+use super::{AbortOnDrop, POLL_INTERVAL, Streams, unique_id};
+use crate::sync::{Mutex, unwind};
+use crate::trace;
+use crate::types::Position;
+use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::{Registration, WaitList};
+
+/// An outbox accepts no record while it has this many bytes.
+const MAX_BYTES: usize = 64 << 20;
+const MAX_IN_FLIGHT: usize = 1024;
+/// The part of the server's size limit that is reserved for the message id.
+const HEADER_LEN: usize = 128;
+
+/// The server's confirmation of a published record: a future that returns the record's position.
+///
+/// Dropping it has no effect on the record. The future returns [`Error::Closed`] if the broker
+/// closes first, in which case the server may or may not have stored the record.
+#[derive(Debug)]
+pub struct Confirmation(oneshot::Receiver<Position>);
+
+impl Future for Confirmation {
+    type Output = Result<Position, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx).map_err(|_| Error::Closed)
+    }
+}
+
+#[derive(Clone)]
+pub(crate) struct OutgoingRecord {
+    pub(crate) partition: u32,
+    /// The records of a partition that have no key are ordered as if they had the same one.
+    pub(crate) key: Option<u128>,
+    pub(crate) payload: Bytes,
+}
+
+struct Unconfirmed {
+    record: OutgoingRecord,
+    confirmation: Option<oneshot::Sender<Position>>,
+    last_error: Option<StorageError>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The keys are ids, which count the accepted records.
+    records: BTreeMap<u64, Unconfirmed>,
+    next_id: u64,
+    bytes: usize,
+    is_sealed: bool,
+    /// The oldest record that was unconfirmed when the task was stopped.
+    stopped_at: Option<u64>,
+    task: Option<AbortOnDrop>,
+    /// Set while the task has seen all records.
+    waker: Option<Waker>,
+}
+
+pub(crate) struct Outbox {
+    pub(crate) streams: Arc<Streams>,
+    pub(crate) capacity: usize,
+    /// The prefix of the message ids.
+    id: String,
+    state: Mutex<State>,
+    /// The publishers and flushes that wait for a confirmation.
+    waiters: Arc<WaitList>,
+}
+
+impl Outbox {
+    pub(super) fn start(streams: Arc<Streams>, capacity: usize, runtime: &Handle) -> Arc<Self> {
+        let (state, waiters) = Default::default();
+        let outbox = Arc::new(Self { streams, capacity, id: unique_id(), state, waiters });
+        // With tokio's cooperative budget, the task would poll most publishes without any effect.
+        let task = runtime.spawn(tokio::task::unconstrained(outbox.clone().run()));
+        outbox.state.lock().task = Some(AbortOnDrop(task));
+        outbox
+    }
+
+    /// Returns the size of the largest payload that the server accepts.
+    pub(crate) fn max_payload(&self) -> usize {
+        self.streams.server.client.max_payload().saturating_sub(HEADER_LEN)
+    }
+
+    /// Accepts a record, or returns `Ready(None)` if the outbox is sealed. If it is full, `waker`
+    /// is woken when it may have capacity.
+    pub(crate) fn try_push(
+        &self,
+        record: &OutgoingRecord,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> Poll<Option<Confirmation>> {
+        let mut state = self.state.lock();
+        if state.is_sealed {
+            return Poll::Ready(None);
+        } else if state.records.len() >= self.capacity || state.bytes >= MAX_BYTES {
+            drop(state);
+            let Some(waker) = waker else { return Poll::Pending };
+            self.waiters.arm_and_fence(registration, waker);
+            return self.try_push(record, registration, None);
+        }
+        let (id, (sender, receiver)) = (state.next_id, oneshot::channel());
+        let new =
+            Unconfirmed { record: record.clone(), confirmation: Some(sender), last_error: None };
+        state.records.insert(id, new);
+        state.next_id += 1;
+        state.bytes += record.payload.len();
+        let task = state.waker.take();
+        drop(state);
+        task.into_iter().for_each(Waker::wake);
+        Poll::Ready(Some(Confirmation(receiver)))
+    }
+
+    /// Returns the byte limit if that is why the outbox is full.
+    pub(crate) fn exhausted_byte_limit(&self) -> Option<u64> {
+        (self.state.lock().bytes >= MAX_BYTES).then_some(MAX_BYTES as u64)
+    }
+
+    pub(super) fn accepted(&self) -> u64 {
+        self.state.lock().next_id
+    }
+
+    /// Waits for the confirmation of the records that were accepted before this call.
+    pub(crate) fn flush(
+        self: &Arc<Self>,
+    ) -> impl Future<Output = Result<(), StorageError>> + use<> {
+        let (this, end, mut registration) = (self.clone(), self.accepted(), None);
+        poll_fn(move |cx| {
+            this.waiters.arm_and_fence(&mut registration, cx.waker());
+            let state = this.state.lock();
+            if state.stopped_at.is_some_and(|oldest| oldest < end) {
+                let details = format!("records of `{}` are unconfirmed", this.streams.topic);
+                return Poll::Ready(Err(StorageError::new(StorageErrorKind::Closed, details)));
+            }
+            match state.records.range(..end).next() {
+                Some(_) => Poll::Pending,
+                None => Poll::Ready(Ok(())),
+            }
+        })
+    }
+
+    async fn run(self: Arc<Self>) {
+        // For each key that has a record in `ready` or `in_flight`, the records after that one.
+        let mut waiting = FxHashMap::<_, VecDeque<_>>::default();
+        let (mut ready, mut in_flight) = (VecDeque::new(), FuturesUnordered::new());
+        let (mut next_id, mut confirmed) = (0, Vec::new());
+        poll_fn(|cx| {
+            let mut state = self.state.lock();
+            for (&id, Unconfirmed { record, .. }) in state.records.range(next_id..) {
+                match waiting.entry((record.partition, record.key)) {
+                    Entry::Occupied(mut queue) => queue.get_mut().push_back((id, record.clone())),
+                    Entry::Vacant(entry) => {
+                        entry.insert(VecDeque::new());
+                        ready.push_back((id, record.clone()));
+                    }
+                }
+            }
+            (next_id, state.waker) = (state.next_id, Some(cx.waker().clone()));
+            drop(state);
+            let count = ready.len().min(MAX_IN_FLIGHT - in_flight.len());
+            in_flight.extend(ready.drain(..count).map(|(id, record)| self.send(id, record)));
+            while let Poll::Ready(Some((id, key, position))) = in_flight.poll_next_unpin(cx) {
+                confirmed.push((id, position));
+                match waiting.get_mut(&key).and_then(VecDeque::pop_front) {
+                    Some(next) => ready.push_back(next),
+                    None => _ = waiting.remove(&key),
+                }
+            }
+            if !confirmed.is_empty() {
+                self.confirm(&mut confirmed);
+                if !ready.is_empty() {
+                    cx.waker().wake_by_ref();
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Publishes a record until the server confirms it.
+    async fn send(&self, id: u64, record: OutgoingRecord) -> (u64, (u32, Option<u128>), Position) {
+        let OutgoingRecord { partition, key, payload } = record;
+        let subject = &self.streams.partitions[partition as usize].subject;
+        loop {
+            let message = PublishMessage::build().payload(payload.clone());
+            let message = message.message_id(format!("{}-{id}", self.id));
+            match self.streams.server.publish(subject, message).await {
+                Ok(Some(sequence)) => {
+                    return (id, (partition, key), Position { partition, offset: sequence - 1 });
+                }
+                Ok(None) => {}
+                Err(error) => self.set_error(id, error),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stores the failure of an attempt, and reports it if it is the first of the oldest record.
+    fn set_error(&self, id: u64, error: StorageError) {
+        let mut state = self.state.lock();
+        let is_oldest = state.records.keys().next() == Some(&id);
+        let previous = state.records.get_mut(&id).map(|r| r.last_error.replace(error.clone()));
+        drop(state);
+        if is_oldest && previous == Some(None) {
+            trace::storage_failed(&error);
+        }
+    }
+
+    /// Removes the confirmed records, and empties `confirmed`.
+    fn confirm(&self, confirmed: &mut Vec<(u64, Position)>) {
+        let mut state = self.state.lock();
+        let remove = |(id, position)| {
+            let Unconfirmed { record, confirmation, .. } = state.records.remove(&id)?;
+            state.bytes -= record.payload.len();
+            Some((confirmation?, position))
+        };
+        let senders: Vec<_> = confirmed.drain(..).filter_map(remove).collect();
+        drop(state);
+        for (sender, position) in senders {
+            unwind::contain(|| sender.send(position));
+        }
+        self.waiters.fence_and_wake();
+    }
+
+    /// Returns why the oldest record is not confirmed, if an attempt has failed.
+    pub(super) fn error(&self) -> Option<StorageError> {
+        self.state.lock().records.values().next()?.last_error.clone()
+    }
+
+    /// Makes the outbox accept no more records.
+    pub(super) fn seal(&self) {
+        self.state.lock().is_sealed = true;
+        self.waiters.fence_and_wake();
+    }
+
+    /// Stops sending the records of a sealed outbox, and fails their confirmations.
+    pub(super) fn stop(&self) {
+        let mut state = self.state.lock();
+        state.stopped_at = state.stopped_at.or(state.records.keys().next().copied());
+        let senders: Vec<_> = state.records.values_mut().map(|r| r.confirmation.take()).collect();
+        let task = state.task.take();
+        drop((state, task));
+        senders.into_iter().for_each(unwind::drop_contained);
+        self.waiters.fence_and_wake();
+    }
+
+    pub(super) fn unfinished(&self) -> Option<StorageError> {
+        let (count, topic) = (self.state.lock().records.len(), &self.streams.topic);
+        let what = format!("{count} records of `{topic}` are unconfirmed");
+        (count > 0).then(|| super::unfinished(what, self.error()))
+    }
+
+    /// If the outbox is sealed, removes its records and converts them, oldest first.
+    pub(crate) fn take_unconfirmed<T>(&self, convert: impl Fn(&[u8]) -> Option<T>) -> Vec<T> {
+        if !self.state.lock().is_sealed {
+            return Vec::new();
+        }
+        self.stop();
+        let records = std::mem::take(&mut self.state.lock().records);
+        records.values().filter_map(|unconfirmed| convert(&unconfirmed.record.payload)).collect()
+    }
+}

@@ -1,0 +1,356 @@
+//! Claiming a partition, committing its offset and releasing it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use async_nats::Subject;
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+use super::buffer::{Buffer, Generation, Lease};
+use super::dead_letters::DeadLetterStream;
+use super::fetcher::Fetcher;
+use super::sessions::Sessions;
+use super::streams::{PartitionStream, Streams};
+use super::{AbortOnDrop, LastError, Outboxes, POLL_INTERVAL};
+use crate::group::Group;
+use crate::log::Log;
+use crate::ring::UNLIMITED;
+use crate::sync::Mutex;
+use crate::types::policy::StartAt;
+use crate::types::stats::PartitionStatus;
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// The value of a partition's key in the bucket.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Entry {
+    /// The id of the session that may commit.
+    pub(super) owner: Option<String>,
+    pub(super) committed: u64,
+    seeks: u64,
+    /// The stream that the offset refers to.
+    log_id: String,
+}
+
+/// What the partitions of a group have in common.
+pub(super) struct Shared {
+    pub(super) group: Arc<Group>,
+    pub(super) streams: Arc<Streams>,
+    pub(super) outboxes: Arc<Outboxes>,
+    pub(super) dead_letters: Arc<DeadLetterStream>,
+    pub(super) sessions_key: Subject,
+    pub(super) runtime: Handle,
+}
+
+/// The part of the process's assignment that concerns one partition.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Assignment {
+    pub(super) session: Option<Arc<str>>,
+    pub(super) is_assigned: bool,
+}
+
+struct Ownership {
+    /// The last state of the entry that this process knows, and when it learned it.
+    revision: u64,
+    entry: Entry,
+    verified: Instant,
+    /// A task that returns an offset once invariant 4 allows its commit.
+    checkpoint: Option<AbortOnDrop<Result<u64, StorageError>>>,
+    /// The last offset that such a task has returned.
+    committable: u64,
+    generation: Generation,
+    _fetcher: AbortOnDrop,
+}
+
+#[derive(Default)]
+struct State {
+    ownership: Option<Ownership>,
+    /// Since when the ownership has differed from the assignment.
+    handover_start: Option<Instant>,
+}
+
+pub(super) struct Partition {
+    shared: Arc<Shared>,
+    index: u32,
+    key: Subject,
+    buffer: Arc<Buffer>,
+    pub(super) assignment: tokio::sync::watch::Sender<Assignment>,
+    /// It is locked during requests. Every operation can be cancelled, which counts as an error.
+    state: tokio::sync::Mutex<State>,
+    /// The committed offset on the server, while this process owns the partition.
+    stored: Mutex<Option<u64>>,
+    commit_error: LastError,
+    fetch_error: Arc<LastError>,
+}
+
+impl Partition {
+    pub(super) fn new(shared: Arc<Shared>, index: u32, buffer: Arc<Buffer>) -> Self {
+        let key = shared.streams.key(&shared.group.name, index);
+        let (assignment, state, stored, commit_error, fetch_error) = Default::default();
+        Self { shared, index, key, buffer, assignment, state, stored, commit_error, fetch_error }
+    }
+
+    pub(super) fn stream(&self) -> &PartitionStream {
+        &self.shared.streams.partitions[self.index as usize]
+    }
+
+    fn log(&self) -> &Log {
+        self.shared.group.log(self.index)
+    }
+
+    pub(super) fn set_lease(&self, lease: Option<Lease>) {
+        self.buffer.set_lease(self.log(), lease);
+    }
+
+    pub(super) fn is_owned(&self) -> bool {
+        self.stored.lock().is_some()
+    }
+
+    /// Returns `true` if the process has settled records that it has not committed on the server.
+    pub(super) fn has_uncommitted(&self) -> bool {
+        self.stored.lock().is_some_and(|stored| stored < self.shared.group.committed(self.index))
+    }
+
+    pub(super) fn errors(&self) -> impl Iterator<Item = StorageError> {
+        let fetch_error = self.fetch_error.get().filter(|_| self.is_owned());
+        self.commit_error.get().into_iter().chain(fetch_error)
+    }
+
+    /// Creates the partition's entry, unless it has one for the current stream.
+    pub(super) async fn create(
+        streams: &Streams,
+        group: &str,
+        index: u32,
+        start: StartAt,
+    ) -> Result<(), StorageError> {
+        let (key, stream) = (streams.key(group, index), &streams.partitions[index as usize]);
+        loop {
+            let (revision, start) = match streams.read::<Entry>(&key).await? {
+                (_, Some(entry)) if entry.log_id == stream.log_id() => return Ok(()),
+                // The group has received no record of the stream that has replaced the old one.
+                (revision, Some(_)) => (revision, StartAt::Earliest),
+                (revision, None) => (revision, start),
+            };
+            let (committed, log_id) = (stream.resolve(start).await?, stream.log_id().into());
+            let entry = Entry { owner: None, committed, seeks: 0, log_id };
+            if streams.write(&key, revision, &entry).await?.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the partition's entry and its revision.
+    pub(super) async fn read(&self) -> Result<(u64, Entry), StorageError> {
+        let (revision, entry) = self.shared.streams.read::<Entry>(&self.key).await?;
+        let (kind, reason) = match entry {
+            None => (StorageErrorKind::Closed, "has been deleted"),
+            Some(entry) if entry.log_id != self.stream().log_id() => {
+                (StorageErrorKind::SettingsMismatch, "refers to a newer stream")
+            }
+            Some(entry) if entry.committed >= UNLIMITED / 2 => {
+                (StorageErrorKind::Corrupt, "has an impossible offset")
+            }
+            Some(entry) => return Ok((revision, entry)),
+        };
+        Err(StorageError::new(kind, format_args!("the key `{}` {reason}", self.key)))
+    }
+
+    /// Returns the first stored offset that the group has not committed, and the stream's end.
+    pub(super) async fn position(&self) -> Result<(u64, u64), StorageError> {
+        let (committed, bounds) = (self.read().await?.1.committed, self.stream().bounds().await?);
+        Ok((committed.max(bounds.start), bounds.end))
+    }
+
+    /// Sets the committed offset, whichever process owns the partition.
+    pub(super) async fn seek(&self, committed: u64) -> Result<(), StorageError> {
+        loop {
+            let (revision, entry) = self.read().await?;
+            let entry = Entry { committed, seeks: entry.seeks.wrapping_add(1), ..entry };
+            if self.shared.streams.write(&self.key, revision, &entry).await?.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Keeps the ownership in line with the assignment, and commits.
+    pub(super) async fn run(&self) {
+        let mut assignment = self.assignment.subscribe();
+        loop {
+            let is_assigned = assignment.borrow_and_update().is_assigned;
+            let _ = self.reconcile(false).await;
+            if is_assigned || self.is_owned() {
+                let _ = timeout(POLL_INTERVAL, assignment.changed()).await;
+            } else {
+                let _ = assignment.changed().await;
+            }
+        }
+    }
+
+    /// Takes the next step towards the assignment. With `verify`, an owner checks its entry even
+    /// if it has done so recently.
+    pub(super) async fn reconcile(&self, verify: bool) -> Result<(), StorageError> {
+        let state = &mut *self.state.lock().await;
+        let Assignment { session, is_assigned } = self.assignment.borrow().clone();
+        let is_fenced = |own: &Ownership| own.entry.owner.as_deref() != session.as_deref();
+        if state.ownership.as_ref().is_some_and(is_fenced) {
+            self.give_up(state);
+        }
+        let is_handover = state.ownership.is_some() != is_assigned;
+        state.handover_start =
+            is_handover.then(|| state.handover_start.unwrap_or_else(Instant::now));
+        let result = match session {
+            _ if state.ownership.is_some() => self.commit(state, verify).await,
+            Some(session) if is_assigned && !self.log().ring().is_sealed() => {
+                self.claim(state, &session).await
+            }
+            _ => Ok(()),
+        };
+        self.commit_error.update(result)
+    }
+
+    /// Raises the end of the local log to that of the stream, if this process owns the partition.
+    pub(super) async fn update_end(&self) -> Result<(), StorageError> {
+        if let Some(own) = &self.state.lock().await.ownership {
+            let end = self.stream().bounds().await?.end;
+            self.buffer.append(self.log(), own.generation, [], end);
+        }
+        Ok(())
+    }
+
+    /// Becomes the owner, unless the previous one is still handing the partition over.
+    async fn claim(&self, state: &mut State, session: &str) -> Result<(), StorageError> {
+        let (Shared { streams, sessions_key, .. }, (revision, entry)) =
+            (&*self.shared, self.read().await?);
+        if let Some(owner) = entry.owner.as_deref().filter(|&owner| owner != session) {
+            // The sessions are read after the entry, so an owner that they lack has been removed.
+            let sessions: Sessions = streams.read(sessions_key).await?.1.unwrap_or_default();
+            // A live owner releases the partition within its timeout, unless it cannot write or
+            // has not learned that its claim succeeded.
+            let waited = state.handover_start.map(|start| start.elapsed()).unwrap_or_default();
+            let must_wait = sessions.timeout(owner).is_some_and(|timeout| waited / 2 < timeout);
+            if must_wait || !sessions.partitions(session).contains(&self.index) {
+                return Ok(());
+            }
+        }
+        let entry = Entry { owner: Some(session.into()), ..entry };
+        if let Some(revision) = streams.write(&self.key, revision, &entry).await? {
+            self.start(state, revision, entry, false);
+            state.handover_start = None;
+        }
+        Ok(())
+    }
+
+    /// Starts to deliver the records from the entry's offset on, and fences earlier deliveries.
+    fn start(&self, state: &mut State, revision: u64, entry: Entry, is_seek: bool) {
+        let Shared { group, streams, dead_letters, .. } = &*self.shared;
+        let (log, offset) = (self.log(), entry.committed);
+        self.buffer.close(log);
+        // The fetcher finds out where the stream starts.
+        log.set_external_start(0);
+        log.ring().extend(offset);
+        group.restart(self.index, offset, is_seek);
+        dead_letters.set_seeks(self.index, entry.seeks);
+        let session = entry.owner.as_deref().expect("this process is the owner");
+        let generation = self.buffer.open(log, session.into(), offset);
+        let fetcher = Fetcher {
+            group: group.clone(),
+            partition: self.index,
+            streams: streams.clone(),
+            dead_letters: dead_letters.clone(),
+            buffer: self.buffer.clone(),
+            generation,
+            last_error: self.fetch_error.clone(),
+            next: offset,
+        };
+        *self.stored.lock() = Some(offset);
+        state.ownership = Some(Ownership {
+            revision,
+            entry,
+            verified: Instant::now(),
+            checkpoint: None,
+            committable: offset,
+            generation,
+            _fetcher: AbortOnDrop(self.shared.runtime.spawn(fetcher.run())),
+        });
+    }
+
+    /// Stops delivering records, and fences the deliveries in flight.
+    fn give_up(&self, state: &mut State) {
+        *state = State::default();
+        *self.stored.lock() = None;
+        self.buffer.close(self.log());
+        self.shared.group.restart(self.index, self.log().ring().end(), false);
+    }
+
+    /// Stops the fetcher after a close.
+    pub(super) async fn stop(&self) {
+        self.state.lock().await.ownership = None;
+        self.buffer.close(self.log());
+    }
+
+    /// Commits the group's progress. During a handover, this also releases the partition once all
+    /// deliveries are settled and committed, or after the session timeout.
+    async fn commit(&self, state: &mut State, verify: bool) -> Result<(), StorageError> {
+        let Shared { group, streams, .. } = &*self.shared;
+        let (own, config) =
+            (state.ownership.as_mut().expect("this process is the owner"), &streams.server.config);
+        self.buffer.set_handing_over(self.log(), state.handover_start.is_some());
+        let (is_idle, committed) = group.cursor(self.index).inspect(|window| {
+            let is_busy = window.status() == PartitionStatus::InFlight;
+            (!is_busy && window.in_flight_bounds().is_none(), window.committed())
+        });
+        let checkpoint = self.checkpoint(own, committed).await;
+        let is_release = state.handover_start.is_some_and(|start| {
+            (is_idle && own.committable == committed) || start.elapsed() >= config.session_timeout
+        });
+        let owner = own.entry.owner.clone().filter(|_| !is_release);
+        let new = Entry { owner, committed: own.committable, ..own.entry.clone() };
+
+        let written = match new == own.entry {
+            true if verify || own.verified.elapsed() >= config.heartbeat_interval() => Ok(None),
+            true => return checkpoint,
+            false => streams.write(&self.key, own.revision, &new).await,
+        };
+        let (revision, entry) = match written {
+            Ok(Some(revision)) => (revision, new),
+            _ => match self.read().await {
+                Err(error) if error.kind() != StorageErrorKind::Unreachable => {
+                    self.give_up(state);
+                    return Err(error);
+                }
+                result => result?,
+            },
+        };
+        if revision < own.revision {
+            // The reply is from a server that is no longer the leader.
+        } else if entry.owner != own.entry.owner {
+            self.give_up(state);
+        } else if entry.seeks != own.entry.seeks {
+            self.start(state, revision, entry, true);
+        } else {
+            *self.stored.lock() = Some(entry.committed);
+            (own.revision, own.entry, own.verified) = (revision, entry, Instant::now());
+        }
+        written.and(checkpoint)
+    }
+
+    /// Tries to raise `own.committable` to `committed`. If the server needs longer to confirm what
+    /// the members have produced, a later call continues the wait.
+    async fn checkpoint(&self, own: &mut Ownership, committed: u64) -> Result<(), StorageError> {
+        let Shared { outboxes, dead_letters, runtime, .. } = &*self.shared;
+        if own.checkpoint.is_none() && (committed > own.committable || dead_letters.unsent() > 0) {
+            let (publishes, dead_letters) = (outboxes.flush(), dead_letters.clone());
+            own.checkpoint = Some(AbortOnDrop(runtime.spawn(async move {
+                dead_letters.flush().await?;
+                publishes.await.map(|()| committed)
+            })));
+        }
+        let Some(AbortOnDrop(task)) = &mut own.checkpoint else { return Ok(()) };
+        let Ok(result) = timeout(POLL_INTERVAL, task).await else { return Ok(()) };
+        own.checkpoint = None;
+        // The task is cancelled only if the runtime shuts down.
+        own.committable = result.unwrap_or(Ok(own.committable))?;
+        Ok(())
+    }
+}

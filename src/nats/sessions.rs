@@ -1,0 +1,133 @@
+//! The processes that take part in a group, and the partitions that are assigned to each.
+//!
+//! One entry of the bucket lists all sessions. With each heartbeat, a process raises its own
+//! counter, removes the sessions whose counters have stopped, and rebalances. There is no leader,
+//! and no process compares its clock with another's.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Default, Serialize, Deserialize)]
+struct Session {
+    heartbeat: u64,
+    timeout_ms: u64,
+    partitions: BTreeSet<u32>,
+}
+
+/// The value of the entry. The keys are session ids, which are never reused.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Sessions(BTreeMap<String, Session>);
+
+/// The last heartbeat of each session that this process has seen, and when it first saw it.
+pub(super) type Observations = HashMap<String, (u64, Instant)>;
+
+impl Sessions {
+    /// Returns the timeout of a session, unless that has ended.
+    pub(super) fn timeout(&self, id: &str) -> Option<Duration> {
+        self.0.get(id).map(|session| Duration::from_millis(session.timeout_ms))
+    }
+
+    pub(super) fn partitions(&self, id: &str) -> BTreeSet<u32> {
+        self.0.get(id).map(|session| session.partitions.clone()).unwrap_or_default()
+    }
+
+    /// Raises the counter of a session, which is added if it is new.
+    pub(super) fn renew(&mut self, id: &str, timeout: Duration) {
+        let session = self.0.entry(id.into()).or_default();
+        session.heartbeat = session.heartbeat.wrapping_add(1);
+        session.timeout_ms = timeout.as_micros().div_ceil(1000) as u64;
+    }
+
+    pub(super) fn remove(&mut self, id: &str) -> bool {
+        self.0.remove(id).is_some()
+    }
+
+    /// Removes the sessions that have had no heartbeat for their timeout. The request for this
+    /// value was sent at `requested`, and its reply arrived at `received`.
+    pub(super) fn expire(
+        &mut self,
+        seen: &mut Observations,
+        requested: Instant,
+        received: Instant,
+    ) {
+        seen.retain(|id, (last, _)| self.0.get(id).is_some_and(|s| s.heartbeat == *last));
+        self.0.retain(|id, session| {
+            let (_, since) = *seen.entry(id.clone()).or_insert((session.heartbeat, received));
+            requested.saturating_duration_since(since) < Duration::from_millis(session.timeout_ms)
+        });
+    }
+
+    /// Spreads the partitions evenly, and moves as few as possible.
+    pub(super) fn rebalance(&mut self, partitions: u32) {
+        let mut sessions: Vec<_> = self.0.values_mut().map(|s| &mut s.partitions).collect();
+        sessions.sort_by_key(|own| Reverse(own.len()));
+        let (total, count) = (partitions as usize, sessions.len());
+        let quota = |index| total / count + usize::from(index < total % count);
+        let mut unassigned: BTreeSet<_> = (0..partitions).collect();
+        for (index, own) in sessions.iter_mut().enumerate() {
+            **own = own.iter().filter_map(|p| unassigned.take(p)).take(quota(index)).collect();
+        }
+        for (index, own) in sessions.iter_mut().enumerate() {
+            let missing = quota(index) - own.len();
+            own.extend((0..missing).filter_map(|_| unassigned.pop_first()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    #[test]
+    fn rebalance_is_even_and_moves_only_what_a_join_or_leave_needs() {
+        let mut rng = fastrand::Rng::with_seed(1);
+        for partitions in 1..20 {
+            let mut sessions = Sessions::default();
+            for _ in 0..200 {
+                let id = rng.u8(..8).to_string();
+                let before: Vec<_> =
+                    sessions.0.keys().map(|id| (id.clone(), sessions.partitions(id))).collect();
+                let has_left = sessions.remove(&id);
+                if !has_left {
+                    sessions.renew(&id, TIMEOUT);
+                }
+                sessions.rebalance(partitions);
+                if sessions.0.is_empty() {
+                    continue;
+                }
+                let sets = || sessions.0.values().map(|session| &session.partitions);
+                let mut all: Vec<_> = sets().flatten().copied().collect();
+                all.sort_unstable();
+                assert_eq!(all, Vec::from_iter(0..partitions));
+                let sizes = || sets().map(BTreeSet::len);
+                assert!(sizes().max().unwrap() - sizes().min().unwrap() <= 1);
+                for (other, old) in before.iter().filter(|(other, _)| *other != id) {
+                    let new = sessions.partitions(other);
+                    assert!(if has_left { new.is_superset(old) } else { new.is_subset(old) });
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn session_expires_one_timeout_after_its_last_heartbeat_was_seen() {
+        let (mut sessions, mut seen) = (Sessions::default(), Observations::new());
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        sessions.renew("silent", TIMEOUT);
+        sessions.renew("live", TIMEOUT);
+        sessions.expire(&mut seen, start, start + second);
+
+        // A slow reply does not count towards the timeout.
+        sessions.expire(&mut seen, start + TIMEOUT, start + TIMEOUT * 2);
+        assert_eq!(sessions.timeout("silent"), Some(TIMEOUT));
+
+        sessions.renew("live", TIMEOUT);
+        sessions.expire(&mut seen, start + TIMEOUT + second, start + TIMEOUT * 2);
+        assert_eq!((sessions.timeout("silent"), sessions.timeout("live")), (None, Some(TIMEOUT)));
+    }
+}
