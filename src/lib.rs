@@ -70,7 +70,7 @@
 //!
 //! - **At least once.** A record can be delivered again after a failure, an expired lease or a
 //!   seek, so handlers should be idempotent. A crash loses all records, except those of durable
-//!   topics.
+//!   and remote topics.
 //! - **Order within a partition**, and therefore for each key, unless a group chooses another
 //!   [`Order`] or the topic has priorities. There is no order across partitions.
 //! - **No silent loss.** Each group acknowledges a record, dead-letters it, or counts it as lost to
@@ -285,6 +285,10 @@ struct Monitoring;
 #[cfg(all(doctest, feature = "durable"))]
 #[doc = include_str!("../docs/durability.md")]
 struct DurabilityGuide;
+
+#[cfg(all(doctest, feature = "jetstream"))]
+#[doc = include_str!("../docs/scaling-out.md")]
+struct ScalingOutGuide;
 
 #[cfg(all(doctest, feature = "tokio"))]
 #[doc = include_str!("../docs/async.md")]
