@@ -17,8 +17,9 @@ pub type CodecError = Box<dyn Error + Send + Sync>;
 
 /// Converts the payloads of a topic to bytes and back.
 ///
-/// The broker encodes on its storage thread, so a slow `encode` delays every durable topic. It
-/// decodes on the thread of the member that reads an old record. A panic counts as an error.
+/// A durable topic encodes on the storage thread, so a slow `encode` delays every durable topic. A
+/// remote topic encodes records in the publish call, and dead letters on the tokio runtime. Records
+/// are decoded on the thread of the member that reads them. A panic counts as an error.
 ///
 /// `encode` cannot wait for the storage, so if it publishes to a durable topic that is full, the
 /// publish fails at once.
@@ -48,7 +49,8 @@ pub trait Codec<T>: Send + Sync + 'static {
     /// # Errors
     ///
     /// An error is a [failure of the storage](crate::durable#failures), so a codec should be able
-    /// to encode every value that the program publishes.
+    /// to encode every value that the program publishes. On a remote topic, it fails only that
+    /// publish.
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError>;
 
     /// Rebuilds a value from the bytes that `encode` wrote, possibly in an earlier version of the

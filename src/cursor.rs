@@ -79,7 +79,7 @@ pub(crate) struct Cursor {
     queue: QueueLimit,
     /// The cursors of the groups that this one runs after.
     upstream: Box<[Arc<Cursor>]>,
-    /// The end of the stored records, if the topic is durable.
+    /// The end of the stored records, if the topic is durable or remote.
     high_watermark: Option<Arc<GatingSequence>>,
     /// No committed record from this offset on is withheld. It is raised under the lock.
     withheld_end: AtomicU64,

@@ -34,7 +34,7 @@
 //! - A member settles each record. An ack finishes it. A nack retries it according to the
 //!   [`RetryPolicy`], until it becomes a [`DeadLetter`].
 //! - A group that falls behind makes publishers wait, unless its [`Overflow`] policy or the topic
-//!   drops records instead, or the topic is durable.
+//!   drops records instead, or the topic is durable or remote.
 //!
 //! # Finding the right API
 //!
@@ -79,8 +79,8 @@
 //!   groups keeps only its most recent records (see [`config::RetentionPolicy`]), and a group keeps
 //!   its last 1,024 dead letters.
 //! - **Bounded memory.** When the slowest group is a full partition behind, publishers wait, and
-//!   then get their value back in a [`PublishError`]. On a durable topic, that group reads from
-//!   disk instead, and by default the log grows until the disk is full.
+//!   then get their value back in a [`PublishError`]. On a durable or remote topic, that group
+//!   reads from storage instead, and by default the log grows until the disk is full.
 //! - **Panics are contained.** A handler's panic is a nack. Panics in hooks, wakers and the
 //!   destructors of stored payloads are caught. This needs `panic = "unwind"`.
 //!
@@ -89,7 +89,7 @@
 //! - `async`: futures and streams for any executor; see the `future` module.
 //! - `durable`: topics that survive a crash; see the `durable` module. It needs Rust 1.90.
 //! - `jetstream`: topics on a NATS server, with groups that span processes; see the `jetstream`
-//!   module. It includes `durable` and `tokio`.
+//!   module. It includes `durable` and `tokio`, and needs Rust 1.90.
 //! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time.
 //! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
 //! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
@@ -255,7 +255,8 @@ pub mod future {
 /// server has not confirmed.
 ///
 /// The blocking versions, and dropping the broker, also work. On the only thread of a
-/// current-thread runtime they cannot wait for the server, and report that work as unfinished.
+/// current-thread runtime they cannot wait for the server: `drain` returns `false`, and a close
+/// reports that work as unfinished.
 ///
 /// # Failures
 ///

@@ -90,7 +90,10 @@ pub(crate) fn storage_failed(error: &StorageError) {
 pub(crate) fn retry(Origin { topic, group, partition }: Origin<'_>, offset: u64, error: &Failure) {
     #[cfg(feature = "tracing")]
     emit(|| {
-        debug!(target: "ringlog::retry", topic, group, partition, offset, %error, "retry scheduled");
+        debug!(
+            target: "ringlog::retry", topic, group, partition, offset, %error,
+            "retry scheduled"
+        );
     });
 }
 

@@ -18,6 +18,7 @@ use crate::executor::TaskWait;
 use crate::executor::{Job, Runtime, Step};
 use crate::group::{Group, Member, MemberKind};
 use crate::sync::Mutex;
+use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;
 use crate::types::storage::StorageError;
@@ -26,7 +27,7 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
 /// The time that offset stores get even if delivery has used the whole timeout.
 const MIN_SAVE_TIME: Duration = Duration::from_millis(100);
 
-/// How a drain or a close waits.
+/// How a call that has a blocking and an async version waits.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Mode {
     /// It blocks the thread.
@@ -47,7 +48,7 @@ pub(super) fn complete<F: Future>(future: F) -> F::Output {
     }
 }
 
-/// The waits of one drain or close, which have a common deadline.
+/// The waits of one such call, which have a common deadline.
 #[derive(Clone, Copy)]
 pub(super) struct Waits<'a> {
     runtime: &'a Arc<Runtime>,
@@ -101,16 +102,6 @@ impl<'a> Waits<'a> {
         let _ = self.until(|_| Err(Sleep::UNTIL_WOKEN)).await;
         token.is_cancelled()
     }
-}
-
-/// The records that a drain includes, besides those in the local logs.
-#[derive(Clone, Copy)]
-pub(super) enum Extent {
-    /// All delayed records, and all records of remote groups.
-    All,
-    /// The delayed records that are due and fit in their partitions, and the records of the remote
-    /// partitions that this process owns.
-    Close,
 }
 
 /// Waits until the delayed records are in their logs. Returns `false` on timeout.

@@ -398,9 +398,9 @@ impl<T> TopicConfig<T> {
     /// the topic has [priorities](Self::priorities).
     ///
     /// Records of a topic without a key function, and those whose key is `None`, go where the
-    /// partitioner chooses, which by default is each partition in turn. Publishers do not call
-    /// the function if the topic has one partition. Groups in [key order](Order::Key) and groups
-    /// that [conflate](GroupConfig::conflate) call it again.
+    /// partitioner chooses, which by default is each partition in turn. Publishers to a local topic
+    /// do not call the function if it has one partition. Groups in [key order](Order::Key) and
+    /// groups that [conflate](GroupConfig::conflate) call it again.
     pub fn key<K: RecordKey + ?Sized>(
         self,
         key: impl Fn(&T) -> &K + Send + Sync + 'static,
@@ -482,8 +482,8 @@ impl<T> TopicConfig<T> {
     ///
     /// Age counts from the start of the publish call, including any time that it waits for
     /// capacity. The age of a [delayed](crate::Topic::publish_after) record counts from when it
-    /// enters its partition. A durable topic removes records in chunks of up to 64 KiB, when the
-    /// newest record of a chunk is too old.
+    /// enters its partition, and on a remote topic from when the server stores it. A durable topic
+    /// removes records in chunks of up to 64 KiB, when the newest record of a chunk is too old.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.log.max_age = Some(max_age);
         self.timestamps()
@@ -583,7 +583,8 @@ impl<T> TopicConfig<T> {
 #[cfg(feature = "durable")]
 impl<T> TopicConfig<T> {
     /// Makes the topic [durable](crate::durable), with the [`Postcard`] codec. The broker must have
-    /// been [opened](crate::Broker::open) on a directory.
+    /// been [opened](crate::Broker::open) on a directory, unless this is for
+    /// `Broker::remote_topic`, which only takes the codec from it.
     ///
     /// If the directory has a topic of this name, the new topic continues it, and must have the
     /// same number of partitions. [`capacity`](Self::capacity) and [`max_bytes`](Self::max_bytes)
@@ -633,8 +634,8 @@ impl<T> TopicConfig<T> {
         Self { codec: Some(codec::erase(codec).into()), ..self.timestamps() }
     }
 
-    /// Limits the disk space of each partition of a durable topic, in bytes. The limit must be at
-    /// least 65,536, and by default there is none.
+    /// Limits the disk space of each partition of a durable or remote topic, in bytes. The limit
+    /// must be at least 65,536, and by default there is none.
     ///
     /// The oldest records are removed, even if a group has not received them, though groups can
     /// still read those that are in memory. The group counts them as

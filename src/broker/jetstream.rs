@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
-use super::close::{Extent, Mode, Waits, complete};
+use super::close::{Mode, Waits, complete};
 use super::config::{GroupConfig, MemberConfig, TopicConfig};
 use super::context::Context;
 use super::group::{Group, Subscription};
@@ -26,12 +26,13 @@ use crate::log::{Log, LogConfig};
 use crate::nats::config::JetStreamConfig;
 use crate::nats::{
     Buffer, Confirmation, Connection, Coordinator, Outbox, OutgoingRecord, PartitionOwner,
-    StreamLimits, Synchronize,
+    StreamLimits,
 };
 use crate::ring::SlotLayout;
 use crate::sync::ArcCell;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
+use crate::types::Extent;
 use crate::types::dead_letter::DeadLetter;
 use crate::types::error::{Error, PublishError};
 use crate::types::failure::Failure;
@@ -41,14 +42,14 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{CancellationToken, Interrupted, Sleep};
 
 /// Checks a name that becomes part of subjects and of the names of streams.
-fn validate_name(field: &'static str, name: &str) -> Result<(), Error> {
+fn validate_remote_name(field: &'static str, name: &str) -> Result<(), Error> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let is_valid = (1..=128).contains(&name.len()) && name.chars().all(is_allowed);
     Error::require(is_valid, field, "must be 1 to 128 ASCII letters, digits, `-` or `_`")
 }
 
 /// Rejects a setting if it `is_used`.
-fn unsupported(is_used: bool, field: &'static str) -> Result<(), Error> {
+fn reject_if(is_used: bool, field: &'static str) -> Result<(), Error> {
     Error::require(!is_used, field, "is not supported on a remote topic")
 }
 
@@ -90,10 +91,11 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`] if the broker is not [connected](Self::connect), if the
-    /// name has characters other than ASCII letters, digits, `-` and `_`, or if `config` has no
-    /// codec, or has priorities or `max_bytes`. Returns [`Error::TopicExists`] if this broker
-    /// already has a topic with the name, and [`Error::Storage`] if the server has one with other
-    /// settings, rejects the request or is unavailable.
+    /// name is not 1 to 128 ASCII letters, digits, `-` and `_`, or if `config` has no
+    /// codec, or has priorities, `max_bytes` or a setting that a durable topic excludes. Returns
+    /// [`Error::TopicExists`] if this broker already has a topic with the name, and
+    /// [`Error::Storage`] if the server has one with other settings, rejects the request or is
+    /// unavailable. Returns [`Error::Closed`] if the broker is closing.
     pub async fn remote_topic<T: Send + Sync + 'static>(
         &self,
         name: &str,
@@ -102,12 +104,12 @@ impl Broker {
         let context = &self.0.context;
         let not_connected = || Error::invalid("broker", "a remote topic needs `Broker::connect`");
         let connection = context.connection.get().ok_or_else(not_connected)?;
-        validate_name("topic name", name)?;
+        validate_remote_name("topic name", name)?;
         let no_codec = || Error::invalid("durable", "a remote topic needs a codec");
         let codec = config.codec.clone().ok_or_else(no_codec)?;
         config.validate()?;
-        unsupported(config.priorities.is_some(), "priorities")?;
-        unsupported(config.weigher.is_some(), "max_bytes")?;
+        reject_if(config.priorities.is_some(), "priorities")?;
+        reject_if(config.weigher.is_some(), "max_bytes")?;
         context.check_running()?;
         if self.0.topics.read(|registry| registry.by_name.contains_key(name)) {
             return Err(Error::TopicExists(name.into()));
@@ -132,16 +134,12 @@ impl Context {
     /// records in `extent`. Returns `false` on timeout.
     pub(super) async fn synchronize_remote(&self, waits: Waits<'_>, extent: Extent) -> bool {
         let Some(connection) = self.connection.get() else { return true };
-        let what = match extent {
-            Extent::All => Synchronize::Commits,
-            Extent::Close => Synchronize::Ends,
-        };
         if waits.blocks() && connection.needs_current_thread() {
             // A close must still drain the local topics and the records that have been fetched.
             return matches!(extent, Extent::Close);
         }
         let done = CancellationToken::new();
-        let _task = connection.synchronize(what, done.clone());
+        let _task = connection.synchronize(extent, done.clone());
         waits.until_cancelled(&done).await
     }
 
@@ -355,9 +353,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Storage`] if the broker closes first.
+    /// Returns [`Error::Closed`] if the broker closes first.
     pub async fn flush(&self) -> Result<(), Error> {
-        Ok(self.0.outbox.flush().await?)
+        self.0.outbox.flush().await.map_err(|_| Error::Closed)
     }
 
     /// Returns the values that the server had not confirmed when the broker closed, oldest first.
@@ -365,6 +363,17 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// The values are decoded from the bytes that were to be sent, and a value that the codec
     /// cannot decode is left out.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(broker: ringlog::Broker, orders: ringlog::jetstream::RemoteTopic<u64>) {
+    /// broker.close_async().await;
+    /// for order in orders.take_unconfirmed() {
+    ///     eprintln!("order {order} may not be stored");
+    /// }
+    /// # }
+    /// ```
     pub fn take_unconfirmed(&self) -> Vec<T> {
         let decode = |bytes: &[u8]| self.0.codec.decode(bytes).ok()?.downcast().ok();
         self.0.outbox.take_unconfirmed(|bytes| Arc::into_inner(decode(bytes)?))
@@ -378,17 +387,17 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidConfig`] if the name has characters other than ASCII letters,
+    /// Returns [`Error::InvalidConfig`] if the name is not 1 to 128 ASCII letters,
     /// digits, `-` and `_`, or if `config` is ephemeral or has an overflow policy, an offset store
     /// or upstream groups. Returns [`Error::Storage`] if the server is unavailable, and otherwise
     /// fails as [`Topic::group`] does.
     pub async fn group(&self, name: &str, config: GroupConfig<T>) -> Result<RemoteGroup<T>, Error> {
         let TopicInner { context, registry, outbox, codec, groups, .. } = &*self.0;
-        validate_name("group name", name)?;
-        unsupported(!config.after.is_empty(), "after")?;
-        unsupported(config.settings.window.overflow.is_some(), "overflow")?;
-        unsupported(config.settings.store.is_some(), "offset_store")?;
-        unsupported(config.settings.ephemeral, "ephemeral")?;
+        validate_remote_name("group name", name)?;
+        reject_if(!config.after.is_empty(), "after")?;
+        reject_if(config.settings.window.overflow.is_some(), "overflow")?;
+        reject_if(config.settings.store.is_some(), "offset_store")?;
+        reject_if(config.settings.ephemeral, "ephemeral")?;
         // The local queue holds only the dead letters that are on their way to the server.
         let start = config.settings.start;
         let config = config.start(StartAt::Earliest).dead_letter_capacity(usize::MAX);
@@ -401,8 +410,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let local = topic.group(name, config)?;
         Coordinator::create_entries(&outbox.streams, name, start).await?;
 
-        // The key is no valid name, and the handle is no `Topic`, so only stats, drain and close
-        // find this entry.
+        // The key contains NUL and the handle is not a `Topic`, so lookups by name or by type do
+        // not find this entry.
         let key: Arc<str> = format!("{}\0{name}", self.name()).into();
         let entry = Entry { state: topic.state().clone(), handle: Arc::new(()), payload_type: "" };
         let insert = |old: &Registry| match old.closed {
@@ -478,6 +487,7 @@ impl<T> fmt::Debug for RemoteTopic<T> {
 /// for dead_letter in billing.dead_letters().await? {
 ///     println!("{dead_letter}");
 /// }
+/// billing.redrive(|order| Ok(println!("billing {order} again"))).await?;
 /// billing.replay(StartAt::LastN(10)).await?;
 /// # Ok(())
 /// # }
@@ -500,7 +510,7 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
         join: impl FnOnce(MemberConfig) -> Result<M, Error>,
     ) -> Result<M, Error> {
         let member = member.into();
-        unsupported(member.partitions.is_some(), "partitions")?;
+        reject_if(member.partitions.is_some(), "partitions")?;
         join(member).inspect(|_| self.coordinator.wake())
     }
 
@@ -587,7 +597,7 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     /// [`StartAt::Committed`], and [`Error::Closed`] if the broker has closed.
     pub async fn seek(&self, partition: u32, to: StartAt) -> Result<u64, Error> {
         self.local.inner.check_partition(partition)?;
-        unsupported(to == StartAt::Committed, "`StartAt::Committed`")?;
+        reject_if(to == StartAt::Committed, "`StartAt::Committed`")?;
         if self.local.inner.deleted.is_cancelled() {
             return Err(Error::Closed);
         }
@@ -618,7 +628,8 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     /// are removed, whatever the group's `dead_letter_capacity` is.
     ///
     /// An error keeps its kind and the first 1,024 characters of its message, but not its type. A
-    /// payload that does not fit in one message beside them is omitted.
+    /// payload that does not fit in one message beside them is omitted. This makes one request for
+    /// each dead letter, and keeps all of them in memory.
     pub async fn dead_letters(&self) -> Result<Vec<DeadLetter<T>>, Error> {
         let all = self.coordinator.dead_letters().read_all().await?;
         Ok(all.into_iter().map(|(_, dead_letter)| dead_letter.downcast()).collect())
@@ -641,7 +652,8 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     /// returns the number of calls that succeeded.
     ///
     /// A dead letter is removed if the call succeeds, and otherwise stays unchanged. Processes that
-    /// redrive at the same time can both receive it.
+    /// redrive at the same time can both receive it. Before each removal, this waits without a time
+    /// limit for the confirmation of the process's publishes, which may be the handler's result.
     pub async fn redrive(
         &self,
         mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,

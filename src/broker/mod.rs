@@ -38,10 +38,11 @@ use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
 use crate::time::Timestamp;
 use crate::trace;
+use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
 use crate::wait::CancellationToken;
-use close::{Extent, Mode, Waits, complete};
+use close::{Mode, Waits, complete};
 use config::{BrokerConfig, TopicConfig, validate_name};
 use context::{Context, OutputGraph};
 use publish::Publisher;
@@ -102,7 +103,7 @@ struct Registry {
 #[derive(Clone)]
 struct Entry {
     state: Arc<TopicState>,
-    /// A `Topic<T>`.
+    /// A `Topic<T>`, or `()` in the entry of a remote group.
     handle: Arc<dyn Any + Send + Sync>,
     payload_type: &'static str,
 }
@@ -319,7 +320,8 @@ impl Broker {
         Ok(topic)
     }
 
-    /// Returns a topic. Finding one takes no lock, and also works after the broker has closed.
+    /// Returns a local topic. Finding one takes no lock, and also works after the broker has
+    /// closed.
     ///
     /// With [`BrokerConfig::auto_create`], this creates a missing topic.
     ///
@@ -366,9 +368,9 @@ impl Broker {
         })
     }
 
-    /// Deletes a topic and [its groups](crate::Group::delete) without waiting for delivery. Later
-    /// publishes through existing handles fail with `Closed`. Delayed records are never published,
-    /// and [`Topic::take_delayed`] still returns them.
+    /// Deletes a local topic and [its groups](crate::Group::delete) without waiting for delivery.
+    /// Later publishes through existing handles fail with `Closed`. Delayed records are never
+    /// published, and [`Topic::take_delayed`] still returns them.
     ///
     /// If the broker's directory has a topic with this name, even one that has not been declared
     /// again, this blocks until its records and groups are erased.
@@ -404,11 +406,13 @@ impl Broker {
 
     /// Blocks until every group has settled every record, including those that stages publish in
     /// the meantime and [delayed](Topic::publish_after) ones. Returns `false` if `timeout` passes
-    /// first, or if the storage of a durable topic has stopped a group.
+    /// first, or if a failure of storage has stopped a group.
     ///
     /// Publishers are not stopped. A group that has records and is paused or has no members keeps
     /// this waiting. Called from a handler of this broker, it does not block, because it would wait
     /// for that handler's own record.
+    ///
+    /// The `jetstream` module describes how this call and a close treat remote topics.
     ///
     /// # Examples
     ///

@@ -50,7 +50,7 @@ impl Broker {
     ///
     /// Names consist of tokens that are separated by dots. In a pattern, the token `*` matches any
     /// one token, and a final `>` matches one or more. Topics of another payload type get no group;
-    /// see [`WildcardSubscription::mismatched_topics`].
+    /// see [`WildcardSubscription::mismatched_topics`]. Remote topics never match.
     ///
     /// For the current topics, `on_group` runs during this call. For a later topic it runs in the
     /// call that creates the topic, before the topic can be found or published to, so the group

@@ -172,7 +172,7 @@ impl<'a, T: 'static> Batch<'a, T> {
     fn settle_or_release_rest(&self, offset: u64, action: Action) -> bool {
         let continues = self.settle_locked(offset..offset + 1, action).unwrap_or(false)
             && !self.source.worker.member.stopping.is_cancelled()
-            && self.source.log.check_lease();
+            && self.source.log.check_session();
         if !continues {
             let _ = self.settle_rest(Action::Release);
         }
@@ -198,7 +198,7 @@ impl<'a, T: 'static> Batch<'a, T> {
         // each ack of a group that keeps copies, to advance their gating sequence.
         let end = if group.settings.window.keeps_copies() { 0 } else { delivery.offsets.end - 1 };
         self.settle_each_with(handler, |offset| {
-            let may_continue = offset < end && !stopping.is_cancelled() && log.check_lease();
+            let may_continue = offset < end && !stopping.is_cancelled() && log.check_session();
             may_continue && cursor.try_ack(delivery.id, offset)
         });
     }

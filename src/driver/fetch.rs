@@ -433,7 +433,7 @@ impl PartitionReader {
     fn acquire_locked(&mut self, max: u64, mut start: LogStart) -> Result<(), NoRecords> {
         let max = max.min(self.max_batch);
         (self.awaiting, self.awaiting_loss, self.member.unreadable) = (None, None, u64::MAX);
-        self.log.check_lease();
+        self.log.check_session();
         let unexamined = self.group.examine(self.partition, &mut self.reader);
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);

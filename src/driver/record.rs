@@ -62,7 +62,8 @@ impl<'a, T> Record<'a, T> {
         self.position.offset
     }
 
-    /// Returns the number of this attempt, starting at 1. A seek starts the count again.
+    /// Returns the number of this attempt, starting at 1. A seek, a restart or a move to another
+    /// process starts the count again.
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
@@ -71,17 +72,19 @@ impl<'a, T> Record<'a, T> {
     /// last reported a gap.
     ///
     /// Records are lost only to an [overflow policy](crate::Overflow), to
-    /// [`drop_oldest`](crate::TopicConfig::drop_oldest) or to
-    /// [`max_age`](crate::TopicConfig::max_age). A gap is reported once, by the first delivery
-    /// after it, and not again if that record is retried. The [counters](crate::stats::Counters)
-    /// also include a gap that no record has followed yet.
+    /// [`drop_oldest`](crate::TopicConfig::drop_oldest), to
+    /// [`max_age`](crate::TopicConfig::max_age), or to the size limit or a purge of a stored log. A
+    /// gap is reported once, by the first delivery after it, and not again if that record is
+    /// retried. The [counters](crate::stats::Counters) also include a gap that no record has
+    /// followed yet.
     #[doc(alias = "lagged")]
     pub fn gap(&self) -> u64 {
         self.gap
     }
 
     /// Returns the time at which the publish began, if the topic has
-    /// [timestamps](crate::TopicConfig::timestamps).
+    /// [timestamps](crate::TopicConfig::timestamps). On a remote topic, this is the time at which
+    /// the server stored the record.
     pub fn timestamp(&self) -> Option<Timestamp> {
         self.timestamp
     }

@@ -21,6 +21,9 @@ use crate::window::{Checkpoint, Withheld};
 /// memory would grow with the number of its dead letters.
 const MAX_UNUSED_WITHHELD: usize = 1024;
 
+/// The most distinct kinds of error that restored dead letters can have.
+const MAX_KINDS: usize = 4096;
+
 /// The most causes of a dead letter's error that are stored. A chain of causes can be cyclic.
 const MAX_CAUSES: usize = 32;
 
@@ -104,11 +107,13 @@ impl fmt::Display for RestoredError {
 
 impl Error for RestoredError {}
 
-/// Leaks each distinct kind of error once. Kinds are type names, so there are few of them.
+/// Leaks each distinct kind of error once. Kinds are type names, so there are normally few of them,
+/// but any NATS client can write one.
 fn intern(kind: String) -> &'static str {
     static KINDS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut kinds = KINDS.lock().unwrap_or_else(PoisonError::into_inner);
-    let kind = kinds.get(&*kind).copied().unwrap_or_else(|| kind.leak());
+    let new = || if kinds.len() < MAX_KINDS { kind.clone().leak() } else { "Error" };
+    let kind = kinds.get(&*kind).copied().unwrap_or_else(new);
     kinds.insert(kind);
     kind
 }

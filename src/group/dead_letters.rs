@@ -90,6 +90,11 @@ impl DeadLetterQueue {
         is_over.then(|| state.queue.pop_front()).flatten()
     }
 
+    #[cfg(feature = "jetstream")]
+    pub(crate) fn pop_oldest(&self) -> Option<AnyDeadLetter> {
+        self.state.lock().queue.pop_front()
+    }
+
     /// Takes the oldest dead letter. The caller must pass its id to
     /// [`end_redrive`](Self::end_redrive).
     pub(crate) fn begin_redrive(&self) -> Option<(u64, AnyDeadLetter)> {

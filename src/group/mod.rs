@@ -322,7 +322,7 @@ impl Group {
         copy.map(|copy| reader.set_copies(Some(copy))).is_some()
     }
 
-    /// Returns the failure of a durable topic's storage that keeps the record at `offset` from
+    /// Returns the failure of storage that keeps the record at `offset` from
     /// being delivered.
     pub(crate) fn storage_error_at(&self, partition: u32, offset: u64) -> Option<StorageError> {
         self.partitions[partition as usize].history.as_ref()?.error_at(offset)

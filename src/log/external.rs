@@ -46,7 +46,7 @@ pub(crate) trait LogSource: Send + Sync {
     fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError>;
 
     /// Returns `false`, and lowers the high watermark, if the process may not deliver records now.
-    fn check_lease(&self, _high_watermark: &GatingSequence) -> bool {
+    fn check_session(&self, _high_watermark: &GatingSequence) -> bool {
         true
     }
 }

@@ -211,9 +211,9 @@ impl Log {
     /// Returns `false` if the topic is remote and this process may not deliver its records now.
     /// Members then acquire none until the high watermark is raised again.
     #[inline(always)]
-    pub(crate) fn check_lease(&self) -> bool {
+    pub(crate) fn check_session(&self) -> bool {
         let remote = self.external().filter(|_| self.is_remote());
-        remote.is_none_or(|external| external.source.check_lease(&external.high_watermark))
+        remote.is_none_or(|external| external.source.check_session(&external.high_watermark))
     }
 
     /// Returns the failure after which the external log stores no more records. A close is not a

@@ -25,7 +25,7 @@ const MAX_SLOT_BYTES: usize = 256 * 1024;
 
 /// The right of a session to deliver records until a time.
 #[derive(Clone)]
-pub(super) struct Lease {
+pub(super) struct SessionDeadline {
     pub(super) session: Arc<str>,
     pub(super) until: Instant,
 }
@@ -43,7 +43,7 @@ struct State {
     generation: u64,
     /// The session that has claimed the partition.
     owner: Option<Arc<str>>,
-    lease: Option<Lease>,
+    deadline: Option<SessionDeadline>,
     is_handing_over: bool,
 }
 
@@ -53,10 +53,10 @@ impl State {
     }
 
     fn may_deliver(&self) -> bool {
-        let is_valid = |lease: &Lease| {
-            self.owner.as_ref() == Some(&lease.session) && Instant::now() < lease.until
+        let is_valid = |deadline: &SessionDeadline| {
+            self.owner.as_ref() == Some(&deadline.session) && Instant::now() < deadline.until
         };
-        !self.is_handing_over && self.lease.as_ref().is_some_and(is_valid)
+        !self.is_handing_over && self.deadline.as_ref().is_some_and(is_valid)
     }
 }
 
@@ -114,13 +114,13 @@ impl Buffer {
     /// Discards the records, and stops their delivery.
     pub(super) fn close(&self, log: &Log) {
         self.update(log, |state| {
-            let (generation, lease) = (state.generation + 1, state.lease.take());
-            *state = State { generation, lease, ..State::default() };
+            let (generation, deadline) = (state.generation + 1, state.deadline.take());
+            *state = State { generation, deadline, ..State::default() };
         });
     }
 
-    pub(super) fn set_lease(&self, log: &Log, lease: Option<Lease>) {
-        self.update(log, |state| state.lease = lease);
+    pub(super) fn set_deadline(&self, log: &Log, deadline: Option<SessionDeadline>) {
+        self.update(log, |state| state.deadline = deadline);
     }
 
     pub(super) fn set_handing_over(&self, log: &Log, is_handing_over: bool) {
@@ -193,7 +193,7 @@ impl LogSource for Arc<Buffer> {
         Ok(None)
     }
 
-    fn check_lease(&self, high_watermark: &GatingSequence) -> bool {
+    fn check_session(&self, high_watermark: &GatingSequence) -> bool {
         let state = self.state.lock();
         let may_deliver = state.may_deliver();
         if !may_deliver {

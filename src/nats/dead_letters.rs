@@ -8,7 +8,7 @@ use std::sync::Arc;
 use async_nats::Subject;
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 
-use super::streams::{Streams, found, request_failed};
+use super::streams::{Streams, optional_message, request_failed};
 use crate::codec::AnyCodec;
 use crate::durable::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
 use crate::group::Group;
@@ -68,7 +68,7 @@ impl DeadLetterStream {
         let (_sending, queue) = (self.sending.lock().await, &self.group.dead_letters);
         for dead_letter in queue.snapshot() {
             self.streams.server.publish(&self.subject, self.encode(dead_letter)).await?;
-            queue.begin_redrive().inspect(|(id, _)| queue.end_redrive(*id));
+            drop(queue.pop_oldest());
         }
         Ok(())
     }
@@ -135,13 +135,17 @@ impl DeadLetterStream {
         let Streams { server, dead_letters: stream, .. } = &*self.streams;
         server.retry(|| self.flush()).await?;
         let (subject, mut all) = (self.subject.as_str(), Vec::new());
-        let last =
-            || async { found(stream, stream.get_last_raw_message_by_subject(subject).await) };
+        let last = || async {
+            optional_message(stream, stream.get_last_raw_message_by_subject(subject).await)
+        };
         let end = server.retry(last).await?.map_or(0, |message| message.sequence);
         let mut sequence = 0;
         while sequence < end {
             let next = || async {
-                found(stream, stream.get_first_raw_message_by_subject(subject, sequence + 1).await)
+                optional_message(
+                    stream,
+                    stream.get_first_raw_message_by_subject(subject, sequence + 1).await,
+                )
             };
             let Some(message) = server.retry(next).await? else { break };
             sequence = message.sequence;
@@ -155,7 +159,7 @@ impl DeadLetterStream {
         let Streams { server, dead_letters: stream, .. } = &*self.streams;
         let remove = || async {
             let Err(error) = stream.delete_message(sequence).await else { return Ok(()) };
-            let remains = found(stream, stream.get_raw_message(sequence).await)?;
+            let remains = optional_message(stream, stream.get_raw_message(sequence).await)?;
             remains.map_or(Ok(()), |_| Err(request_failed("remove a dead letter", &error)))
         };
         server.retry(remove).await

@@ -57,12 +57,13 @@ impl Fetcher {
         self.skip_to(bounds.start).await;
         self.buffer.append(&log, self.generation, [], bounds.end);
 
-        let (capacity, patience) = (log.config().capacity, streams.server.config.request_timeout);
+        let (capacity, request_timeout) =
+            (log.config().capacity, streams.server.config.request_timeout);
         let action = format!("read the stream `{}`", stream.name());
         let config = pull::Config {
             deliver_policy: DeliverPolicy::ByStartSequence { start_sequence: self.next + 1 },
             ack_policy: AckPolicy::None,
-            inactive_threshold: patience * 5,
+            inactive_threshold: request_timeout * 5,
             num_replicas: 1,
             memory_storage: true,
             ..pull::Config::default()
@@ -73,8 +74,8 @@ impl Fetcher {
             .stream()
             .max_messages_per_batch(capacity.min(MAX_REQUEST_RECORDS))
             .max_bytes_per_batch(MAX_REQUEST_BYTES.max(2 * streams.server.client.max_payload()))
-            .expires(patience * 4)
-            .heartbeat(patience / 2);
+            .expires(request_timeout * 4)
+            .heartbeat(request_timeout / 2);
         let messages = messages.messages().await.map_err(|e| request_failed(&action, &e))?;
         self.last_error.update(Ok(()))?;
 
@@ -82,7 +83,7 @@ impl Fetcher {
         let mut records = Vec::new();
         loop {
             self.wait_for_capacity(capacity as u64).await;
-            let chunk = match timeout(patience, chunks.next()).await {
+            let chunk = match timeout(request_timeout, chunks.next()).await {
                 Ok(Some(chunk)) => chunk,
                 // Only a later record would reveal that the last ones were lost on their way.
                 Err(_) if stream.bounds().await?.end <= self.next => continue,

@@ -8,16 +8,17 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use super::buffer::{Buffer, Lease};
+use super::buffer::{Buffer, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
 use super::partition::{Assignment, Partition, Shared};
 use super::sessions::{Observations, Sessions};
 use super::streams::Streams;
-use super::{AbortOnDrop, Connection, LastError, POLL_INTERVAL, Synchronize, unique_id};
+use super::{AbortOnDrop, Connection, LastError, POLL_INTERVAL, unique_id};
 use crate::codec::AnyCodec;
 use crate::group::Group;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
+use crate::types::Extent;
 use crate::types::policy::StartAt;
 use crate::types::storage::StorageError;
 
@@ -119,9 +120,9 @@ impl Coordinator {
     async fn send_heartbeats(self: Arc<Self>) {
         let interval = self.shared.streams.server.config.heartbeat_interval();
         loop {
-            let pause = if self.heartbeat().await.is_ok() { interval } else { POLL_INTERVAL };
+            let delay = if self.heartbeat().await.is_ok() { interval } else { POLL_INTERVAL };
             // The jitter keeps processes from writing the entry at the same moments.
-            let _ = timeout(pause.mul_f64(1.0 - fastrand::f64() / 4.0), self.wake.notified()).await;
+            let _ = timeout(delay.mul_f64(1.0 - fastrand::f64() / 4.0), self.wake.notified()).await;
         }
     }
 
@@ -197,8 +198,8 @@ impl Coordinator {
         }
         let assigned = if wants_partitions { sessions.partitions(&id) } else { BTreeSet::new() };
         session.id = stays.then_some(id);
-        let lease = session.id.clone().map(|session| Lease { session, until });
-        self.partitions.iter().for_each(|partition| partition.set_lease(lease.clone()));
+        let deadline = session.id.clone().map(|session| SessionDeadline { session, until });
+        self.partitions.iter().for_each(|partition| partition.set_deadline(deadline.clone()));
         self.assign(&session.id, &assigned);
         Ok(true)
     }
@@ -208,18 +209,20 @@ impl Coordinator {
         results.into_iter().collect()
     }
 
-    pub(super) async fn synchronize(&self, what: Synchronize) -> Result<(), StorageError> {
+    /// Waits until the group has committed all stored records or, for a close, until the local logs
+    /// end where the streams of the owned partitions do.
+    pub(super) async fn synchronize(&self, extent: Extent) -> Result<(), StorageError> {
         let group = &self.shared.group;
         if group.deleted.is_cancelled() {
             return Ok(());
         }
         self.heartbeat().await?;
         self.reconcile(true).await?;
-        if let Synchronize::Commits = what {
+        if let Extent::All = extent {
             let ends = try_join_all(self.partitions.iter().map(|p| p.stream().bounds())).await?;
-            for ((index, partition), end) in (0..).zip(&self.partitions).zip(ends) {
+            for ((index, partition), bounds) in (0..).zip(&self.partitions).zip(ends) {
                 // The caller reports a record that cannot be decoded.
-                while partition.position().await?.0 < end.end
+                while partition.backlog().await?.start < bounds.end
                     && group.storage_error(index).is_none()
                 {
                     sleep(POLL_INTERVAL / 5).await;
@@ -256,8 +259,8 @@ impl Coordinator {
     }
 
     pub(crate) async fn lag(&self) -> Result<u64, StorageError> {
-        let positions = self.read_each(Partition::position).await?;
-        Ok(positions.into_iter().map(|(next, end)| end.saturating_sub(next)).sum())
+        let backlogs = self.read_each(Partition::backlog).await?;
+        Ok(backlogs.into_iter().map(|offsets| offsets.end.saturating_sub(offsets.start)).sum())
     }
 
     pub(crate) async fn owners(&self) -> Result<Vec<PartitionOwner>, StorageError> {

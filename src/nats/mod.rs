@@ -1,11 +1,5 @@
 //! The tasks that connect a broker to NATS JetStream. This layer does not know the payload type.
 //!
-//! ```text
-//! publish -> outbox -> stream of a partition -> buffer -> window -> member
-//!                                                           |
-//!               bucket: sessions, owners and offsets <------+------> stream of dead letters
-//! ```
-//!
 //! Each process has an ordinary [`Group`](crate::group::Group) for a remote group. Its logs have no
 //! records of their own: members read decoded copies from the [`buffer`], as a group that is behind
 //! on a durable topic reads them from disk. The window of a partition that the process does not own
@@ -56,6 +50,7 @@ pub(crate) use streams::{StreamLimits, Streams};
 
 use crate::sync::Mutex;
 use crate::trace;
+use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::CancellationToken;
@@ -65,7 +60,7 @@ use streams::Server;
 /// The time between commits, and between attempts after a failure.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns a string that no other call returns, in any process.
+/// Returns a random 64-bit id in hexadecimal.
 fn unique_id() -> String {
     format!("{:016x}", RandomState::new().hash_one(()))
 }
@@ -119,15 +114,6 @@ impl Outboxes {
     }
 }
 
-/// What a broker waits for on the server before it waits for its own members.
-#[derive(Clone, Copy)]
-pub(crate) enum Synchronize {
-    /// The process knows the ends of the partitions that it owns.
-    Ends,
-    /// The groups have committed everything, whichever processes own the partitions.
-    Commits,
-}
-
 /// A broker's connection, with its remote topics and groups.
 pub(crate) struct Connection {
     server: Server,
@@ -135,7 +121,7 @@ pub(crate) struct Connection {
     /// The only thread that runs the tasks, if the runtime has no others.
     runtime_thread: Option<ThreadId>,
     outboxes: Arc<Outboxes>,
-    /// It is locked while a topic or a group is added, so that a close cannot miss one.
+    /// Adding a topic or a group holds this lock, so that a close cannot miss one.
     is_open: Mutex<bool>,
     groups: Mutex<Vec<Arc<Coordinator>>>,
 }
@@ -172,7 +158,9 @@ impl Connection {
         capacity: usize,
     ) -> Result<Arc<Outbox>, Error> {
         let is_open = self.is_open.lock();
-        is_open.then_some(()).ok_or(Error::Closed)?;
+        if !*is_open {
+            return Err(Error::Closed);
+        }
         let mut outboxes = self.outboxes.0.lock();
         if outboxes.iter().any(|outbox| outbox.streams.topic == streams.topic) {
             return Err(Error::TopicExists(streams.topic.to_string()));
@@ -185,7 +173,9 @@ impl Connection {
     /// Starts to coordinate a group with the other processes.
     pub(crate) fn add_group(&self, group: &Arc<Coordinator>) -> Result<(), Error> {
         let is_open = self.is_open.lock();
-        is_open.then_some(()).ok_or(Error::Closed)?;
+        if !*is_open {
+            return Err(Error::Closed);
+        }
         group.start();
         self.groups.lock().push(group.clone());
         Ok(())
@@ -211,14 +201,14 @@ impl Connection {
         sends.chain(self.groups().iter().flat_map(|group| group.errors())).collect()
     }
 
-    /// Starts a task that waits for all publishes and then for `what`, and then cancels `done`.
-    pub(crate) fn synchronize(&self, what: Synchronize, done: CancellationToken) -> AbortOnDrop {
+    /// Starts a task that waits for all publishes, synchronizes the groups, and cancels `done`.
+    pub(crate) fn synchronize(&self, extent: Extent, done: CancellationToken) -> AbortOnDrop {
         let (flush, groups) = (self.outboxes.flush(), self.groups());
         AbortOnDrop(self.runtime.spawn(async move {
             // This fails only after a close, which has reported the unconfirmed records.
             let _ = flush.await;
             join_all(groups.iter().map(async |group| {
-                while group.synchronize(what).await.is_err() {
+                while group.synchronize(extent).await.is_err() {
                     sleep(POLL_INTERVAL).await;
                 }
             }))

@@ -1,5 +1,6 @@
 //! Claiming a partition, committing its offset and releasing it.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::buffer::{Buffer, Generation, Lease};
+use super::buffer::{Buffer, Generation, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
 use super::fetcher::Fetcher;
 use super::sessions::Sessions;
@@ -76,7 +77,8 @@ pub(super) struct Partition {
     key: Subject,
     buffer: Arc<Buffer>,
     pub(super) assignment: tokio::sync::watch::Sender<Assignment>,
-    /// It is locked during requests. Every operation can be cancelled, which counts as an error.
+    /// This lock is held during requests. A cancelled operation leaves the same state as a failed
+    /// one.
     state: tokio::sync::Mutex<State>,
     /// The committed offset on the server, while this process owns the partition.
     stored: Mutex<Option<u64>>,
@@ -99,8 +101,8 @@ impl Partition {
         self.shared.group.log(self.index)
     }
 
-    pub(super) fn set_lease(&self, lease: Option<Lease>) {
-        self.buffer.set_lease(self.log(), lease);
+    pub(super) fn set_deadline(&self, deadline: Option<SessionDeadline>) {
+        self.buffer.set_deadline(self.log(), deadline);
     }
 
     pub(super) fn is_owned(&self) -> bool {
@@ -156,10 +158,10 @@ impl Partition {
         Err(StorageError::new(kind, format_args!("the key `{}` {reason}", self.key)))
     }
 
-    /// Returns the first stored offset that the group has not committed, and the stream's end.
-    pub(super) async fn position(&self) -> Result<(u64, u64), StorageError> {
+    /// Returns the offsets of the stored records that the group has not committed.
+    pub(super) async fn backlog(&self) -> Result<Range<u64>, StorageError> {
         let (committed, bounds) = (self.read().await?.1.committed, self.stream().bounds().await?);
-        Ok((committed.max(bounds.start), bounds.end))
+        Ok(committed.max(bounds.start)..bounds.end)
     }
 
     /// Sets the committed offset, whichever process owns the partition.
@@ -194,7 +196,7 @@ impl Partition {
         let Assignment { session, is_assigned } = self.assignment.borrow().clone();
         let is_fenced = |own: &Ownership| own.entry.owner.as_deref() != session.as_deref();
         if state.ownership.as_ref().is_some_and(is_fenced) {
-            self.give_up(state);
+            self.revoke(state);
         }
         let is_handover = state.ownership.is_some() != is_assigned;
         state.handover_start =
@@ -223,12 +225,14 @@ impl Partition {
         let (Shared { streams, sessions_key, .. }, (revision, entry)) =
             (&*self.shared, self.read().await?);
         if let Some(owner) = entry.owner.as_deref().filter(|&owner| owner != session) {
-            // The sessions are read after the entry, so an owner that they lack has been removed.
+            // The sessions are read after the entry, so an owner that is missing from them has left
+            // or expired.
             let sessions: Sessions = streams.read(sessions_key).await?.1.unwrap_or_default();
             // A live owner releases the partition within its timeout, unless it cannot write or
-            // has not learned that its claim succeeded.
+            // has not learned that its claim succeeded. After twice that time, this process takes
+            // the partition anyway.
             let waited = state.handover_start.map(|start| start.elapsed()).unwrap_or_default();
-            let must_wait = sessions.timeout(owner).is_some_and(|timeout| waited / 2 < timeout);
+            let must_wait = sessions.timeout(owner).is_some_and(|timeout| waited < timeout * 2);
             if must_wait || !sessions.partitions(session).contains(&self.index) {
                 return Ok(());
             }
@@ -276,7 +280,7 @@ impl Partition {
     }
 
     /// Stops delivering records, and fences the deliveries in flight.
-    fn give_up(&self, state: &mut State) {
+    fn revoke(&self, state: &mut State) {
         *state = State::default();
         *self.stored.lock() = None;
         self.buffer.close(self.log());
@@ -316,7 +320,7 @@ impl Partition {
             Ok(Some(revision)) => (revision, new),
             _ => match self.read().await {
                 Err(error) if error.kind() != StorageErrorKind::Unreachable => {
-                    self.give_up(state);
+                    self.revoke(state);
                     return Err(error);
                 }
                 result => result?,
@@ -325,7 +329,7 @@ impl Partition {
         if revision < own.revision {
             // The reply is from a server that is no longer the leader.
         } else if entry.owner != own.entry.owner {
-            self.give_up(state);
+            self.revoke(state);
         } else if entry.seeks != own.entry.seeks {
             self.start(state, revision, entry, true);
         } else {

@@ -25,7 +25,7 @@ pub(super) struct Sessions(BTreeMap<String, Session>);
 pub(super) type Observations = HashMap<String, (u64, Instant)>;
 
 impl Sessions {
-    /// Returns the timeout of a session, unless that has ended.
+    /// Returns the timeout of a session, or `None` if the session has ended.
     pub(super) fn timeout(&self, id: &str) -> Option<Duration> {
         self.0.get(id).map(|session| Duration::from_millis(session.timeout_ms))
     }

@@ -71,7 +71,7 @@ fn api_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a jetstream::E
 }
 
 /// Returns `None` if the stream has no such message.
-pub(super) fn found(
+pub(super) fn optional_message(
     stream: &Stream,
     result: Result<StreamMessage, RawMessageError>,
 ) -> Result<Option<StreamMessage>, StorageError> {
@@ -159,8 +159,8 @@ impl Server {
         }
     }
 
-    /// Publishes a message once, and returns its sequence number. The result is `None` if the
-    /// message expects another revision.
+    /// Publishes a message once, and returns its sequence number. The result is `None` if a
+    /// compare-and-set fails because the revision has changed.
     pub(super) async fn publish(
         &self,
         subject: &Subject,
@@ -211,8 +211,9 @@ impl Server {
         let default_replicas = if self.client.server_info().cluster.is_some() { 3 } else { 1 };
         config.num_replicas = self.config.replicas.unwrap_or(default_replicas);
         let stream = self.retry(|| self.get_or_create(&config)).await?;
-        for ((setting, wanted), (_, actual)) in
-            describe(&config).into_iter().zip(describe(&stream.cached_info().config))
+        for ((setting, wanted), (_, actual)) in required_settings(&config)
+            .into_iter()
+            .zip(required_settings(&stream.cached_info().config))
         {
             if wanted != actual {
                 let kind = if setting == PARTITIONS {
@@ -229,7 +230,7 @@ impl Server {
 }
 
 /// Returns the settings that an existing stream must have. An operator may change the others.
-fn describe(config: &Config) -> Vec<(&'static str, String)> {
+fn required_settings(config: &Config) -> Vec<(&'static str, String)> {
     let limit = |value: i64| if value > 0 { value.to_string() } else { "unlimited".into() };
     let is_partition = config.metadata.contains_key(LOG_ID);
     let mut settings = vec![
@@ -302,7 +303,7 @@ impl PartitionStream {
         };
         while start < end {
             let middle = start.midpoint(end);
-            match found(&self.stream, self.stream.get_raw_message(middle + 1).await)? {
+            match optional_message(&self.stream, self.stream.get_raw_message(middle + 1).await)? {
                 Some(message) if timestamp(message.time) >= time => end = middle,
                 _ => start = middle + 1,
             }
@@ -376,7 +377,8 @@ impl Streams {
         key: &Subject,
     ) -> Result<(u64, Option<T>), StorageError> {
         self.server.check_connected()?;
-        let message = found(&self.bucket, self.bucket.get_last_raw_message_by_subject(key).await)?;
+        let message =
+            optional_message(&self.bucket, self.bucket.get_last_raw_message_by_subject(key).await)?;
         let Some(StreamMessage { sequence, payload, .. }) = message else { return Ok((0, None)) };
         let value = (!payload.is_empty()).then(|| serde_json::from_slice(&payload)).transpose();
         let corrupt = |error| StorageError::new(Kind::Corrupt, format_args!("`{key}`: {error}"));

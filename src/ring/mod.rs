@@ -126,8 +126,9 @@ impl Ring {
         let pages = PageTable::new(&config)?;
         let eager_drop = config.eager_drop && (config.layout.needs_drop() || config.weights);
         let first = || AtomicU64::new(config.first_offset);
+        let end = if config.first_offset == UNLIMITED { 0 } else { config.first_offset };
         Ok(Self {
-            tail: CachePadded::new(AtomicU64::new(config.first_offset % UNLIMITED)),
+            tail: CachePadded::new(AtomicU64::new(end)),
             limit: CachePadded::new(ClaimLimit::new()),
             pages,
             capacity: config.capacity as u64,

@@ -68,7 +68,7 @@ pub enum Error {
     Spawn(Arc<io::Error>),
     /// The offset store returned an error or panicked.
     Store(Arc<dyn error::Error + Send + Sync>),
-    /// The storage of durable topics failed.
+    /// The storage of a durable or remote topic failed.
     Storage(StorageError),
     /// A publish failed. The conversion has dropped the value.
     Publish(PublishError<()>),
@@ -173,8 +173,9 @@ impl From<SettleError> for Error {
 // to optimize a publish of a large array.
 #[repr(u8)]
 pub enum PublishError<T> {
-    /// The partition stayed full for as long as the call could wait. The error's message names the
-    /// group that is furthest behind and what that group is waiting for.
+    /// The partition stayed full for as long as the call could wait. A remote topic is full when
+    /// too many of its records are unconfirmed. The error's message names the group that is
+    /// furthest behind and what that group is waiting for.
     #[non_exhaustive]
     Full {
         /// The value that was not published.
@@ -198,8 +199,8 @@ pub enum PublishError<T> {
         /// for its storage.
         gating_group: Option<Arc<str>>,
     },
-    /// The record alone is heavier than the topic's [byte limit](crate::TopicConfig::max_bytes), or
-    /// the weigher panicked.
+    /// The record alone exceeds the topic's [byte limit](crate::TopicConfig::max_bytes) or the size
+    /// limit of its NATS server, or the weigher panicked.
     #[non_exhaustive]
     TooLarge {
         /// The value that was not published.
@@ -263,7 +264,8 @@ pub enum PublishError<T> {
         /// The value that was not published.
         value: T,
     },
-    /// The topic is durable, and its storage has failed. It accepts no more records.
+    /// The storage of a durable topic has failed and accepts no more records, or the codec of a
+    /// remote topic cannot encode this value.
     Storage {
         /// The value that was not published.
         value: T,
@@ -416,9 +418,9 @@ pub enum RecvError {
     /// The group has been deleted, or the broker is closed and all records of the consumer's
     /// partitions are settled.
     Closed,
-    /// The topic is durable, and the next record of a partition cannot be stored or read. No other
-    /// partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has the
-    /// details. The kind is `Closed` if the broker has closed and the record is only on disk.
+    /// The topic is durable or remote, and the next record of a partition cannot be stored or read.
+    /// No other partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has
+    /// the details. The kind is `Closed` if the broker has closed and the record is only on disk.
     Storage(StorageErrorKind),
 }
 

@@ -40,3 +40,13 @@ pub(crate) struct LogStart {
     /// Records below this offset were removed by age. It is at most `offset`.
     pub(crate) expired_end: u64,
 }
+
+/// The records that a drain includes, besides those in the local logs.
+#[derive(Clone, Copy)]
+pub(crate) enum Extent {
+    /// All delayed records, and all records of remote groups.
+    All,
+    /// The delayed records that are due and fit in their partitions, and the records of the remote
+    /// partitions that this process owns.
+    Close,
+}

@@ -72,7 +72,7 @@ pub enum PartitionStatus {
     WaitingForUpstream,
     /// The record is not on disk yet. On a remote topic, it has not been sent or fetched yet.
     WaitingForStorage,
-    /// The topic is durable, and the record cannot be stored or read.
+    /// The topic is durable or remote, and the record cannot be stored or read.
     StorageFailed,
 }
 
@@ -171,7 +171,7 @@ pub struct TopicStats {
     /// The [delayed](crate::Topic::publish_after) records that are not in a partition yet, because
     /// they are not due or it is full.
     pub delayed: u64,
-    /// The partitions in index order.
+    /// The partitions in index order. This is empty for a remote topic.
     pub partitions: Vec<PartitionStats>,
     /// The groups in name order.
     pub groups: Vec<GroupStats>,
@@ -408,8 +408,8 @@ impl CloseReport {
     }
 
     /// Returns `true` if every group, with or without members, has settled all of its records,
-    /// no delayed record is left, and no storage of a durable topic has failed. Dead-lettered
-    /// records count as settled.
+    /// no delayed record is left, and no storage of a durable or remote topic has failed.
+    /// Dead-lettered records count as settled.
     pub fn is_drained(&self) -> bool {
         let is_stored = !self.store_errors.iter().any(|error| matches!(error, Error::Storage(_)));
         self.unacked() == 0 && self.delayed.is_empty() && is_stored

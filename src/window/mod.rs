@@ -1037,8 +1037,8 @@ impl Window {
         self.wake();
     }
 
-    /// Does what [`seek`](Self::seek) does, but counts no record as settled, and as few as possible
-    /// as replayed. It moves the start instead, which keeps the counters consistent.
+    /// Moves the window as [`seek`](Self::seek) does, but adjusts `start` instead of the counters.
+    /// Only a move back by more than `start` counts as replayed.
     #[cfg(feature = "jetstream")]
     pub(crate) fn relocate(&mut self, offset: u64) {
         let before = self.counters;
