@@ -18,7 +18,7 @@ use crate::harness::{Sample, Setup, Stopwatch, cores};
 #[derive(Clone, Copy)]
 pub(crate) enum Scheduler {
     CurrentThread,
-    /// Two worker threads. If waking the idle one is slow, the tasks mostly take turns on the other.
+    /// Two worker threads. If waking the idle one is slow, the tasks mostly share the other.
     MultiThread,
     /// One runtime for the sender and one for the receivers, so that they always run in parallel.
     TwoRuntimes,
