@@ -705,12 +705,18 @@ impl Window {
         let isolates_failures = self.config.retry.max_attempts().is_some();
         let (mut run, mut until) = (None::<Range<u64>>, Timestamp::MAX);
         let is_open = self.spans.iter().all(|span| {
+            let mut start = span.offsets.start;
             let is_ready = match span.state {
                 State::Retry(due) if due > now => {
                     until = until.min(due);
                     return run.is_none() && !self.is_partition_order();
                 }
-                State::Retry(_) => span.offsets.start >= first_retry,
+                // Equal retries share a span, so `first_retry` can be in the middle of one.
+                State::Retry(_) if run.is_none() => {
+                    start = start.max(first_retry);
+                    start < span.offsets.end
+                }
+                State::Retry(_) => start >= first_retry,
                 State::Pending => true,
                 _ => false,
             };
@@ -720,10 +726,10 @@ impl Window {
                 Some(_) => return false,
                 None if !is_ready => {}
                 None if is_alone => {
-                    run = Some(span.offsets.start..span.offsets.start + 1);
+                    run = Some(start..start + 1);
                     return false;
                 }
-                None => run = Some(span.offsets.clone()),
+                None => run = Some(start..span.offsets.end),
             }
             true
         });

@@ -759,3 +759,28 @@ fn record_that_always_fails_without_a_backoff_starves_no_other() {
         Ok(())
     });
 }
+
+/// The window stores adjacent retries with equal attempts and due times as one span.
+#[test]
+fn adjacent_retries_with_equal_attempts_take_turns() {
+    for retry in [RetryPolicy::immediate(5), RetryPolicy::unlimited()] {
+        shared_and_key(|order| {
+            let (_queue, mut a, mut b) = Queue::new(immediate(order).retry(retry), &[0, 1]);
+            let mut fail_next = || -> Result<_, Error> {
+                let batch = b.try_recv(1)?;
+                let seen = contents(&batch);
+                batch.nack("failed")?;
+                Ok(seen)
+            };
+            let first = a.try_recv(1)?;
+            assert_eq!(fail_next()?, [(1, 1)]);
+            assert_eq!(fail_next()?, [(1, 2)]);
+            first.nack("failed")?;
+            assert_eq!(fail_next()?, [(0, 2)]);
+            // Both records have now failed twice.
+            assert_eq!(fail_next()?, [(1, 3)]);
+            assert_eq!(fail_next()?, [(0, 3)]);
+            Ok(())
+        });
+    }
+}
