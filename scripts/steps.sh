@@ -118,29 +118,17 @@ run_tests() {
     done
 }
 
-# Usage: sanitize address|thread "FILTER..."
-sanitize() {
-    local cargo=(env RUSTC_BOOTSTRAP=1 cargo test)
-    require_linux_x86_64
-    if [ "$1" = thread ]; then
-        # The standard library must be instrumented too. Otherwise its locks look like data races.
-        require_toolchain nightly rust-src
-        install_or_skip "the dependencies of the standard library" \
-            cargo +nightly fetch -Zbuild-std --target x86_64-unknown-linux-gnu
-        cargo=(cargo +nightly test -Zbuild-std)
-        export TSAN_OPTIONS="halt_on_error=1 suppressions='$PWD/scripts/tsan-suppressions.txt'"
-    fi
-    # The skipped test makes the library leak a panic payload on purpose.
-    RUSTFLAGS=-Zsanitizer=$1 run_tests "$2" with_timeout 1200 "${cargo[@]}" \
-        --target x86_64-unknown-linux-gnu --target-dir "target/$1-sanitizer" \
-        --test integration --test soak -- --skip panics_whose_payloads_panic_on_drop
+# Usage: run_examples PROFILE
+run_examples() {
+    local path name
+    cargo build --profile "$1" --examples
+    for path in examples/*.rs examples/*/main.rs; do
+        [ -e "$path" ] || continue
+        name=$(basename "${path%/main.rs}" .rs)
+        # This example needs the `jetstream` feature and a server.
+        [ "$name" != cluster ] || continue
+        with_timeout 300 cargo run --profile "$1" --example "$name"
+    done
 }
 
-# Runs the reference model under libFuzzer. The arguments are libFuzzer's options.
-fuzz() {
-    command -v c++ >/dev/null || skip "libFuzzer needs a C++ compiler"
-    command -v cargo-fuzz >/dev/null || install_or_skip cargo-fuzz cargo install cargo-fuzz --locked
-    install_or_skip "the fuzzer's dependencies" cargo fetch --manifest-path fuzz/Cargo.toml
-    cargo fuzz run --sanitizer none --codegen-units 16 reference_model -- \
-        -len_control=0 -timeout=60 -verbosity=0 -print_funcs=0 -print_final_stats=1 "$@"
-}
+slow_loom_models() { grep '^[^#]' loom-tests/slow-models.txt; }
