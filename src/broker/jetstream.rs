@@ -134,20 +134,22 @@ impl Context {
     /// records in `extent`. Returns `false` on timeout.
     pub(super) async fn synchronize_remote(&self, waits: Waits<'_>, extent: Extent) -> bool {
         let Some(connection) = self.connection.get() else { return true };
-        if waits.blocks() && connection.needs_current_thread() {
-            // A close must still drain the local topics and the records that have been fetched.
-            return matches!(extent, Extent::Close);
+        let (done, ended) = (CancellationToken::new(), CancellationToken::new());
+        let _task = connection.synchronize(extent, done.clone(), ended.clone());
+        let can_run = !waits.blocks() || connection.prepare_to_block();
+        if can_run && !waits.until_cancelled(&ended).await {
+            return false;
         }
-        let done = CancellationToken::new();
-        let _task = connection.synchronize(extent, done.clone());
-        waits.until_cancelled(&done).await
+        // Even if the task cannot run, a close must drain the local topics and the records that
+        // have been fetched.
+        done.is_cancelled() || matches!(extent, Extent::Close)
     }
 
     /// Commits, leaves the remote groups, and returns what the server has not stored.
     pub(super) async fn close_remote(&self, waits: Waits<'_>) -> Vec<StorageError> {
         let Some(connection) = self.connection.get() else { return Vec::new() };
         let done = connection.close();
-        if !(waits.blocks() && connection.needs_current_thread()) {
+        if !waits.blocks() || connection.prepare_to_block() {
             // The task gives up by itself, so this limit matters only if the runtime is blocked.
             waits.for_at_least(connection.close_timeout() * 2).until_cancelled(&done).await;
         }
@@ -320,6 +322,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             WhenFull::Block(limit) if !in_handler() => (timeout.min(limit), Some(&context.closing)),
             _ => (timeout, None),
         };
+        if mode == Mode::Block && !timeout.is_zero() {
+            context.connection.get().map(Connection::prepare_to_block);
+        }
         let tokens = [None, closing, member.as_ref().map(|member| &member.stopping)];
         let (waits, mut registration) = (Waits::new(&context.runtime, mode, timeout), None);
         let waited = waits.cancelled_by(tokens).until(|waker| {

@@ -82,6 +82,15 @@ impl<T> Drop for AbortOnDrop<T> {
     }
 }
 
+/// Calls a function when it is dropped. In a task, that also happens if the runtime shuts down.
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        self.0();
+    }
+}
+
 /// The failure of the last attempt of an operation that is repeated in the background.
 #[derive(Default)]
 struct LastError(Mutex<Option<StorageError>>);
@@ -185,9 +194,13 @@ impl Connection {
         self.groups.lock().clone()
     }
 
-    /// Returns `true` if the tasks cannot run while the calling thread blocks.
-    pub(crate) fn needs_current_thread(&self) -> bool {
-        self.runtime_thread == Some(thread::current().id())
+    /// Lets other threads run the tasks that the calling thread has spawned or woken. Returns
+    /// `false` if the runtime has no other threads.
+    pub(crate) fn prepare_to_block(&self) -> bool {
+        // A worker keeps the last such task in its LIFO slot, from which no other worker can steal.
+        // An empty task displaces it. Unlike `block_in_place`, this works in any context.
+        self.runtime.spawn(async {});
+        self.runtime_thread != Some(thread::current().id())
     }
 
     /// Returns the number of records that the remote topics have accepted.
@@ -202,9 +215,17 @@ impl Connection {
     }
 
     /// Starts a task that waits for all publishes, synchronizes the groups, and cancels `done`.
-    pub(crate) fn synchronize(&self, extent: Extent, done: CancellationToken) -> AbortOnDrop {
+    /// It cancels `ended` even if the runtime shuts down first.
+    pub(crate) fn synchronize(
+        &self,
+        extent: Extent,
+        done: CancellationToken,
+        ended: CancellationToken,
+    ) -> AbortOnDrop {
         let (flush, groups) = (self.outboxes.flush(), self.groups());
+        let guard = OnDrop(move || ended.cancel());
         AbortOnDrop(self.runtime.spawn(async move {
+            let _guard = guard;
             // This fails only after a close, which has reported the unconfirmed records.
             let _ = flush.await;
             join_all(groups.iter().map(async |group| {
@@ -220,27 +241,20 @@ impl Connection {
     /// Stops accepting and delivering records. A task then sends the remaining ones, commits and
     /// leaves the groups. It cancels the returned token when it has finished or given up.
     pub(crate) fn close(&self) -> CancellationToken {
-        struct CancelOnDrop(CancellationToken);
-
-        impl Drop for CancelOnDrop {
-            fn drop(&mut self) {
-                self.0.cancel();
-            }
-        }
-
         *self.is_open.lock() = false;
         let (outboxes, groups) = (self.outboxes.clone(), self.groups());
         outboxes.all().iter().for_each(|outbox| outbox.seal());
         groups.iter().for_each(|group| group.stop_delivery());
         let (done, timeout) = (CancellationToken::new(), self.close_timeout());
-        // The guard also cancels the token if the runtime has shut down.
-        let guard = CancelOnDrop(done.clone());
+        let (token, to_stop) = (done.clone(), outboxes.all());
+        let stop_sending = OnDrop(move || to_stop.iter().for_each(|outbox| outbox.stop()));
+        let guards = (stop_sending, OnDrop(move || token.cancel()));
         self.runtime.spawn(async move {
-            let _guard = guard;
+            let (stop_sending, _cancel) = { guards };
             let leave = join_all(groups.iter().map(|group| group.leave()));
             let finish = futures_util::future::join(outboxes.flush(), leave);
             let _ = tokio::time::timeout(timeout, finish).await;
-            outboxes.all().iter().for_each(|outbox| outbox.stop());
+            drop(stop_sending);
             join_all(groups.iter().map(|group| group.stop())).await;
         });
         done
