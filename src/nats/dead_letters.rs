@@ -7,7 +7,9 @@ use std::sync::Arc;
 
 use async_nats::Subject;
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
+use tokio::runtime::Handle;
 
+use super::run_in_task;
 use super::streams::{Streams, optional_message, request_failed};
 use crate::codec::AnyCodec;
 use crate::durable::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
@@ -35,6 +37,7 @@ pub(crate) struct DeadLetterStream {
     group: Arc<Group>,
     streams: Arc<Streams>,
     codec: ContainedArc<dyn AnyCodec>,
+    runtime: Handle,
     subject: Subject,
     /// The number of seeks in each partition. It is part of the message id, so that a replayed
     /// record can get a second dead letter, but a redelivered one cannot.
@@ -48,10 +51,11 @@ impl DeadLetterStream {
         group: Arc<Group>,
         streams: Arc<Streams>,
         codec: ContainedArc<dyn AnyCodec>,
+        runtime: Handle,
     ) -> Self {
         let subject = format!("ringlog.{}.dead.{}", streams.topic, group.name).into();
         let seeks = Mutex::new(vec![0; streams.partitions.len()]);
-        Self { group, streams, codec, subject, seeks, sending: Default::default() }
+        Self { group, streams, codec, runtime, subject, seeks, sending: Default::default() }
     }
 
     pub(super) fn set_seeks(&self, partition: u32, seeks: u64) {
@@ -131,9 +135,13 @@ impl DeadLetterStream {
     }
 
     /// Returns the group's dead letters with their sequence numbers, oldest first.
-    pub(crate) async fn read_all(&self) -> Result<Vec<(u64, AnyDeadLetter)>, StorageError> {
+    pub(crate) async fn read_all(
+        self: &Arc<Self>,
+    ) -> Result<Vec<(u64, AnyDeadLetter)>, StorageError> {
         let Streams { server, dead_letters: stream, .. } = &*self.streams;
-        server.retry(|| self.flush()).await?;
+        let this = self.clone();
+        let flush = async move { this.streams.server.retry(|| this.flush()).await };
+        run_in_task(&self.runtime, flush).await?;
         let (subject, mut all) = (self.subject.as_str(), Vec::new());
         let last = || async {
             optional_message(stream, stream.get_last_raw_message_by_subject(subject).await)

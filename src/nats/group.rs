@@ -13,7 +13,7 @@ use super::dead_letters::DeadLetterStream;
 use super::partition::{Assignment, Partition, Shared};
 use super::sessions::{Observations, Sessions};
 use super::streams::Streams;
-use super::{AbortOnDrop, Connection, LastError, POLL_INTERVAL, unique_id};
+use super::{AbortOnDrop, Connection, LastError, POLL_INTERVAL, run_in_task, unique_id};
 use crate::codec::AnyCodec;
 use crate::group::Group;
 use crate::sync::Mutex;
@@ -73,8 +73,10 @@ impl Coordinator {
         codec: ContainedArc<dyn AnyCodec>,
     ) -> Arc<Self> {
         let next_id = session_id(&streams);
+        let runtime = connection.runtime.clone();
+        let dead_letters = DeadLetterStream::new(group.clone(), streams.clone(), codec, runtime);
         let shared = Arc::new(Shared {
-            dead_letters: Arc::new(DeadLetterStream::new(group.clone(), streams.clone(), codec)),
+            dead_letters: Arc::new(dead_letters),
             sessions_key: streams.key(&group.name, "sessions"),
             outboxes: connection.outboxes.clone(),
             runtime: connection.runtime.clone(),
@@ -103,7 +105,7 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn dead_letters(&self) -> &DeadLetterStream {
+    pub(crate) fn dead_letters(&self) -> &Arc<DeadLetterStream> {
         &self.shared.dead_letters
     }
 
@@ -234,36 +236,45 @@ impl Coordinator {
         try_join_all(self.partitions.iter().map(Partition::update_end)).await.map(drop)
     }
 
-    pub(crate) async fn seek(&self, partition: u32, to: StartAt) -> Result<u64, StorageError> {
-        let (server, partition) =
-            (&self.shared.streams.server, &self.partitions[partition as usize]);
+    pub(crate) async fn seek(
+        self: &Arc<Self>,
+        index: u32,
+        to: StartAt,
+    ) -> Result<u64, StorageError> {
+        let (server, partition) = (&self.shared.streams.server, &self.partitions[index as usize]);
         let offset = server.retry(|| partition.stream().resolve(to)).await?;
         server.retry(|| partition.seek(offset)).await?;
-        server.retry(|| partition.reconcile(true)).await?;
+        let reconcile = || {
+            let this = self.clone();
+            let reconcile = async move { this.partitions[index as usize].reconcile(true).await };
+            run_in_task(&self.shared.runtime, reconcile)
+        };
+        server.retry(reconcile).await?;
         Ok(offset)
     }
 
     /// Commits what this process has settled, and then calls `read` for each partition.
     async fn read_each<'a, T, F>(
-        &'a self,
+        self: &'a Arc<Self>,
         read: impl Fn(&'a Partition) -> F,
     ) -> Result<Vec<T>, StorageError>
     where
         F: Future<Output = Result<T, StorageError>>,
     {
         let read_all = || async {
-            self.reconcile(false).await?;
+            let this = self.clone();
+            run_in_task(&self.shared.runtime, async move { this.reconcile(false).await }).await?;
             try_join_all(self.partitions.iter().map(&read)).await
         };
         self.shared.streams.server.retry(read_all).await
     }
 
-    pub(crate) async fn lag(&self) -> Result<u64, StorageError> {
+    pub(crate) async fn lag(self: &Arc<Self>) -> Result<u64, StorageError> {
         let backlogs = self.read_each(Partition::backlog).await?;
         Ok(backlogs.into_iter().map(|offsets| offsets.end.saturating_sub(offsets.start)).sum())
     }
 
-    pub(crate) async fn owners(&self) -> Result<Vec<PartitionOwner>, StorageError> {
+    pub(crate) async fn owners(self: &Arc<Self>) -> Result<Vec<PartitionOwner>, StorageError> {
         let entries = self.read_each(Partition::read).await?.into_iter();
         let name = |id: String| id.rsplit_once('/').map_or(&*id, |(name, _)| name).to_owned();
         let owners = entries.map(|(_, entry)| PartitionOwner {

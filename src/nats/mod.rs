@@ -82,6 +82,16 @@ impl<T> Drop for AbortOnDrop<T> {
     }
 }
 
+/// Runs an operation that takes a lock which commits need. It gets its own task, because the caller
+/// may stop polling without dropping the future.
+async fn run_in_task<T: Send + 'static>(
+    runtime: &Handle,
+    operation: impl Future<Output = Result<T, StorageError>> + Send + 'static,
+) -> Result<T, StorageError> {
+    let mut task = AbortOnDrop(runtime.spawn(operation));
+    (&mut task.0).await.map_err(|error| StorageError::new(StorageErrorKind::Closed, error))?
+}
+
 /// Calls a function when it is dropped. In a task, that also happens if the runtime shuts down.
 struct OnDrop<F: FnMut()>(F);
 
