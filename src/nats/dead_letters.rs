@@ -39,9 +39,10 @@ pub(crate) struct DeadLetterStream {
     codec: ContainedArc<dyn AnyCodec>,
     runtime: Handle,
     subject: Subject,
-    /// The number of seeks in each partition. It is part of the message id, so that a replayed
-    /// record can get a second dead letter, but a redelivered one cannot.
-    seeks: Mutex<Vec<u64>>,
+    /// For each partition, a string that changes when the group seeks or is created again. It is
+    /// part of the message id, so that a replayed record can get a second dead letter, but a
+    /// redelivered one cannot.
+    epochs: Mutex<Vec<String>>,
     /// Held while the queue is being sent.
     sending: tokio::sync::Mutex<()>,
 }
@@ -54,12 +55,12 @@ impl DeadLetterStream {
         runtime: Handle,
     ) -> Self {
         let subject = format!("ringlog.{}.dead.{}", streams.topic, group.name).into();
-        let seeks = Mutex::new(vec![0; streams.partitions.len()]);
-        Self { group, streams, codec, runtime, subject, seeks, sending: Default::default() }
+        let epochs = Mutex::new(vec![String::new(); streams.partitions.len()]);
+        Self { group, streams, codec, runtime, subject, epochs, sending: Default::default() }
     }
 
-    pub(super) fn set_seeks(&self, partition: u32, seeks: u64) {
-        self.seeks.lock()[partition as usize] = seeks;
+    pub(super) fn set_epoch(&self, partition: u32, epoch: String) {
+        self.epochs.lock()[partition as usize] = epoch;
     }
 
     /// Returns the number of dead letters that the server has not confirmed.
@@ -91,8 +92,8 @@ impl DeadLetterStream {
                 .collect()
         };
         let (kind, error) = (one_line(&row.kind), one_line(&row.error));
-        let seeks = self.seeks.lock()[row.partition as usize];
-        let id = format!("{}-{}-{}-{seeks}", self.group.name, row.partition, row.offset);
+        let epoch = self.epochs.lock()[row.partition as usize].clone();
+        let id = format!("{}-{}-{}-{epoch}", self.group.name, row.partition, row.offset);
         let header_len = FIXED_HEADER_LEN + id.len() + kind.len() + error.len();
         let mut message = PublishMessage::build()
             .message_id(id)

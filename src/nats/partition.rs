@@ -14,7 +14,7 @@ use super::dead_letters::DeadLetterStream;
 use super::fetcher::Fetcher;
 use super::sessions::Sessions;
 use super::streams::{PartitionStream, Streams};
-use super::{AbortOnDrop, LastError, Outboxes, POLL_INTERVAL};
+use super::{AbortOnDrop, LastError, Outboxes, POLL_INTERVAL, unique_id};
 use crate::group::Group;
 use crate::log::Log;
 use crate::ring::UNLIMITED;
@@ -30,6 +30,9 @@ pub(super) struct Entry {
     pub(super) owner: Option<String>,
     pub(super) committed: u64,
     seeks: u64,
+    /// Distinguishes the entry from that of a deleted group with the same name.
+    #[serde(default)]
+    id: String,
     /// The stream that the offset refers to.
     log_id: String,
 }
@@ -135,7 +138,7 @@ impl Partition {
                 (revision, None) => (revision, start),
             };
             let (committed, log_id) = (stream.resolve(start).await?, stream.log_id().into());
-            let entry = Entry { owner: None, committed, seeks: 0, log_id };
+            let entry = Entry { owner: None, committed, seeks: 0, id: unique_id(), log_id };
             if streams.write(&key, revision, &entry).await?.is_some() {
                 return Ok(());
             }
@@ -254,7 +257,7 @@ impl Partition {
         log.set_external_start(0);
         log.ring().extend(offset);
         group.restart(self.index, offset, is_seek);
-        dead_letters.set_seeks(self.index, entry.seeks);
+        dead_letters.set_epoch(self.index, format!("{}-{}", entry.id, entry.seeks));
         let session = entry.owner.as_deref().expect("this process is the owner");
         let generation = self.buffer.open(log, session.into(), offset);
         let fetcher = Fetcher {
