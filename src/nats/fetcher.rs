@@ -17,7 +17,7 @@ use super::dead_letters::DeadLetterStream;
 use super::streams::{Streams, request_failed, timestamp};
 use super::{LastError, POLL_INTERVAL};
 use crate::group::Group;
-use crate::types::storage::StorageError;
+use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The fetcher pauses while the buffer has this many bytes.
 const MAX_BUFFER_BYTES: usize = 8 << 20;
@@ -54,6 +54,12 @@ impl Fetcher {
         let (streams, log) = (self.streams.clone(), self.group.log(self.partition).clone());
         let stream = &streams.partitions[self.partition as usize];
         let bounds = stream.bounds().await?;
+        if bounds.end < self.next {
+            let (name, end, next) = (stream.name(), bounds.end, self.next);
+            let details =
+                format!("`{name}` ends at offset {end}, but the group has reached {next}");
+            return Err(StorageError::new(StorageErrorKind::Corrupt, details));
+        }
         self.skip_to(bounds.start).await;
         self.buffer.append(&log, self.generation, [], bounds.end);
 

@@ -314,7 +314,8 @@ impl Partition {
         let owner = own.entry.owner.clone().filter(|_| !is_release);
         let new = Entry { owner, committed: own.committable, ..own.entry.clone() };
 
-        let written = match new == own.entry {
+        let is_unchanged = new == own.entry;
+        let written = match is_unchanged {
             true if verify || own.verified.elapsed() >= config.heartbeat_interval() => Ok(None),
             true => return checkpoint,
             false => streams.write(&self.key, own.revision, &new).await,
@@ -329,8 +330,10 @@ impl Partition {
                 result => result?,
             },
         };
-        if revision < own.revision {
-            // The reply is from a server that is no longer the leader.
+        let is_refused = !is_unchanged && matches!(written, Ok(None));
+        if revision < own.revision && !is_refused {
+            // The reply is from a server that is no longer the leader. After a refused write, the
+            // bucket has more likely lost its last revisions in a power failure.
         } else if entry.owner != own.entry.owner {
             self.revoke(state);
         } else if entry.seeks != own.entry.seeks {
