@@ -183,8 +183,9 @@ impl Partition {
         let mut assignment = self.assignment.subscribe();
         loop {
             let is_assigned = assignment.borrow_and_update().is_assigned;
-            let _ = self.reconcile(false).await;
-            if is_assigned || self.is_owned() {
+            // A step that gives up the partition can fail, and only another one clears its error.
+            let has_failed = self.reconcile(false).await.is_err();
+            if is_assigned || has_failed || self.is_owned() {
                 let _ = timeout(POLL_INTERVAL, assignment.changed()).await;
             } else {
                 let _ = assignment.changed().await;
