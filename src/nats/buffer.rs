@@ -8,8 +8,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
-
 use crate::codec::AnyCodec;
 use crate::log::{ExternalLog, Log, LogSource};
 use crate::ring::{CopiedRecords, GatingSequence};
@@ -38,7 +36,9 @@ pub(super) struct Generation(u64);
 #[derive(Default)]
 struct State {
     first: u64,
-    records: VecDeque<(Timestamp, Bytes)>,
+    /// The payloads are copies, because a received message keeps the client's whole read buffer
+    /// allocated.
+    records: VecDeque<(Timestamp, Arc<[u8]>)>,
     bytes: usize,
     generation: u64,
     /// The session that has claimed the partition.
@@ -132,7 +132,7 @@ impl Buffer {
         &self,
         log: &Log,
         generation: Generation,
-        records: impl IntoIterator<Item = (Timestamp, Bytes)>,
+        records: impl IntoIterator<Item = (Timestamp, Arc<[u8]>)>,
         stream_end: u64,
     ) {
         self.update_if(log, generation, |state| {

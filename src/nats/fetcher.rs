@@ -89,6 +89,10 @@ impl Fetcher {
         let mut records = Vec::new();
         loop {
             self.wait_for_capacity(capacity as u64).await;
+            // A close ends that wait, although the buffer is still full.
+            if self.group.deleted.is_cancelled() {
+                return Ok(());
+            }
             let chunk = match timeout(request_timeout, chunks.next()).await {
                 Ok(Some(chunk)) => chunk,
                 // Only a later record would reveal that the last ones were lost on their way.
@@ -110,7 +114,7 @@ impl Fetcher {
                     self.skip_to(offset).await;
                 }
                 if let Some(message) = message.ok().filter(|_| offset == self.next) {
-                    records.push((time, message.message.payload));
+                    records.push((time, Arc::from(&*message.payload)));
                     self.next += 1;
                 }
             }
