@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::sleep;
 
 use super::{AbortOnDrop, POLL_INTERVAL, Streams, unique_id};
@@ -30,6 +30,9 @@ use crate::wait::{Registration, WaitList};
 /// An outbox accepts no record while it has this many bytes.
 const MAX_BYTES: usize = 64 << 20;
 const MAX_IN_FLIGHT: usize = 1024;
+/// The link must carry this within the request timeout. Otherwise the confirmations arrive too
+/// late, and the retries fill the link permanently.
+const MAX_IN_FLIGHT_BYTES: usize = 2 << 20;
 /// The part of the server's size limit that is reserved for the message id.
 const HEADER_LEN: usize = 128;
 
@@ -84,12 +87,15 @@ pub(crate) struct Outbox {
     state: Mutex<State>,
     /// The publishers and flushes that wait for a confirmation.
     waiters: Arc<WaitList>,
+    /// Each attempt holds a permit for each byte of its payload.
+    send_permits: Semaphore,
 }
 
 impl Outbox {
     pub(super) fn start(streams: Arc<Streams>, capacity: usize, runtime: &Handle) -> Arc<Self> {
         let (state, waiters) = Default::default();
-        let outbox = Arc::new(Self { streams, capacity, id: unique_id(), state, waiters });
+        let (id, send_permits) = (unique_id(), Semaphore::new(MAX_IN_FLIGHT_BYTES));
+        let outbox = Arc::new(Self { streams, capacity, id, state, waiters, send_permits });
         // With tokio's cooperative budget, the task would poll most publishes without any effect.
         let task = runtime.spawn(tokio::task::unconstrained(outbox.clone().run()));
         outbox.state.lock().task = Some(AbortOnDrop(task));
@@ -200,7 +206,9 @@ impl Outbox {
     async fn send(&self, id: u64, record: OutgoingRecord) -> (u64, (u32, Option<u128>), Position) {
         let OutgoingRecord { partition, key, payload } = record;
         let subject = &self.streams.partitions[partition as usize].subject;
+        let bytes = payload.len().min(MAX_IN_FLIGHT_BYTES) as u32;
         loop {
+            let permits = self.send_permits.acquire_many(bytes).await;
             let message = PublishMessage::build().payload(payload.clone());
             let message = message.message_id(format!("{}-{id}", self.id));
             match self.streams.server.publish(subject, message).await {
@@ -210,6 +218,7 @@ impl Outbox {
                 Ok(None) => {}
                 Err(error) => self.set_error(id, error),
             }
+            drop(permits);
             sleep(POLL_INTERVAL).await;
         }
     }
