@@ -1,0 +1,670 @@
+//! Processes flight departures on a cluster of three servers while workers, servers and connections
+//! fail.
+//!
+//! The test publishes the departures in slices. It injects a [`Fault`] during the first half of a
+//! slice and repairs it during the second half. A fault that missed the condition it is meant to
+//! create is repeated. The workers are child processes that append each record to one log file.
+//! Finally the test audits that log, the streams and the full history of the key-value bucket.
+//!
+//! `RINGLOG_CHAOS_FILE` names another input than the bundled sample. `RINGLOG_CHAOS_SEED` selects
+//! the order of the faults, their targets and the progress at which they happen.
+#![cfg(target_os = "linux")]
+
+#[allow(dead_code, reason = "the examples use the rest")]
+#[path = "../../examples/pipeline/input.rs"]
+mod input;
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use std::{env, thread};
+
+use async_nats::header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE as EXPECTED_REVISION;
+use async_nats::jetstream::consumer::pull::OrderedConfig;
+use async_nats::jetstream::stream::Info;
+use async_nats::{Client, ConnectOptions, Message, jetstream};
+use fastrand::Rng;
+use futures::{FutureExt, StreamExt};
+use ringlog::jetstream::{JetStreamConfig, PartitionOwner, RemoteGroup, RemoteTopic};
+use ringlog::{Broker, GroupConfig, TopicConfig};
+use serde::{Deserialize, Serialize};
+use tokio::runtime::Runtime;
+
+use crate::nats::Server;
+use crate::proxy::{Direction, Proxy};
+
+const PARTITIONS: u32 = 6;
+const WORKERS: usize = 3;
+const CAPACITY: usize = 1024;
+const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
+const WATCHDOG: Duration = Duration::from_secs(180);
+const BUCKET_STREAM: &str = "KV_ringlog_departures";
+/// The subjects of the group's entries in the bucket start with this prefix.
+const GROUP_SUBJECT: &str = "$KV.ringlog_departures.audit.";
+/// Makes the test run as a worker. The value is the worker's ID, its servers and the log's path.
+const WORKER_VARIABLE: &str = "RINGLOG_CHAOS_WORKER";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    /// Kills a worker that has uncommitted progress, and later starts another.
+    KillWorker,
+    /// Stops a worker that has uncommitted progress until it has lost its partitions.
+    PauseWorker,
+    /// Delays a commit in the network until another worker has committed a later offset.
+    DelayCommit,
+    /// Closes a worker's connection.
+    CutWorker,
+    /// Closes the publisher's connection and discards publishes that were in transit.
+    LosePublishes,
+    /// Closes the publisher's connection and discards the confirmations of stored records.
+    LoseConfirmations,
+    /// Kills the server that leads the stream of a partition, and later restarts it.
+    KillStreamLeader,
+    /// Kills the server that leads the bucket, and later restarts it.
+    KillBucketLeader,
+}
+
+const FAULTS: [Fault; 8] = [
+    Fault::KillWorker,
+    Fault::PauseWorker,
+    Fault::DelayCommit,
+    Fault::CutWorker,
+    Fault::LosePublishes,
+    Fault::LoseConfirmations,
+    Fault::KillStreamLeader,
+    Fault::KillBucketLeader,
+];
+
+#[test]
+fn faults_preserve_delivery_order_and_fencing() {
+    if let Ok(arguments) = env::var(WORKER_VARIABLE) {
+        return run_worker(serde_json::from_str(&arguments).unwrap());
+    }
+    let seed = env::var("RINGLOG_CHAOS_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("RINGLOG_CHAOS_SEED={seed}");
+    let departures = read_departures();
+    let mut cluster = Cluster::start(&departures, Rng::with_seed(seed));
+
+    let mut pending = FAULTS.repeat(1 + departures.len() / 100_000);
+    cluster.rng.shuffle(&mut pending);
+    let mut injected = BTreeMap::<Fault, u32>::new();
+    let (mut next, start) = (0, Instant::now());
+    while let Some(fault) = pending.pop() {
+        // Some departures are reserved for the faults that have to be repeated.
+        let length = (departures.len() - next) / (pending.len() + 4);
+        assert!(length >= 400, "too few departures remain for {fault:?} and {pending:?}");
+        println!("{:5.1} s: {fault:?} after {next} departures", start.elapsed().as_secs_f32());
+        if cluster.run_slice(fault, next..next + length) {
+            *injected.entry(fault).or_default() += 1;
+        } else {
+            println!("the fault missed its condition and will be repeated");
+            pending.insert(0, fault);
+        }
+        next += length;
+    }
+    assert!(injected.keys().eq(&FAULTS), "{injected:?}");
+    cluster.publish_and_commit(next..departures.len(), |_| ());
+    cluster.close();
+    println!("{:5.1} s: auditing", start.elapsed().as_secs_f32());
+
+    let streams = cluster.audit_streams();
+    audit_log(&cluster.log.entries, &streams, &departures);
+    let (commits, takeovers) = cluster.audit_bucket(&streams);
+    println!(
+        "{:5.1} s: {} departures, {} duplicates, {commits} commits, {takeovers} takeovers, \
+         {} fenced commits, faults: {injected:?}",
+        start.elapsed().as_secs_f32(),
+        departures.len(),
+        cluster.log.entries.len() - departures.len(),
+        cluster.fenced_commits,
+    );
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Departure {
+    /// The index in the input.
+    row: u32,
+    tail_number: Option<String>,
+    text: String,
+}
+
+fn read_departures() -> Vec<Departure> {
+    let path = env::var_os("RINGLOG_CHAOS_FILE").map(PathBuf::from);
+    let mut input = input::open(path.as_deref()).unwrap();
+    let mut reader = csv::Reader::from_reader(input.reader().unwrap().0);
+    let key = reader.headers().unwrap().iter().position(|name| name == "tailnum").unwrap();
+    let departure = |(row, fields): (u32, csv::StringRecord)| Departure {
+        row,
+        tail_number: (&fields[key] != "NA").then(|| fields[key].to_owned()),
+        text: fields.as_slice().to_owned(),
+    };
+    (0..).zip(reader.records().map(Result::unwrap)).map(departure).collect()
+}
+
+/// The handles of one process. The publisher and the workers make the same declarations.
+struct Process {
+    broker: Broker,
+    topic: RemoteTopic<Departure>,
+    group: RemoteGroup<Departure>,
+    client: Client,
+    runtime: Runtime,
+}
+
+impl Process {
+    fn connect(name: &str, urls: &[String]) -> Self {
+        let (broker, runtime) = (Broker::new(), Runtime::new().unwrap());
+        let options = ConnectOptions::new().ignore_discovered_servers().retry_on_initial_connect();
+        let client = runtime.block_on(options.connect(urls)).unwrap();
+        let config = JetStreamConfig::new().process_name(name).session_timeout(SESSION_TIMEOUT);
+        wait_for("a connection", || {
+            runtime.block_on(broker.connect(client.clone(), config.clone()))
+        });
+
+        let config = TopicConfig::<Departure>::new().partitions(PARTITIONS).capacity(CAPACITY);
+        let config = config.block(WATCHDOG).durable().key(|departure| &departure.tail_number);
+        let topic = wait_for("the topic", || {
+            runtime.block_on(broker.remote_topic("departures", config.clone()))
+        });
+        let group = wait_for("the group", || {
+            runtime.block_on(topic.group("audit", GroupConfig::earliest()))
+        });
+        Self { broker, topic, group, client, runtime }
+    }
+
+    fn close(&self) {
+        let report = self.runtime.block_on(self.broker.close_async());
+        assert!(report.store_errors.is_empty(), "{:?}", report.store_errors);
+    }
+}
+
+/// Appends each record to the log until stdin is closed.
+fn run_worker((id, urls, log): (u32, Vec<String>, PathBuf)) {
+    let process = Process::connect(&id.to_string(), &urls);
+    let mut log = File::options().append(true).open(log).unwrap();
+    let member = process.group.subscribe("worker", move |record| {
+        let fields = [id, record.partition(), record.offset().try_into()?, record.row];
+        // The entry is aligned and never spans two pages, so a signal cannot split the write.
+        log.write_all(fields.map(u32::to_le_bytes).as_flattened())?;
+        Ok(())
+    });
+    member.unwrap();
+    io::stdin().read_line(&mut String::new()).unwrap();
+    process.close();
+}
+
+/// A call of a worker's handler.
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    worker: u32,
+    partition: u32,
+    offset: u32,
+    row: u32,
+}
+
+/// The calls of all handlers, in the order in which they happened.
+struct Log {
+    file: tempfile::NamedTempFile,
+    entries: Vec<Entry>,
+    rows: HashSet<u32>,
+}
+
+impl Log {
+    /// Reads the new entries, and returns the number of departures that have been processed.
+    fn processed(&mut self) -> usize {
+        let mut bytes = Vec::new();
+        self.file.read_to_end(&mut bytes).unwrap();
+        for entry in bytes.chunks(16) {
+            let [worker, partition, offset, row] =
+                [0, 4, 8, 12].map(|at| u32::from_le_bytes(entry[at..at + 4].try_into().unwrap()));
+            self.entries.push(Entry { worker, partition, offset, row });
+            self.rows.insert(row);
+        }
+        self.rows.len()
+    }
+
+    /// Returns `true` if another worker repeated one of `rows` that `worker` had processed.
+    fn repeats_work_of(&mut self, worker: u32, rows: &Range<usize>) -> bool {
+        self.processed();
+        let mut seen = HashSet::new();
+        self.entries.iter().filter(|entry| rows.contains(&(entry.row as usize))).any(|entry| {
+            if entry.worker == worker {
+                seen.insert(entry.row);
+            }
+            entry.worker != worker && seen.contains(&entry.row)
+        })
+    }
+}
+
+/// The proxies through which one client reaches each of the servers.
+struct Network(Vec<Proxy>);
+
+impl Network {
+    fn new(servers: &[Server]) -> Self {
+        Self(servers.iter().map(|server| Proxy::start(&server.url())).collect())
+    }
+
+    fn urls(&self) -> Vec<String> {
+        self.0.iter().map(Proxy::url).collect()
+    }
+
+    fn stall(&self, direction: Direction) {
+        self.0.iter().for_each(|proxy| proxy.stall(direction));
+    }
+
+    fn cut(&self) {
+        self.0.iter().for_each(Proxy::cut);
+    }
+
+    fn restore(&self) {
+        self.0.iter().for_each(Proxy::restore);
+    }
+}
+
+/// A worker process. Its ID is its process name, and no other worker has the same.
+struct Worker {
+    id: u32,
+    process: Child,
+    network: Network,
+}
+
+impl Worker {
+    fn start(id: u32, servers: &[Server], log: &Path) -> Self {
+        let network = Network::new(servers);
+        let process = Command::new(env::current_exe().unwrap())
+            .args(["--exact", "chaos::faults_preserve_delivery_order_and_fencing", "--nocapture"])
+            .env(WORKER_VARIABLE, serde_json::to_string(&(id, network.urls(), log)).unwrap())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap();
+        Self { id, process, network }
+    }
+
+    fn signal(&self, signal: i32) {
+        // SAFETY: `kill` accesses no memory. The child has not been reaped, so the ID is its own.
+        assert_eq!(unsafe { libc::kill(self.process.id() as i32, signal) }, 0);
+    }
+
+    fn share(&self, owners: &[PartitionOwner]) -> usize {
+        let name = Some(self.id.to_string());
+        owners.iter().filter(|owner| owner.process == name).count()
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// The value of a partition's entry in the bucket.
+#[derive(Debug, Deserialize)]
+struct PartitionState {
+    owner: Option<String>,
+    committed: u64,
+}
+
+impl PartitionState {
+    /// Returns the partition and its state, unless the message belongs to another key.
+    fn parse(message: &Message) -> Option<(usize, Self)> {
+        let partition = message.subject.strip_prefix(GROUP_SUBJECT)?.parse().ok()?;
+        Some((partition, serde_json::from_slice(&message.payload).unwrap()))
+    }
+
+    fn worker(&self) -> Option<u32> {
+        Some(self.owner.as_ref()?.split_once('/').unwrap().0.parse().unwrap())
+    }
+}
+
+struct Cluster<'a> {
+    departures: &'a [Departure],
+    rng: Rng,
+    log: Log,
+    /// The number of commits that reached a server after their partition had been taken over.
+    fenced_commits: usize,
+    workers: Vec<Worker>,
+    /// A connection without a proxy, for inspecting the servers.
+    inspector: jetstream::Context,
+    publisher: Process,
+    publisher_network: Network,
+    servers: Vec<Server>,
+}
+
+impl<'a> Cluster<'a> {
+    fn start(departures: &'a [Departure], rng: Rng) -> Self {
+        let servers = Server::cluster(3);
+        let publisher_network = Network::new(&servers);
+        let publisher = Process::connect("publisher", &publisher_network.urls());
+        let urls: Vec<_> = servers.iter().map(Server::url).collect();
+        let inspector = publisher.runtime.block_on(async {
+            let mut context = jetstream::new(async_nats::connect(urls).await.unwrap());
+            context.set_timeout(Duration::from_secs(2));
+            context
+        });
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut cluster = Self {
+            departures,
+            rng,
+            log: Log { file, entries: Vec::new(), rows: HashSet::new() },
+            fenced_commits: 0,
+            workers: Vec::new(),
+            inspector,
+            publisher,
+            publisher_network,
+            servers,
+        };
+
+        // Keep every write to the bucket for the audit.
+        let mut config = cluster.info(BUCKET_STREAM).config;
+        config.max_messages_per_subject = 1 << 30;
+        wait_for("the history", || cluster.block_on(cluster.inspector.update_stream(&config)));
+        for id in 0..WORKERS as u32 {
+            cluster.workers.push(Worker::start(id, &cluster.servers, cluster.log.file.path()));
+        }
+        cluster.wait_until_healthy();
+        cluster
+    }
+
+    /// Publishes `rows` while a fault is injected and repaired. Returns `true` if the fault
+    /// happened while records were flowing and created the condition that [`Fault`] describes.
+    fn run_slice(&mut self, fault: Fault, rows: Range<usize>) -> bool {
+        let middle = rows.start + rows.len() / 2;
+        let (first, second) = (rows.start..middle, middle..rows.end);
+        let victim = self.rng.usize(..WORKERS);
+        let id = self.workers[victim].id;
+        let happened = match fault {
+            Fault::KillWorker => {
+                let flowing = self.interrupt_worker(victim, &first, |w| w.signal(libc::SIGKILL));
+                self.interrupt(&second, |c| {
+                    let id = c.workers.iter().map(|worker| worker.id).max().unwrap() + 1;
+                    c.workers[victim] = Worker::start(id, &c.servers, c.log.file.path());
+                });
+                flowing && self.log.repeats_work_of(id, &first)
+            }
+            Fault::PauseWorker => {
+                let flowing = self.interrupt_worker(victim, &first, |w| w.signal(libc::SIGSTOP));
+                self.wait_for_takeover(victim);
+                let uncommitted = self.log.repeats_work_of(id, &first);
+                self.resume(victim, &second, |worker| worker.signal(libc::SIGCONT));
+                flowing && uncommitted
+            }
+            Fault::DelayCommit => {
+                let stall = |worker: &Worker| worker.network.stall(Direction::ToServer);
+                let flowing = self.interrupt_worker(victim, &first, stall);
+                self.wait_for_takeover(victim);
+                self.resume(victim, &second, |worker| worker.network.restore()) > 0 && flowing
+            }
+            Fault::CutWorker => self.interrupt_worker(victim, &rows, |w| w.network.cut()),
+            Fault::LosePublishes => self.cut_publisher(rows, Direction::ToServer),
+            Fault::LoseConfirmations => self.cut_publisher(rows, Direction::ToClient),
+            Fault::KillStreamLeader => {
+                let stream = partition_stream(self.rng.u32(..PARTITIONS));
+                self.kill_leader(&stream, &first, &second)
+            }
+            Fault::KillBucketLeader => self.kill_leader(BUCKET_STREAM, &first, &second),
+        };
+        self.wait_until_healthy();
+        happened
+    }
+
+    /// Publishes `rows` while `action` runs, and waits until the group has committed them.
+    fn publish_and_commit<R>(
+        &mut self,
+        rows: Range<usize>,
+        action: impl FnOnce(&mut Self) -> R,
+    ) -> R {
+        let (topic, departures) = (self.publisher.topic.clone(), &self.departures[rows.clone()]);
+        let result = thread::scope(|scope| {
+            scope.spawn(|| publish(&topic, departures));
+            action(self)
+        });
+        self.block_on(topic.flush()).unwrap();
+        wait_for("the commits", || {
+            let owners = self.owners();
+            let committed: u64 = owners.iter().map(|owner| owner.committed).sum();
+            if committed >= rows.end as u64 { Ok(()) } else { Err((rows.end, owners)) }
+        });
+        assert_eq!(self.log.processed(), rows.end, "a record was skipped or stored twice");
+        result
+    }
+
+    /// Publishes `rows` and runs `action` when a random part of them has been processed. Returns
+    /// `true` if some of them were still unprocessed after the action.
+    fn interrupt(&mut self, rows: &Range<usize>, action: impl FnOnce(&mut Self)) -> bool {
+        let trigger = rows.start + self.rng.usize(rows.len() / 10..rows.len() / 2);
+        self.publish_and_commit(rows.clone(), |c| {
+            wait_until("progress", || c.log.processed() >= trigger);
+            action(c);
+            c.log.processed() < rows.end
+        })
+    }
+
+    /// Like `interrupt`, but delays the action until the worker has just processed a record.
+    fn interrupt_worker(&mut self, index: usize, rows: &Range<usize>, action: fn(&Worker)) -> bool {
+        self.interrupt(rows, |c| {
+            let (worker, seen) = (&c.workers[index], c.log.entries.len());
+            wait_until("the worker's progress", || {
+                c.log.processed() == rows.end
+                    || c.log.entries[seen..].iter().any(|entry| entry.worker == worker.id)
+            });
+            action(worker);
+        })
+    }
+
+    /// Lets a worker that has lost its partitions continue while `rows` are published. Returns the
+    /// number of outdated commits that it sent. The audit checks that none was accepted.
+    fn resume(&mut self, victim: usize, rows: &Range<usize>, action: fn(&Worker)) -> usize {
+        let (id, owners) = (self.workers[victim].id, self.owners());
+        // An ordinary subscription receives each attempt to write, even if the stream rejects it.
+        let client = self.inspector.client();
+        let mut writes = self.block_on(client.subscribe(format!("{GROUP_SUBJECT}*"))).unwrap();
+        self.interrupt(rows, |c| action(&c.workers[victim]));
+        self.wait_until_healthy();
+        // Dropping a subscription needs a runtime.
+        let _runtime = self.publisher.runtime.handle().enter();
+        let outdated = std::iter::from_fn(move || writes.next().now_or_never().flatten())
+            .filter_map(|message| PartitionState::parse(&message))
+            .filter(|(p, new)| new.worker() == Some(id) && new.committed < owners[*p].committed)
+            .count();
+        self.fenced_commits += outdated;
+        outdated
+    }
+
+    /// Discards one direction of the traffic for the first of `rows`. These leave some capacity
+    /// free, so that later records with the same keys could overtake them on the new connection.
+    fn cut_publisher(&mut self, rows: Range<usize>, direction: Direction) -> bool {
+        let split = rows.start + (rows.len() / 2).min(CAPACITY / 2);
+        let stats = self.publisher.client.statistics();
+        let sent = stats.out_messages.load(Ordering::Relaxed) + self.rng.u64(50..100);
+        let connections = stats.connects.load(Ordering::Relaxed);
+        self.publisher_network.stall(direction);
+        publish(&self.publisher.topic, &self.departures[rows.start..split]);
+        wait_until("publishes in transit", || stats.out_messages.load(Ordering::Relaxed) >= sent);
+        if let Direction::ToClient = direction {
+            wait_until("an unconfirmed record", || self.log.processed() > rows.start);
+        }
+        self.publisher_network.cut();
+        self.publisher_network.restore();
+        self.publish_and_commit(split..rows.end, |_| ());
+        stats.connects.load(Ordering::Relaxed) > connections
+    }
+
+    fn kill_leader(&mut self, stream: &str, first: &Range<usize>, second: &Range<usize>) -> bool {
+        let mut index = 0;
+        let flowing = self.interrupt(first, |c| {
+            let leader = wait_for("a leader", || c.info(stream).cluster.unwrap().leader.ok_or(()));
+            index = c.servers.iter().position(|server| server.name() == leader).unwrap();
+            c.servers[index].kill();
+        });
+        self.interrupt(second, |c| c.servers[index].restart());
+        flowing
+    }
+
+    fn wait_for_takeover(&self, victim: usize) {
+        wait_until("a takeover", || self.workers[victim].share(&self.owners()) == 0);
+    }
+
+    /// Waits until the workers own equal shares and every stream has three current replicas.
+    fn wait_until_healthy(&self) {
+        wait_for("equal shares", || {
+            let owners = self.owners();
+            let has_share = |worker: &Worker| worker.share(&owners) == owners.len() / WORKERS;
+            if self.workers.iter().all(has_share) { Ok(()) } else { Err(owners) }
+        });
+        for stream in (0..PARTITIONS).map(partition_stream).chain([BUCKET_STREAM.to_owned()]) {
+            wait_for("current replicas", || {
+                let info = self.info(&stream).cluster.unwrap();
+                let followers = info.replicas.iter().filter(|peer| peer.current).count();
+                if info.leader.is_some() && followers == 2 { Ok(()) } else { Err(info) }
+            });
+        }
+    }
+
+    fn close(&mut self) {
+        self.workers.iter_mut().for_each(|worker| drop(worker.process.stdin.take()));
+        for worker in &mut self.workers {
+            let status = wait_for("an exit", || worker.process.try_wait().unwrap().ok_or(()));
+            assert!(status.success(), "worker {} failed: {status}", worker.id);
+        }
+        self.publisher.close();
+        self.log.processed();
+    }
+
+    /// Checks that the streams contain each departure once, and returns the rows of each stream.
+    fn audit_streams(&self) -> Vec<Vec<u32>> {
+        let decode = |message: &Message| {
+            let stored: Departure = postcard::from_bytes(&message.payload).unwrap();
+            assert_eq!(stored, self.departures[stored.row as usize]);
+            stored.row
+        };
+        let streams: Vec<_> =
+            (0..PARTITIONS).map(|p| self.read_stream(&partition_stream(p), decode)).collect();
+        let mut copies = vec![0; self.departures.len()];
+        streams.iter().flatten().for_each(|&row| copies[row as usize] += 1);
+        for (row, copies) in copies.into_iter().enumerate() {
+            assert_eq!(copies, 1, "the streams contain {copies} copies of row {row}");
+        }
+        streams
+    }
+
+    /// Checks every write to the partitions' entries. Returns the numbers of commits and takeovers.
+    fn audit_bucket(&self, streams: &[Vec<u32>]) -> (u32, u32) {
+        let processed: HashSet<_> =
+            self.log.entries.iter().map(|e| (e.worker, e.partition as usize, e.offset)).collect();
+        let mut states: Vec<_> =
+            streams.iter().map(|_| PartitionState { owner: None, committed: 0 }).collect();
+        let mut revisions = vec![0; streams.len()];
+        let (mut commits, mut takeovers) = (0, 0);
+        for (revision, message) in (1..).zip(self.read_stream(BUCKET_STREAM, Message::clone)) {
+            let Some((partition, new)) = PartitionState::parse(&message) else { continue };
+            let old = &states[partition];
+            let write = format!("partition {partition} changed from {old:?} to {new:?}");
+            assert!(new.committed >= old.committed, "the offset decreased: {write}");
+            let claimed = new.owner.is_some() && new.owner != old.owner;
+            if claimed && old.owner.is_some() {
+                takeovers += 1;
+                // A session that has been replaced can write again only through a new claim. Any
+                // other write of it would expect a revision from before its replacement.
+                let header = message.headers.as_ref().and_then(|h| h.get(EXPECTED_REVISION));
+                let expected = header.map(|value| value.as_str().parse().unwrap());
+                assert_eq!(expected, Some(revisions[partition]), "an outdated write: {write}");
+            }
+            if new.committed > old.committed {
+                commits += 1;
+                assert!(!claimed && old.owner.is_some(), "the owner did not commit: {write}");
+                let worker = old.worker().unwrap();
+                for offset in old.committed..new.committed {
+                    let found = processed.contains(&(worker, partition, offset as u32));
+                    assert!(found, "the owner did not process offset {offset}: {write}");
+                }
+            }
+            (states[partition], revisions[partition]) = (new, revision);
+        }
+        for (state, rows) in states.iter().zip(streams) {
+            assert_eq!((&state.owner, state.committed), (&None, rows.len() as u64));
+        }
+        (commits, takeovers)
+    }
+
+    /// Reads a whole stream without using ringlog.
+    fn read_stream<R>(&self, name: &str, convert: impl Fn(&Message) -> R) -> Vec<R> {
+        let count = self.info(name).state.messages as usize;
+        let mut messages = wait_for("a consumer", || {
+            self.block_on(async {
+                let stream = self.inspector.get_stream_no_info(name).await?;
+                let consumer = stream.create_consumer(OrderedConfig::default()).await?;
+                anyhow::Ok(consumer.messages().await?)
+            })
+        });
+        self.block_on(async move {
+            let mut values = Vec::new();
+            while values.len() < count {
+                values.push(convert(&messages.next().await.unwrap().unwrap()));
+            }
+            values
+        })
+    }
+
+    fn info(&self, stream: &str) -> Info {
+        let get = || self.block_on(self.inspector.get_stream(stream));
+        wait_for("the state of a stream", get).cached_info().clone()
+    }
+
+    fn owners(&self) -> Vec<PartitionOwner> {
+        wait_for("the owners", || self.block_on(self.publisher.group.owners()))
+    }
+
+    #[track_caller]
+    fn block_on<F: IntoFuture>(&self, future: F) -> F::Output {
+        let limited = async { tokio::time::timeout(WATCHDOG, future).await };
+        self.publisher.runtime.block_on(limited).expect("an operation timed out")
+    }
+}
+
+/// Checks that each departure was processed, and that each key was first processed in order.
+fn audit_log(entries: &[Entry], streams: &[Vec<u32>], departures: &[Departure]) {
+    let mut seen = HashSet::new();
+    let mut last_rows = HashMap::new();
+    for entry in entries {
+        let stored = streams[entry.partition as usize].get(entry.offset as usize);
+        assert_eq!(stored, Some(&entry.row), "the stream differs from {entry:?}");
+        let is_first = seen.insert(entry.row);
+        if let (true, Some(key)) = (is_first, &departures[entry.row as usize].tail_number) {
+            let last = last_rows.insert(key, entry.row);
+            assert!(last < Some(entry.row), "{key} is out of order: {entry:?} after row {last:?}");
+        }
+    }
+    assert_eq!(seen.len(), departures.len());
+}
+
+fn publish(topic: &RemoteTopic<Departure>, departures: &[Departure]) {
+    for departure in departures {
+        drop(topic.publish(departure.clone()).unwrap());
+    }
+}
+
+fn partition_stream(partition: u32) -> String {
+    format!("ringlog_departures_{partition}")
+}
+
+/// Repeats `attempt` until it succeeds. Any request can fail while the servers elect a leader.
+fn wait_for<T, E: std::fmt::Debug>(what: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
+    let start = Instant::now();
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(error) => assert!(start.elapsed() < WATCHDOG, "timed out on {what}: {error:?}"),
+        }
+        thread::sleep((start.elapsed() / 20).clamp(Duration::from_millis(1), SESSION_TIMEOUT / 20));
+    }
+}
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    wait_for(what, || condition().then_some(()).ok_or(()));
+}
