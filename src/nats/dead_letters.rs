@@ -144,10 +144,12 @@ impl DeadLetterStream {
         let flush = async move { this.streams.server.retry(|| this.flush()).await };
         run_in_task(&self.runtime, flush).await?;
         let (subject, mut all) = (self.subject.as_str(), Vec::new());
-        let last = || async {
-            optional_message(stream, stream.get_last_raw_message_by_subject(subject).await)
+        // The subject's last message cannot serve as the end. After it has been deleted, server
+        // 2.10.27 reports that the subject has none, although earlier messages remain.
+        let info = || async {
+            stream.get_info().await.map_err(|error| request_failed("read dead letters", &error))
         };
-        let end = server.retry(last).await?.map_or(0, |message| message.sequence);
+        let end = server.retry(info).await?.state.last_sequence;
         let mut sequence = 0;
         while sequence < end {
             let next = || async {
