@@ -11,6 +11,7 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread;
+use std::time::Duration;
 
 /// One direction of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -38,6 +39,8 @@ struct State {
     connections: HashMap<usize, Arc<[TcpStream; 2]>>,
     /// Indexed by `Direction`.
     stalled: [bool; 2],
+    /// The number of directions of connections that have delayed data.
+    waiting: usize,
     refusing: bool,
     stopped: bool,
 }
@@ -94,6 +97,15 @@ impl Proxy {
         self.shared.update(|state| state.stalled[direction as usize] = true);
     }
 
+    /// Blocks until a stall has delayed some data.
+    pub(crate) fn wait_until_stalled(&self) {
+        let state = self.shared.state.lock().unwrap();
+        let timeout = Duration::from_secs(60);
+        let result = self.shared.changed.wait_timeout_while(state, timeout, |s| s.waiting == 0);
+        let timed_out = result.unwrap().1.timed_out();
+        assert!(!timed_out, "no data arrived in the stalled direction");
+    }
+
     /// Accepts connections again, and forwards the stalled data of those that were not cut.
     pub(crate) fn restore(&self) {
         self.shared.update(|state| (state.refusing, state.stalled) = (false, [false; 2]));
@@ -124,7 +136,14 @@ impl Shared {
         loop {
             let length = source.read(&mut buffer)?;
             let stalled = |s: &mut State| s.stalled[index] && s.connections.contains_key(&id);
-            drop(self.changed.wait_while(self.state.lock().unwrap(), stalled));
+            let mut state = self.state.lock().unwrap();
+            if stalled(&mut state) {
+                state.waiting += 1;
+                self.changed.notify_all();
+                state = self.changed.wait_while(state, stalled).unwrap();
+                state.waiting -= 1;
+            }
+            drop(state);
             if length == 0 {
                 return Ok(());
             }

@@ -1,0 +1,289 @@
+//! Failures and rejected settings are reported with a specific error (A-E7).
+
+use std::fmt::Debug;
+
+use async_nats::ConnectOptions;
+use async_nats::jetstream::stream::{Config, RetentionPolicy};
+use ringlog::config::MemberConfig;
+use ringlog::durable::{Codec, CodecError, RawBytes};
+use ringlog::stats::PartitionStatus;
+use ringlog::store::MemoryOffsetStore;
+use ringlog::{Broker, Error, GroupConfig, Overflow, PublishError, RecvError, StartAt};
+use ringlog::{StorageErrorKind as Kind, TopicConfig};
+
+use crate::nats::{self, Server};
+use crate::support::{Admin, Event, Json, WATCHDOG, assert_clean, at, client, connect, consume};
+use crate::support::{event, keyed, millis, open, publish, run, settings, short_timeouts};
+use crate::support::{storage_kind, wait_until};
+
+#[test]
+fn unreachable_server_fails_setup_and_queries() {
+    run(async {
+        let mut server = Server::start();
+        let unused = client(&server.url()).await?;
+        let broker = connect(&server.url(), short_timeouts("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+        server.kill();
+
+        let other = Broker::new();
+        let kinds = futures::join!(
+            async { storage_kind(async_nats::connect(server.url()).await.map_err(Error::from)) },
+            async { storage_kind(other.connect(unused, short_timeouts("b")).await) },
+            async { storage_kind(broker.remote_topic("u", keyed(1).durable()).await) },
+            async { storage_kind(topic.group("h", GroupConfig::earliest()).await) },
+            async { storage_kind(group.lag().await) },
+            async { storage_kind(group.seek(0, StartAt::Earliest).await) },
+            async { storage_kind(group.dead_letters().await) },
+        );
+        assert_eq!(<[Kind; 7]>::from(kinds), [Kind::Unreachable; 7]);
+
+        // A failed call leaves nothing that would prevent a second one.
+        server.restart();
+        let reopen = async || broker.remote_topic("u", keyed(1).durable()).await.is_ok();
+        wait_until("the topic opens", reopen).await;
+        topic.group("h", GroupConfig::earliest()).await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn wrong_password_is_unauthorized() {
+    run(async {
+        let config = "authorization { user: ada, password: right }";
+        let server = Server::start_with(nats::binary(), config);
+        let log_in = async |password: &str| {
+            let options = ConnectOptions::with_user_and_password("ada".into(), password.into());
+            options.connect(server.url()).await.map_err(Error::from)
+        };
+        assert_eq!(storage_kind(log_in("wrong").await), Kind::Unauthorized);
+
+        let broker = Broker::new();
+        broker.connect(log_in("right").await?, settings("a")).await?;
+        publish(&open(&broker, keyed(1)).await?, [0]).await
+    });
+}
+
+#[test]
+fn server_or_account_without_jetstream_is_reported() {
+    run(async {
+        let accounts = "accounts { a { users: [{ user: a, password: a }] }, \
+                        b { jetstream: enabled } }\nno_auth_user: a";
+        for config in ["jetstream: false", accounts] {
+            let server = Server::start_with(nats::binary(), config);
+            let result = Broker::new().connect(client(&server.url()).await?, settings("a")).await;
+            assert_eq!(storage_kind(result), Kind::JetStreamDisabled, "{config}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn old_server_is_rejected() {
+    let binary = nats::install_dir().join("old/nats-server");
+    if !binary.exists() {
+        return eprintln!("skipped: {} is missing; run scripts/install-nats", binary.display());
+    }
+    run(async {
+        let server = Server::start_with(binary, "");
+        let result = Broker::new().connect(client(&server.url()).await?, settings("a")).await;
+        let message = result.clone().unwrap_err().to_string();
+        assert!(message.contains("2.9.10") && message.contains("2.10.27"), "{message}");
+        assert_eq!(storage_kind(result), Kind::ServerTooOld);
+        Ok(())
+    });
+}
+
+#[test]
+fn different_topic_settings_are_rejected() {
+    run(async {
+        let server = Server::start();
+        let first = connect(&server.url(), settings("a")).await?;
+        publish(&open(&first, keyed(2)).await?, [0]).await?;
+
+        let second = connect(&server.url(), settings("b")).await?;
+        for (config, expected) in [
+            (keyed(1), Kind::PartitionCount),
+            (keyed(3), Kind::PartitionCount),
+            (keyed(2).max_age(100 * WATCHDOG), Kind::SettingsMismatch),
+            (keyed(2).max_disk_bytes(1 << 20), Kind::SettingsMismatch),
+        ] {
+            assert_eq!(storage_kind(open(&second, config).await), expected);
+        }
+        // The attempts changed nothing, and the capacity is a setting of each process.
+        assert!(Admin::connect(&server).await?.state("ringlog_t_2").await.is_err());
+        let topic = open(&second, keyed(2).capacity(7)).await?;
+        assert_eq!(topic.publish(event(0))?.await?.offset, 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn foreign_stream_is_rejected() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let broker = connect(&server.url(), settings("a")).await?;
+        open(&broker, keyed(1)).await?;
+        let ours = admin.context.get_stream("ringlog_t_0").await?.cached_info().config.clone();
+
+        let changes: [(&str, fn(&mut Config)); 4] = [
+            ("subjects", |config| config.subjects = vec!["other".into()]),
+            ("retention", |config| config.retention = RetentionPolicy::WorkQueue),
+            ("deletes", |config| config.deny_delete = false),
+            ("limit", |config| config.max_messages = 10),
+        ];
+        for (name, change) in changes {
+            let (stream, subject) = (format!("ringlog_{name}_0"), format!("ringlog.{name}.0"));
+            let mut config =
+                Config { name: stream.clone(), subjects: vec![subject], ..ours.clone() };
+            change(&mut config);
+            admin.context.create_stream(config).await?;
+            let result = broker.remote_topic(name, keyed(1).durable()).await;
+            let message = format!("{result:?}");
+            assert_eq!(storage_kind(result), Kind::SettingsMismatch, "{name}");
+            assert!(message.contains(&stream), "{message}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn too_many_replicas_are_rejected() {
+    run(async {
+        let server = Server::start();
+        let broker = connect(&server.url(), settings("a").replicas(3)).await?;
+        assert_eq!(storage_kind(open(&broker, keyed(1)).await), Kind::Rejected);
+        Ok(())
+    });
+}
+
+#[test]
+fn oversized_record_is_returned() {
+    run(async {
+        let server = Server::start_with(nats::binary(), "max_payload: 4096");
+        let broker = connect(&server.url(), settings("a")).await?;
+        let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
+        let topic = broker.remote_topic("t", config).await?;
+        // The server's limit includes the headers, so this record is too large.
+        let Err(PublishError::TooLarge { value, weight, max_bytes, .. }) =
+            topic.publish(vec![7; 4096])
+        else {
+            panic!("the record was not rejected as too large");
+        };
+        assert_eq!((value, weight), (vec![7; 4096], 4096));
+
+        // The largest accepted record is stored, and can also become a dead letter.
+        assert_eq!(topic.publish(vec![7; max_bytes as usize])?.await?, at(0, 0));
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+        group.subscribe("m", |_| Err(ringlog::Failure::reject("x".repeat(10_000))))?;
+        assert!(broker.drain_async(WATCHDOG).await);
+        assert_eq!(group.dead_letters().await?[0].position(), at(0, 0));
+        Ok(())
+    });
+}
+
+#[test]
+fn unencodable_record_is_returned() {
+    struct EvenOnly;
+
+    impl Codec<Event> for EvenOnly {
+        fn encode(&self, value: &Event, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+            assert!(value.id != 3, "a bug in the codec");
+            if value.id == 1 { Err("odd".into()) } else { Json.encode(value, buffer) }
+        }
+
+        fn decode(&self, bytes: &[u8]) -> Result<Event, CodecError> {
+            Json.decode(bytes)
+        }
+    }
+
+    run(async {
+        let server = Server::start();
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = broker.remote_topic("t", keyed(1).capacity(1).durable_with(EvenOnly)).await?;
+        for id in [1, 3] {
+            let Err(PublishError::Storage { value, error }) = topic.publish(event(id)) else {
+                panic!("the record was not rejected");
+            };
+            assert_eq!((value, error.kind()), (event(id), Kind::Encode));
+        }
+        assert_eq!(topic.try_publish(event(2))?.await?, at(0, 0));
+        assert_clean(broker.close_async().await);
+        Ok(())
+    });
+}
+
+#[test]
+fn undecodable_record_stops_partition_until_seek() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(2)).await?;
+        topic.publish_to(0, event(0))?.await?;
+        admin.context.publish("ringlog.t.0", "not JSON".into()).await?.await?;
+        topic.publish_to(0, event(2))?.await?;
+
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let mut consumer = group.consumer("m")?;
+        assert_eq!(consume(&mut consumer, 1).await?, [0]);
+        assert_eq!(consumer.recv_async(1).await.err(), Some(RecvError::Storage(Kind::Decode)));
+        let diagnosis = group.diagnose(0)?;
+        assert_eq!((diagnosis.status, diagnosis.offset), (PartitionStatus::StorageFailed, 1));
+        assert_eq!(broker.storage_errors()[0].kind(), Kind::Decode);
+        assert_eq!(group.lag().await?, 2);
+
+        // The other partition continues.
+        topic.publish_to(1, event(3))?.await?;
+        wait_until("it delivers", async || consume(&mut consumer, 1).await.ok() == Some(vec![3]))
+            .await;
+
+        group.seek(0, StartAt::Offset(2)).await?;
+        assert_eq!(consume(&mut consumer, 1).await?, [2]);
+        assert_clean(broker.close_async().await);
+        Ok(())
+    });
+}
+
+#[track_caller]
+fn assert_invalid<T: Debug>(result: Result<T, Error>, expected: &str) {
+    let is_invalid =
+        matches!(&result, Err(Error::InvalidConfig { field, .. }) if *field == expected);
+    assert!(is_invalid, "expected {expected} to be invalid, got {result:?}");
+}
+
+#[test]
+fn unsupported_settings_are_rejected() {
+    run(async {
+        let server = Server::start();
+        let (broker, client) = (Broker::new(), client(&server.url()).await?);
+        assert_invalid(open(&broker, keyed(1)).await, "broker");
+        let config = settings("a").session_timeout(millis(499));
+        assert_invalid(broker.connect(client.clone(), config).await, "session_timeout");
+        broker.connect(client.clone(), settings("a")).await?;
+        assert_invalid(broker.connect(client, settings("a")).await, "client");
+
+        for name in ["", "a.b", "a b", "a*", "é"] {
+            assert_invalid(broker.remote_topic(name, keyed(1).durable()).await, "topic name");
+        }
+        assert_invalid(broker.remote_topic("t", keyed(1)).await, "durable");
+        let priorities = TopicConfig::new().priorities([2, 1], |_| 0);
+        assert_invalid(open(&broker, priorities).await, "priorities");
+        assert_invalid(open(&broker, keyed(1).max_bytes(100, |_| 1)).await, "max_bytes");
+
+        let topic = open(&broker, keyed(2)).await?;
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+        assert_invalid(topic.group("a.b", GroupConfig::earliest()).await, "group name");
+        for (config, field) in [
+            (GroupConfig::earliest().after(["g"]), "after"),
+            (GroupConfig::earliest().overflow(Overflow::DropOldest(1)), "overflow"),
+            (GroupConfig::earliest().offset_store(MemoryOffsetStore::new()), "offset_store"),
+            (GroupConfig::earliest().ephemeral(), "ephemeral"),
+        ] {
+            assert_invalid(topic.group("h", config).await, field);
+        }
+        assert_invalid(group.consumer(MemberConfig::new("m").partitions([0])), "partitions");
+        Ok(())
+    });
+}

@@ -1,0 +1,14 @@
+//! Tests of the `jetstream` feature against real servers (A-E7).
+//!
+//! Run `scripts/install-nats` once, and then `cargo test --features jetstream --test jetstream`.
+//! Each test starts its own server, and each broker in a test represents one process.
+
+mod conformance;
+mod failures;
+mod groups;
+mod interop;
+#[path = "../../examples/cluster/nats.rs"]
+mod nats;
+mod proxy;
+mod publish;
+mod support;

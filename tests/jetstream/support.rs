@@ -1,0 +1,232 @@
+//! Records, waits and a plain NATS client that the test modules share.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::time::{Duration, Instant};
+
+use async_nats::jetstream::{self, stream};
+use async_nats::{Client, ConnectOptions};
+use ringlog::config::BrokerConfig;
+use ringlog::durable::{Codec, CodecError};
+use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
+use ringlog::{Broker, CloseReport, Consumer, Error, Position, Receipt};
+use ringlog::{StorageErrorKind, TopicConfig};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::nats::Server;
+
+pub(crate) type TestResult<T = ()> = anyhow::Result<T>;
+
+/// The time after which a test is considered to hang.
+pub(crate) const WATCHDOG: Duration = Duration::from_secs(60);
+
+/// The session timeout of a process that a test disconnects.
+pub(crate) const SHORT_SESSION: Duration = Duration::from_secs(2);
+
+pub(crate) const fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+pub(crate) const fn at(partition: u32, offset: u64) -> Position {
+    Position { partition, offset }
+}
+
+/// A record whose `id` rises in the order of publishing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Event {
+    pub(crate) id: u64,
+    pub(crate) key: u64,
+}
+
+pub(crate) const fn event(id: u64) -> Event {
+    Event { id, key: id % 16 }
+}
+
+pub(crate) fn events(ids: impl IntoIterator<Item = u64>) -> Vec<Event> {
+    ids.into_iter().map(event).collect()
+}
+
+/// Asserts that `received` has the events `0..count`, each once, and each key's events in order.
+#[track_caller]
+pub(crate) fn assert_once_in_key_order(received: &[Event], count: u64) {
+    let by_key = |events: &[Event]| {
+        let mut ids = BTreeMap::<u64, Vec<u64>>::new();
+        events.iter().for_each(|event| ids.entry(event.key).or_default().push(event.id));
+        ids
+    };
+    assert_eq!(by_key(received), by_key(&events(0..count)));
+}
+
+pub(crate) struct Json;
+
+impl Codec<Event> for Json {
+    fn encode(&self, value: &Event, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        Ok(serde_json::to_writer(buffer, value)?)
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<Event, CodecError> {
+        Ok(serde_json::from_slice(bytes)?)
+    }
+}
+
+/// Returns the settings of a keyed topic, without a codec.
+pub(crate) fn keyed(partitions: u32) -> TopicConfig<Event> {
+    TopicConfig::<Event>::new().partitions(partitions).key(|event| &event.key).block(WATCHDOG)
+}
+
+/// Polls `condition` until it is true.
+pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
+    let start = Instant::now();
+    while !condition().await {
+        assert!(start.elapsed() < WATCHDOG, "timed out waiting until {description}");
+        tokio::time::sleep(millis(5)).await;
+    }
+}
+
+/// Runs a test, and fails it if it hangs.
+///
+/// The test's body has a thread of its own, so it can block without stopping the runtime.
+pub(crate) fn run(test: impl Future<Output = TestResult>) {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.worker_threads(2).enable_all().build().unwrap();
+    let result = runtime.block_on(async { tokio::time::timeout(2 * WATCHDOG, test).await });
+    result.expect("the test timed out").unwrap();
+}
+
+/// Connects a client that reconnects quickly.
+pub(crate) async fn client(url: &str) -> TestResult<Client> {
+    let options = ConnectOptions::new().connection_timeout(WATCHDOG);
+    Ok(options.reconnect_delay_callback(|_| millis(10)).connect(url).await?)
+}
+
+pub(crate) fn broker_config() -> BrokerConfig {
+    BrokerConfig::new().close_timeout(WATCHDOG)
+}
+
+/// Returns settings whose session outlasts the test, however slow the machine is.
+pub(crate) fn settings(name: &str) -> JetStreamConfig {
+    let config = JetStreamConfig::new().process_name(name);
+    config.session_timeout(5 * WATCHDOG).request_timeout(Duration::from_secs(10))
+}
+
+/// Returns the settings of a process whose requests a test causes to be lost.
+pub(crate) fn short_timeouts(name: &str) -> JetStreamConfig {
+    JetStreamConfig::new().process_name(name).session_timeout(SHORT_SESSION)
+}
+
+pub(crate) async fn connect(url: &str, config: JetStreamConfig) -> TestResult<Broker> {
+    let broker = Broker::with_config(broker_config());
+    broker.connect(client(url).await?, config).await?;
+    Ok(broker)
+}
+
+/// Opens the topic `t` with the JSON codec.
+pub(crate) async fn open(
+    broker: &Broker,
+    config: TopicConfig<Event>,
+) -> Result<RemoteTopic<Event>, Error> {
+    broker.remote_topic("t", config.durable_with(Json)).await
+}
+
+/// Publishes events, and waits until they are confirmed.
+pub(crate) async fn publish(
+    topic: &RemoteTopic<Event>,
+    ids: impl IntoIterator<Item = u64>,
+) -> TestResult {
+    for id in ids {
+        drop(topic.publish_async(event(id)).await?);
+    }
+    Ok(topic.flush().await?)
+}
+
+/// Receives one record without settling it.
+pub(crate) async fn receive(consumer: &mut Consumer<Event>) -> TestResult<(u64, Receipt)> {
+    let batch = consumer.recv_async(1).await?;
+    let id = batch.iter().next().unwrap().id;
+    Ok((id, batch.detach()))
+}
+
+/// Receives and acknowledges `count` records, and returns their ids.
+pub(crate) async fn consume(consumer: &mut Consumer<Event>, count: usize) -> TestResult<Vec<u64>> {
+    let mut ids = Vec::new();
+    while ids.len() < count {
+        let batch = consumer.recv_async(count - ids.len()).await?;
+        ids.extend(batch.iter().map(|event| event.id));
+        batch.ack()?;
+    }
+    Ok(ids)
+}
+
+#[track_caller]
+pub(crate) fn assert_clean(report: CloseReport) {
+    assert!(report.is_drained() && report.store_errors.is_empty(), "{report}");
+}
+
+#[track_caller]
+pub(crate) fn storage_kind<T: Debug>(result: Result<T, Error>) -> StorageErrorKind {
+    match result {
+        Err(Error::Storage(error)) => error.kind(),
+        other => panic!("expected a storage error, got {other:?}"),
+    }
+}
+
+/// A plain client that reads and changes the server's state by the documented layout.
+pub(crate) struct Admin {
+    pub(crate) client: Client,
+    pub(crate) context: jetstream::Context,
+}
+
+impl Admin {
+    pub(crate) async fn connect(server: &Server) -> TestResult<Self> {
+        let client = client(&server.url()).await?;
+        let mut context = jetstream::new(client.clone());
+        context.set_timeout(WATCHDOG);
+        Ok(Self { client, context })
+    }
+
+    pub(crate) async fn state(&self, stream: &str) -> TestResult<stream::State> {
+        Ok(self.context.get_stream(stream).await?.cached_info().state.clone())
+    }
+
+    /// Returns the JSON bodies of a stream's messages.
+    pub(crate) async fn events(&self, stream: &str) -> TestResult<Vec<Event>> {
+        let stream = self.context.get_stream(stream).await?;
+        let mut events = Vec::new();
+        for sequence in 1..=stream.cached_info().state.last_sequence {
+            events.push(serde_json::from_slice(&stream.get_raw_message(sequence).await?.payload)?);
+        }
+        Ok(events)
+    }
+
+    /// Changes the settings of a stream, and returns the previous ones.
+    pub(crate) async fn update(
+        &self,
+        stream: &str,
+        change: impl FnOnce(&mut stream::Config),
+    ) -> TestResult<stream::Config> {
+        let previous = self.context.get_stream(stream).await?.cached_info().config.clone();
+        let mut config = previous.clone();
+        change(&mut config);
+        self.context.update_stream(config).await?;
+        Ok(previous)
+    }
+
+    /// Makes publishes to a stream fail until the returned settings are restored.
+    pub(crate) async fn disable(&self, stream: &str) -> TestResult<stream::Config> {
+        self.update(stream, |config| config.subjects = vec!["disabled".into()]).await
+    }
+
+    /// Returns the offset that a group has committed in the first partition of the topic `t`.
+    pub(crate) async fn committed(&self, group: &str) -> TestResult<u64> {
+        Ok(self.entry(&format!("{group}.0")).await?["committed"].as_u64().unwrap())
+    }
+
+    /// Returns an entry of the bucket of the topic `t`.
+    pub(crate) async fn entry(&self, key: &str) -> TestResult<Value> {
+        let stream = self.context.get_stream("KV_ringlog_t").await?;
+        let subject = format!("$KV.ringlog_t.{key}");
+        let message = stream.get_last_raw_message_by_subject(&subject).await?;
+        Ok(serde_json::from_slice(&message.payload)?)
+    }
+}
