@@ -196,7 +196,7 @@ impl Fetcher {
             let index = next_index(self);
             let reader = &mut self.partitions[index];
             if is_busy(reader.partition) {
-                (reader.awaiting, is_closed) = (None, false);
+                (reader.awaiting, reader.awaits_close, is_closed) = (None, false, false);
                 continue;
             }
             match reader.acquire(max) {
@@ -252,6 +252,8 @@ impl Fetcher {
                 }
                 partition.registration.arm();
                 is_claimed |= partition.log.ring().synchronize(offset);
+            } else if partition.awaits_close {
+                is_claimed |= !partition.wait_for_upstream(u64::MAX);
             }
         }
         if !is_claimed {
@@ -323,6 +325,9 @@ pub(super) struct PartitionReader {
     awaiting: Option<u64>,
     /// If the loss of a record would also end that wait, the offset whose publish could cause it.
     awaiting_loss: Option<u64>,
+    /// Whether the last acquire was empty in a stage of a sealed partition. An upstream group can
+    /// then end the wait even if no offset is awaited, as in a paused stage.
+    awaits_close: bool,
     gaps: trace::Gaps,
 }
 
@@ -347,6 +352,7 @@ impl PartitionReader {
             upstream_registration: None,
             awaiting: None,
             awaiting_loss: None,
+            awaits_close: false,
             gaps: trace::Gaps::default(),
             worker: worker.clone(),
             log,
@@ -499,6 +505,9 @@ impl PartitionReader {
                 Some(Acquired::Closed) => break NoRecords::Closed,
             }
         };
+        self.awaits_close = matches!(reason, NoRecords::Empty(_))
+            && !self.group.settings.upstream.is_empty()
+            && self.log.ring().is_sealed();
         self.reader.set_copies(None);
         self.release();
         Err(if self.group.topic.is_durable() { self.check_storage(reason) } else { reason })

@@ -275,6 +275,24 @@ fn consumer_of_a_closed_broker_ends_when_its_upstream_member_leaves() -> TestRes
 }
 
 #[test]
+fn paused_stage_of_a_closed_broker_is_woken_when_its_upstream_member_leaves() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, first, second) = chain(&simulator);
+    let (upstream, mut consumer) = (first.consumer("m")?, second.consumer("m")?);
+    topic.publish(0)?;
+    second.pause();
+    simulator.broker().close_timeout(Duration::ZERO);
+
+    let waker = Arc::<CountingWaker>::default();
+    assert_eq!(waker.poll(&mut consumer), Poll::Pending);
+    waker.take();
+    drop(upstream);
+    assert!(waker.take());
+    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+    Ok(())
+}
+
+#[test]
 fn drop_oldest_stage_keeps_the_newest_committed_records() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, first, _) = chain(&simulator);
