@@ -216,7 +216,10 @@ pub(super) async fn close(
         is_stuck(group, partition)
             || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
     };
-    drain(context, &topics, waits, Extent::Close, skip).await;
+    #[cfg_attr(not(feature = "jetstream"), expect(unused_variables))]
+    let has_drained = drain(context, &topics, waits, Extent::Close, skip).await;
+    #[cfg(feature = "jetstream")]
+    let obstacles = if has_drained { Vec::new() } else { context.remote_errors() };
 
     // A publish that began before the broker was closing can still succeed until its topic is
     // sealed. Seal upstream topics first, so that stages can forward such a record.
@@ -257,7 +260,7 @@ pub(super) async fn close(
     };
     store_errors.extend(failures.into_iter().map(Error::from));
     #[cfg(feature = "jetstream")]
-    store_errors.extend(context.close_remote(waits).await.into_iter().map(Error::from));
+    store_errors.extend(context.close_remote(waits, obstacles).await.into_iter().map(Error::from));
     let dropped = all_topics.iter().filter_map(|state| {
         let count = state.topic.logs.iter().map(|log| log.stats().dropped).sum();
         (count > 0).then(|| (state.topic.name.to_string(), count))

@@ -84,8 +84,7 @@ impl Broker {
         let failure = self.0.context.storage.get().and_then(|storage| storage.failure());
         let failures = failure.into_iter();
         #[cfg(feature = "jetstream")]
-        let failures =
-            failures.chain(self.0.context.connection.get().into_iter().flat_map(|c| c.errors()));
+        let failures = failures.chain(self.0.context.remote_errors());
         for failure in failures {
             errors.extend((!errors.contains(&failure)).then_some(failure));
         }
@@ -110,7 +109,11 @@ impl Broker {
             return Ok(None);
         };
         let no_storage = || {
-            Error::invalid("durable", format!("topic `{name}` needs a broker from `Broker::open`"))
+            let remote = if cfg!(feature = "jetstream") { ", or `remote_topic`" } else { "" };
+            Error::invalid(
+                "durable",
+                format!("topic `{name}` needs a broker from `Broker::open`{remote}"),
+            )
         };
         self.0.context.check_running()?;
         let (max_bytes, max_age) = (config.max_disk_bytes, config.log.max_age);

@@ -45,7 +45,11 @@ use crate::wait::{CancellationToken, Interrupted, Sleep};
 fn validate_remote_name(field: &'static str, name: &str) -> Result<(), Error> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let is_valid = (1..=128).contains(&name.len()) && name.chars().all(is_allowed);
-    Error::require(is_valid, field, "must be 1 to 128 ASCII letters, digits, `-` or `_`")
+    Error::require(
+        is_valid,
+        field,
+        &format!("`{name}` must be 1 to 128 ASCII letters, digits, `-` or `_`"),
+    )
 }
 
 /// Rejects a setting if it `is_used`.
@@ -130,6 +134,10 @@ impl Broker {
 }
 
 impl Context {
+    pub(super) fn has_remote_topic(&self, name: &str) -> bool {
+        self.connection.get().is_some_and(|connection| connection.has_topic(name))
+    }
+
     /// Waits until the server has confirmed all publishes, and until the local logs include the
     /// records in `extent`. Returns `false` on timeout.
     pub(super) async fn synchronize_remote(&self, waits: Waits<'_>, extent: Extent) -> bool {
@@ -145,15 +153,26 @@ impl Context {
         done.is_cancelled() || matches!(extent, Extent::Close)
     }
 
-    /// Commits, leaves the remote groups, and returns what the server has not stored.
-    pub(super) async fn close_remote(&self, waits: Waits<'_>) -> Vec<StorageError> {
+    /// Returns the failures of the requests that are being retried.
+    pub(super) fn remote_errors(&self) -> Vec<StorageError> {
+        self.connection.get().map(Connection::errors).unwrap_or_default()
+    }
+
+    /// Commits, leaves the remote groups, and returns what the server has not stored. If it has
+    /// stored everything, this returns the `obstacles` that kept the broker from draining.
+    pub(super) async fn close_remote(
+        &self,
+        waits: Waits<'_>,
+        obstacles: Vec<StorageError>,
+    ) -> Vec<StorageError> {
         let Some(connection) = self.connection.get() else { return Vec::new() };
         let done = connection.close();
         if !waits.blocks() || connection.prepare_to_block() {
             // The task gives up by itself, so this limit matters only if the runtime is blocked.
             waits.for_at_least(connection.close_timeout() * 2).until_cancelled(&done).await;
         }
-        connection.unfinished()
+        let unfinished = connection.unfinished();
+        if unfinished.is_empty() { obstacles } else { unfinished }
     }
 }
 
@@ -205,6 +224,12 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         self.0.router.partitions
     }
 
+    /// Returns a number that is the same in all processes, and that changes if a stream of the
+    /// topic is deleted and created again; see [`Topic::log_id`].
+    pub fn log_id(&self) -> u64 {
+        self.0.outbox.streams.log_id()
+    }
+
     /// Returns the partition that a publish would choose; see [`Topic::partition_for`].
     pub fn partition_for(&self, value: &T) -> Option<u32> {
         self.0.router.by_key(value)
@@ -214,7 +239,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// While the topic's capacity, or 64 MiB, is unconfirmed, this blocks for as long as
     /// [`TopicConfig::block`] allows. A handler of the same broker publishes as through an
-    /// [`Output`]: it waits without that limit, and can publish while the broker drains.
+    /// [`Output`]: it waits without that limit, and can publish while the broker drains. The thread
+    /// of a current-thread runtime does not wait, because only it can send the records.
     ///
     /// # Errors
     ///
@@ -322,9 +348,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             WhenFull::Block(limit) if !in_handler() => (timeout.min(limit), Some(&context.closing)),
             _ => (timeout, None),
         };
-        if mode == Mode::Block && !timeout.is_zero() {
-            context.connection.get().map(Connection::prepare_to_block);
-        }
+        let can_wait = || context.connection.get().is_some_and(Connection::prepare_to_block);
+        let timeout = if mode == Mode::Block && !can_wait() { Duration::ZERO } else { timeout };
         let tokens = [None, closing, member.as_ref().map(|member| &member.stopping)];
         let (waits, mut registration) = (Waits::new(&context.runtime, mode, timeout), None);
         let waited = waits.cancelled_by(tokens).until(|waker| {
@@ -586,9 +611,14 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
         self.local.stats()
     }
 
-    /// Explains what this process is waiting for in one partition; see [`Group::diagnose`].
+    /// Explains what this process is waiting for in one partition; see [`Group::diagnose`]. In any
+    /// process but the owner, the status is [`PartitionStatus::NotOwned`].
     pub fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {
-        self.local.diagnose(partition)
+        let diagnosis = self.local.diagnose(partition)?;
+        match self.coordinator.is_owned(partition) {
+            true => Ok(diagnosis),
+            false => Ok(Diagnosis { status: PartitionStatus::NotOwned, ..diagnosis }),
+        }
     }
 
     /// Moves the group in one partition, and returns the offset at which it continues.

@@ -260,6 +260,10 @@ impl Broker {
     ) -> Result<Topic<T>, Error> {
         validate_name("topic name", name)?;
         config.validate()?;
+        #[cfg(feature = "jetstream")]
+        if self.0.context.has_remote_topic(name) {
+            return Err(Error::TopicExists(name.into()));
+        }
         let log_id = self.0.log_ids.lock().u64(..);
         #[cfg(feature = "durable")]
         if let Some(stored) = self.open_stored(name, &config, log_id)? {
@@ -328,7 +332,8 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Error::TopicNotFound`], [`Error::WrongType`] if the topic's payload type is not
-    /// `T`, or an error of [`create_topic`](Self::create_topic).
+    /// `T`, [`Error::InvalidConfig`] if the topic is remote, or an error of
+    /// [`create_topic`](Self::create_topic).
     ///
     /// # Examples
     ///
@@ -343,6 +348,12 @@ impl Broker {
     pub fn topic<T: Send + Sync + 'static>(&self, name: &str) -> Result<Topic<T>, Error> {
         loop {
             let result = match (self.find_topic(name), &self.0.auto_create) {
+                #[cfg(feature = "jetstream")]
+                (Err(Error::TopicNotFound(_)), _) if self.0.context.has_remote_topic(name) => {
+                    let reason =
+                        format!("`{name}` is a remote topic; keep its `RemoteTopic` handle");
+                    Err(Error::invalid("topic", reason))
+                }
                 (Err(Error::TopicNotFound(_)), Some(config)) => {
                     self.create_topic(name, config.for_auto_create()?)
                 }

@@ -387,7 +387,10 @@ impl WildcardSubscription {
 
     /// Returns the sorted names of the topics that match the pattern but have another payload type.
     pub fn mismatched_topics(&self) -> Vec<String> {
-        let differs = |e: &&Entry| self.shared.matches_name(e) && !self.shared.matches_type(e);
+        let differs = |entry: &&Entry| {
+            let is_local = !entry.state.topic.logs[0].is_remote();
+            is_local && self.shared.matches_name(entry) && !self.shared.matches_type(entry)
+        };
         self.registry.read(|registry| {
             let entries = registry.by_name.values().filter(differs);
             entries.map(|entry| entry.state.topic.name.to_string()).collect()

@@ -93,7 +93,7 @@ impl DeadLetterStream {
         };
         let (kind, error) = (one_line(&row.kind), one_line(&row.error));
         let epoch = self.epochs.lock()[row.partition as usize].clone();
-        let id = format!("{}-{}-{}-{epoch}", self.group.name, row.partition, row.offset);
+        let id = format!("{epoch}-{}", row.offset);
         let header_len = FIXED_HEADER_LEN + id.len() + kind.len() + error.len();
         let mut message = PublishMessage::build()
             .message_id(id)

@@ -83,10 +83,10 @@ impl Fetcher {
             .expires(request_timeout * 4)
             .heartbeat(request_timeout / 2);
         let messages = messages.messages().await.map_err(|e| request_failed(&action, &e))?;
-        self.last_error.update(Ok(()))?;
 
         let (mut chunks, mut delivered) = (messages.ready_chunks(capacity.min(MAX_CHUNK)), 0);
-        let mut records = Vec::new();
+        // It is normal for a consumer to end, but not before it has sent a record or been idle.
+        let (mut records, mut has_worked) = (Vec::new(), false);
         loop {
             self.wait_for_capacity(capacity as u64).await;
             // A close ends that wait, although the buffer is still full.
@@ -96,9 +96,20 @@ impl Fetcher {
             let chunk = match timeout(request_timeout, chunks.next()).await {
                 Ok(Some(chunk)) => chunk,
                 // Only a later record would reveal that the last ones were lost on their way.
-                Err(_) if stream.bounds().await?.end <= self.next => continue,
-                Ok(None) | Err(_) => return Ok(()),
+                Err(_) if stream.bounds().await?.end <= self.next => Vec::new(),
+                Ok(None) | Err(_) if has_worked => return Ok(()),
+                Ok(None) | Err(_) => {
+                    let details =
+                        format_args!("failed to {action}: the server has sent no records");
+                    return Err(StorageError::new(StorageErrorKind::Unreachable, details));
+                }
             };
+            if let (Some(Err(error)), false) = (chunk.first(), has_worked) {
+                let details = format_args!("{action} (the server has sent no records)");
+                return Err(request_failed(details, error));
+            } else if !std::mem::replace(&mut has_worked, true) {
+                self.last_error.update(Ok(()))?;
+            }
             let (mut stream_end, mut is_intact) = (0, true);
             for message in chunk {
                 delivered += 1;

@@ -114,6 +114,10 @@ impl Coordinator {
         self.shared.outboxes.flush().await
     }
 
+    pub(crate) fn is_owned(&self, partition: u32) -> bool {
+        self.partitions[partition as usize].is_owned()
+    }
+
     /// Makes the process join the group without delay, because it has a new member.
     pub(crate) fn wake(&self) {
         self.wake.notify_one();
@@ -133,6 +137,8 @@ impl Coordinator {
         let group = &self.shared.group;
         match group.log(0).ring().is_sealed() {
             _ if group.deleted.is_cancelled() => false,
+            // The process could never claim such a partition, so it must leave it to the others.
+            _ if self.partitions.iter().any(|p| p.obsolete.get().is_some()) => false,
             // A close stops the members, and then reports what they have left in their partitions.
             true => session.id.is_some(),
             false => group.membership.members().iter().any(|m| !m.stopping.is_cancelled()),

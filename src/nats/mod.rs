@@ -10,7 +10,7 @@
 //! 1. Every write to the bucket is a compare-and-set, and no entry expires. After a write whose
 //!    result is unknown, the writer reads the entry again.
 //! 2. A process writes an offset only at a revision at which the partition's entry names its
-//!    session and has the number of seeks that it started with. A claim or a seek therefore fences
+//!    session and has the epoch that it started with. A claim or a seek therefore fences
 //!    all later commits of records that were delivered before it.
 //! 3. A new owner starts at the committed offset, and all earlier records are settled. Each key's
 //!    records are therefore first delivered in order, even if a fenced owner is still running.
@@ -198,6 +198,10 @@ impl Connection {
         group.start();
         self.groups.lock().push(group.clone());
         Ok(())
+    }
+
+    pub(crate) fn has_topic(&self, name: &str) -> bool {
+        self.outboxes.0.lock().iter().any(|outbox| &*outbox.streams.topic == name)
     }
 
     fn groups(&self) -> Vec<Arc<Coordinator>> {

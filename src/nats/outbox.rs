@@ -274,7 +274,7 @@ impl Outbox {
 
     pub(super) fn unfinished(&self) -> Option<StorageError> {
         let (count, topic) = (self.state.lock().records.len(), &self.streams.topic);
-        let what = format!("{count} records of `{topic}` are unconfirmed");
+        let what = format!("unconfirmed records of `{topic}`: {count}");
         (count > 0).then(|| super::unfinished(what, self.error()))
     }
 

@@ -1,7 +1,7 @@
 //! Claiming a partition, committing its offset and releasing it.
 
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use async_nats::Subject;
@@ -29,10 +29,8 @@ pub(super) struct Entry {
     /// The id of the session that may commit.
     pub(super) owner: Option<String>,
     pub(super) committed: u64,
-    seeks: u64,
-    /// Distinguishes the entry from that of a deleted group with the same name.
-    #[serde(default)]
-    id: String,
+    /// A random id, which each seek replaces.
+    epoch: String,
     /// The stream that the offset refers to.
     log_id: String,
 }
@@ -87,13 +85,26 @@ pub(super) struct Partition {
     stored: Mutex<Option<u64>>,
     commit_error: LastError,
     fetch_error: Arc<LastError>,
+    /// Set when another process has moved the group to a new stream with the same name.
+    pub(super) obsolete: OnceLock<StorageError>,
 }
 
 impl Partition {
     pub(super) fn new(shared: Arc<Shared>, index: u32, buffer: Arc<Buffer>) -> Self {
         let key = shared.streams.key(&shared.group.name, index);
-        let (assignment, state, stored, commit_error, fetch_error) = Default::default();
-        Self { shared, index, key, buffer, assignment, state, stored, commit_error, fetch_error }
+        let (assignment, state, stored, commit_error, fetch_error, obsolete) = Default::default();
+        Self {
+            shared,
+            index,
+            key,
+            buffer,
+            assignment,
+            state,
+            stored,
+            commit_error,
+            fetch_error,
+            obsolete,
+        }
     }
 
     pub(super) fn stream(&self) -> &PartitionStream {
@@ -119,7 +130,7 @@ impl Partition {
 
     pub(super) fn errors(&self) -> impl Iterator<Item = StorageError> {
         let fetch_error = self.fetch_error.get().filter(|_| self.is_owned());
-        self.commit_error.get().into_iter().chain(fetch_error)
+        self.commit_error.get().into_iter().chain(fetch_error).chain(self.obsolete.get().cloned())
     }
 
     /// Creates the partition's entry, unless it has one for the current stream.
@@ -138,7 +149,7 @@ impl Partition {
                 (revision, None) => (revision, start),
             };
             let (committed, log_id) = (stream.resolve(start).await?, stream.log_id().into());
-            let entry = Entry { owner: None, committed, seeks: 0, id: unique_id(), log_id };
+            let entry = Entry { owner: None, committed, epoch: unique_id(), log_id };
             if streams.write(&key, revision, &entry).await?.is_some() {
                 return Ok(());
             }
@@ -151,7 +162,7 @@ impl Partition {
         let (kind, reason) = match entry {
             None => (StorageErrorKind::Closed, "has been deleted"),
             Some(entry) if entry.log_id != self.stream().log_id() => {
-                (StorageErrorKind::SettingsMismatch, "refers to a newer stream")
+                return Err(self.obsolete.get_or_init(|| self.stream().recreated()).clone());
             }
             Some(entry) if entry.committed >= UNLIMITED / 2 => {
                 (StorageErrorKind::Corrupt, "has an impossible offset")
@@ -171,7 +182,7 @@ impl Partition {
     pub(super) async fn seek(&self, committed: u64) -> Result<(), StorageError> {
         loop {
             let (revision, entry) = self.read().await?;
-            let entry = Entry { committed, seeks: entry.seeks.wrapping_add(1), ..entry };
+            let entry = Entry { committed, epoch: unique_id(), ..entry };
             if self.shared.streams.write(&self.key, revision, &entry).await?.is_some() {
                 return Ok(());
             }
@@ -258,7 +269,7 @@ impl Partition {
         log.set_external_start(0);
         log.ring().extend(offset);
         group.restart(self.index, offset, is_seek);
-        dead_letters.set_epoch(self.index, format!("{}-{}", entry.id, entry.seeks));
+        dead_letters.set_epoch(self.index, entry.epoch.clone());
         let session = entry.owner.as_deref().expect("this process is the owner");
         let generation = self.buffer.open(log, session.into(), offset);
         let fetcher = Fetcher {
@@ -337,7 +348,7 @@ impl Partition {
             // bucket has more likely lost its last revisions in a power failure.
         } else if entry.owner != own.entry.owner {
             self.revoke(state);
-        } else if entry.seeks != own.entry.seeks {
+        } else if entry.epoch != own.entry.epoch {
             self.start(state, revision, entry, true);
         } else {
             *self.stored.lock() = Some(entry.committed);

@@ -20,6 +20,7 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::config::JetStreamConfig;
 use super::{POLL_INTERVAL, unique_id};
@@ -38,9 +39,14 @@ const LOG_ID: &str = "ringlog.log_id";
 
 impl From<ConnectError> for Error {
     fn from(error: ConnectError) -> Self {
-        use ConnectErrorKind::{Authentication, AuthorizationViolation};
-        let is_denied = matches!(error.kind(), Authentication | AuthorizationViolation);
-        let kind = if is_denied { Kind::Unauthorized } else { Kind::Unreachable };
+        use ConnectErrorKind::{
+            Authentication, AuthorizationViolation, Configuration, ServerParse,
+        };
+        let kind = match error.kind() {
+            Configuration | ServerParse => return Self::invalid("client", error.to_string()),
+            Authentication | AuthorizationViolation => Kind::Unauthorized,
+            _ => Kind::Unreachable,
+        };
         StorageError::new(kind, error).into()
     }
 }
@@ -137,7 +143,7 @@ impl Server {
 
     /// Fails while the client is disconnected, because it would queue a request until it connects.
     fn check_connected(&self) -> Result<(), StorageError> {
-        let details = "the client cannot connect, or the server rejects its credentials";
+        let details = "the client is disconnected (the server is down, or rejects its credentials)";
         match self.client.connection_state() {
             State::Connected => Ok(()),
             _ => Err(StorageError::new(Kind::Unreachable, details)),
@@ -232,13 +238,17 @@ impl Server {
 /// Returns the settings that an existing stream must have. An operator may change the others.
 fn required_settings(config: &Config) -> Vec<(&'static str, String)> {
     let limit = |value: i64| if value > 0 { value.to_string() } else { "unlimited".into() };
+    let max_age = match config.max_age {
+        Duration::ZERO => limit(0),
+        max_age => format!("{max_age:?}"),
+    };
     let is_partition = config.metadata.contains_key(LOG_ID);
     let mut settings = vec![
         ("subjects", format!("{:?}", config.subjects)),
         ("storage", format!("{:?}", config.storage)),
         ("retention", format!("{:?}", config.retention)),
         ("replicas", config.num_replicas.to_string()),
-        ("max_age", format!("{:?}", config.max_age)),
+        ("max_age", max_age),
         ("max_bytes", limit(config.max_bytes)),
         ("max_msgs", limit(config.max_messages)),
         ("max_msg_size", limit(config.max_message_size.into())),
@@ -278,6 +288,11 @@ impl PartitionStream {
         &self.stream.cached_info().config.metadata[LOG_ID]
     }
 
+    pub(super) fn recreated(&self) -> StorageError {
+        let reason = "has been deleted and created again; open the topic with a new broker";
+        StorageError::new(Kind::SettingsMismatch, format_args!("`{}` {reason}", self.name()))
+    }
+
     /// Returns the offsets of the stored records.
     pub(super) async fn bounds(&self) -> Result<Range<u64>, StorageError> {
         let name = self.name();
@@ -285,8 +300,7 @@ impl PartitionStream {
         let info =
             info.map_err(|e| request_failed(format_args!("query the stream `{name}`"), &e))?;
         if info.config.metadata.get(LOG_ID).is_none_or(|id| id != self.log_id()) {
-            let details = format!("`{name}` has been deleted and created again");
-            return Err(StorageError::new(Kind::SettingsMismatch, details));
+            return Err(self.recreated());
         }
         Ok(info.state.first_sequence.saturating_sub(1)..info.state.last_sequence)
     }
@@ -364,6 +378,11 @@ impl Streams {
             bucket: server.open_stream(bucket).await?,
             server,
         })
+    }
+
+    /// Returns a hash of the ids of the partitions' streams.
+    pub(crate) fn log_id(&self) -> u64 {
+        xxh3_64(String::from_iter(self.partitions.iter().map(PartitionStream::log_id)).as_bytes())
     }
 
     /// Returns the subject of a key in the bucket.

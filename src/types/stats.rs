@@ -74,6 +74,9 @@ pub enum PartitionStatus {
     WaitingForStorage,
     /// The topic is durable or remote, and the record cannot be stored or read.
     StorageFailed,
+    /// The topic is remote, and this process does not own the partition, so it knows nothing about
+    /// its records.
+    NotOwned,
 }
 
 impl PartitionStatus {
@@ -90,6 +93,7 @@ impl PartitionStatus {
             WaitingForUpstream,
             WaitingForStorage,
             StorageFailed,
+            NotOwned,
         ];
         all[usize::from(index)]
     }
@@ -107,6 +111,7 @@ impl fmt::Display for PartitionStatus {
             Self::WaitingForUpstream => "an upstream group has not committed the oldest record",
             Self::WaitingForStorage => "the oldest record is waiting for storage",
             Self::StorageFailed => "the storage has failed",
+            Self::NotOwned => "this process does not own the partition",
         })
     }
 }
@@ -421,6 +426,9 @@ impl fmt::Display for CloseReport {
         let unacked = self.unacked();
         let plural = if unacked == 1 { "" } else { "s" };
         write!(f, "closed with {unacked} unacknowledged record{plural}")?;
+        if !self.store_errors.is_empty() {
+            f.write_str(" and errors")?;
+        }
         for GroupStats { topic, name, counters, unacked, dead_letters_evicted, .. } in &self.groups
         {
             write!(f, "\n{topic}/{name}: {} acked", counters.acked)?;

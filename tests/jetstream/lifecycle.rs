@@ -1,0 +1,131 @@
+//! Remote topics beside local ones, on a current-thread runtime, and after a group is deleted.
+
+use ringlog::stats::PartitionStatus;
+use ringlog::{Broker, Error, Failure, GroupConfig, PublishError, TopicConfig};
+
+use crate::nats::Server;
+use crate::support::*;
+
+#[test]
+fn local_topic_cannot_take_the_name_of_a_remote_one() {
+    let server = Server::start();
+    run(async {
+        let broker = Broker::with_config(broker_config().auto_create(TopicConfig::new()));
+        broker.connect(client(&server.url()).await?, settings("a")).await?;
+        open(&broker, keyed(1)).await?;
+        assert!(matches!(broker.create_topic("t", keyed(1)), Err(Error::TopicExists(_))));
+        let error = broker.topic::<Event>("t").unwrap_err().to_string();
+        assert_eq!(error, "invalid topic: `t` is a remote topic; keep its `RemoteTopic` handle");
+        Ok(())
+    });
+}
+
+#[test]
+fn stats_list_a_remote_topic_once_and_wildcards_ignore_it() {
+    let server = Server::start();
+    run(async {
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(2)).await?;
+        for name in ["second", "first"] {
+            topic.group(name, GroupConfig::earliest()).await?;
+        }
+        let wildcard = broker.subscribe_matching::<Event>("*", |_| Ok(()))?;
+        assert_eq!(wildcard.mismatched_topics(), [""; 0]);
+        let [stats] = &broker.stats().topics[..] else { panic!("{:?}", broker.stats()) };
+        assert_eq!(Vec::from_iter(stats.groups.iter().map(|g| &g.name)), ["first", "second"]);
+        Ok(())
+    });
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn blocking_publish_does_not_wait_on_the_only_runtime_thread() -> TestResult {
+    let server = Server::start();
+    let broker = connect(&server.url(), settings("a")).await?;
+    let topic = open(&broker, keyed(1).capacity(1)).await?;
+    topic.publish(event(0))?;
+    let Err(PublishError::Full { timeout, .. }) = topic.publish_timeout(event(1), millis(50)) else {
+        panic!("the runtime cannot have sent the first record");
+    };
+    assert!(timeout.is_zero());
+    assert_clean(broker.close_async().await);
+    Ok(())
+}
+
+#[test]
+fn group_that_is_created_again_stores_a_new_dead_letter_for_the_same_record() {
+    let server = Server::start();
+    run(async {
+        let admin = Admin::connect(&server).await?;
+        for round in 0..2 {
+            let broker = connect(&server.url(), settings("a")).await?;
+            let topic = open(&broker, keyed(1)).await?;
+            publish(&topic, round..1).await?;
+            let group = topic.group("g", GroupConfig::earliest()).await?;
+            group.consumer("m")?.recv_async(1).await?.nack(Failure::reject("invalid"))?;
+            assert_eq!(group.take_dead_letters().await?.len(), 1);
+            assert_clean(broker.close_async().await);
+            admin.context.get_stream("KV_ringlog_t").await?.purge().await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn fetch_that_keeps_failing_is_reported() {
+    let user = r#"{user: u, password: p, permissions: {publish: {deny: "$JS.API.CONSUMER.MSG.>"}}}"#;
+    let config = format!("authorization {{ users: [{user}] }}\nno_auth_user: u");
+    let server = Server::start_with(crate::nats::binary(), &config);
+    run(async {
+        let broker = connect(&server.url(), settings("a").request_timeout(millis(500))).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        publish(&topic, 0..1).await?;
+        let _consumer = topic.group("g", GroupConfig::earliest()).await?.consumer("m")?;
+        let is_fetch = |error: &ringlog::StorageError| error.to_string().contains("sent no records");
+        wait_until("the fetch fails", async || broker.storage_errors().iter().any(is_fetch)).await;
+        broker.close_timeout_async(millis(0)).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn process_with_a_deleted_topic_leaves_the_new_one_to_the_others() {
+    let server = Server::start();
+    run(async {
+        let old = connect(&server.url(), settings("old")).await?;
+        let old_topic = open(&old, keyed(2)).await?;
+        let old_group = old_topic.group("g", GroupConfig::earliest()).await?;
+        let admin = Admin::connect(&server).await?;
+        for stream in ["ringlog_t_0", "ringlog_t_1"] {
+            admin.context.delete_stream(stream).await?;
+        }
+        let new = connect(&server.url(), settings("new")).await?;
+        let topic = open(&new, keyed(2)).await?;
+        assert_ne!(topic.log_id(), old_topic.log_id());
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let _old_consumer = old_group.consumer("m")?;
+        wait_until("the old process fails", async || !old.storage_errors().is_empty()).await;
+
+        publish(&topic, 0..32).await?;
+        assert_eq!(consume(&mut group.consumer("m")?, 32).await?.len(), 32);
+        let error = old.storage_errors()[0].to_string();
+        assert!(error.contains("has been deleted and created again"), "{error}");
+        assert_eq!(old_group.diagnose(0)?.status, PartitionStatus::NotOwned);
+        Ok(())
+    });
+}
+
+#[test]
+fn close_reports_why_a_process_could_not_join() {
+    let server = Server::start();
+    run(async {
+        let broker = connect(&server.url(), settings("a")).await?;
+        let group = open(&broker, keyed(1)).await?.group("g", GroupConfig::earliest()).await?;
+        Admin::connect(&server).await?.disable("KV_ringlog_t").await?;
+        let _consumer = group.consumer("m")?;
+        wait_until("a heartbeat fails", async || !broker.storage_errors().is_empty()).await;
+        let report = broker.close_timeout_async(millis(1)).await;
+        assert!(!report.is_drained());
+        assert!(report.to_string().starts_with("closed with 0 unacknowledged records and errors"));
+        Ok(())
+    });
+}
