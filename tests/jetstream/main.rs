@@ -7,6 +7,7 @@ mod conformance;
 mod failures;
 mod groups;
 mod interop;
+mod lifecycle;
 #[path = "../../examples/cluster/nats.rs"]
 mod nats;
 mod proxy;
