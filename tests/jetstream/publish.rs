@@ -1,13 +1,16 @@
 //! Publishing to a remote topic while the network or the server fails (A-E7).
 
+use std::sync::atomic::Ordering::Relaxed;
+
+use async_nats::Client;
 use futures::{FutureExt, StreamExt};
 use ringlog::jetstream::RemoteTopic;
 use ringlog::{Broker, Error, PublishError, StorageErrorKind, TopicConfig};
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
-use crate::support::wait_until;
 use crate::support::{Admin, Event, TestResult, assert_clean, assert_once_in_key_order, at};
+use crate::support::{broker_config, client, wait_until};
 use crate::support::{connect, event, events, keyed, millis, open, publish, run, short_timeouts};
 
 const STREAM: &str = "ringlog_t_0";
@@ -16,6 +19,7 @@ const STREAM: &str = "ringlog_t_0";
 struct Fixture {
     topic: RemoteTopic<Event>,
     broker: Broker,
+    client: Client,
     admin: Admin,
     proxy: Proxy,
     server: Server,
@@ -25,8 +29,9 @@ impl Fixture {
     async fn new(config: TopicConfig<Event>) -> TestResult<Self> {
         let server = Server::start();
         let (proxy, admin) = (Proxy::start(&server.url()), Admin::connect(&server).await?);
-        let broker = connect(&proxy.url(), short_timeouts("a")).await?;
-        Ok(Self { topic: open(&broker, config).await?, broker, admin, proxy, server })
+        let (broker, client) = (Broker::with_config(broker_config()), client(&proxy.url()).await?);
+        broker.connect(client.clone(), short_timeouts("a")).await?;
+        Ok(Self { topic: open(&broker, config).await?, broker, client, admin, proxy, server })
     }
 
     fn disconnect(&self) {
@@ -92,6 +97,24 @@ fn processes_with_one_name_do_not_deduplicate_each_other() {
     });
 }
 
+#[test]
+fn one_publish_is_in_flight_for_each_key() {
+    run(async {
+        let fixture = Fixture::new(keyed(1)).await?;
+        fixture.proxy.stall(Direction::ToClient);
+        // The first three events have the same key. The last one is sent without waiting for them.
+        for event in events([0, 16, 32, 1]) {
+            drop(fixture.topic.publish(event)?);
+        }
+        fixture.wait_until_stored(2).await;
+        assert_eq!(fixture.admin.events(STREAM).await?, events([0, 1]));
+        fixture.proxy.restore();
+        fixture.topic.flush().await?;
+        assert_eq!(fixture.admin.events(STREAM).await?, events([0, 1, 16, 32]));
+        Ok(())
+    });
+}
+
 /// Publishes 300 events, and loses first some requests and then some replies.
 async fn publish_across_cuts(fixture: &Fixture) -> TestResult<Vec<Event>> {
     for (round, direction) in [(0, Direction::ToServer), (1, Direction::ToClient)] {
@@ -102,8 +125,11 @@ async fn publish_across_cuts(fixture: &Fixture) -> TestResult<Vec<Event>> {
             drop(fixture.topic.publish(event)?);
         }
         fixture.proxy.wait_until_stalled();
+        let connects = || fixture.client.statistics().connects.load(Relaxed);
+        let before = connects();
         fixture.proxy.cut();
         fixture.proxy.restore();
+        wait_until("the client reconnects", async || connects() > before).await;
         // These records could overtake the ones that wait for a retry.
         publish(&fixture.topic, first + 100..first + 150).await?;
     }
