@@ -154,7 +154,8 @@ fn draw_bars(area: &Area, chart: &Chart) -> Result<()> {
         area.draw(&Rectangle::new([(x(0.0), y - 8), (x(median), y + 8)], fill))?;
         area.draw(&ErrorBar::new_horizontal(y, x(min), x(median), x(max), TEXT.filled(), 6))?;
         text(name, HPos::Right, NAMES_WIDTH - 8)?;
-        text(&format!("{median:.*}", usize::from(median < 100.0)), HPos::Left, x(max) + 6)?;
+        let digits = if median < 1.0 { 3 } else { usize::from(median < 100.0) };
+        text(&format!("{median:.digits$}"), HPos::Left, x(max) + 6)?;
     }
     Ok(())
 }

@@ -2,13 +2,15 @@
 //!
 //! Run it on an idle machine with `scripts/bench [FILTER...]`, which selects the scenarios whose
 //! name contains any filter. Under `cargo test` it runs each queue briefly, to check the results
-//! only.
+//! only. The JetStream scenarios need the `jetstream` feature and a server.
 //!
 //! Absolute times vary between machines and from minute to minute, so each round runs every queue
 //! of a scenario, in alternating order, and ratios are taken within a round.
 
 mod durable;
 mod harness;
+#[cfg(feature = "jetstream")]
+mod jetstream;
 mod queues;
 mod scenarios;
 mod subscriptions;
@@ -21,17 +23,19 @@ use harness::{Sample, Setup, Traffic};
 use indicatif::ProgressBar;
 use ringlog_benches::progress_bar;
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
-use scenarios::{Metric, Scenario, Target};
+use scenarios::{Metric, Queue, Scenario, Target};
 
 /// The number of rounds, unless `RINGLOG_BENCH_ROUNDS` is set.
 const ROUNDS: usize = 15;
+/// The most rounds for a scenario that has no targets.
+const MAX_ROUNDS_WITHOUT_TARGETS: usize = 5;
 
 fn main() -> Result<()> {
     let (flags, filters): (Vec<_>, Vec<_>) = env::args().skip(1).partition(|a| a.starts_with('-'));
     let mut scenarios = scenarios::all();
     scenarios.retain(|s| filters.is_empty() || filters.iter().any(|f| s.name.contains(f)));
     if !flags.iter().any(|flag| flag == "--bench") {
-        scenarios.iter().for_each(check);
+        scenarios.into_iter().for_each(|scenario| check(&scenario));
         return Ok(());
     }
     ensure!(!scenarios.is_empty(), "no scenario's name contains any of {filters:?}");
@@ -40,17 +44,29 @@ fn main() -> Result<()> {
     let rounds = env::var("RINGLOG_BENCH_ROUNDS").map_or(Ok(ROUNDS), |rounds| rounds.parse());
     let rounds = rounds.ok().filter(|&rounds| rounds > 0);
     let rounds = rounds.context("RINGLOG_BENCH_ROUNDS must be a positive number")?;
-    let runs = scenarios.iter().map(|scenario| scenario.queues.len() * rounds).sum::<usize>();
+    let rounds = |scenario: &Scenario| match scenario.targets[..] {
+        [] => rounds.min(MAX_ROUNDS_WITHOUT_TARGETS),
+        _ => rounds,
+    };
+    let runs = scenarios.iter().map(|s| s.queues.len() * rounds(s)).sum::<usize>();
     let progress = progress_bar(runs as u64);
-    let mut results = Results::default();
-    for scenario in &scenarios {
+    let (mut results, mut throughputs) = (Results::default(), String::new());
+    // Dropping a scenario stops its servers, which would otherwise disturb the later ones.
+    for scenario in scenarios {
         progress.set_message(scenario.name);
-        let samples = measure(scenario, rounds, &progress);
-        results.rows.extend(scenario.targets.iter().map(|t| row(scenario, t, &samples)));
-        results.charts.extend(chart(scenario, &samples));
+        let samples = measure(&scenario, rounds(&scenario), &progress);
+        if scenario.targets.is_empty() {
+            throughputs.extend(throughput_lines(&scenario, &samples));
+        } else {
+            results.rows.extend(scenario.targets.iter().map(|t| row(&scenario, t, &samples)));
+            results.charts.extend(chart(&scenario, &samples));
+        }
     }
     progress.finish_and_clear();
     println!("{results}");
+    if !throughputs.is_empty() {
+        println!("| Scenario | Load | Records/s | Range |\n|---|---|--:|--:|\n{throughputs}");
+    }
     results.save("comparison")
 }
 
@@ -98,6 +114,15 @@ fn row(scenario: &Scenario, target: &Target, samples: &[Vec<Sample>]) -> Row {
     };
     let rounds = Vec::from_iter(ours.iter().map(value).zip(theirs.iter().map(value)));
     Row { required: target.required, goal: target.goal, ..Row::new(&name, peer, "ns", &rounds) }
+}
+
+/// Returns a line of a Markdown table for each queue, with its records per second.
+fn throughput_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String> {
+    let line = |(queue, samples): (&Queue, &Vec<Sample>)| {
+        let Summary { min, median, max } = Summary::of(samples.iter().map(|s| 1e9 / s.time));
+        format!("| {} | {} | {median:.0} | {min:.0}-{max:.0} |\n", scenario.name, queue.name)
+    };
+    scenario.queues.iter().zip(samples).map(line).collect()
 }
 
 fn chart(scenario: &Scenario, samples: &[Vec<Sample>]) -> Option<Chart> {
