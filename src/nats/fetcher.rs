@@ -65,7 +65,7 @@ impl Fetcher {
 
         let (capacity, request_timeout) =
             (log.config().capacity, streams.server.config.request_timeout);
-        let action = format!("read the stream `{}`", stream.name());
+        let action = format!("read the stream `{}` from offset {}", stream.name(), self.next);
         let config = pull::Config {
             deliver_policy: DeliverPolicy::ByStartSequence { start_sequence: self.next + 1 },
             ack_policy: AckPolicy::None,
@@ -104,11 +104,18 @@ impl Fetcher {
                     return Err(StorageError::new(StorageErrorKind::Unreachable, details));
                 }
             };
-            if let (Some(Err(error)), false) = (chunk.first(), has_worked) {
-                let details = format_args!("{action} (the server has sent no records)");
-                return Err(request_failed(details, error));
-            } else if !std::mem::replace(&mut has_worked, true) {
-                self.last_error.update(Ok(()))?;
+            match chunk.first() {
+                _ if std::mem::replace(&mut has_worked, true) => {}
+                Some(Err(error)) => {
+                    let details = format_args!("{action} (the server has sent no records)");
+                    return Err(request_failed(details, error));
+                }
+                // The client drops a foreign message that has a status code.
+                Some(Ok(first)) if first.info().is_ok_and(|info| info.consumer_sequence > 1) => {
+                    let details = format_args!("failed to {action}: that record has not arrived");
+                    return Err(StorageError::new(StorageErrorKind::Unreachable, details));
+                }
+                _ => self.last_error.update(Ok(()))?,
             }
             let (mut stream_end, mut is_intact) = (0, true);
             for message in chunk {
