@@ -148,8 +148,8 @@ impl Context {
         if can_run && !waits.until_cancelled(&ended).await {
             return false;
         }
-        // Even if the task cannot run, a close must drain the local topics and the records that
-        // have been fetched.
+        // Even if the task has failed or cannot run, a close must drain the local topics and the
+        // records that have been fetched.
         done.is_cancelled() || matches!(extent, Extent::Close)
     }
 

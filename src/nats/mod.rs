@@ -229,7 +229,7 @@ impl Connection {
     }
 
     /// Starts a task that waits for all publishes, synchronizes the groups, and cancels `done`.
-    /// It cancels `ended` even if the runtime shuts down first.
+    /// It cancels `ended` even if that fails permanently or the runtime shuts down.
     pub(crate) fn synchronize(
         &self,
         extent: Extent,
@@ -242,13 +242,18 @@ impl Connection {
             let _guard = guard;
             // This fails only after a close, which has reported the unconfirmed records.
             let _ = flush.await;
-            join_all(groups.iter().map(async |group| {
-                while group.synchronize(extent).await.is_err() {
-                    sleep(POLL_INTERVAL).await;
+            let synchronize = async |group: &Arc<Coordinator>| loop {
+                use StorageErrorKind::{Closed, Corrupt, SettingsMismatch};
+                match group.synchronize(extent).await.map_err(|error| error.kind()) {
+                    Ok(()) => return true,
+                    // A key or a stream has been deleted or replaced, so a retry would not help.
+                    Err(Closed | Corrupt | SettingsMismatch) => return false,
+                    Err(_) => sleep(POLL_INTERVAL).await,
                 }
-            }))
-            .await;
-            done.cancel();
+            };
+            if !join_all(groups.iter().map(synchronize)).await.contains(&false) {
+                done.cancel();
+            }
         }))
     }
 
