@@ -43,7 +43,8 @@ async fn blocking_publish_does_not_wait_on_the_only_runtime_thread() -> TestResu
     let broker = connect(&server.url(), settings("a")).await?;
     let topic = open(&broker, keyed(1).capacity(1)).await?;
     topic.publish(event(0))?;
-    let Err(PublishError::Full { timeout, .. }) = topic.publish_timeout(event(1), millis(50)) else {
+    let Err(PublishError::Full { timeout, .. }) = topic.publish_timeout(event(1), millis(50))
+    else {
         panic!("the runtime cannot have sent the first record");
     };
     assert!(timeout.is_zero());
@@ -72,7 +73,8 @@ fn group_that_is_created_again_stores_a_new_dead_letter_for_the_same_record() {
 
 #[test]
 fn fetch_that_keeps_failing_is_reported() {
-    let user = r#"{user: u, password: p, permissions: {publish: {deny: "$JS.API.CONSUMER.MSG.>"}}}"#;
+    let user =
+        r#"{user: u, password: p, permissions: {publish: {deny: "$JS.API.CONSUMER.MSG.>"}}}"#;
     let config = format!("authorization {{ users: [{user}] }}\nno_auth_user: u");
     let server = Server::start_with(crate::nats::binary(), &config);
     run(async {
@@ -80,7 +82,8 @@ fn fetch_that_keeps_failing_is_reported() {
         let topic = open(&broker, keyed(1)).await?;
         publish(&topic, 0..1).await?;
         let _consumer = topic.group("g", GroupConfig::earliest()).await?.consumer("m")?;
-        let is_fetch = |error: &ringlog::StorageError| error.to_string().contains("sent no records");
+        let is_fetch =
+            |error: &ringlog::StorageError| error.to_string().contains("sent no records");
         wait_until("the fetch fails", async || broker.storage_errors().iter().any(is_fetch)).await;
         broker.close_timeout_async(millis(0)).await;
         Ok(())

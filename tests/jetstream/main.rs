@@ -12,4 +12,6 @@ mod lifecycle;
 mod nats;
 mod proxy;
 mod publish;
+mod recovery;
+mod runtime;
 mod support;

@@ -41,6 +41,8 @@ struct State {
     stalled: [bool; 2],
     /// The number of directions of connections that have delayed data.
     waiting: usize,
+    /// The most bytes that a connection forwards per second in each direction.
+    bandwidth: Option<u32>,
     refusing: bool,
     stopped: bool,
 }
@@ -106,6 +108,11 @@ impl Proxy {
         assert!(!timed_out, "no data arrived in the stalled direction");
     }
 
+    /// Limits the bytes that each connection forwards per second in each direction.
+    pub(crate) fn throttle(&self, bandwidth: u32) {
+        self.shared.update(|state| state.bandwidth = Some(bandwidth));
+    }
+
     /// Accepts connections again, and forwards the stalled data of those that were not cut.
     pub(crate) fn restore(&self) {
         self.shared.update(|state| (state.refusing, state.stalled) = (false, [false; 2]));
@@ -143,7 +150,9 @@ impl Shared {
                 state = self.changed.wait_while(state, stalled).unwrap();
                 state.waiting -= 1;
             }
+            let delay = state.bandwidth.map(|limit| Duration::from_secs(length as u64) / limit);
             drop(state);
+            thread::sleep(delay.unwrap_or_default());
             if length == 0 {
                 return Ok(());
             }

@@ -212,6 +212,14 @@ impl Admin {
         Ok(previous)
     }
 
+    /// Replaces a stream with an empty one that has the same settings and metadata.
+    pub(crate) async fn recreate(&self, stream: &str) -> TestResult {
+        let config = self.context.get_stream(stream).await?.cached_info().config.clone();
+        self.context.delete_stream(stream).await?;
+        self.context.create_stream(config).await?;
+        Ok(())
+    }
+
     /// Makes publishes to a stream fail until the returned settings are restored.
     pub(crate) async fn disable(&self, stream: &str) -> TestResult<stream::Config> {
         self.update(stream, |config| config.subjects = vec!["disabled".into()]).await

@@ -1,0 +1,117 @@
+//! The broker's tasks on runtimes that are blocked or shut down, and futures that are not polled.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures::FutureExt;
+use ringlog::{Error, Failure, GroupConfig};
+use tokio::runtime::Runtime;
+
+use crate::nats::Server;
+use crate::support::*;
+
+#[test]
+fn close_after_runtime_shutdown_fails_confirmations() -> TestResult {
+    let (server, runtime) = (Server::start(), Runtime::new()?);
+    let broker = runtime.block_on(connect(&server.url(), settings("a")))?;
+    let topic = runtime.block_on(open(&broker, keyed(1)))?;
+    drop(runtime);
+
+    let confirmation = topic.publish(event(0))?;
+    assert_eq!(broker.close_timeout(Duration::ZERO).store_errors.len(), 1);
+    assert!(matches!(confirmation.now_or_never(), Some(Err(Error::Closed))));
+    assert!(matches!(topic.flush().now_or_never(), Some(Err(Error::Closed))));
+    Ok(())
+}
+
+#[test]
+fn drain_and_close_do_not_wait_for_runtime_that_has_shut_down() -> TestResult {
+    let (server, runtime) = (Server::start(), Runtime::new()?);
+    let broker = runtime.block_on(connect(&server.url(), settings("a")))?;
+    let topic = runtime.block_on(open(&broker, keyed(1)))?;
+    drop(runtime);
+
+    drop(topic.publish(event(0))?);
+    let drained = broker.drain_async(WATCHDOG).now_or_never();
+    let report = broker.close_async().now_or_never();
+    assert_eq!(drained, Some(false));
+    assert_eq!(report.map(|report| report.store_errors.len()), Some(1));
+    Ok(())
+}
+
+/// A worker keeps the task that it has woken last in a slot from which no other worker can take it.
+#[test]
+fn blocking_publish_in_task_does_not_stop_sending() {
+    run(async {
+        let server = Server::start();
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(1).capacity(1)).await?;
+        publish(&topic, [0]).await?;
+        let publish = async move { (1..20).try_for_each(|id| topic.publish(event(id)).map(drop)) };
+        Ok(tokio::spawn(publish).await??)
+    });
+}
+
+#[test]
+fn blocking_drain_and_close_in_task_do_not_stop_sending() {
+    run(async {
+        let server = Server::start();
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        tokio::spawn(async move {
+            drop(topic.publish(event(0))?);
+            assert!(broker.drain(WATCHDOG));
+            let group = topic.group("g", GroupConfig::earliest()).await?;
+            group.subscribe("worker", |_| Ok(()))?;
+            assert_clean(broker.close());
+            let owner = &group.owners().await?[0];
+            assert_eq!((&owner.process, owner.committed), (&None, 1));
+            Ok(())
+        })
+        .await?
+    });
+}
+
+#[test]
+fn suspended_query_does_not_stop_commits() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let mut consumer = group.consumer("worker")?;
+        publish(&topic, 0..2).await?;
+        let (_, first) = receive(&mut consumer).await?;
+        let (_, second) = receive(&mut consumer).await?;
+
+        // The query begins to commit the first record, and is not polled again.
+        first.ack()?;
+        let mut lag = pin!(group.lag());
+        let _ = futures::poll!(&mut lag);
+        second.ack()?;
+        let is_committed = async || admin.committed("g").await.unwrap() == 2;
+        wait_until("both records are committed", is_committed).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn suspended_read_of_dead_letters_does_not_stop_commits() {
+    run(async {
+        let server = Server::start();
+        let admin = Admin::connect(&server).await?;
+        let broker = connect(&server.url(), settings("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let mut consumer = group.consumer("worker")?;
+        publish(&topic, [0]).await?;
+        receive(&mut consumer).await?.1.nack(Failure::reject("invalid"))?;
+
+        let mut dead_letters = pin!(group.dead_letters());
+        let _ = futures::poll!(&mut dead_letters);
+        let is_committed = async || admin.committed("g").await.unwrap() == 1;
+        wait_until("the record is committed", is_committed).await;
+        Ok(())
+    });
+}
