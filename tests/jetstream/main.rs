@@ -3,6 +3,7 @@
 //! Run `scripts/install-nats` once, and then `cargo test --features jetstream --test jetstream`.
 //! Each test starts its own server, and each broker in a test represents one process.
 
+mod chaos;
 mod conformance;
 mod failures;
 mod groups;
