@@ -127,7 +127,8 @@ fn foreign_stream_is_rejected() {
         open(&broker, keyed(1)).await?;
         let ours = admin.context.get_stream("ringlog_t_0").await?.cached_info().config.clone();
 
-        let changes: [(&str, fn(&mut Config)); 4] = [
+        type Change = fn(&mut Config);
+        let changes: [(&str, Change); 4] = [
             ("subjects", |config| config.subjects = vec!["other".into()]),
             ("retention", |config| config.retention = RetentionPolicy::WorkQueue),
             ("deletes", |config| config.deny_delete = false),

@@ -403,10 +403,10 @@ fn commit_waits_for_publishes_of_handler() {
         let enabled = admin.disable("ringlog_r_0").await?;
 
         let output = results.clone();
-        groups[0].subscribe("m", move |event| Ok(drop(output.publish(*event)?)))?;
+        groups[0].subscribe("m", move |event| Ok(output.publish(*event).map(drop)?))?;
         tokio::spawn(groups[1].consumer("m")?.run(1, move |event| {
             let output = results.clone();
-            async move { Ok(drop(output.publish_async(*event).await?)) }
+            async move { Ok(output.publish_async(*event).await.map(drop)?) }
         }));
         publish(&process.topic, [0]).await?;
         let acked = async || groups.iter().all(|group| group.stats().counters.acked == 1);
