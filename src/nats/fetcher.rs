@@ -129,6 +129,10 @@ impl Fetcher {
                 stream_end = info.stream_sequence + info.pending;
                 if offset > self.next {
                     self.buffer.append(&log, self.generation, records.drain(..), stream_end);
+                    // The consumer may be on a replica that lacks records which the leader has.
+                    if stream.next_stored(self.next).await?.is_some_and(|next| next < offset) {
+                        return Ok(());
+                    }
                     self.skip_to(offset).await;
                 }
                 if let Some(message) = message.ok().filter(|_| offset == self.next) {

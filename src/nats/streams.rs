@@ -299,10 +299,23 @@ impl PartitionStream {
         let info = self.stream.get_info().await;
         let info =
             info.map_err(|e| request_failed(format_args!("query the stream `{name}`"), &e))?;
+        // Without a leader, any replica answers, and its state may be old.
+        if info.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_none()) {
+            return Err(StorageError::new(
+                Kind::Unreachable,
+                format_args!("`{name}` has no leader"),
+            ));
+        }
         if info.config.metadata.get(LOG_ID).is_none_or(|id| id != self.log_id()) {
             return Err(self.recreated());
         }
         Ok(info.state.first_sequence.saturating_sub(1)..info.state.last_sequence)
+    }
+
+    /// Returns the first offset from `offset` on that has a record.
+    pub(super) async fn next_stored(&self, offset: u64) -> Result<Option<u64>, StorageError> {
+        let next = self.stream.get_first_raw_message_by_subject(&self.subject, offset + 1).await;
+        Ok(optional_message(&self.stream, next)?.map(|message| message.sequence - 1))
     }
 
     /// Returns the offset of a start or seek target.
