@@ -648,7 +648,8 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     }
 
     /// Returns the number of stored records after the committed offsets, summed over all
-    /// partitions. This first commits what this process has settled.
+    /// partitions. This first commits what this process has settled, for which it waits up to the
+    /// request timeout.
     pub async fn lag(&self) -> Result<u64, Error> {
         Ok(self.coordinator.lag().await?)
     }

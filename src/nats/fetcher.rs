@@ -24,6 +24,9 @@ const MAX_BUFFER_BYTES: usize = 8 << 20;
 /// The most records and bytes to ask for at once. The consumer makes up to two such requests.
 const MAX_REQUEST_RECORDS: usize = 2048;
 const MAX_REQUEST_BYTES: usize = 2 << 20;
+/// The client miscounts records that arrive before it has noted their request. If they are more
+/// than half of a request, it sends no further one.
+const MIN_REQUEST_RECORDS: usize = 512;
 /// The most records to append at once.
 const MAX_CHUNK: usize = 256;
 
@@ -78,7 +81,7 @@ impl Fetcher {
         let consumer = consumer.map_err(|error| request_failed(&action, &error))?;
         let messages = consumer
             .stream()
-            .max_messages_per_batch(capacity.min(MAX_REQUEST_RECORDS))
+            .max_messages_per_batch(capacity.clamp(MIN_REQUEST_RECORDS, MAX_REQUEST_RECORDS))
             .max_bytes_per_batch(MAX_REQUEST_BYTES.max(2 * streams.server.client.max_payload()))
             .expires(request_timeout * 4)
             .heartbeat(request_timeout / 2);

@@ -259,29 +259,19 @@ impl Coordinator {
         Ok(offset)
     }
 
-    /// Commits what this process has settled, and then calls `read` for each partition.
-    async fn read_each<'a, T, F>(
-        self: &'a Arc<Self>,
-        read: impl Fn(&'a Partition) -> F,
-    ) -> Result<Vec<T>, StorageError>
-    where
-        F: Future<Output = Result<T, StorageError>>,
-    {
-        let read_all = || async {
-            let this = self.clone();
-            run_in_task(&self.shared.runtime, async move { this.reconcile(false).await }).await?;
-            try_join_all(self.partitions.iter().map(&read)).await
-        };
-        self.shared.streams.server.retry(read_all).await
-    }
-
+    /// Commits what this process has settled, if it can, and then returns the group's lag.
     pub(crate) async fn lag(self: &Arc<Self>) -> Result<u64, StorageError> {
-        let backlogs = self.read_each(Partition::backlog).await?;
+        let this = self.clone();
+        let flush = async move { Ok(join_all(this.partitions.iter().map(Partition::flush)).await) };
+        run_in_task(&self.shared.runtime, flush).await?;
+        let read = || try_join_all(self.partitions.iter().map(Partition::backlog));
+        let backlogs = self.shared.streams.server.retry(read).await?;
         Ok(backlogs.into_iter().map(|offsets| offsets.end.saturating_sub(offsets.start)).sum())
     }
 
-    pub(crate) async fn owners(self: &Arc<Self>) -> Result<Vec<PartitionOwner>, StorageError> {
-        let entries = self.read_each(Partition::read).await?.into_iter();
+    pub(crate) async fn owners(&self) -> Result<Vec<PartitionOwner>, StorageError> {
+        let read = || try_join_all(self.partitions.iter().map(Partition::read));
+        let entries = self.shared.streams.server.retry(read).await?.into_iter();
         let name = |id: String| id.rsplit_once('/').map_or(&*id, |(name, _)| name).to_owned();
         let owners = entries.map(|(_, entry)| PartitionOwner {
             process: entry.owner.map(name),

@@ -119,13 +119,17 @@ impl Partition {
         self.buffer.set_deadline(self.log(), deadline);
     }
 
+    fn stored(&self) -> Option<u64> {
+        *self.stored.lock()
+    }
+
     pub(super) fn is_owned(&self) -> bool {
-        self.stored.lock().is_some()
+        self.stored().is_some()
     }
 
     /// Returns `true` if the process has settled records that it has not committed on the server.
     pub(super) fn has_uncommitted(&self) -> bool {
-        self.stored.lock().is_some_and(|stored| stored < self.shared.group.committed(self.index))
+        self.stored().is_some_and(|stored| stored < self.shared.group.committed(self.index))
     }
 
     pub(super) fn errors(&self) -> impl Iterator<Item = StorageError> {
@@ -224,6 +228,19 @@ impl Partition {
             _ => Ok(()),
         };
         self.commit_error.update(result)
+    }
+
+    /// Commits the records that are settled now, unless that fails or takes the request timeout.
+    pub(super) async fn flush(&self) {
+        let (group, start) = (&self.shared.group, Instant::now());
+        let (end, config) = (group.committed(self.index), &self.shared.streams.server.config);
+        // A seek can lower the offset in the meantime.
+        let is_behind = |stored| stored < end.min(group.committed(self.index));
+        while self.stored().is_some_and(is_behind) && start.elapsed() < config.request_timeout {
+            if self.reconcile(false).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Raises the end of the local log to that of the stream, if this process owns the partition.
