@@ -22,7 +22,7 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 /// The fetcher pauses while the buffer has this many bytes.
 const MAX_BUFFER_BYTES: usize = 8 << 20;
 /// The most records and bytes to ask for at once. The consumer makes up to two such requests.
-const MAX_REQUEST_RECORDS: usize = 2048;
+const MAX_REQUEST_RECORDS: usize = 8192;
 const MAX_REQUEST_BYTES: usize = 2 << 20;
 /// The client miscounts records that arrive before it has noted their request. If they are more
 /// than half of a request, it sends no further one.

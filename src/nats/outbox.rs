@@ -29,7 +29,7 @@ use crate::wait::{Registration, WaitList};
 
 /// An outbox accepts no record while it has this many bytes.
 const MAX_BYTES: usize = 64 << 20;
-const MAX_IN_FLIGHT: usize = 1024;
+const MAX_IN_FLIGHT: usize = 4096;
 /// The link must carry this within the request timeout. Otherwise the confirmations arrive too
 /// late, and the retries fill the link permanently.
 const MAX_IN_FLIGHT_BYTES: usize = 2 << 20;
