@@ -315,7 +315,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         if partition >= router.partitions {
             return Err(PublishError::PartitionNotFound { value: (), partition });
         }
-        let mut payload = Vec::new();
+        // A small value then needs only one allocation.
+        let mut payload = Vec::with_capacity(64);
         codec.encode(value, &mut payload).map_err(|reason| PublishError::Storage {
             value: (),
             error: StorageError::new(StorageErrorKind::Encode, reason),

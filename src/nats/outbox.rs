@@ -6,19 +6,23 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Write;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use async_nats::Subject;
+use async_nats::jetstream::context::PublishAckFuture;
 use async_nats::jetstream::message::PublishMessage;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use super::streams::confirm;
 use super::{AbortOnDrop, POLL_INTERVAL, Streams, unique_id};
 use crate::sync::{Mutex, unwind};
 use crate::trace;
@@ -87,15 +91,12 @@ pub(crate) struct Outbox {
     state: Mutex<State>,
     /// The publishers and flushes that wait for a confirmation.
     waiters: Arc<WaitList>,
-    /// Each attempt holds a permit for each byte of its payload.
-    send_permits: Semaphore,
 }
 
 impl Outbox {
     pub(super) fn start(streams: Arc<Streams>, capacity: usize, runtime: &Handle) -> Arc<Self> {
         let (state, waiters) = Default::default();
-        let (id, send_permits) = (unique_id(), Semaphore::new(MAX_IN_FLIGHT_BYTES));
-        let outbox = Arc::new(Self { streams, capacity, id, state, waiters, send_permits });
+        let outbox = Arc::new(Self { streams, capacity, id: unique_id(), state, waiters });
         // With tokio's cooperative budget, the task would poll most publishes without any effect.
         let task = runtime.spawn(tokio::task::unconstrained(outbox.clone().run()));
         outbox.state.lock().task = Some(AbortOnDrop(task));
@@ -168,59 +169,88 @@ impl Outbox {
         // For each key that has a record in `ready` or `in_flight`, the records after that one.
         let mut waiting = FxHashMap::<_, VecDeque<_>>::default();
         let (mut ready, mut in_flight) = (VecDeque::new(), FuturesUnordered::new());
-        let (mut next_id, mut confirmed) = (0, Vec::new());
-        poll_fn(|cx| {
-            let mut state = self.state.lock();
-            for (&id, Unconfirmed { record, .. }) in state.records.range(next_id..) {
-                match waiting.entry((record.partition, record.key)) {
-                    Entry::Occupied(mut queue) => queue.get_mut().push_back((id, record.clone())),
-                    Entry::Vacant(entry) => {
-                        entry.insert(VecDeque::new());
-                        ready.push_back((id, record.clone()));
+        let (mut next_id, mut bytes_in_flight) = (0, 0);
+        let (mut confirmed, mut message_id) = (Vec::new(), String::new());
+        loop {
+            let has_capacity = |count, bytes| count < MAX_IN_FLIGHT && bytes < MAX_IN_FLIGHT_BYTES;
+            poll_fn(|cx| {
+                let mut state = self.state.lock();
+                for (&id, Unconfirmed { record, .. }) in state.records.range(next_id..) {
+                    match waiting.entry((record.partition, record.key)) {
+                        Entry::Occupied(mut queue) => {
+                            queue.get_mut().push_back((id, record.clone()))
+                        }
+                        Entry::Vacant(entry) => {
+                            entry.insert(VecDeque::new());
+                            ready.push_back((id, record.clone()));
+                        }
+                    }
+                }
+                (next_id, state.waker) = (state.next_id, Some(cx.waker().clone()));
+                drop(state);
+                while let Poll::Ready(Some(attempt)) = in_flight.poll_next_unpin(cx) {
+                    let (id, record, offset): (_, OutgoingRecord, _) = attempt;
+                    bytes_in_flight -= record.payload.len();
+                    let Some(offset) = offset else {
+                        ready.push_back((id, record));
+                        continue;
+                    };
+                    confirmed.push((id, Position { partition: record.partition, offset }));
+                    let key = (record.partition, record.key);
+                    match waiting.get_mut(&key).and_then(VecDeque::pop_front) {
+                        Some(next) => ready.push_back(next),
+                        None => _ = waiting.remove(&key),
+                    }
+                }
+                self.confirm(&mut confirmed);
+                let can_send = !ready.is_empty() && has_capacity(in_flight.len(), bytes_in_flight);
+                if can_send { Poll::Ready(()) } else { Poll::Pending }
+            })
+            .await;
+            while has_capacity(in_flight.len(), bytes_in_flight) {
+                let Some((id, record)) = ready.pop_front() else { break };
+                message_id.clear();
+                let _ = write!(message_id, "{}-{id}", self.id);
+                let message = PublishMessage::build().payload(record.payload.clone());
+                let message = message.message_id(&message_id);
+                match self.streams.server.send(self.subject(&record), message).await {
+                    Ok(reply) => {
+                        bytes_in_flight += record.payload.len();
+                        in_flight.push(self.finish_attempt(id, record, reply));
+                    }
+                    // The client is disconnected or its queue is full, so the others would fail
+                    // too.
+                    Err(error) => {
+                        self.set_error(id, error);
+                        ready.push_back((id, record));
+                        sleep(POLL_INTERVAL).await;
+                        break;
                     }
                 }
             }
-            (next_id, state.waker) = (state.next_id, Some(cx.waker().clone()));
-            drop(state);
-            let count = ready.len().min(MAX_IN_FLIGHT - in_flight.len());
-            in_flight.extend(ready.drain(..count).map(|(id, record)| self.send(id, record)));
-            while let Poll::Ready(Some((id, key, position))) = in_flight.poll_next_unpin(cx) {
-                confirmed.push((id, position));
-                match waiting.get_mut(&key).and_then(VecDeque::pop_front) {
-                    Some(next) => ready.push_back(next),
-                    None => _ = waiting.remove(&key),
-                }
-            }
-            if !confirmed.is_empty() {
-                self.confirm(&mut confirmed);
-                if !ready.is_empty() {
-                    cx.waker().wake_by_ref();
-                }
-            }
-            Poll::Pending
-        })
-        .await
+            // The task has no cooperative budget, so it must let the runtime's other tasks run.
+            tokio::task::yield_now().await;
+        }
     }
 
-    /// Publishes a record until the server confirms it.
-    async fn send(&self, id: u64, record: OutgoingRecord) -> (u64, (u32, Option<u128>), Position) {
-        let OutgoingRecord { partition, key, payload } = record;
-        let subject = &self.streams.partitions[partition as usize].subject;
-        let bytes = payload.len().min(MAX_IN_FLIGHT_BYTES) as u32;
-        loop {
-            let permits = self.send_permits.acquire_many(bytes).await;
-            let message = PublishMessage::build().payload(payload.clone());
-            let message = message.message_id(format!("{}-{id}", self.id));
-            match self.streams.server.publish(subject, message).await {
-                Ok(Some(sequence)) => {
-                    return (id, (partition, key), Position { partition, offset: sequence - 1 });
-                }
-                Ok(None) => {}
-                Err(error) => self.set_error(id, error),
-            }
-            drop(permits);
+    fn subject(&self, record: &OutgoingRecord) -> &Subject {
+        &self.streams.partitions[record.partition as usize].subject
+    }
+
+    /// Returns the record with its offset if the server confirms it. After a failure, this waits
+    /// until the record should be sent again.
+    async fn finish_attempt(
+        &self,
+        id: u64,
+        record: OutgoingRecord,
+        reply: PublishAckFuture,
+    ) -> (u64, OutgoingRecord, Option<u64>) {
+        let result = confirm(self.subject(&record), reply).await;
+        let sequence = result.map_err(|error| self.set_error(id, error)).ok().flatten();
+        if sequence.is_none() {
             sleep(POLL_INTERVAL).await;
         }
+        (id, record, sequence.map(|sequence| sequence - 1))
     }
 
     /// Stores the failure of an attempt, and reports it if it is the first of the oldest record.
@@ -236,6 +266,9 @@ impl Outbox {
 
     /// Removes the confirmed records, and empties `confirmed`.
     fn confirm(&self, confirmed: &mut Vec<(u64, Position)>) {
+        if confirmed.is_empty() {
+            return;
+        }
         let mut state = self.state.lock();
         let remove = |(id, position)| {
             let Unconfirmed { record, confirmation, .. } = state.records.remove(&id)?;
@@ -250,9 +283,9 @@ impl Outbox {
         self.waiters.fence_and_wake();
     }
 
-    /// Returns why the oldest record is not confirmed, if an attempt has failed.
+    /// Returns the failure of the oldest unconfirmed record that has one.
     pub(super) fn error(&self) -> Option<StorageError> {
-        self.state.lock().records.values().next()?.last_error.clone()
+        self.state.lock().records.values().find_map(|record| record.last_error.clone())
     }
 
     /// Makes the outbox accept no more records.

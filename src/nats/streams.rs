@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use async_nats::connection::State;
 use async_nats::jetstream::context::{
-    AccountErrorKind, ContextBuilder, CreateStreamErrorKind, GetStreamErrorKind,
+    AccountErrorKind, ContextBuilder, CreateStreamErrorKind, GetStreamErrorKind, PublishAckFuture,
 };
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 use async_nats::jetstream::stream::{
@@ -87,6 +87,24 @@ pub(super) fn optional_message(
         RawMessageErrorKind::JetStream(error) => Err(request_failed(action, &error)),
         _ => Err(request_failed(action, &error)),
     })
+}
+
+/// Waits for the reply to a message. This is the second half of [`Server::publish`].
+pub(super) async fn confirm(
+    subject: &Subject,
+    reply: PublishAckFuture,
+) -> Result<Option<u64>, StorageError> {
+    const CONFLICTS: [ErrorCode; 2] =
+        [ErrorCode::STREAM_WRONG_LAST_SEQUENCE, ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT];
+    match reply.await {
+        // A cluster can report a duplicate before it has stored the original.
+        Ok(ack) if ack.sequence == 0 => {
+            Err(StorageError::new(Kind::Unreachable, "an earlier attempt is not stored yet"))
+        }
+        Ok(ack) => Ok(Some(ack.sequence)),
+        Err(e) if api_error(&e).is_some_and(|e| CONFLICTS.contains(&e.error_code())) => Ok(None),
+        Err(error) => Err(request_failed(format_args!("publish to `{subject}`"), &error)),
+    }
 }
 
 pub(super) fn timestamp(time: impl Into<SystemTime>) -> Timestamp {
@@ -172,22 +190,18 @@ impl Server {
         subject: &Subject,
         message: PublishMessage,
     ) -> Result<Option<u64>, StorageError> {
-        use ErrorCode as Code;
-        const CONFLICTS: [Code; 2] =
-            [Code::STREAM_WRONG_LAST_SEQUENCE, Code::STREAM_WRONG_LAST_SEQUENCE_CONSTANT];
+        confirm(subject, self.send(subject, message).await?).await
+    }
 
+    /// Passes a message to the client. This is the first half of [`publish`](Self::publish).
+    pub(super) async fn send(
+        &self,
+        subject: &Subject,
+        message: PublishMessage,
+    ) -> Result<PublishAckFuture, StorageError> {
         self.check_connected()?;
-        match async { self.context.send_publish(subject.clone(), message).await?.await }.await {
-            // A cluster can report a duplicate before it has stored the original.
-            Ok(ack) if ack.sequence == 0 => {
-                Err(StorageError::new(Kind::Unreachable, "an earlier attempt is not stored yet"))
-            }
-            Ok(ack) => Ok(Some(ack.sequence)),
-            Err(e) if api_error(&e).is_some_and(|e| CONFLICTS.contains(&e.error_code())) => {
-                Ok(None)
-            }
-            Err(error) => Err(request_failed(format_args!("publish to `{subject}`"), &error)),
-        }
+        let result = self.context.send_publish(subject.clone(), message).await;
+        result.map_err(|error| request_failed(format_args!("publish to `{subject}`"), &error))
     }
 
     /// Returns the stream, which is created with `config` if it does not exist.
