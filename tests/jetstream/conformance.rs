@@ -168,6 +168,10 @@ impl AnyTopic {
 
     async fn publish_all(&self, ids: impl IntoIterator<Item = u64>) -> Result<(), Error> {
         for id in ids {
+            // A remote topic keeps the order across keys only while no key repeats.
+            if matches!(self, Remote(_)) && event(id).key == 0 {
+                self.flush().await?;
+            }
             either!(self, topic => drop(topic.publish_async(event(id)).await?));
         }
         self.flush().await

@@ -154,7 +154,7 @@ fn slow_close_does_not_fetch_backlog() {
         let admin = Admin::connect(&server).await?;
         let broker = connect(&server.url(), JetStreamConfig::new()).await?;
         let topic = open(&broker, keyed(1).capacity(16)).await?;
-        publish(&topic, 0..200).await?;
+        publish(&topic, 0..2000).await?;
         let group = topic.group("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("worker")?;
 
@@ -166,7 +166,8 @@ fn slow_close_does_not_fetch_backlog() {
         let stream = admin.context.get_stream("ringlog_t_0").await?;
         let fetchers: Vec<_> = stream.consumers().try_collect().await?;
         let fetched = fetchers.iter().map(|info| info.delivered.stream_sequence).max();
-        assert!(fetched < Some(100), "{fetched:?} records have been fetched");
+        // A request asks for at least 512 records.
+        assert!(fetched < Some(1000), "{fetched:?} records have been fetched");
         Ok(())
     });
 }

@@ -129,12 +129,18 @@ pub(crate) async fn open(
     broker.remote_topic("t", config.durable_with(Json)).await
 }
 
-/// Publishes events, and waits until they are confirmed.
+/// Publishes consecutive events in order, and waits until they are confirmed.
+///
+/// A record that waits for an earlier one with its key can be overtaken by records with other keys,
+/// so this flushes before a key repeats.
 pub(crate) async fn publish(
     topic: &RemoteTopic<Event>,
     ids: impl IntoIterator<Item = u64>,
 ) -> TestResult {
     for id in ids {
+        if event(id).key == 0 {
+            topic.flush().await?;
+        }
         drop(topic.publish_async(event(id)).await?);
     }
     Ok(topic.flush().await?)
