@@ -3,9 +3,6 @@
 //! A client of a cluster must be built with `ignore_discovered_servers`, or it reconnects to the
 //! servers directly.
 
-// Each target that includes this file uses a part of it.
-#![allow(dead_code)]
-
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
