@@ -4,7 +4,7 @@
 //! - The screen only needs recent prices, so it skips ahead (`Overflow::DropOldest`).
 //! - The sampler finishes the quotes that it has and ignores new ones (`Overflow::DropNewest`).
 //!
-//! All three read the same log. Run it with `cargo run --example prices`.
+//! All three read the same log. Run it with `cargo run -p ringlog-examples --example prices`.
 
 use std::sync::mpsc;
 use std::thread::sleep;

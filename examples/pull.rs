@@ -1,6 +1,6 @@
 //! Pull consumers: your own threads receive batches and acknowledge them.
 //!
-//! Run it with `cargo run --example pull`.
+//! Run it with `cargo run -p ringlog-examples --example pull`.
 
 use std::thread;
 use std::time::Duration;

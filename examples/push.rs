@@ -1,6 +1,6 @@
 //! Push handlers: the broker calls a closure for each record, and its result settles the record.
 //!
-//! Run it with `cargo run --example push`.
+//! Run it with `cargo run -p ringlog-examples --example push`.
 
 use std::time::Duration;
 

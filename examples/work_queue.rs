@@ -3,7 +3,7 @@
 //! Some jobs fail once and are retried, some are corrupt and become dead letters, and one makes its
 //! worker hang. When the lease of that job expires, another worker receives it.
 //!
-//! Run it with `cargo run --example work_queue`.
+//! Run it with `cargo run -p ringlog-examples --example work_queue`.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Barrier, mpsc};

@@ -1,6 +1,6 @@
 //! Spreads one group over three worker processes on NATS JetStream, and kills one of them halfway.
 //!
-//! `cargo run --release --features jetstream --example cluster` starts its own `nats-server`, which
+//! `cargo run --release -p cluster` starts its own `nats-server`, which
 //! `scripts/install-nats` provides. Append `-- --help` to list the options.
 //!
 //! The first process publishes flight departures and starts the workers, which are copies of this
@@ -8,11 +8,6 @@
 //! compares the totals with those of the input.
 #![forbid(unsafe_code)]
 
-#[allow(dead_code, reason = "the `pipeline` example uses the rest")]
-#[path = "../pipeline/flights.rs"]
-mod flights;
-#[path = "../pipeline/input.rs"]
-mod input;
 mod nats;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,11 +19,10 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
+use flights::{Code, Departure, FlightReader, input};
 use ringlog::jetstream::{JetStreamConfig, RemoteGroup, RemoteTopic};
 use ringlog::{Broker, GroupConfig, TopicConfig};
 use tokio::time::{sleep, timeout};
-
-use crate::flights::{Code, Departure, FlightReader};
 
 const PARTITIONS: u32 = 6;
 /// The longest time to wait for the workers.

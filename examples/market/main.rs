@@ -10,7 +10,7 @@
 //! once both have committed it, and never sees an order that the risk check rejected. The screen
 //! reads only ten times per second, so it conflates the orders to the latest one of each symbol.
 //!
-//! Run it with `cargo run --release --example market`, and append `-- --help` for the options. This
+//! Run it with `cargo run --release -p market`, and append `-- --help` for the options. This
 //! file contains the stage graph, `book.rs` the orders and the order book, and `display.rs` the
 //! output.
 #![forbid(unsafe_code)]

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use flights::{Code, Departure};
 use hdrhistogram::Histogram;
-
-use crate::flights::{Code, Departure};
 
 /// The largest latency that a histogram records, in nanoseconds: one hour.
 const MAX_LATENCY: u64 = 3_600_000_000_000;

@@ -1,17 +1,15 @@
 //! Publishes flight departures to one topic, processes them in five groups and prints a report.
 //!
-//! `cargo run --release --example pipeline` processes the embedded sample of January 2013. Append
+//! `cargo run --release -p pipeline` processes the embedded sample of January 2013. Append
 //! `-- --help` to list the options.
 //!
 //! Start reading at `pipeline.rs`, which sets up the broker, and `resume.rs`, which continues an
-//! interrupted run. `input.rs` and `flights.rs` read the CSV file, `jobs.rs` contains the work of
+//! interrupted run. The `flights` package reads the CSV file, `jobs.rs` contains the work of
 //! each group, and `progress.rs` and `report.rs` produce the output.
 //!
-//! `--data-dir` uses the `durable` feature, which this package enables for all of its examples.
+//! `--data-dir` needs `--features durable`.
 #![forbid(unsafe_code)]
 
-mod flights;
-mod input;
 mod jobs;
 mod pipeline;
 mod progress;
@@ -28,8 +26,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use clap::{Parser, value_parser};
+use flights::{FlightReader, input};
 
-use crate::flights::FlightReader;
 use crate::progress::Progress;
 use crate::text::write_lines;
 

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use flights::Departure;
 use ringlog::{
     Broker, Failure, Group, GroupConfig, PublishError, Record, RetryPolicy, Topic, TopicConfig,
 };
 
-use crate::flights::Departure;
 use crate::jobs::{Audit, Delays, Job, JobError, Notices, Order, Routes, Worker};
 use crate::progress::{GroupProgress, Progress};
 use crate::report::{Backpressure, GroupSummary, Summary};
@@ -85,10 +85,13 @@ pub(crate) fn open(args: &Args) -> Result<(Broker, Topic<Departure>)> {
     let (broker, config) = match &args.data_dir {
         None => (Broker::new(), config.key(|departure| &departure.key)),
         // A row must go to the same partition in every run, so rows without a key share one.
+        #[cfg(feature = "durable")]
         Some(directory) => (
             Broker::open(directory)?,
             config.durable().key(|departure| departure.key.as_deref().unwrap_or("")),
         ),
+        #[cfg(not(feature = "durable"))]
+        Some(_) => anyhow::bail!("--data-dir needs a build with `--features durable`"),
     };
     let topic = broker.create_topic("departures", config)?;
     Ok((broker, topic))

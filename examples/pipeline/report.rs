@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flights::{InputStats, input};
 use hdrhistogram::Histogram;
 
-use crate::flights::InputStats;
+use crate::Args;
 use crate::jobs::{Audit, Delays, Notices, Order, Routes};
 use crate::text::{count, count_of, rate};
-use crate::{Args, input};
 
 const MAX_CARRIERS: usize = 20;
 const MAX_ROUTES: usize = 10;
@@ -304,8 +304,8 @@ fn carrier_name(code: &str) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::flights::{Code, Departure};
     use crate::jobs::Job;
+    use flights::{Code, Departure};
 
     /// Returns the summary of a run that published three rows and delivered `rows` with one key.
     fn summary_after(rows: &[u64]) -> Summary {

@@ -4,10 +4,9 @@
 //! be a prefix of the input, because one partition can have stored a later row than another.
 
 use anyhow::{Context, Result, ensure};
+use flights::Departure;
 use ringlog::config::MemberConfig;
 use ringlog::{GroupConfig, Topic};
-
-use crate::flights::Departure;
 
 const MISMATCH: &str = "the data directory was written from another input or with another --key";
 

@@ -4,11 +4,11 @@ use std::ffi::OsString;
 use std::io::{self, Cursor, Write};
 
 use clap::Parser;
+use flights::FlightReader;
 use tempfile::NamedTempFile;
 use zip::ZipWriter;
 use zip::write::SimpleFileOptions;
 
-use crate::flights::FlightReader;
 use crate::{Args, Status, pipeline, run};
 
 const HEADER: &str = "dep_time,dep_delay,carrier,tailnum,origin,dest\n";
@@ -93,8 +93,8 @@ fn failures_are_retried_or_dead_lettered() {
 /// Returns an input with several keys, cancelled flights and rows without a key.
 fn varied_rows(count: usize) -> String {
     let row = |n: usize| {
-        let time = if n % 11 == 0 { "NA" } else { "517" };
-        let key = if n % 7 == 0 { "NA".to_owned() } else { format!("N{}", n % 13) };
+        let time = if n.is_multiple_of(11) { "NA" } else { "517" };
+        let key = if n.is_multiple_of(7) { "NA".to_owned() } else { format!("N{}", n % 13) };
         format!("{time},{n},C{},{key},EWR,A{}\n", n % 3, n % 5)
     };
     HEADER.to_owned() + &(0..count).map(row).collect::<String>()
@@ -113,6 +113,7 @@ fn totals((status, report, stderr): &(Status, String, String)) -> Vec<&str> {
 }
 
 #[test]
+#[cfg_attr(not(feature = "durable"), ignore = "this needs `--features durable`")]
 fn interrupted_run_continues_with_the_same_totals() {
     let (input, directory) = (varied_rows(100), tempfile::tempdir().unwrap());
     let (file, option) = (temp_file(&input), format!("--data-dir={}", directory.path().display()));
@@ -138,6 +139,7 @@ fn interrupted_run_continues_with_the_same_totals() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "durable"), ignore = "this needs `--features durable`")]
 fn data_directory_rejects_other_input_and_options() {
     let (input, directory) = (varied_rows(20), tempfile::tempdir().unwrap());
     let (file, option) = (temp_file(&input), format!("--data-dir={}", directory.path().display()));

@@ -651,7 +651,7 @@ mod run {
                 // Later records would finish first if they were allowed to overlap.
                 sleep(millis(100 - *record)).await;
                 running.set(running.get() - 1);
-                if *record % 7 == 0 && record.attempt() == 1 {
+                if record.is_multiple_of(7) && record.attempt() == 1 {
                     return Err("failed".into());
                 }
                 finished.borrow_mut().entry(*record % max_calls).or_default().push(*record);

@@ -128,7 +128,8 @@ fn panicking_filter_or_key_function_delivers_the_record() {
     each_driver(|f| {
         let key = |value: &u64| if value % 10 == 4 { panic!("no key") } else { value % 10 };
         let topic = f.topic(TopicConfig::new().key_with(key));
-        let filter = |value: &u64| if *value == 1 { panic!("no verdict") } else { value % 2 == 0 };
+        let filter =
+            |value: &u64| if *value == 1 { panic!("no verdict") } else { value.is_multiple_of(2) };
         let group = f.group(&topic, "g", GroupConfig::latest().filter(filter).conflate())?;
         f.publish(&topic, [1, 3, 4, 14, 6, 16]);
         let member = f.join(&group, "m");

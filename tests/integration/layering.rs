@@ -48,7 +48,7 @@ struct Source {
 
 /// Reads a module and its descendants. It relies on the layout that rustfmt produces.
 fn read_module(module: Vec<String>, sources: &mut Vec<Source>) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("src").join(module.join("/"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../src").join(module.join("/"));
     let text = [path.join("lib.rs"), path.join("mod.rs"), path.with_extension("rs")]
         .iter()
         .find_map(|file| fs::read_to_string(file).ok())

@@ -10,10 +10,6 @@
 //! the order of the faults, their targets and the progress at which they happen.
 #![cfg(target_os = "linux")]
 
-#[allow(dead_code, reason = "the examples use the rest")]
-#[path = "../../examples/pipeline/input.rs"]
-mod input;
-
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -135,7 +131,7 @@ struct Departure {
 
 fn read_departures() -> Vec<Departure> {
     let path = env::var_os("RINGLOG_CHAOS_FILE").map(PathBuf::from);
-    let mut input = input::open(path.as_deref()).unwrap();
+    let mut input = flights::input::open(path.as_deref()).unwrap();
     let mut reader = csv::Reader::from_reader(input.reader().unwrap().0);
     let key = reader.headers().unwrap().iter().position(|name| name == "tailnum").unwrap();
     let departure = |(row, fields): (u32, csv::StringRecord)| Departure {

@@ -1,4 +1,4 @@
-//! An HTTP order service on axum and tokio. Run it with `cargo run -p ringlog-service [PORT]`.
+//! An HTTP order service on axum and tokio. Run it with `cargo run -p service [PORT]`.
 //!
 //! ```text
 //! POST /orders -> orders -+-> billing (retries, dead letters)
@@ -77,7 +77,7 @@ struct App {
 #[tokio::main]
 async fn main() -> Result<ExitCode> {
     let port = env::args().nth(1).map_or(Ok(3000), |port| port.parse());
-    let port: u16 = port.context("usage: ringlog-service [PORT]")?;
+    let port: u16 = port.context("usage: service [PORT]")?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
         .with_context(|| format!("cannot listen on port {port}; pass 0 to use any free port"))?;

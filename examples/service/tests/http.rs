@@ -48,7 +48,7 @@ struct Exit {
 
 impl Service {
     fn start() -> Self {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ringlog-service"));
+        let mut command = Command::new(env!("CARGO_BIN_EXE_service"));
         command.arg("0").stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = KillOnDrop(command.spawn().unwrap());
         let stdout = lines(process.0.stdout.take().unwrap());

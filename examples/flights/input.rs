@@ -10,19 +10,23 @@ use zip::ZipArchive;
 const SAMPLE: &[u8] = include_bytes!("../data/flights-2013-01.csv.zip");
 
 /// An open input file.
-pub(crate) enum Input {
+#[derive(Debug)]
+pub enum Input {
+    /// The embedded sample.
     Sample(ZipArchive<Cursor<&'static [u8]>>),
+    /// A zip archive on disk.
     Zip(ZipArchive<BufReader<File>>),
+    /// A CSV file or a pipe.
     Csv(BufReader<File>),
 }
 
 /// Returns the name of the input for use in messages.
-pub(crate) fn name(path: Option<&Path>) -> String {
+pub fn name(path: Option<&Path>) -> String {
     path.map_or_else(|| "the embedded sample".to_owned(), |path| path.display().to_string())
 }
 
 /// Opens `path`, or the embedded sample if it is `None`. The content determines the format.
-pub(crate) fn open(path: Option<&Path>) -> Result<Input> {
+pub fn open(path: Option<&Path>) -> Result<Input> {
     let Some(path) = path else {
         return Ok(Input::Sample(ZipArchive::new(Cursor::new(SAMPLE))?));
     };
@@ -36,7 +40,7 @@ pub(crate) fn open(path: Option<&Path>) -> Result<Input> {
 
 impl Input {
     /// Returns a reader of the CSV text and its size in bytes, which is unknown for a pipe.
-    pub(crate) fn reader(&mut self) -> Result<(Box<dyn Read + '_>, Option<u64>)> {
+    pub fn reader(&mut self) -> Result<(Box<dyn Read + '_>, Option<u64>)> {
         match self {
             Self::Sample(archive) => csv_entry(archive),
             Self::Zip(archive) => csv_entry(archive),

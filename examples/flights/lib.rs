@@ -3,6 +3,8 @@
 //! Each line is parsed separately, so a quoted field cannot contain a line break. In exchange, a
 //! stray quote invalidates one row instead of consuming the rest of the file.
 
+pub mod input;
+
 use std::io::{self, BufRead, BufReader, Cursor, Read, SeekFrom};
 use std::ops::RangeInclusive;
 use std::time::Instant;
@@ -10,51 +12,58 @@ use std::time::Instant;
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use arrayvec::ArrayString;
 use csv::{ByteRecord, Position, ReaderBuilder, StringRecord, Terminator};
-use serde::{Deserialize, Serialize};
 
 /// The maximum length of a line in bytes. A longer line is skipped without being stored.
 const MAX_LINE_LEN: usize = 64 * 1024;
 
 /// The code of a carrier or an airport.
-pub(crate) type Code = ArrayString<12>;
+pub type Code = ArrayString<12>;
 
 /// A year, a month and a day.
-pub(crate) type Date = [u16; 3];
+pub type Date = [u16; 3];
 
 /// The payload of a record: one scheduled flight.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Departure {
+#[derive(Clone, Debug, PartialEq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Departure {
     /// The position among the valid rows, starting at 1.
-    pub(crate) row: u64,
+    pub row: u64,
     /// The line number in the file, starting at 1.
-    pub(crate) line: u64,
+    pub line: u64,
     /// The value of the key column, unless it is missing.
-    pub(crate) key: Option<String>,
-    pub(crate) carrier: Code,
-    pub(crate) origin: Code,
-    pub(crate) destination: Code,
+    pub key: Option<String>,
+    /// The airline.
+    pub carrier: Code,
+    /// The airport of departure.
+    pub origin: Code,
+    /// The airport of arrival.
+    pub destination: Code,
     /// The delay in minutes, or `None` if the flight was cancelled.
-    pub(crate) delay: Option<i32>,
+    pub delay: Option<i32>,
     /// The time at which the row was parsed, immediately before it is published. It is `None`
     /// if the record has been read from disk.
-    #[serde(skip)]
-    pub(crate) created: Option<Instant>,
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub created: Option<Instant>,
 }
 
 /// Counts of the rows that have been read.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct InputStats {
+pub struct InputStats {
     /// The number of valid rows.
-    pub(crate) rows: u64,
-    pub(crate) cancelled: u64,
-    pub(crate) without_tail_number: u64,
-    pub(crate) malformed: u64,
+    pub rows: u64,
+    /// The number of valid rows without a delay.
+    pub cancelled: u64,
+    /// The number of valid rows that name no aircraft.
+    pub without_tail_number: u64,
+    /// The number of rows that were skipped.
+    pub malformed: u64,
     /// The earliest and the latest date, if the file has date columns.
-    pub(crate) dates: Option<(Date, Date)>,
+    pub dates: Option<(Date, Date)>,
 }
 
 /// Reads the departures of a CSV file.
-pub(crate) struct FlightReader<R> {
+#[derive(Debug)]
+pub struct FlightReader<R> {
     lines: Lines<R>,
     columns: Columns,
     stats: InputStats,
@@ -62,7 +71,7 @@ pub(crate) struct FlightReader<R> {
 
 impl<R: Read> FlightReader<R> {
     /// Reads the header and finds the required columns, which may be in any order.
-    pub(crate) fn new(reader: R, key_column: &str) -> Result<Self> {
+    pub fn new(reader: R, key_column: &str) -> Result<Self> {
         let mut lines = Lines::new(reader);
         ensure!(lines.advance()?, "the file is empty");
         let header = lines.parse().context("invalid header")?;
@@ -73,7 +82,7 @@ impl<R: Read> FlightReader<R> {
     /// Returns the next departure, or `None` at the end of the input.
     ///
     /// Malformed rows are passed to `on_malformed` and skipped. Only an I/O error is returned.
-    pub(crate) fn next_departure(
+    pub fn next_departure(
         &mut self,
         mut on_malformed: impl FnMut(Error),
     ) -> Result<Option<Departure>> {
@@ -89,7 +98,8 @@ impl<R: Read> FlightReader<R> {
         Ok(None)
     }
 
-    pub(crate) fn stats(&self) -> InputStats {
+    /// Returns the counts so far.
+    pub fn stats(&self) -> InputStats {
         self.stats
     }
 
@@ -123,6 +133,7 @@ impl<R: Read> FlightReader<R> {
 }
 
 /// The header and the indices of the columns in use.
+#[derive(Debug)]
 struct Columns {
     header: StringRecord,
     dep_time: usize,
@@ -207,6 +218,7 @@ impl Row<'_> {
 }
 
 /// Reads lines of bounded length and passes them to the CSV parser one at a time.
+#[derive(Debug)]
 struct Lines<R> {
     reader: BufReader<R>,
     /// The parser's input is the current line, without its terminator.
