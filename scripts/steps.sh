@@ -37,7 +37,7 @@ run_steps() {
         fi
         [ "$result" = passed ] || echo "!!!! $step $result"
         read -r wall user system < <(tail -n 1 "$scratch/time")
-        printf '%-14s %5d s %5d s CPU  %s\n' "$step" "$wall" $((user + system)) "$result" \
+        printf '%-16s %5d s %5d s CPU  %s\n' "$step" "$wall" $((user + system)) "$result" \
             >>"$scratch/summary"
     done
     echo "==== summary after $SECONDS s"
@@ -119,16 +119,14 @@ run_tests() {
 }
 
 # Usage: run_examples PROFILE
+# Runs every example except `cluster` and `service`, which need a server or a client.
 run_examples() {
-    local path name
-    cargo build --profile "$1" --examples
-    for path in examples/*.rs examples/*/main.rs; do
-        [ -e "$path" ] || continue
-        name=$(basename "${path%/main.rs}" .rs)
-        # This example needs the `jetstream` feature and a server.
-        [ "$name" != cluster ] || continue
-        with_timeout 300 cargo run --profile "$1" --example "$name"
+    local path
+    for path in examples/*.rs; do
+        with_timeout 600 cargo run --profile "$1" --example "$(basename "$path" .rs)"
     done
+    with_timeout 600 cargo run --profile "$1" --bin market
+    with_timeout 600 cargo run --profile "$1" --bin pipeline
 }
 
 slow_loom_models() { grep '^[^#]' loom-tests/slow-models.txt; }

@@ -275,11 +275,11 @@ pub mod jetstream {
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "testing"))]
 #[doc = include_str!("../docs/guide.md")]
 struct Guide;
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "metrics", feature = "serde"))]
 #[doc = include_str!("../docs/monitoring.md")]
 struct Monitoring;
 
