@@ -1,6 +1,6 @@
 //! The settings of brokers, topics, groups and members.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of, run_h
 #[cfg(feature = "durable")]
 use crate::codec::{self, AnyCodec, Codec, Postcard};
 use crate::executor::{Executor, Threads};
-use crate::group::{ComputeVerdicts, CopyPayload, DeadLetterConfig, GroupSettings};
+use crate::group::{AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, GroupSettings};
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
 use crate::sync::unwind::{self, ContainedArc};
@@ -760,10 +760,11 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// files.group("indexer", GroupConfig::with_payload_copy(StartAt::Earliest, copy))?;
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn with_payload_copy(
-        start: StartAt,
-        copy: impl Fn(&T) -> Option<T> + Send + Sync + 'static,
-    ) -> Self {
+    pub fn with_payload_copy<F>(start: StartAt, copy: F) -> Self
+    where
+        F: Fn(&T) -> Option<T> + Send + Sync + 'static,
+    {
+        let copy_type = (size_of::<F>() == 0).then(TypeId::of::<F>);
         let copy_payload = Arc::new(move |reader: &Reader, offset| {
             let (value, _) = reader.records::<T>()?.get(offset)?;
             Some(Arc::new(copy(value)?) as Arc<dyn Any + Send + Sync>)
@@ -779,7 +780,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             history: 0,
         };
         let copy_payload = ContainedArc::<CopyPayload>::new(copy_payload);
-        let dead_letters = DeadLetterConfig { capacity: 1024, copy_payload, hook: None };
+        let dead_letters = DeadLetterConfig { capacity: 1024, copy_payload, copy_type, hook: None };
         let settings = GroupSettings {
             start,
             window: Arc::new(window),
@@ -791,6 +792,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             has_generated_name: false,
             copy_records: None,
             hash_keys: None,
+            filter: None,
             select: None,
             upstream: Box::default(),
         };
@@ -942,6 +944,19 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         let window = Arc::make_mut(&mut self.settings.window);
         (window.selects, window.conflates) = (true, true);
         self
+    }
+
+    /// Returns the function that applies all filters, if the group has any.
+    pub(super) fn combined_filter(&self) -> Option<Arc<AnyFilter>> {
+        if self.filters.is_empty() {
+            return None;
+        }
+
+        let filters = self.filters.clone();
+        Some(Arc::new(move |value: &dyn Any| {
+            let value = value.downcast_ref().expect("the value has the topic's payload type");
+            filters.iter().all(|filter| filter(value))
+        }))
     }
 
     /// Returns the function that applies the filter and conflation, if the group has either.

@@ -27,15 +27,20 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 use crate::wait::{Parker, Wait};
 
 impl<T: Send + Sync + 'static> Topic<T> {
-    /// Returns the group with this name, creating it if there is none. An existing group keeps its
-    /// offsets and its settings, and `config` is only validated. On a durable topic, a group that
-    /// was stored before a restart resumes at its committed offsets instead of the configured
-    /// start.
+    /// Returns the group with this name, creating it if there is none.
+    ///
+    /// An existing group keeps its offsets, whatever the start in `config` is, and all other
+    /// settings must be the ones that it has. User code cannot be compared, so a group with a
+    /// filter, a dead-letter hook, an offset store or a copy function that captures values can be
+    /// declared only once. [`find_group`](Self::find_group) returns any existing group.
+    ///
+    /// On a durable topic, a group that was stored before a restart resumes at its committed
+    /// offsets instead of the configured start.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::InvalidConfig`] for an empty name or a bad setting, or if `config` has an
-    /// upstream group, a filter or conflation and the existing group does not. Returns
+    /// Returns [`Error::InvalidConfig`] for an empty name, a bad setting, or a setting that differs
+    /// from that of the existing group or cannot be compared with it. Returns
     /// [`Error::Closed`] if the broker is closing or the topic is deleted, [`Error::Store`] if the
     /// offset store fails, [`Error::Storage`] if the group cannot be restored, and [`Error::Spawn`]
     /// if the timer for a lease cannot start.
@@ -54,12 +59,15 @@ impl<T: Send + Sync + 'static> Topic<T> {
     pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
         validate_name("group name", name)?;
         let settings = self.settings_for(config)?;
-        let (inner, _) = self.state().find_or_create_group(name, settings.clone())?;
-        inner.settings.check_includes(&settings)?;
+
+        let (inner, is_new) = self.state().find_or_create_group(name, settings.clone())?;
+        if !is_new {
+            inner.settings.check_redeclaration(&settings)?;
+        }
         Ok(self.handle(inner))
     }
 
-    /// Returns an existing group.
+    /// Returns an existing group, with the settings that it was created with.
     ///
     /// # Errors
     ///
@@ -200,7 +208,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
         config.validate(log.config())?;
         let upstream = config.after.iter().map(|name| self.find_upstream(name));
         let upstream = upstream.collect::<Result<_, _>>()?;
-        let mut settings = group::GroupSettings { select, upstream, ..config.settings };
+        let filter = config.combined_filter();
+        let mut settings = group::GroupSettings { filter, select, upstream, ..config.settings };
         if settings.window.order == Order::Key {
             let no_key = || Error::invalid("order", "key order needs a topic with a key function");
             settings.hash_keys = Some(self.router().hash_keys().ok_or_else(no_key)?);

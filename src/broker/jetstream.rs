@@ -414,7 +414,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// The server keeps only the group's offsets and dead letters, so the start position applies
     /// only to a new group, and the other settings apply only to this process. If the process has
-    /// already opened the group, this returns that one, as [`Topic::group`] does.
+    /// already opened the group, this returns that one, and compares the settings as
+    /// [`Topic::group`] does.
     ///
     /// # Errors
     ///
@@ -460,6 +461,17 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let group = RemoteGroup { topic, local, coordinator };
         groups.insert(name.into(), group.clone());
         Ok(group)
+    }
+
+    /// Returns a group that this process has already [opened](Self::group), with the settings that
+    /// it was opened with. This makes no request to the server.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::GroupNotFound`] if this process has not opened the group.
+    pub async fn find_group(&self, name: &str) -> Result<RemoteGroup<T>, Error> {
+        let groups = self.0.groups.lock().await;
+        groups.get(name).cloned().ok_or_else(|| Error::GroupNotFound(name.into()))
     }
 
     /// Creates the topic that one group reads. Groups do not share one, because the process owns

@@ -1,6 +1,6 @@
 //! A group's bounded queue of dead letters.
 
-use std::any::Any;
+use std::any::{Any, TypeId};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -19,6 +19,8 @@ pub(crate) type Hook = dyn Fn(AnyDeadLetter) + Send + Sync;
 pub(crate) struct DeadLetterConfig {
     pub(crate) capacity: usize,
     pub(crate) copy_payload: ContainedArc<CopyPayload>,
+    /// The type of the user's copy function, if that has no state, so that its type identifies it.
+    pub(crate) copy_type: Option<TypeId>,
     pub(crate) hook: Option<ContainedArc<Hook>>,
 }
 

@@ -21,7 +21,7 @@ pub(crate) use copies::CopyRecords;
 pub(crate) use dead_letters::DeadLetterIds;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use membership::{Member, MemberKind, Worker};
-pub(crate) use selector::ComputeVerdicts;
+pub(crate) use selector::{AnyFilter, ComputeVerdicts};
 
 use crate::cursor::{Cursor, Effects, KeyHashes, UpstreamState};
 use crate::executor::Runtime;
@@ -87,6 +87,8 @@ pub(crate) struct GroupSettings {
     pub(crate) copy_records: Option<CopyRecords>,
     /// Present in key order.
     pub(crate) hash_keys: Option<Arc<HashKeys>>,
+    /// Present if the group filters.
+    pub(crate) filter: Option<Arc<AnyFilter>>,
     /// Present if the group filters or conflates.
     pub(crate) select: Option<Arc<ComputeVerdicts>>,
     /// The groups that must commit a record before this group receives it.
@@ -104,14 +106,58 @@ impl GroupSettings {
         if self.window.drops_records() { UNLIMITED } else { log.gating_capacity() }
     }
 
-    /// Checks that an existing group has the `requested` settings that exclude records. Ignoring
-    /// them would deliver records that the caller must not receive.
-    pub(crate) fn check_includes(&self, requested: &Self) -> Result<(), Error> {
-        let reason = "the group already exists without this setting";
+    /// Checks that a second declaration of an existing group asks for the settings that it has.
+    ///
+    /// The start is not compared, because it applies only when a group is created.
+    pub(crate) fn check_redeclaration(&self, requested: &Self) -> Result<(), Error> {
+        let (own, other) = (&self.window, &requested.window);
+        let comparisons = [
+            ("order", own.order == other.order),
+            ("overflow", own.overflow == other.overflow),
+            ("conflate", own.conflates == other.conflates),
+            ("lease", own.lease == other.lease),
+            ("retry", own.retry == other.retry),
+            ("max_in_flight", own.max_in_flight == other.max_in_flight),
+            ("assignor", self.assignor == requested.assignor),
+            ("dead_letter_capacity", self.dead_letters.capacity == requested.dead_letters.capacity),
+            ("ephemeral", self.is_stored() == requested.is_stored()),
+            ("after", self.runs_after_all_of(requested) && requested.runs_after_all_of(self)),
+            ("prefetch", self.prefetch == requested.prefetch),
+            ("with_payload_copy", self.dead_letters.copy_type == requested.dead_letters.copy_type),
+        ];
+        for (field, is_same) in comparisons {
+            let reason = "the group already exists with another value of this setting; \
+                          use `find_group` to join it as it is";
+            Error::require(is_same, field, reason)?;
+        }
+
+        if let Some(field) = self.user_code().or(requested.user_code()) {
+            let reason = "the group already exists, and this setting cannot be compared; \
+                          use `find_group` to join it as it is";
+            return Err(Error::invalid(field, reason));
+        }
+        Ok(())
+    }
+
+    /// Returns `true` if each upstream group of `other` is also one of these settings.
+    fn runs_after_all_of(&self, other: &Self) -> bool {
         let is_upstream = |group| self.upstream.iter().any(|own| Arc::ptr_eq(own, group));
-        Error::require(requested.upstream.iter().all(is_upstream), "after", reason)?;
-        Error::require(self.window.conflates || !requested.window.conflates, "conflate", reason)?;
-        Error::require(self.window.selects || !requested.window.selects, "filter", reason)
+        other.upstream.iter().all(is_upstream)
+    }
+
+    /// Returns the name of a setting that is user code, and therefore cannot be compared.
+    fn user_code(&self) -> Option<&'static str> {
+        if self.filter.is_some() {
+            Some("filter")
+        } else if self.dead_letters.hook.is_some() {
+            Some("on_dead_letter")
+        } else if self.store.is_some() {
+            Some("offset_store")
+        } else if self.dead_letters.copy_type.is_none() {
+            Some("with_payload_copy")
+        } else {
+            None
+        }
     }
 
     /// Returns how far publishers may get ahead of the target of a join or a seek.

@@ -11,6 +11,7 @@
 //! publisher that has reached the group's limit, because filtered records use none of that
 //! capacity. It then waits for the window's lock.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
@@ -21,6 +22,9 @@ use crate::cursor::{Cursor, Effects, UpstreamState};
 use crate::log::Log;
 use crate::ring::{Advance, AdvanceSequence, Reader};
 use crate::window::{Verdict, Window};
+
+/// Applies a group's filters to a value of the topic's payload type. It can panic.
+pub(crate) type AnyFilter = dyn Fn(&dyn Any) -> bool + Send + Sync;
 
 /// Appends the verdicts for the records that a reader has borrowed. It does not panic.
 pub(crate) type ComputeVerdicts = dyn Fn(&Reader, &mut Vec<Verdict>) + Send + Sync;

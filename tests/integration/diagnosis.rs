@@ -271,7 +271,8 @@ fn handler_waits_when_another_member_or_group_can_free_the_capacity() -> TestRes
         let topic = simulator.broker().create_topic("t", keyed(8))?;
         let (group, own) = (topic.group("g", config)?, topic.clone());
         let results = publish_in_handler(&group, "m", move || {
-            let helper = own.group(name, latest().overflow(Block(1))).unwrap();
+            let create = |_| own.group(name, latest().overflow(Block(1)));
+            let helper = own.find_group(name).or_else(create).unwrap();
             helper.subscribe("second", |_| Ok(())).unwrap();
             own.publish_batch(&mut vec![1, 2, 3, 4])
         });

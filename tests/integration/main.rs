@@ -28,6 +28,7 @@ mod priorities;
 mod publish;
 mod pull;
 mod rebalance;
+mod redeclaration;
 mod reentrancy;
 mod reference_model;
 mod registry;

@@ -63,6 +63,15 @@ pub(crate) fn consume<T: Clone + Send + Sync + 'static>(consumer: &mut Consumer<
     values
 }
 
+/// Returns the name of the setting that a call has rejected.
+#[track_caller]
+pub(crate) fn invalid_field<T>(result: Result<T, Error>) -> &'static str {
+    match result.err() {
+        Some(Error::InvalidConfig { field, .. }) => field,
+        other => panic!("expected an invalid setting, found {other:?}"),
+    }
+}
+
 /// A waker that counts its wake-ups.
 #[derive(Default)]
 pub(crate) struct CountingWaker(AtomicUsize);
