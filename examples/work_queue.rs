@@ -82,7 +82,7 @@ fn main() -> Result<(), ringlog::Error> {
     }
 
     // The queue drains although one worker still hangs.
-    assert!(broker.drain(Duration::from_secs(30)), "the queue did not drain");
+    broker.drain(Duration::from_secs(30))?;
     // That worker now finishes its job too. Its lease has expired, so the group ignores its ack.
     unblock.wait();
     broker.close();

@@ -255,7 +255,7 @@ pub mod future {
 /// server has not confirmed.
 ///
 /// The blocking versions, and dropping the broker, also work. On the only thread of a
-/// current-thread runtime they cannot wait for the server: `drain` returns `false`, and a close
+/// current-thread runtime they cannot wait for the server: `drain` fails, and a close
 /// reports that work as unfinished.
 ///
 /// # Failures

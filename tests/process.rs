@@ -726,7 +726,7 @@ mod idle {
                     consumers.push(consumer);
                 }
             }
-            assert!(broker.drain(Duration::MAX));
+            broker.drain(Duration::MAX).unwrap();
 
             // The timer checks the lease of each group's last delivery once.
             let busy = calls_when_asleep(&counting);

@@ -504,7 +504,7 @@ fn soak(pause: Duration, is_done: impl Fn(u64) -> bool) {
         });
         workers.iter().filter(|w| w.group.stats().paused).for_each(|w| w.group.resume());
         enter_phase(format!("draining round {round}"));
-        assert!(broker.drain(WATCHDOG), "the broker does not drain: {:?}", broker.stats());
+        assert!(broker.drain(WATCHDOG).is_ok(), "the broker does not drain: {:?}", broker.stats());
         round += 1;
 
         heap = heap.min(HEAP_BYTES.load(Relaxed));

@@ -96,7 +96,7 @@ fn groups(max_groups: usize) -> Result<[Chart; 2]> {
                     (sent..sent + burst).for_each(|n| _ = topic.publish([payload(n)]).unwrap());
                     publishing += start.elapsed();
                     sent += burst;
-                    assert!(broker.drain(WATCHDOG));
+                    broker.drain(WATCHDOG).unwrap();
                 }
                 let records = bursts * burst;
                 [
@@ -165,7 +165,7 @@ fn free_garbage() {
 fn deliver_one(broker: &Broker, topics: &[Topic<Payload>]) -> Result<Duration> {
     let start = Instant::now();
     topics.iter().try_for_each(|topic| topic.publish(payload(0)).map(drop))?;
-    assert!(broker.drain(WATCHDOG));
+    broker.drain(WATCHDOG).unwrap();
     Ok(start.elapsed())
 }
 
@@ -246,7 +246,7 @@ fn task_each(progress: &ProgressBar, count: usize) -> Result<()> {
         let (subscribe, start) = (start.elapsed(), Instant::now());
 
         topic.publish_async(payload(0)).await?;
-        assert!(broker.drain_async(WATCHDOG).await);
+        broker.drain_async(WATCHDOG).await.unwrap();
         let (deliver, start) = (start.elapsed(), Instant::now());
         let bytes = (heap_bytes() - before) / count;
 

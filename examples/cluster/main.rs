@@ -116,7 +116,7 @@ async fn run_publisher(url: &str, departures: &[Departure]) -> Result<()> {
     )?;
 
     // Draining waits until the processes of the group have committed every record.
-    ensure!(broker.drain_async(TIMEOUT).await, "the workers did not finish in time");
+    broker.drain_async(TIMEOUT).await.context("the workers did not finish")?;
     close(&broker).await?;
     let mut results = Vec::new();
     for worker in &mut workers {

@@ -5,11 +5,16 @@ use std::time::Duration;
 use super::close::{Mode, complete};
 use super::{Broker, Inner};
 use crate::sync::unwind;
+use crate::types::error::Error;
 use crate::types::stats::CloseReport;
 
 /// These methods need the `async` feature. They never block the thread.
 impl Broker {
     /// Waits as [`drain`](Self::drain) does.
+    ///
+    /// # Errors
+    ///
+    /// See [`drain`](Self::drain).
     ///
     /// # Cancel safety
     ///
@@ -27,13 +32,12 @@ impl Broker {
     /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
     /// tokio::spawn(workers.consumer("worker")?.run(1, async |_| Ok(())));
     /// jobs.publish_async(1).await?;
-    /// assert!(broker.drain_async(Duration::from_secs(60)).await);
+    /// broker.drain_async(Duration::from_secs(60)).await?;
     /// assert_eq!(workers.lag(), 0);
     /// # Ok(())
     /// # }
     /// ```
-    #[must_use = "the broker may not have drained"]
-    pub async fn drain_async(&self, timeout: Duration) -> bool {
+    pub async fn drain_async(&self, timeout: Duration) -> Result<(), Error> {
         self.drain_in(Mode::Suspend, timeout).await
     }
 

@@ -416,14 +416,18 @@ impl Broker {
     }
 
     /// Blocks until every group has settled every record, including those that stages publish in
-    /// the meantime and [delayed](Topic::publish_after) ones. Returns `false` if `timeout` passes
-    /// first, or if a failure of storage has stopped a group.
+    /// the meantime and [delayed](Topic::publish_after) ones.
     ///
     /// Publishers are not stopped. A group that has records and is paused or has no members keeps
     /// this waiting. Called from a handler of this broker, it does not block, because it would wait
     /// for that handler's own record.
     ///
     /// The `jetstream` module describes how this call and a close treat remote topics.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if `timeout` passes first, and [`Error::Storage`] if a failure of
+    /// storage has stopped a group.
     ///
     /// # Examples
     ///
@@ -434,23 +438,27 @@ impl Broker {
     /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
     /// let subscription = jobs.subscribe(|_| Ok(()))?;
     /// jobs.publish(1)?;
-    /// assert!(broker.drain(Duration::from_secs(60)));
+    /// broker.drain(Duration::from_secs(60))?;
     /// assert_eq!(subscription.stats().counters.acked, 1);
     /// # Ok::<(), Error>(())
     /// ```
-    #[must_use = "the broker may not have drained"]
-    pub fn drain(&self, timeout: Duration) -> bool {
+    pub fn drain(&self, timeout: Duration) -> Result<(), Error> {
         complete(self.drain_in(Mode::Block, timeout))
     }
 
-    async fn drain_in(&self, mode: Mode, timeout: Duration) -> bool {
+    async fn drain_in(&self, mode: Mode, timeout: Duration) -> Result<(), Error> {
         let runtime = &self.0.context.runtime;
         let timeout = if current_member(runtime).is_some() { Duration::ZERO } else { timeout };
         let waits = Waits::new(runtime, mode, timeout);
         let skip = |group: &Group, partition| group.blocking_storage_error(partition).is_some();
         let topics = self.0.topics();
-        close::drain(&self.0.context, &topics, waits, Extent::All, skip).await
-            && topics.iter().all(|topic| close::storage_errors(&topic.groups()).is_empty())
+        let in_time = close::drain(&self.0.context, &topics, waits, Extent::All, skip).await;
+
+        let groups: Vec<_> = topics.iter().flat_map(|topic| topic.groups()).collect();
+        if let Some(error) = close::storage_errors(&groups).into_iter().next() {
+            return Err(error.into());
+        }
+        if in_time { Ok(()) } else { Err(Error::TimedOut) }
     }
 
     /// Closes the broker, blocking for up to the [configured timeout](BrokerConfig::close_timeout)

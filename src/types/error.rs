@@ -64,6 +64,12 @@ pub enum Error {
     Closed,
     /// The timeout passed first.
     TimedOut,
+    /// The call ended although records that it was waiting for are not settled, for example because
+    /// their group was deleted or the broker closed.
+    Incomplete {
+        /// The number of those records, counted once for each group.
+        unacked: u64,
+    },
     /// The executor could not start a task.
     Spawn(Arc<io::Error>),
     /// The offset store returned an error or panicked.
@@ -86,6 +92,11 @@ impl Error {
     /// Returns `InvalidConfig` unless `valid` is true.
     pub(crate) fn require(valid: bool, field: &'static str, reason: &str) -> Result<(), Self> {
         if valid { Ok(()) } else { Err(Self::invalid(field, reason)) }
+    }
+
+    /// Returns `Incomplete` unless `unacked` is zero.
+    pub(crate) fn require_settled(unacked: u64) -> Result<(), Self> {
+        if unacked == 0 { Ok(()) } else { Err(Self::Incomplete { unacked }) }
     }
 }
 
@@ -113,6 +124,10 @@ impl fmt::Display for Error {
             }
             Self::Closed => f.write_str("the broker is closed, or the topic or group is deleted"),
             Self::TimedOut => f.write_str("the operation timed out"),
+            Self::Incomplete { unacked } => {
+                let plural = if *unacked == 1 { "" } else { "s" };
+                write!(f, "delivery stopped with {unacked} unacknowledged record{plural}")
+            }
             Self::Spawn(error) => write!(f, "failed to start a task: {error}"),
             Self::Store(error) => write!(f, "the offset store failed: {error}"),
             Self::Storage(error) => error.fmt(f),

@@ -427,7 +427,7 @@ mod scheduling {
         consumer.recv_async(1).await?.nack("failed")?;
         let _unsettled = finish(consumer.recv_async(1)).await?.detach();
         assert_eq!(start.elapsed(), secs(3600));
-        assert!(!finish(broker.drain_async(secs(10))).await);
+        assert!(matches!(finish(broker.drain_async(secs(10))).await, Err(Error::TimedOut)));
         assert_eq!(start.elapsed(), secs(3610));
         finish(consumer.recv_async(1)).await?.ack()?;
         assert_eq!(start.elapsed(), secs(3600 + 60 + 3600));
@@ -936,7 +936,10 @@ mod stages {
         topic.publish(7)?;
         let start = Instant::now();
         finish(consumer.run(1, async |_| {
-            assert!(!broker.drain_async(Duration::MAX).await);
+            assert!(matches!(
+                broker.drain_async(Duration::MAX).await,
+                Err(ringlog::Error::TimedOut)
+            ));
             assert_eq!(broker.close_async().await.unacked(), 1);
             Ok(())
         }))

@@ -323,7 +323,7 @@ fn output_and_producer_wait_for_bytes() -> TestResult {
     producer.publish_in_place(0, |value| *value += 7)?;
     let result = producer.publish_in_place(0, |value| *value += 11);
     assert!(matches!(result, Err(PublishError::TooLarge { weight: 11, .. })));
-    assert!(broker.drain(secs(1)));
+    broker.drain(secs(1)).unwrap();
     assert_eq!((retained(&source), retained(&sink)), ((3, 7), (3, 7)));
     assert_eq!((last.stats().counters.acked, stage.stats().counters.retried), (4, 0));
     Ok(())
@@ -380,7 +380,8 @@ fn concurrent_publishers_leave_an_exact_count() -> TestResult {
             let publish = |index| _ = topic.publish(Frame::new(index % 12, &live)).unwrap();
             (0..3).for_each(|_| drop(scope.spawn(move || (0..count).for_each(publish))));
         });
-        assert!(broker.drain(WATCHDOG) && log(&topic).bytes <= 20);
+        broker.drain(WATCHDOG).unwrap();
+        assert!(log(&topic).bytes <= 20);
         let counters = group.delete().counters;
         assert_eq!(counters.acked + if blocks { 0 } else { counters.skipped }, 3 * count);
         // Empty frames replace every page, so any weight or payload that remains has leaked.

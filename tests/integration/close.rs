@@ -25,9 +25,9 @@ fn drain_returns_at_the_last_commit_or_at_its_timeout() -> TestResult {
     topic.subscribe(|_| Ok(()))?;
     topic.publish(0)?;
 
-    assert!(!simulator.broker().drain(secs(1)));
+    assert!(matches!(simulator.broker().drain(secs(1)), Err(Error::TimedOut)));
     assert_eq!((simulator.now().as_nanos(), group.lag()), (1_000_000_000, 1));
-    assert!(simulator.broker().drain(secs(1)));
+    simulator.broker().drain(secs(1)).unwrap();
     assert_eq!((simulator.now().as_nanos(), group.lag()), (1_500_000_001, 0));
     Ok(())
 }
@@ -45,7 +45,7 @@ fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
         });
         let drain = |timeout| {
             let broker = f.simulator.broker().clone();
-            let is_drained = f.complete(async move { broker.drain_async(timeout).await });
+            let is_drained = f.complete(async move { broker.drain_async(timeout).await }).is_ok();
             (is_drained, f.simulator.now().as_nanos() / 1_000_000)
         };
         f.publish(&topic, [0]);
@@ -262,7 +262,7 @@ fn drain_and_close_follow_a_record_that_handlers_pass_between_topics() -> TestRe
             })?;
         }
         a.publish(20)?;
-        assert!(if close { broker.close().is_drained() } else { broker.drain(secs(1)) });
+        assert!(if close { broker.close().is_drained() } else { broker.drain(secs(1)).is_ok() });
         assert_eq!([a, b].map(|topic| topic.stats().partitions[0].end), [11, 10]);
     }
     Ok(())
@@ -274,7 +274,7 @@ fn drain_in_a_handler_does_not_wait_for_that_handler() -> TestResult {
     let simulator = Simulator::new(0);
     let (broker, (sender, results)) = (simulator.broker().clone(), mpsc::channel());
     let topic = broker.create_topic("t", TopicConfig::new())?;
-    topic.subscribe(move |_| Ok(sender.send(broker.drain(secs(60)))?))?;
+    topic.subscribe(move |_| Ok(sender.send(broker.drain(secs(60)).is_ok())?))?;
     topic.publish(0)?;
     simulator.run_until_idle();
     assert_eq!((results.try_recv(), simulator.now().as_nanos()), (Ok(false), 0));

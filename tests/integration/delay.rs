@@ -150,8 +150,8 @@ fn drain_waits_for_records_that_a_stage_delays() -> TestResult {
     stage.subscribe("m", move |record| Ok(output.publish_after(*record, secs(10))?))?;
     let subscription = second.subscribe(|_| Ok(()))?;
     first.publish(1)?;
-    assert!(!broker.drain(secs(9)));
-    assert!(broker.drain(secs(60)));
+    assert!(matches!(broker.drain(secs(9)), Err(Error::TimedOut)));
+    broker.drain(secs(60)).unwrap();
     assert_eq!((simulator.now(), subscription.stats().counters.acked), (time(10), 1));
     Ok(())
 }
@@ -313,7 +313,7 @@ async fn paused_tokio_clock_skips_to_the_next_record() -> TestResult {
     consumer.recv_async(9).await?.ack()?;
     assert_eq!(start.elapsed().as_secs(), 3600);
     tokio::spawn(consumer.run(1, async |_| Ok(())));
-    assert!(broker.drain_async(secs(86_400)).await);
+    broker.drain_async(secs(86_400)).await.unwrap();
     assert_eq!(start.elapsed().as_secs(), 7200);
     assert!(broker.close_async().await.is_drained());
     Ok(())

@@ -108,7 +108,7 @@ fn simulation_with_jitter_depends_only_on_the_seed() -> TestResult {
             })?;
         }
         topic.publish_batch(&mut (0..12).collect())?;
-        assert!(simulator.broker().drain(WATCHDOG));
+        simulator.broker().drain(WATCHDOG).unwrap();
         Ok::<_, ringlog::Error>((Vec::from_iter(calls.try_iter()), simulator.now()))
     };
     assert_eq!(run(1)?, run(1)?);

@@ -125,7 +125,8 @@ fn huge_durations_neither_overflow_nor_expire() {
                 group.seek(0, StartAt::Offset(19))?;
             }
             consumer.recv(1)?.ack()?;
-            assert!(broker.drain(long) && broker.close().is_drained());
+            broker.drain(long).unwrap();
+            assert!(broker.close().is_drained());
             assert_eq!(group.stats().counters.acked, 20);
             Ok(())
         });

@@ -25,7 +25,7 @@ fn default_retries_outlast_a_short_outage() -> TestResult {
     simulator.advance(Duration::from_millis(500));
     drop(recover);
 
-    assert!(simulator.broker().drain(WATCHDOG));
+    simulator.broker().drain(WATCHDOG).unwrap();
     let counters = group.stats().counters;
     assert_eq!((counters.acked, counters.retried, counters.dead_lettered), (1_000, 3, 0));
     Ok(())
@@ -38,7 +38,7 @@ fn default_dead_letter_keeps_its_payload() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
     group.subscribe("m", |_| Err("failed".into()))?;
     topic.publish(String::from("payload"))?;
-    assert!(simulator.broker().drain(WATCHDOG));
+    simulator.broker().drain(WATCHDOG).unwrap();
     assert_eq!(group.dead_letters()[0].payload().unwrap(), "payload");
     Ok(())
 }

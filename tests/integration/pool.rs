@@ -350,7 +350,7 @@ fn payload_of_one_mebibyte_fits_the_stack_and_a_larger_one_is_refused() {
             Err(Failure::reject(copy[SIZE - 1].to_string()))
         })?;
         large.publish([7; SIZE])?;
-        assert!(broker.drain(WATCHDOG));
+        broker.drain(WATCHDOG).unwrap();
         assert_eq!(group.stats().counters.dead_lettered, 1);
 
         let config = TopicConfig::<[u8; SIZE + 1]>::new().capacity(1);
@@ -778,7 +778,7 @@ mod scale {
         for value in 0..RECORDS {
             topics.iter().for_each(|topic| publish(topic, [value]));
             report("publish");
-            assert!(broker.drain(WATCHDOG));
+            broker.drain(WATCHDOG).unwrap();
             report("drain");
             assert_eq!(total.load(SeqCst), (value + 1) * SUBSCRIPTIONS as u64);
         }

@@ -85,7 +85,7 @@ fn handbook_order_events_with_three_groups() -> TestResult {
         .into_iter()
         .unzip();
         assert_eq!(publish(&topic, &events), positions);
-        assert!(broker.drain(secs(2)));
+        broker.drain(secs(2)).unwrap();
 
         assert_eq!((billed.len(), audited.len()), (6, 6));
         assert_eq!(billed.keys_in_order("alice"), ["alice:created", "alice:paid", "alice:shipped"]);
@@ -114,7 +114,7 @@ fn handbook_groups_have_their_own_cursors() -> TestResult {
         topic.group(name, handbook::group())?.subscribe_with("m", |_| recorder.handler())?;
     }
     publish(&topic, &["alice:created", "bob:created", "alice:paid"]);
-    assert!(simulator.broker().drain(secs(1)));
+    simulator.broker().drain(secs(1)).unwrap();
     for (name, recorder) in &groups {
         assert_eq!((recorder.len(), topic.find_group(name)?.lag()), (3, 0));
         assert_eq!(recorder.keys_in_order("alice"), ["alice:created", "alice:paid"]);
@@ -131,7 +131,7 @@ fn handbook_retries_transient_failures_and_dead_letters_poison() -> TestResult {
     let flaky = FlakyHandler::new(1).poison(|&event| event == "bob:cancelled");
     group.subscribe_with("m", |_| flaky.handler())?;
     topic.publish_batch(&mut vec!["alice:paid", "bob:cancelled", "alice:shipped"])?;
-    assert!(simulator.broker().drain(secs(1)));
+    simulator.broker().drain(secs(1)).unwrap();
 
     assert_eq!(flaky.payloads(), ["alice:paid", "alice:shipped"]);
     assert_eq!(flaky.attempts(&"alice:paid"), 2);
@@ -153,10 +153,10 @@ fn handbook_full_partition_blocks_until_a_group_reads() -> TestResult {
 
     let recorder = RecordingHandler::new();
     topic.group("billing", handbook::group())?.subscribe_with("m", |_| recorder.handler())?;
-    assert!(simulator.broker().drain(secs(1)));
+    simulator.broker().drain(secs(1)).unwrap();
     assert_eq!(recorder.payloads(), [1, 2]);
     topic.publish(3)?;
-    assert!(simulator.broker().drain(secs(1)));
+    simulator.broker().drain(secs(1)).unwrap();
     assert_eq!(recorder.payloads(), [1, 2, 3]);
     Ok(())
 }

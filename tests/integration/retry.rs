@@ -125,7 +125,7 @@ fn failing_batch_dead_letters_only_the_record_that_causes_it() {
             false => Ok(()),
         })?;
         topic.publish_batch(&mut vec![0, 1, 2, 3])?;
-        assert!(simulator.broker().drain(secs(1)));
+        simulator.broker().drain(secs(1)).unwrap();
         assert_eq!((dead_payloads(&group), group.stats().counters.acked), (vec![2], 3));
         Ok(())
     });

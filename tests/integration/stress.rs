@@ -328,7 +328,8 @@ fn run(scenario: Scenario) -> TestResult {
         }
         let publishes = Vec::from_iter(publishers.into_iter().flat_map(|p| p.join().unwrap()));
         // Consumers cannot rejoin once the broker is closing.
-        assert!(broker.drain(Duration::MAX) && broker.close_timeout(Duration::MAX).is_drained());
+        broker.drain(Duration::MAX).unwrap();
+        assert!(broker.close_timeout(Duration::MAX).is_drained());
         let pulled = Vec::from_iter(consumers.into_iter().flat_map(|c| c.join().unwrap()));
         Ok::<_, ringlog::Error>((publishes, pulled))
     })?;

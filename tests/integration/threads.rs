@@ -270,7 +270,7 @@ fn eight_publishers_get_unique_positions_and_each_record_is_delivered_once() -> 
     assert_eq!(positions.len(), 400);
     assert!(topic.stats().partitions.iter().map(|log| log.end).eq([101, 99, 101, 99]));
 
-    assert!(broker.drain(WATCHDOG));
+    broker.drain(WATCHDOG).unwrap();
     let mut events: Vec<_> = recorder.payloads().into_iter().map(|m| m.into_payload()).collect();
     events.sort();
     assert_eq!(events, Vec::from_iter((0..400).map(event)));

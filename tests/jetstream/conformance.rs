@@ -129,7 +129,7 @@ impl Fixture {
     }
 
     async fn drain(&self) {
-        assert!(self.broker.drain_async(WATCHDOG).await, "{:?}", self.broker.stats());
+        assert!(self.broker.drain_async(WATCHDOG).await.is_ok(), "{:?}", self.broker.stats());
     }
 }
 
@@ -723,7 +723,7 @@ async fn drain_waits_for_acks(fixture: &Fixture) -> TestResult {
     let (_topic, group) = fixture.filled(1, Config::earliest()).await?;
     let mut consumer = group.consumer("m")?;
     let (_, receipt) = receive(&mut consumer).await?;
-    assert!(!fixture.broker.drain_async(millis(200)).await);
+    assert!(matches!(fixture.broker.drain_async(millis(200)).await, Err(Error::TimedOut)));
     receipt.ack()?;
     fixture.drain().await;
     Ok(())

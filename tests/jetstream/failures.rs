@@ -178,7 +178,7 @@ fn oversized_record_is_returned() {
         assert_eq!(topic.publish(vec![7; max_bytes as usize])?.await?, at(0, 0));
         let group = topic.group("g", GroupConfig::earliest()).await?;
         group.subscribe("m", |_| Err(ringlog::Failure::reject("x".repeat(10_000))))?;
-        assert!(broker.drain_async(WATCHDOG).await);
+        broker.drain_async(WATCHDOG).await.unwrap();
         assert_eq!(group.dead_letters().await?[0].position(), at(0, 0));
         Ok(())
     });

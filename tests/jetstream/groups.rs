@@ -43,7 +43,7 @@ impl Process {
     }
 
     async fn drain(&self) {
-        assert!(self.broker.drain_async(WATCHDOG).await, "{:?}", self.group.owners().await);
+        assert!(self.broker.drain_async(WATCHDOG).await.is_ok(), "{:?}", self.group.owners().await);
     }
 
     /// Waits until the partitions are spread evenly over `names`, and returns their owners.

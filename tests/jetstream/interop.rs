@@ -37,14 +37,14 @@ fn python_exchanges_records_and_reads_group_state() {
         })?;
 
         python(&server, "publish")?;
-        assert!(broker.drain_async(WATCHDOG).await);
+        broker.drain_async(WATCHDOG).await.unwrap();
         assert_eq!(inbox.payloads(), [event(10), event(11)]);
         assert_eq!(inbox.positions(), [at(1, 0), at(1, 1)]);
 
         for id in 0..3 {
             topic.publish_to(0, event(id))?.await?;
         }
-        assert!(broker.drain_async(WATCHDOG).await);
+        broker.drain_async(WATCHDOG).await.unwrap();
         let read: Value = serde_json::from_slice(&python(&server, "read")?)?;
         assert_eq!(read["records"], json!([[0, event(0)], [1, event(1)], [2, event(2)]]));
         assert_eq!(read["committed"], json!([3, 2]));

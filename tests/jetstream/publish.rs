@@ -52,7 +52,7 @@ fn confirmation_waits_for_server() {
         fixture.proxy.stall(Direction::ToServer);
         drop(fixture.topic.publish(event(0))?);
         let mut confirmation = Box::pin(fixture.topic.publish(event(16))?);
-        assert!(!fixture.broker.drain_async(millis(100)).await);
+        assert!(matches!(fixture.broker.drain_async(millis(100)).await, Err(Error::TimedOut)));
         assert!(confirmation.as_mut().now_or_never().is_none());
         assert!(fixture.topic.flush().now_or_never().is_none());
 

@@ -183,7 +183,7 @@ fn drain_and_close_do_not_wait_for_deleted_group() {
         group.subscribe("worker", |_| Ok(()))?;
         admin.context.get_key_value("ringlog_t").await?.delete("g.0").await?;
 
-        assert!(!broker.drain_async(Duration::MAX).await);
+        assert!(broker.drain_async(Duration::MAX).await.is_err());
         broker.close_timeout_async(Duration::MAX).await;
         Ok(())
     });

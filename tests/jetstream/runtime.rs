@@ -34,7 +34,7 @@ fn drain_and_close_do_not_wait_for_runtime_that_has_shut_down() -> TestResult {
     drop(topic.publish(event(0))?);
     let drained = broker.drain_async(WATCHDOG).now_or_never();
     let report = broker.close_async().now_or_never();
-    assert_eq!(drained, Some(false));
+    assert!(matches!(drained, Some(Err(_))));
     assert_eq!(report.map(|report| report.store_errors.len()), Some(1));
     Ok(())
 }
@@ -60,7 +60,7 @@ fn blocking_drain_and_close_in_task_do_not_stop_sending() {
         let topic = open(&broker, keyed(1)).await?;
         tokio::spawn(async move {
             drop(topic.publish(event(0))?);
-            assert!(broker.drain(WATCHDOG));
+            broker.drain(WATCHDOG).unwrap();
             let group = topic.group("g", GroupConfig::earliest()).await?;
             group.subscribe("worker", |_| Ok(()))?;
             assert_clean(broker.close());

@@ -51,7 +51,7 @@ fn publish(fixture: &Fixture) {
 }
 
 fn drain(fixture: &Fixture) {
-    assert!(fixture.broker.drain(Duration::MAX));
+    fixture.broker.drain(Duration::MAX).unwrap();
 }
 
 #[test]

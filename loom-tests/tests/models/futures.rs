@@ -194,7 +194,8 @@ fn single_producer_against_ack() {
 fn drain_against_ack() {
     check(3, ready_or_woken(true), || {
         let (fixture, _group, mut consumer) = full_topic(Producers::Multi);
-        wait_against_ack(&fixture, &mut consumer, fixture.broker.drain_async(Duration::MAX))
+        let drain = fixture.broker.drain_async(Duration::MAX);
+        wait_against_ack(&fixture, &mut consumer, async { drain.await.is_ok() })
     });
 }
 

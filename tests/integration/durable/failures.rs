@@ -79,7 +79,7 @@ fn write_error_reaches_every_caller_and_damages_nothing() -> TestResult {
         assert_eq!(storage_kind(topic.find_group("g")?.consumer("late")), kind);
         assert_eq!(Vec::from_iter(broker.storage_errors().iter().map(|e| e.kind())), [kind]);
         assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Storage(kind));
-        assert!(!broker.drain(WATCHDOG));
+        assert_eq!(storage_kind(broker.drain(WATCHDOG)), kind);
         let report = broker.close_timeout(WATCHDOG);
         assert!(matches!(&report.store_errors[..], [Error::Storage(e)] if e.kind() == kind));
 
@@ -170,7 +170,8 @@ fn undecodable_record_stops_the_group_until_a_seek() {
         assert_eq!((diagnosis.offset, diagnosis.status), (3, PartitionStatus::StorageFailed));
         let message = diagnosis.storage_error.unwrap().to_string();
         assert_eq!(message, "a stored value cannot be decoded: durable/0@3: unknown field");
-        assert!(!fixture.simulator.broker().drain(secs(1)));
+        let drained = fixture.simulator.broker().drain(secs(1));
+        assert_eq!(storage_kind(drained), StorageErrorKind::Decode);
 
         // A stream ends at the error, so the group may need another member.
         group.seek(0, StartAt::Offset(4))?;

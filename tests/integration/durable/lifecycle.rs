@@ -126,7 +126,7 @@ fn clean_close_is_not_a_storage_failure() -> TestResult {
     assert!(simulator.broker().close().is_drained());
 
     assert_eq!(group.diagnose(0)?.status, PartitionStatus::CaughtUp);
-    assert!(simulator.broker().drain(secs(0)));
+    simulator.broker().drain(secs(0)).unwrap();
     Ok(())
 }
 

@@ -336,7 +336,7 @@ fn megabyte_payload_reaches_a_drop_newest_subscriber_on_a_library_thread() {
             1 => Err(Failure::reject("failed")),
             byte => Ok(sender.send(byte)?),
         })?;
-        assert!(broker.drain(WATCHDOG));
+        broker.drain(WATCHDOG).unwrap();
         topic.publish([16; 1 << 20])?;
         assert!(broker.close().is_drained());
         assert_eq!(Vec::from_iter(received), [0, 16]);
