@@ -170,7 +170,7 @@ mod allocation {
                 broker.drain_async(Duration::from_secs(1)).map(drop).boxed(),
                 first.recv_async(1).map(drop).boxed(),
                 streamed.into_stream().into_future().map(drop).boxed(),
-                running.run(2, async |_| Ok(())).boxed(),
+                running.run(2, async |_| Ok(())).map(drop).boxed(),
             ];
             assert_leaks_nothing(|| {
                 let waker = Waker::from(Arc::new(NewWaker));

@@ -266,6 +266,13 @@ impl Fetcher {
         })
     }
 
+    /// Returns the failure of storage that has stopped one of the worker's partitions.
+    #[cfg(feature = "async")]
+    pub(super) fn storage_error(&self) -> Option<crate::types::storage::StorageError> {
+        let mut partitions = self.partitions.iter().map(|reader| reader.partition);
+        partitions.find_map(|partition| self.group.blocking_storage_error(partition))
+    }
+
     /// Gives up the worker's partitions. Its detached batches can be settled until it is dropped.
     #[cfg(feature = "async")]
     pub(super) fn stop(&mut self) {

@@ -18,6 +18,7 @@ use crate::group::Action;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
+use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::wait::Sleep;
 
@@ -57,8 +58,10 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// `run` starts no more calls once the consumer is [closed](crate::RecvError::Closed), its
     /// token is cancelled, or a handler has failed to publish because the broker has finished
     /// closing. It keeps its partitions until the running calls have finished, and then completes.
-    /// It also stops at a [failure of storage](crate::RecvError::Storage), which
-    /// [`Group::diagnose`](crate::Group::diagnose) then reports.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] if a failure of storage has stopped one of its partitions.
     ///
     /// # Cancel safety
     ///
@@ -84,7 +87,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn run<F, Fut>(mut self, concurrency: usize, mut handler: F)
+    pub async fn run<F, Fut>(mut self, concurrency: usize, mut handler: F) -> Result<(), Error>
     where
         F: FnMut(OwnedRecord<T>) -> Fut,
         Fut: Future<Output = Result<(), Failure>>,
@@ -133,6 +136,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
             }
         })
         .await;
+
+        self.fetcher.storage_error().map_or(Ok(()), |error| Err(error.into()))
     }
 }
 

@@ -382,7 +382,7 @@ mod scheduling {
             let mut consumer = group.consumer("m")?;
             let mut task = match driver {
                 "stream" => consumer.into_stream().for_each(async |d| d.ack().unwrap()).boxed(),
-                "run" => consumer.run(4, async |_| Ok(())).boxed(),
+                "run" => consumer.run(4, async |_| Ok(())).map(Result::unwrap).boxed(),
                 _ => Box::pin(async move {
                     while let Ok(batch) = consumer.recv_async(1).await {
                         batch.ack().unwrap();
@@ -427,7 +427,10 @@ mod scheduling {
         consumer.recv_async(1).await?.nack("failed")?;
         let _unsettled = finish(consumer.recv_async(1)).await?.detach();
         assert_eq!(start.elapsed(), secs(3600));
-        assert!(matches!(finish(broker.drain_async(secs(10))).await, Err(Error::TimedOut)));
+        assert!(matches!(
+            finish(broker.drain_async(secs(10))).await,
+            Err(ringlog::Error::TimedOut)
+        ));
         assert_eq!(start.elapsed(), secs(3610));
         finish(consumer.recv_async(1)).await?.ack()?;
         assert_eq!(start.elapsed(), secs(3600 + 60 + 3600));
@@ -490,7 +493,7 @@ mod scheduling {
                 thread.await.unwrap().unwrap();
                 assert!(broker.close_async().await.is_drained());
             };
-            finish_within(WATCHDOG, future::join(member, publish)).await;
+            finish_within(WATCHDOG, future::join(member, publish)).await.0?;
             let shares = [by_thread.try_iter().collect(), by_task.into_inner()];
             assert!(order != Order::Partition || shares.iter().all(|share| !share.is_empty()));
             let mut values = shares.concat();
@@ -657,7 +660,7 @@ mod run {
                 finished.borrow_mut().entry(*record % max_calls).or_default().push(*record);
                 Ok(())
             });
-            finish(future::join(run, broker.close_async())).await;
+            finish(future::join(run, broker.close_async())).await.0?;
             assert_eq!(peak.get(), limit.clamp(1, max_calls as usize), "{order:?} with {limit}");
             let expected =
                 (0..max_calls).map(|n| (n, Vec::from_iter((n..60).step_by(max_calls as usize))));
@@ -693,7 +696,8 @@ mod run {
                 Poll::Ready(Ok(()))
             })
         });
-        let ((), report) = finish(future::join(run, broker.close_async())).await;
+        let (result, report) = finish(future::join(run, broker.close_async())).await;
+        result?;
         assert_eq!(dead_letters(&group), [(1, 3, "Panic"), (2, 3, "Panic")]);
         assert_eq!(report.groups[0].counters.acked, 1);
         Ok(())
@@ -713,7 +717,8 @@ mod run {
                 if *record == 1 { pending().await } else { Ok(()) }
             });
             let start = Instant::now();
-            let ((), report) = finish(future::join(run, broker.close_async())).await;
+            let (result, report) = finish(future::join(run, broker.close_async())).await;
+            result?;
             assert_eq!(dead_letters(&group), [(1, 3, "LeaseExpired")]);
             assert_eq!((report.groups[0].counters.acked, start.elapsed()), (1, secs(90)));
         }
@@ -752,7 +757,7 @@ mod run {
             assert!(poll!(&mut run).is_pending());
             token.cancel();
             if is_graceful {
-                finish(&mut run).await;
+                finish(&mut run).await?;
             }
             drop(run);
             assert_eq!(group.stats().counters.retried, 0);
@@ -799,7 +804,7 @@ mod run {
         }));
         assert!(poll!(&mut run).is_pending());
         group.replay(StartAt::Earliest)?;
-        finish(future::join(run, broker.close_async())).await;
+        finish(future::join(run, broker.close_async())).await.0?;
         assert_eq!(*starts.borrow(), [secs(0), secs(1)]);
         Ok(())
     }
@@ -821,21 +826,27 @@ mod stages {
             Ok(())
         }));
         match driver {
-            "stream" => tokio::spawn(stage.into_stream().for_each(move |delivery| {
-                let output = output.clone();
-                async move {
-                    output.publish_async(*delivery.value()).await.unwrap();
-                    delivery.ack().unwrap();
-                }
-            })),
-            "run" => tokio::spawn(stage.run(8, move |record| {
-                let output = output.clone();
-                async move { Ok(output.publish_async(*record).await.map(drop)?) }
-            })),
-            _ => tokio::spawn(stage.run(8, move |record| {
-                let to = to.clone();
-                async move { Ok(to.publish_async(*record).await.map(drop)?) }
-            })),
+            "stream" => {
+                _ = tokio::spawn(stage.into_stream().for_each(move |delivery| {
+                    let output = output.clone();
+                    async move {
+                        output.publish_async(*delivery.value()).await.unwrap();
+                        delivery.ack().unwrap();
+                    }
+                }))
+            }
+            "run" => {
+                _ = tokio::spawn(stage.run(8, move |record| {
+                    let output = output.clone();
+                    async move { Ok(output.publish_async(*record).await.map(drop)?) }
+                }))
+            }
+            _ => {
+                _ = tokio::spawn(stage.run(8, move |record| {
+                    let to = to.clone();
+                    async move { Ok(to.publish_async(*record).await.map(drop)?) }
+                }))
+            }
         };
         groups
     }
@@ -923,7 +934,7 @@ mod stages {
             output.try_publish(*record).unwrap();
             future::ok(())
         }))
-        .await;
+        .await?;
         assert_eq!((dead_letters(&group), group.lag()), (vec![], 3));
         Ok(())
     }
@@ -943,7 +954,7 @@ mod stages {
             assert_eq!(broker.close_async().await.unacked(), 1);
             Ok(())
         }))
-        .await;
+        .await?;
         assert_eq!((start.elapsed(), topic.stats().groups[0].counters.acked), (secs(0), 1));
         Ok(())
     }

@@ -57,7 +57,7 @@ fn run_without_concurrency_follows_weights_in_partition_order() -> TestResult {
     futures::executor::block_on(consumer.run(1, |record| {
         values.push(*record);
         async { Ok(()) }
-    }));
+    }))?;
     assert_eq!(values, [0, 1000, 1, 2, 1001, 3, 4, 1002]);
     Ok(())
 }

@@ -431,7 +431,8 @@ async fn consume_async(
                     result
                 }
             });
-            run.await;
+            // The tests check the group, which a deletion or a failure can leave with records.
+            let _ = run.await;
         }
     }
 }

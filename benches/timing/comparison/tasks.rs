@@ -130,7 +130,7 @@ pub(crate) async fn run(consumer: Consumer<Payload>) -> Verifier {
         verifier.check(&record);
         ready(Ok(()))
     });
-    handler.await;
+    handler.await.unwrap();
     verifier
 }
 

@@ -122,8 +122,10 @@ async fn main() -> Result<ExitCode> {
     Ok(if report.is_drained() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+type WorkerResult = Result<(), ringlog::Error>;
+
 /// Creates the three groups and spawns a task for each.
-fn start_workers(app: &Arc<App>, enriched: &Topic<EnrichedOrder>) -> Result<JoinSet<()>> {
+fn start_workers(app: &Arc<App>, enriched: &Topic<EnrichedOrder>) -> Result<JoinSet<WorkerResult>> {
     let mut workers = JoinSet::new();
     // In key order, different customers are served concurrently, and each customer in sequence.
     let by_customer = GroupConfig::earliest().order(ringlog::Order::Key);
@@ -162,8 +164,13 @@ async fn enrich(order: OwnedRecord<Order>, output: Output<EnrichedOrder>) -> Res
 }
 
 /// Copies batches of enriched orders to the view until the broker is closed.
-async fn update_view(mut consumer: Consumer<EnrichedOrder>, app: Arc<App>) {
-    while let Ok(batch) = consumer.recv_async(CAPACITY).await {
+async fn update_view(mut consumer: Consumer<EnrichedOrder>, app: Arc<App>) -> WorkerResult {
+    loop {
+        let batch = match consumer.recv_async(CAPACITY).await {
+            Err(ringlog::RecvError::Closed) => return Ok(()),
+            result => result?,
+        };
+
         let mut view = app.view.lock().unwrap();
         view.extend(batch.iter().map(|order| (order.offset, order.value().clone())));
         while view.len() > VIEW_SIZE {

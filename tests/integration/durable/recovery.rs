@@ -123,7 +123,7 @@ fn failed_declaration_keeps_the_stored_records() -> TestResult {
     let failing =
         broker.group_matching("t", "g", GroupConfig::<u64>::latest(), |_| Err(Error::TimedOut))?;
     assert!(matches!(broker.create_topic("t", config()), Err(Error::TimedOut)));
-    failing.stop();
+    failing.stop()?;
     let topic = broker.create_topic("t", config())?;
     assert_eq!(consume(&mut topic.consumer(GroupConfig::earliest())?), [0, 1, 2]);
     Ok(())

@@ -124,7 +124,11 @@ async fn consume(mut consumer: Consumer<Payload>, spec: MemberSpec, mut handler:
                 let _ = delivery.settle(result);
             }
         }
-        _ => consumer.run(spec.concurrency(), |record| handler.call(&[record.as_record()])).await,
+        _ => {
+            let call =
+                |record: ringlog::future::OwnedRecord<Payload>| handler.call(&[record.as_record()]);
+            let _ = consumer.run(spec.concurrency(), call).await;
+        }
     }
 }
 
