@@ -215,7 +215,7 @@ mod allocation {
                 simulator.broker().delete_topic("t").unwrap();
             });
             let topic = create(&simulator, "lasting");
-            assert_leaks_nothing(|| _ = join_and_leave(&simulator, &topic).delete());
+            assert_leaks_nothing(|| _ = join_and_leave(&simulator, &topic).delete().unwrap());
             assert_leaks_nothing(|| _ = join_and_leave(&simulator, &topic));
         });
     }

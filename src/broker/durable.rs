@@ -240,12 +240,11 @@ impl TopicState {
     }
 
     /// Erases the offsets and the dead letters of deleted groups, and blocks until that is done.
-    pub(super) fn erase_stored_groups(&self, groups: &[Arc<Group>]) {
-        let Some(StoredTopic { storage, .. }) = &self.stored else { return };
+    pub(super) fn erase_stored_groups(&self, groups: &[Arc<Group>]) -> Result<(), Error> {
+        let Some(StoredTopic { storage, .. }) = &self.stored else { return Ok(()) };
         let stored = groups.iter().filter(|group| group.settings.is_stored());
         let tickets: Vec<_> = stored.map(|group| storage.erase_group(group.clone())).collect();
-        // `Group::delete` documents that it cannot report a failure.
-        let _ = tickets.last().map(|&ticket| self.context.wait_for_storage(ticket));
+        tickets.last().map_or(Ok(()), |&ticket| self.context.wait_for_storage(ticket))
     }
 }
 

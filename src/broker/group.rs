@@ -807,7 +807,11 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// call. This does not wait for them. The stats and the dead letters stay readable through
     /// existing handles. The groups that run [after](GroupConfig::after) this one are deleted too.
     /// On a durable topic, this blocks until their offsets and dead letters are erased from disk.
-    /// They stay there if the broker has closed or its storage has failed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] if they cannot be erased, because the broker has closed or its
+    /// storage has failed. The group then stops all the same, but resumes after a restart.
     ///
     /// # Examples
     ///
@@ -818,13 +822,13 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
     /// # let mut consumer = workers.consumer("worker")?;
     /// jobs.publish(7)?;
-    /// assert_eq!(workers.delete().unacked, 1);
+    /// assert_eq!(workers.delete()?.unacked, 1);
     /// assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Closed);
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn delete(&self) -> GroupStats {
-        self.topic.erase_group(&self.inner);
-        self.stats()
+    pub fn delete(&self) -> Result<GroupStats, Error> {
+        self.topic.erase_group(&self.inner)?;
+        Ok(self.stats())
     }
 }
 

@@ -196,16 +196,17 @@ impl TopicState {
 
     /// Deletes a group and everything downstream of it. On a durable topic, this blocks until they
     /// are erased from disk.
-    pub(super) fn erase_group(&self, group: &Arc<Group>) {
+    pub(super) fn erase_group(&self, group: &Arc<Group>) -> Result<(), Error> {
         let mut groups = self.groups.lock();
         let removed = groups.remove(group);
         groups.erasing.extend(removed.iter().cloned());
         drop(groups);
         removed.iter().rev().for_each(|group| group.delete());
         #[cfg(feature = "durable")]
-        self.erase_stored_groups(&removed);
+        self.erase_stored_groups(&removed)?;
         let is_removed = |group: &Arc<Group>| removed.iter().any(|own| Arc::ptr_eq(own, group));
         self.groups.lock().erasing.retain(|group| !is_removed(group));
+        Ok(())
     }
 
     /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until

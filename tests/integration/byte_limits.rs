@@ -382,7 +382,7 @@ fn concurrent_publishers_leave_an_exact_count() -> TestResult {
         });
         broker.drain(WATCHDOG).unwrap();
         assert!(log(&topic).bytes <= 20);
-        let counters = group.delete().counters;
+        let counters = group.delete().unwrap().counters;
         assert_eq!(counters.acked + if blocks { 0 } else { counters.skipped }, 3 * count);
         // Empty frames replace every page, so any weight or payload that remains has leaked.
         (0..4 * capacity).try_for_each(|_| topic.publish(Frame::new(0, &live)).map(drop))?;

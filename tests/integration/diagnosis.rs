@@ -236,7 +236,7 @@ fn deadlock_during_a_handover_depends_on_how_the_old_member_settles() {
                 result if acks => assert_eq!(result, Ok(at(0, 1))),
                 result => assert_deadlock(result, 0),
             }
-            group.delete();
+            group.delete().unwrap();
         }
         Ok(())
     });

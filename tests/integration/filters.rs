@@ -416,7 +416,7 @@ fn resumed_drop_oldest_group_examines_only_records_in_the_log() -> TestResult {
     let config = config.offset_store(MemoryOffsetStore::new()).start(StartAt::Committed);
     let group = topic.group("g", config.clone())?;
     group.save_offsets()?;
-    group.delete();
+    group.delete().unwrap();
     topic.publish_batch(&mut (0..20).collect())?;
 
     let group = topic.group("g", config)?;

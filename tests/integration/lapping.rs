@@ -72,7 +72,7 @@ fn try_recv_returns_during_a_backoff_while_the_log_moves() -> TestResult {
     let attempts = publisher.count_during(&topic, || {
         assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
     });
-    group.delete();
+    group.delete().unwrap();
     assert_eq!(attempts, 1);
     Ok(())
 }

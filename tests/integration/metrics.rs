@@ -322,7 +322,7 @@ fn deletion_resets_gauges_and_recreation_continues_counters() -> TestResult {
             registry.expect(&reporter, &[&counters[..], &gauges].concat());
             match deletes_topic {
                 true => broker.delete_topic("t")?,
-                false => _ = group.delete(),
+                false => _ = group.delete().unwrap(),
             }
             if reports_deletion {
                 registry.expect(&reporter, &counters);

@@ -165,7 +165,7 @@ fn records_lost_since_the_stored_offset_are_counted_and_reported() -> TestResult
     let first = store.group(&topic, "g")?;
     consume(&mut first.consumer("m")?);
     first.save_offsets()?;
-    first.delete();
+    first.delete().unwrap();
     topic.publish_batch(&mut (1..6).collect())?;
 
     let second = store.group(&topic, "g")?;

@@ -425,7 +425,7 @@ fn key_function_can_call_back_into_its_group() {
         (|_, group| _ = group.seek(0, StartAt::Offset(2)).unwrap(), &[11]),
         (|_, group| assert_eq!(consume(&mut group.consumer("c").unwrap()), [1, 2, 11]), &[]),
         (|_, group| group.pause(), &[]),
-        (|_, group| _ = group.delete(), &[]),
+        (|_, group| _ = group.delete().unwrap(), &[]),
     ];
     for (action, expected) in cases {
         with_watchdog(WATCHDOG, move || {
@@ -679,7 +679,7 @@ fn idle_consumers_wake_when_a_record_becomes_available() {
         ("leave", |_, consumer, _| drop(consumer.take()), &[0]),
         ("expiry", |queue, _, _| queue.simulator.advance(secs(1)), &[0]),
         ("seek", |queue, _, _| queue.group.replay(StartAt::Earliest).unwrap(), &[0]),
-        ("delete", |queue, _, _| _ = queue.group.delete(), &[]),
+        ("delete", |queue, _, _| _ = queue.group.delete().unwrap(), &[]),
     ];
     for order in SHARED_AND_KEY {
         for (name, event, expected) in events {

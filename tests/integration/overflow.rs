@@ -259,7 +259,7 @@ fn seek_and_deletion_move_the_limit_of_a_blocking_group() {
         group.seek(0, StartAt::Latest)?;
         assert_eq!(c.log.fill(), c.n);
         c.log.topic.group("other", c.config())?;
-        group.delete();
+        group.delete().unwrap();
         assert_eq!(c.log.fill(), c.capacity);
         Ok(())
     });
@@ -585,7 +585,7 @@ fn invalid_overflow_settings_are_refused_and_create_no_group() -> TestResult {
         let group = topic.group("g", latest(policy(2)))?;
         let subscribe = |n| group.subscribe(MemberConfig::new("m").prefetch(n), |_| Ok(())).err();
         assert!(is_invalid(subscribe(3)) && subscribe(2).is_none());
-        group.delete();
+        group.delete().unwrap();
     }
     assert!(is_invalid(lossy.group("g", latest(Block(1))).err()));
     assert!(is_invalid(topic.group("g", GroupConfig::earliest().overflow(DropNewest(1))).err()));

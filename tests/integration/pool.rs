@@ -282,7 +282,7 @@ fn panics_in_a_handler_a_hook_and_a_destructor_end_no_thread() -> TestResult {
     })?;
     publish(&events, 0..3);
     subscription.unsubscribe(WATCHDOG)?;
-    assert_eq!(group.delete().counters.dead_lettered, 3);
+    assert_eq!(group.delete().unwrap().counters.dead_lettered, 3);
 
     let (sender, names) = mpsc::channel();
     events.subscribe(move |_| Ok(sender.send(thread_name())?))?;

@@ -345,7 +345,7 @@ fn consumer_and_publisher_work_in_a_thread_local_destructor() -> TestResult {
                 self.0.publish(value).unwrap();
                 consume(&mut self.1);
             }
-            self.0.group("late", GroupConfig::earliest()).unwrap().delete();
+            self.0.group("late", GroupConfig::earliest()).unwrap().delete().unwrap();
         }
     }
 

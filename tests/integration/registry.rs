@@ -90,7 +90,7 @@ fn deleting_a_group_frees_its_capacity_and_stops_its_members() {
         let member = f.join(&group, "m");
         f.publish(&topic, 0..f.capacity);
         assert!(topic.try_publish(0).is_err());
-        assert_eq!(group.delete().unacked, f.capacity);
+        assert_eq!(group.delete().unwrap().unacked, f.capacity);
         topic.try_publish(0)?;
         f.run();
         assert!(member.values().is_empty() && topic.group_names().is_empty());
@@ -157,7 +157,7 @@ fn handles_of_a_deleted_group_do_not_affect_its_successor() -> TestResult {
     topic.publish_batch(&mut vec![0, 1])?;
     let receipt = old_consumer.try_recv(1)?.detach();
     let batch = old_consumer.try_recv(1)?;
-    old.delete();
+    old.delete().unwrap();
 
     let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     let in_flight = consumer.try_recv(2)?;
@@ -165,7 +165,7 @@ fn handles_of_a_deleted_group_do_not_affect_its_successor() -> TestResult {
     drop(batch);
     old.pause();
     assert!(matches!(old.seek(0, StartAt::Latest), Err(Error::Closed)));
-    assert_eq!((old.delete().unacked, old.dead_letters().len()), (2, 0));
+    assert_eq!((old.delete().unwrap().unacked, old.dead_letters().len()), (2, 0));
     drop(old_consumer);
 
     assert!(topic.try_publish(2).is_err(), "the new group still applies backpressure");

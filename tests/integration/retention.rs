@@ -99,7 +99,7 @@ fn unacked_retention_drops_a_payload_at_the_last_ack() -> TestResult {
     assert_eq!(stored(), (2, (1, 3)));
     second.try_recv(1)?.ack()?;
     assert_eq!(stored(), (1, (2, 3)));
-    topic.find_group("second")?.delete();
+    topic.find_group("second")?.delete().unwrap();
     assert_eq!(stored(), (0, (3, 3)));
     Ok(())
 }

@@ -147,7 +147,7 @@ fn group_resumes_from_its_stored_offset() -> TestResult {
     assert!(store.snapshot().is_empty());
     group.save_offsets()?;
     assert_eq!(store.offset(&key), 2);
-    group.delete();
+    group.delete().unwrap();
     assert_eq!(consume(&mut topic.group("g", config.clone())?.consumer("m")?), [2]);
 
     // The stored offset refers to the deleted topic's records, so a new topic ignores it.

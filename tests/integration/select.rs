@@ -64,7 +64,7 @@ fn closed_consumers_are_skipped_until_all_are_closed() -> TestResult {
     assert_eq!(select.ready(&mut []), Err(RecvError::Closed));
     assert_eq!(select.try_ready(&mut []), Err(RecvError::Closed));
 
-    first.find_group("group")?.delete();
+    first.find_group("group")?.delete().unwrap();
     assert_eq!(select.try_ready(&mut [&mut a, &mut b]), Err(RecvError::Empty));
     second.publish(7)?;
     assert_eq!(select.ready(&mut [&mut a, &mut b]), Ok(1));
@@ -103,7 +103,10 @@ fn parked_select_is_woken_by_each_kind_of_event() -> TestResult {
     type Event = fn(&ManualClock, &Topic<u64>, &CancellationToken);
     let cases: [(Event, _); 4] = [
         (|_, topic, _| _ = topic.publish(7).unwrap(), Ok(1)),
-        (|_, topic, _| _ = topic.find_group("group").unwrap().delete(), Err(RecvError::Closed)),
+        (
+            |_, topic, _| _ = topic.find_group("group").unwrap().delete().unwrap(),
+            Err(RecvError::Closed),
+        ),
         (|clock, _, _| clock.advance(secs(1)), Err(RecvError::TimedOut)),
         (|_, _, token| token.cancel(), Err(RecvError::Cancelled)),
     ];
@@ -112,7 +115,7 @@ fn parked_select_is_woken_by_each_kind_of_event() -> TestResult {
         let ((clock, first), second) = (manual_broker(), threaded_broker());
         let (closed, mut a) = topic_with_consumer::<u8>(&first, "t", GroupConfig::earliest());
         let (topic, mut b) = topic_with_consumer(&second, "t", GroupConfig::earliest());
-        closed.find_group("group")?.delete();
+        closed.find_group("group")?.delete().unwrap();
         let token = CancellationToken::new();
         let mut select = Select::new().with_cancellation(token.clone());
         let waiter = thread::spawn(move || select.ready_timeout(&mut [&mut a, &mut b], secs(1)));

@@ -170,7 +170,7 @@ fn late_stage_skips_what_its_upstream_group_never_processed() -> TestResult {
 
     // A group that resumes from a stored offset has processed the earlier records.
     first.save_offsets()?;
-    first.delete();
+    first.delete().unwrap();
     topic.group("first", config.start(StartAt::Committed))?;
     assert!(consume(&mut topic.consumer(after(["first"]))?).contains(&2));
     Ok(())
@@ -219,7 +219,7 @@ fn delete_removes_everything_downstream() -> TestResult {
     let mut third = topic.group("third", after(["first", "second"]))?.consumer("m")?;
     topic.group("fourth", after(["third"]))?;
     topic.group("sibling", after(["first"]))?;
-    second.delete();
+    second.delete().unwrap();
     assert_eq!(topic.group_names(), ["first", "sibling"]);
     assert_eq!(third.try_recv(1).unwrap_err(), RecvError::Closed);
     Ok(())

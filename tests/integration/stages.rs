@@ -124,7 +124,7 @@ fn close_timeout_releases_the_record_of_a_blocked_stage() {
 fn deleting_the_group_ends_a_blocked_stage() {
     each_order_with_watchdog(|order| {
         let stage = BlockedStage::new(order)?;
-        stage.group.delete();
+        stage.group.delete().unwrap();
         stage.assert_released();
         Ok(())
     });

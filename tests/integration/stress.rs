@@ -321,7 +321,7 @@ fn run(scenario: Scenario) -> TestResult {
             if let Ok(batch) = visitor.consumer("m")?.try_recv(4) {
                 batch.iter().for_each(|record| _ = record.id());
             }
-            visitor.delete();
+            visitor.delete().unwrap();
             group.pause();
             group.resume();
             (round, next_round) = (round + 1, ticks.load(Relaxed) + 40);

@@ -143,7 +143,7 @@ fn ephemeral_group_is_deleted_when_its_last_member_leaves() {
         assert!(matches!(group.consumer("late"), Err(Error::Closed)));
 
         let successor = f.join(&topic.group("g", GroupConfig::latest().ephemeral())?, "a");
-        group.delete();
+        group.delete().unwrap();
         f.publish(&topic, [7]);
         f.run();
         assert_eq!(successor.values(), [7]);

@@ -67,7 +67,7 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
         ("seek", |t| _ = t.group.seek(0, StartAt::Latest)),
         ("commit", |t| _ = t.group.commit(0, 0, 1)),
         ("age", |t| t.clock.advance(secs(11))),
-        ("delete the group", |t| _ = t.group.delete()),
+        ("delete the group", |t| _ = t.group.delete().unwrap()),
         ("delete the topic", |t| t.broker.delete_topic("t").unwrap()),
     ];
     for (name, event) in events {
@@ -114,7 +114,7 @@ fn every_control_operation_wakes_a_consumer() -> TestResult {
         (ack, |t| _ = t.group.seek(0, StartAt::Earliest), Ok(0..1)),
         (keep, |t| t.consumer = None, Ok(0..1)),
         (keep, |t| _ = t.group.seek(0, StartAt::Earliest), Ok(0..1)),
-        (ack, |t| _ = t.group.delete(), Err(RecvError::Closed)),
+        (ack, |t| _ = t.group.delete().unwrap(), Err(RecvError::Closed)),
         (ack, |t| _ = t.broker.delete_topic("t"), Err(RecvError::Closed)),
         (ack, |t| _ = t.broker.close(), Err(RecvError::Closed)),
     ];

@@ -210,7 +210,7 @@ fn stop_deletes_groups_and_reports_unacked() -> TestResult {
     let (subscription, groups) = collect(&broker, "*", "g", GroupConfig::latest())?;
     let (topic, replaced) = (create(&broker, "a")?, create(&broker, "b")?);
     let mut consumer = groups.recv().unwrap().consumer("m")?;
-    groups.recv().unwrap().delete();
+    groups.recv().unwrap().delete().unwrap();
     replaced.group("g", GroupConfig::latest())?;
     topic.publish(1)?;
 

@@ -119,7 +119,7 @@ fn wait_against_group_deletion(wait: fn(&Fixture)) {
         let fixture = Fixture::new(capacity(1));
         let group = fixture.group("group");
         fixture.publish(0);
-        race(|| wait(&fixture), || group.delete()).1.unacked
+        race(|| wait(&fixture), || group.delete().unwrap()).1.unacked
     });
 }
 

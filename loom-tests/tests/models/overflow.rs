@@ -181,6 +181,6 @@ fn eager_reclamation_of_a_copied_record_against_consumer() {
 fn copy_against_group_deletion() {
     check(2, [2], || {
         let (fixture, group) = about_to_overwrite(Producers::Multi);
-        race(|| fixture.try_publish(2).unwrap(), || group.delete()).0
+        race(|| fixture.try_publish(2).unwrap(), || group.delete().unwrap()).0
     });
 }

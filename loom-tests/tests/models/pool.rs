@@ -208,7 +208,7 @@ fn relay_against_publish(producers: Producers, members: usize, records: u64) -> 
         let handler = move |record: Record<'_, Payload>| {
             received.fetch_add(1, Relaxed);
             if record.value().id() + 1 == records {
-                uninterrupted(|| handle.delete());
+                uninterrupted(|| handle.delete().unwrap());
             }
             Ok(())
         };

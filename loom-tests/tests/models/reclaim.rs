@@ -130,7 +130,7 @@ fn deleting_the_last_group_against_publish() {
     check(2, [vec![]], || {
         let fixture = Fixture::new(eager(1));
         let group = fixture.group("group");
-        race(|| fixture.publish(0), || group.delete());
+        race(|| fixture.publish(0), || group.delete().unwrap());
         fixture.live()
     });
 }
@@ -166,7 +166,7 @@ fn join_against_single_producer_and_another_reclaimer() {
         let (old, mut consumer) = fixture.consumer("old");
         fixture.publish(9);
         let fenced = consumer.try_recv(1).unwrap();
-        old.delete();
+        old.delete().unwrap();
         let (_, group, ()) = race3(
             || fixture.publish(0),
             || uninterrupted(|| fixture.topic.group("group", start_at(StartAt::Latest)).unwrap()),

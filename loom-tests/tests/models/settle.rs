@@ -171,7 +171,7 @@ fn ack_against_delete() {
         let (group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         let batch = consumer.try_recv(1).unwrap();
-        let (ack, stats) = race(|| ack(batch), || group.delete());
+        let (ack, stats) = race(|| ack(batch), || group.delete().unwrap());
         (ack, stats.counters.acked, stats.unacked)
     });
 }

@@ -80,7 +80,7 @@ fn group_created_during_a_deletion_starts_afresh() -> TestResult {
     consume(&mut old.consumer("m")?);
     topic.flush()?;
     disk.pause_syncs();
-    let deletion = std::thread::spawn(move || old.delete());
+    let deletion = std::thread::spawn(move || old.delete().unwrap());
     disk.wait_for_paused_sync();
     let new = topic.group("g", GroupConfig::earliest());
     disk.resume_syncs();

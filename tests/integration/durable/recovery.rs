@@ -236,7 +236,7 @@ fn deleted_and_unnamed_groups_are_not_restored() -> TestResult {
     let name = unnamed.name().to_owned();
     assert_eq!(consume(&mut named.consumer("m")?), consume(&mut unnamed));
     topic.flush()?;
-    named.delete();
+    named.delete().unwrap();
 
     let broker = crash(broker, &mut disk);
     let topic = broker.create_topic("t", config())?;

@@ -135,7 +135,7 @@ fn copies_are_dropped_when_they_are_acknowledged_or_their_group_is_deleted() {
             (0..100).try_for_each(|id| log.try_publish(payload(id)).map(drop))?;
             assert_eq!(counts.unbalanced()[..2], [0, 1]);
             if delete {
-                assert_eq!(group.delete().unacked, 2);
+                assert_eq!(group.delete().unwrap().unacked, 2);
             } else {
                 assert_eq!(consume_ids(&mut group.consumer("m")?), [0, 1]);
             }
@@ -153,7 +153,7 @@ fn borrowed_copy_outlives_the_deletion_of_its_group() {
         (0..100).try_for_each(|id| log.try_publish(payload(id)).map(drop))?;
         let batch = consumer.try_recv(1)?;
         let record = batch.iter().next().unwrap();
-        group.delete();
+        group.delete().unwrap();
         assert_eq!(record.0.id(), 0);
         Ok(())
     });

@@ -421,7 +421,7 @@ impl Harness {
             Operation::DeleteGroup { group } => {
                 let group = group.checked_rem(groups)?;
                 if !self.stop_wildcard(group) {
-                    self.groups[group].delete();
+                    self.groups[group].delete().unwrap();
                 }
                 self.model.delete_group(group);
             }
