@@ -239,6 +239,19 @@ impl TopicState {
         failure.filter(|_| self.is_deleted()).map_or(Ok(()), |error| Err(error.clone().into()))
     }
 
+    /// Blocks until the state of a group is on disk, if the topic stores it.
+    pub(super) fn save_group(&self, group: &Group) -> Result<(), Error> {
+        if self.stored.is_none() || !group.settings.is_stored() {
+            return Ok(());
+        }
+
+        match complete(self.flush(Mode::Block)) {
+            // A close has stored the group, and a deleted topic has nothing to store.
+            Err(Error::Storage(error)) if error.kind() == StorageErrorKind::Closed => Ok(()),
+            result => result,
+        }
+    }
+
     /// Erases the offsets and the dead letters of deleted groups, and blocks until that is done.
     pub(super) fn erase_stored_groups(&self, groups: &[Arc<Group>]) -> Result<(), Error> {
         let Some(StoredTopic { storage, .. }) = &self.stored else { return Ok(()) };

@@ -211,13 +211,14 @@ impl TopicState {
 
     /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
     /// their state is on disk, from which later groups with their names resume.
-    pub(super) fn save_and_delete_group(&self, group: &Arc<Group>) {
+    pub(super) fn save_and_delete_group(&self, group: &Arc<Group>) -> Result<(), Error> {
         #[cfg(feature = "durable")]
-        if self.stored.is_some() && group.settings.is_stored() && !group.deleted.is_cancelled() {
-            // A failure closes the storage, which reports it.
-            let _ = super::close::complete(self.flush(super::close::Mode::Block));
-        }
+        let saved = self.save_group(group);
+        #[cfg(not(feature = "durable"))]
+        let saved = Ok(());
+
         self.delete_group(group);
+        saved
     }
 
     /// Replaces [`Error::Closed`] if a failure of storage has sealed the topic.

@@ -33,6 +33,7 @@ use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
 use crate::types::stats::GroupStats;
+use crate::types::storage::StorageError;
 use crate::wait::{Parker, Sleep, Wait};
 
 /// The maximum nesting of callbacks. A callback that creates a matching topic runs another
@@ -110,8 +111,7 @@ impl Broker {
             pattern: pattern.into(),
             name: name.into(),
             topic_type: TypeId::of::<Topic<T>>(),
-            groups: Mutex::new(Some(Vec::new())),
-            dead_letters: Mutex::default(),
+            state: Mutex::new(State::Running(Vec::new())),
         });
         let factory = ContainedArc::<dyn GroupFactory>::new(Arc::new((config, on_group)));
         let mut wildcard = Wildcard { id: 0, shared: shared.clone(), factory };
@@ -235,15 +235,36 @@ struct Shared {
     pattern: String,
     name: String,
     topic_type: TypeId,
-    /// `None` once stopped. The references are weak, so that deleting a topic frees its records.
-    groups: Mutex<Option<Vec<WeakGroup>>>,
-    /// The dead letters that the groups had when the subscription stopped.
-    dead_letters: Mutex<Vec<AnyDeadLetter>>,
+    state: Mutex<State>,
+}
+
+#[derive(Clone)]
+enum State {
+    /// The references are weak, so that deleting a topic frees its records.
+    Running(Vec<WeakGroup>),
+    /// A call is draining or deleting these groups, and any other call joins it.
+    Stopping(Vec<TopicGroup>),
+    Stopped(Arc<Outcome>),
+}
+
+/// What the groups had when the subscription stopped.
+struct Outcome {
+    stats: Vec<GroupStats>,
+    dead_letters: Vec<AnyDeadLetter>,
+    /// Whether the groups of durable topics were stored.
+    saved: Result<(), Error>,
+    /// The failure of storage that had stopped a group.
+    storage_error: Option<StorageError>,
 }
 
 type WeakGroup = (Weak<TopicState>, Weak<group::Group>);
+type TopicGroup = (Arc<TopicState>, Arc<group::Group>);
 
 impl Shared {
+    fn is_running(&self) -> bool {
+        matches!(*self.state.lock(), State::Running(_))
+    }
+
     fn matches_name(&self, entry: &Entry) -> bool {
         overlaps(&self.pattern, &entry.state.topic.name, false)
     }
@@ -266,7 +287,7 @@ impl Wildcard {
             result => result?,
         };
         Error::require(is_new, "group name", "the topic already has a group with this name")?;
-        if let Some(groups) = &mut *self.shared.groups.lock() {
+        if let State::Running(groups) = &mut *self.shared.state.lock() {
             if groups.len() == groups.capacity() {
                 groups.retain(|(_, group)| group.strong_count() > 0);
             }
@@ -295,13 +316,13 @@ pub(super) fn attach<'a>(
     for (wildcard, entry) in pairs {
         match wildcard.create_group(entry) {
             Ok(group) => created.extend(group.map(|group| (wildcard, entry, group))),
-            Err(_) if wildcard.shared.groups.lock().is_none() => {}
+            Err(_) if !wildcard.shared.is_running() => {}
             Err(error) => return Err(wildcard.explain(entry, error)),
         }
     }
     for (wildcard, entry, group) in created {
         // If the topic is deleted or the subscription stops, adding a member fails with `Closed`.
-        let is_obsolete = || wildcard.shared.groups.lock().is_none() || entry.state.is_deleted();
+        let is_obsolete = || !wildcard.shared.is_running() || entry.state.is_deleted();
         if !is_obsolete() {
             match wildcard.factory.on_group(entry, group) {
                 Err(Error::Closed) if is_obsolete() => {}
@@ -354,7 +375,8 @@ impl<F: FnOnce()> Drop for Rollback<F> {
 /// broker.create_topic("orders.notes", TopicConfig::<String>::new())?;
 /// assert_eq!(audit.mismatched_topics(), ["orders.notes"]);
 ///
-/// let groups = audit.unsubscribe(std::time::Duration::from_secs(60));
+/// audit.unsubscribe(std::time::Duration::from_secs(60))?;
+/// let groups = audit.stats();
 /// assert_eq!((&*groups[0].topic, groups[0].counters.acked), ("orders.eu", 1));
 /// # Ok::<(), Error>(())
 /// ```
@@ -370,19 +392,26 @@ impl WildcardSubscription {
         &self.shared.name
     }
 
-    /// Returns the stats of the groups that have not been deleted, ordered by topic.
+    /// Returns the stats of the groups that have not been deleted, ordered by topic. Once the
+    /// subscription has stopped, these are the final stats of the groups that it had then.
     pub fn stats(&self) -> Vec<GroupStats> {
-        let groups = self.shared.groups.lock().clone();
-        live(groups).iter().map(|(_, group)| group.stats()).collect()
+        let state = self.shared.state.lock().clone();
+        match state {
+            State::Running(groups) => stats_of(&live(&groups)),
+            State::Stopping(groups) => stats_of(&groups),
+            State::Stopped(outcome) => outcome.stats.clone(),
+        }
     }
 
     /// Returns a copy of the groups' dead letters, ordered by topic, also after the subscription
     /// has stopped. Their payloads can be downcast to the topics' type.
     pub fn dead_letters(&self) -> Vec<DeadLetter<dyn Any + Send + Sync>> {
-        let groups = self.shared.groups.lock().clone();
-        let mut all = self.shared.dead_letters.lock().clone();
-        all.extend(live(groups).iter().flat_map(|(_, group)| group.dead_letters.snapshot()));
-        all
+        let state = self.shared.state.lock().clone();
+        match state {
+            State::Running(groups) => dead_letters_of(&live(&groups)),
+            State::Stopping(groups) => dead_letters_of(&groups),
+            State::Stopped(outcome) => outcome.dead_letters.clone(),
+        }
     }
 
     /// Returns the sorted names of the topics that match the pattern but have another payload type.
@@ -400,54 +429,126 @@ impl WildcardSubscription {
     /// Blocks for at most `timeout` until the groups have settled the records published so far, and
     /// then does what [`stop`](Self::stop) does. The groups receive no later records.
     ///
-    /// After a timeout, the stats count the rest as [unacknowledged](GroupStats::unacked). Called
-    /// from a handler of the same broker, this does not wait for the groups.
-    pub fn unsubscribe(&self, timeout: Duration) -> Vec<GroupStats> {
-        let groups = self.shared.groups.lock().take();
-        let groups = live(groups);
+    /// Called from a handler of the same broker, this does not wait for the groups.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if records remain after `timeout`, and [`Error::Storage`] if a
+    /// failure of storage has stopped a group or keeps it from being stored. Returns
+    /// [`Error::Incomplete`] if records remain for another reason: a group has no members or is
+    /// deleted, the broker closes, or the subscription has stopped. The subscription stops anyway,
+    /// and its [stats](Self::stats) show which topics the records belong to.
+    pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
         // The callback is dropped last, because its destructor is user code.
-        let _wildcards = self.registry.update(|old| {
-            let mut new = old.clone();
-            new.wildcards.retain(|wildcard| !Arc::ptr_eq(&wildcard.shared, &self.shared));
-            (new, old.wildcards.clone())
-        });
+        let (groups, _wildcards) = self.stop_matching();
+
         let runtime = groups.first().map(|(_, group)| group.runtime());
-        if let Some(runtime) = runtime.filter(|r| !timeout.is_zero() && current_member(r).is_none())
-        {
+        let mut storage_error = None;
+        let mut in_time = true;
+        if let Some(runtime) = runtime.filter(|runtime| current_member(runtime).is_none()) {
             let wait = runtime.wait(timeout);
             for (_, group) in &groups {
                 group.seal(&Vec::from_iter(group.topic.logs.iter().map(|log| log.ring().end())));
             }
-            delete_when_drained(&groups, wait);
+            in_time = delete_when_drained(&groups, wait, &mut storage_error);
         }
-        groups.iter().for_each(|(topic, group)| topic.save_and_delete_group(group));
-        let dead_letters =
-            Vec::from_iter(groups.iter().flat_map(|(_, g)| g.dead_letters.snapshot()));
-        self.shared.dead_letters.lock().extend(dead_letters);
-        groups.iter().map(|(_, group)| group.stats()).collect()
+
+        let outcome = self.delete_groups(&groups, storage_error);
+        outcome.saved.clone()?;
+        if let Some(error) = &outcome.storage_error {
+            return Err(error.clone().into());
+        }
+
+        let unacked = outcome.stats.iter().map(|stats| stats.unacked).sum();
+        if unacked > 0 && !in_time {
+            return Err(Error::TimedOut);
+        }
+        Error::require_settled(unacked)
     }
 
-    /// Stops matching new topics, [deletes](Group::delete) the groups without waiting for their
-    /// members, and returns their final stats. A later call returns none.
+    /// Stops matching new topics, and [deletes](Group::delete) the groups without waiting for their
+    /// members.
     ///
     /// The group of a durable topic is not erased from disk. This blocks until its offsets and
     /// dead letters are stored, and a later group with the same name resumes from them.
-    pub fn stop(&self) -> Vec<GroupStats> {
-        self.unsubscribe(Duration::ZERO)
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] if they cannot be stored. The subscription stops anyway.
+    pub fn stop(&self) -> Result<(), Error> {
+        let (groups, _wildcards) = self.stop_matching();
+        self.delete_groups(&groups, None).saved.clone()
+    }
+
+    /// Removes the wildcard from the registry. Returns the groups that remain to be deleted, and
+    /// the old wildcards, which keep the callback alive.
+    fn stop_matching(&self) -> (Vec<TopicGroup>, Vec<Wildcard>) {
+        let mut state = self.shared.state.lock();
+        // A topic can be dropped with the last reference to it, which must not happen under a lock.
+        let upgraded = match &*state {
+            State::Running(groups) => Some(upgrade(groups)),
+            _ => None,
+        };
+        if let Some(upgraded) = &upgraded {
+            *state = State::Stopping(without_deleted(upgraded));
+        }
+        let groups = match &*state {
+            State::Stopping(groups) => groups.clone(),
+            _ => Vec::new(),
+        };
+        drop(state);
+
+        let wildcards = self.registry.update(|old| {
+            let mut new = old.clone();
+            new.wildcards.retain(|wildcard| !Arc::ptr_eq(&wildcard.shared, &self.shared));
+            (new, old.wildcards.clone())
+        });
+        (groups, wildcards)
+    }
+
+    /// Stores and deletes the groups, and returns the outcome of the first call that has done so.
+    fn delete_groups(
+        &self,
+        groups: &[TopicGroup],
+        storage_error: Option<StorageError>,
+    ) -> Arc<Outcome> {
+        let mut saved = Ok(());
+        for (topic, group) in groups {
+            saved = saved.and(topic.save_and_delete_group(group));
+        }
+
+        let stats = stats_of(groups);
+        let dead_letters = dead_letters_of(groups);
+        let outcome = Arc::new(Outcome { stats, dead_letters, saved, storage_error });
+
+        let mut state = self.shared.state.lock();
+        if let State::Stopped(first) = &*state {
+            return first.clone();
+        }
+        *state = State::Stopped(outcome.clone());
+        outcome
     }
 }
 
 /// Waits for all sealed groups at once, and deletes each one when it has committed its records. If
 /// such a group stayed until the others had finished, it would block its topic's publishers.
-fn delete_when_drained(groups: &[(Arc<TopicState>, Arc<group::Group>)], wait: Wait<'_>) {
+///
+/// Returns `false` on timeout. It sets `storage_error` if a failure has stopped a group.
+fn delete_when_drained(
+    groups: &[TopicGroup],
+    wait: Wait<'_>,
+    storage_error: &mut Option<StorageError>,
+) -> bool {
     let mut pending = Vec::from_iter(groups.iter().map(|(topic, group)| {
         let condition = |p| {
-            let has_failed = move || group.blocking_storage_error(p).is_some();
-            group.has_committed(p, group.partition_stats(p).end, has_failed)
+            let give_up =
+                move || group.blocking_storage_error(p).is_some() || group.is_abandoned(p);
+            group.has_committed(p, group.partition_stats(p).end, give_up)
         };
         (topic, group, Vec::from_iter(group.partitions().map(condition)))
     }));
-    let _ = wait.block_on(&mut Parker::default(), |waker| {
+
+    let waited = wait.block_on(&mut Parker::default(), |waker| {
         let mut sleep = Sleep::UNTIL_WOKEN;
         pending.retain_mut(|(topic, group, conditions)| {
             conditions.retain_mut(|check| {
@@ -456,22 +557,48 @@ fn delete_when_drained(groups: &[(Arc<TopicState>, Arc<group::Group>)], wait: Wa
                 sleep.recheck |= next.recheck;
                 true
             });
-            if conditions.is_empty() {
-                topic.save_and_delete_group(group);
+            if !conditions.is_empty() {
+                return true;
             }
-            !conditions.is_empty()
+
+            // A deleted group no longer reports its failure.
+            let failure = group.partitions().find_map(|p| group.blocking_storage_error(p));
+            *storage_error = storage_error.take().or(failure);
+
+            // A failure to store is permanent, so the caller finds it when it repeats this call.
+            let _ = topic.save_and_delete_group(group);
+            false
         });
         pending.is_empty().then_some(()).ok_or(sleep)
     });
+    waited.is_ok()
 }
 
 /// Returns the groups that have not been deleted, ordered by topic.
-fn live(groups: Option<Vec<WeakGroup>>) -> Vec<(Arc<TopicState>, Arc<group::Group>)> {
-    let upgrade = |(topic, group): WeakGroup| topic.upgrade().zip(group.upgrade());
-    let mut groups: Vec<_> = groups.into_iter().flatten().filter_map(upgrade).collect();
-    groups.retain(|(_, group)| !group.deleted.is_cancelled());
-    groups.sort_by_key(|(_, group)| group.topic.name.clone());
-    groups
+fn live(groups: &[WeakGroup]) -> Vec<TopicGroup> {
+    without_deleted(&upgrade(groups))
+}
+
+/// Returns the groups that have not been dropped, ordered by topic.
+fn upgrade(groups: &[WeakGroup]) -> Vec<TopicGroup> {
+    let mut upgraded = Vec::new();
+    for (topic, group) in groups {
+        upgraded.extend(topic.upgrade().zip(group.upgrade()));
+    }
+    upgraded.sort_by_key(|(_, group)| group.topic.name.clone());
+    upgraded
+}
+
+fn without_deleted(groups: &[TopicGroup]) -> Vec<TopicGroup> {
+    groups.iter().filter(|(_, group)| !group.deleted.is_cancelled()).cloned().collect()
+}
+
+fn stats_of(groups: &[TopicGroup]) -> Vec<GroupStats> {
+    groups.iter().map(|(_, group)| group.stats()).collect()
+}
+
+fn dead_letters_of(groups: &[TopicGroup]) -> Vec<AnyDeadLetter> {
+    groups.iter().flat_map(|(_, group)| group.dead_letters.snapshot()).collect()
 }
 
 impl fmt::Debug for WildcardSubscription {

@@ -446,6 +446,12 @@ impl Group {
             })
     }
 
+    /// Returns `true` if the group will never receive another record of a partition, because it or
+    /// an upstream group has no member left for it and can get none.
+    pub(crate) fn is_abandoned(&self, partition: u32) -> bool {
+        self.membership.is_abandoned(partition) || self.has_abandoned_upstream(partition)
+    }
+
     /// Returns the start of the log after `reader` has failed to fetch a record, or `None` if the
     /// record is stored but cannot be read.
     ///

@@ -142,7 +142,7 @@ fn unsuitable_later_topic_is_not_created() -> TestResult {
     assert!(broker.stats().topics.is_empty() && plain.stats().is_empty());
     assert!(groups.try_recv().is_err());
 
-    keyed.stop();
+    keyed.stop()?;
     assert_eq!(create(&broker, "a.b")?.group_names(), ["plain"]);
     Ok(())
 }
@@ -214,13 +214,13 @@ fn stop_deletes_groups_and_reports_unacked() -> TestResult {
     replaced.group("g", GroupConfig::latest())?;
     topic.publish(1)?;
 
-    assert_eq!(Vec::from_iter(subscription.stop().iter().map(|group| group.unacked)), [1]);
+    subscription.stop()?;
+    assert_eq!(Vec::from_iter(subscription.stats().iter().map(|group| group.unacked)), [1]);
     assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
     assert!(topic.group_names().is_empty() && create(&broker, "c")?.group_names().is_empty());
     assert_eq!(replaced.group_names(), ["g"]);
     assert!(groups.recv().is_err(), "the callback is dropped");
-    assert!(subscription.stop().is_empty());
-    Ok(())
+    subscription.stop()
 }
 
 #[test]
@@ -233,7 +233,8 @@ fn unsubscribe_and_close_deliver_the_backlog() -> TestResult {
     let acked = |stats: Vec<GroupStats>| Vec::from_iter(stats.iter().map(|g| g.counters.acked));
     create(broker, "a")?.publish_batch(&mut vec![1, 2])?;
     create(broker, "b")?.publish(3)?;
-    assert_eq!(acked(first.unsubscribe(secs(1))), [2, 1]);
+    first.unsubscribe(secs(1))?;
+    assert_eq!(acked(first.stats()), [2, 1]);
 
     create(broker, "c")?.publish(4)?;
     assert!(broker.close().is_drained());
@@ -285,7 +286,7 @@ fn stop_during_creation_leaves_topic_without_group() -> TestResult {
     let (broker, slot) = (Broker::new(), Arc::new(OnceLock::<WildcardSubscription>::new()));
     let own = slot.clone();
     let subscription = on_each(&broker, "a", move |group| {
-        own.get().unwrap().stop();
+        own.get().unwrap().stop()?;
         group.consumer("m").map(drop)
     })?;
     slot.set(subscription).unwrap();
@@ -386,7 +387,8 @@ fn drained_group_blocks_no_publisher_while_unsubscribe_waits_for_another() -> Te
             Ok(_ = output.try_publish(2)?)
         })?;
         input.publish(0)?;
-        let groups = subscription.unsubscribe(secs(1));
+        subscription.unsubscribe(secs(1))?;
+        let groups = subscription.stats();
         assert_eq!(groups.iter().map(|group| group.counters.acked).sum::<u64>(), 1);
     }
     Ok(())
@@ -400,7 +402,7 @@ fn dead_letters_outlast_the_subscription() -> TestResult {
     broker.create_topic("t.a", TopicConfig::<u64>::new())?.publish(7)?;
     simulator.run_until_idle();
     assert_eq!(audit.dead_letters().len(), 1);
-    audit.stop();
+    audit.stop()?;
     assert_eq!(audit.dead_letters().len(), 1);
     Ok(())
 }

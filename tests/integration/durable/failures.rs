@@ -353,7 +353,8 @@ fn unsubscribe_returns_the_error_that_stops_its_group() -> TestResult {
     let group_config = GroupConfig::<u64>::earliest();
     let join = |group: ringlog::Group<u64>| group.subscribe("m", |_| Ok(())).map(drop);
     let wildcard = simulator.broker().group_matching("*", "g", group_config, join)?;
-    assert_eq!(wildcard.unsubscribe(Duration::MAX)[0].lag, 6);
+    assert_eq!(storage_kind(wildcard.unsubscribe(Duration::MAX)), StorageErrorKind::Decode);
+    assert_eq!(wildcard.stats()[0].lag, 6);
     Ok(())
 }
 

@@ -105,7 +105,7 @@ fn wildcard_group_is_saved_when_it_unsubscribes() -> TestResult {
         })?;
         store(&topic, 0..3);
         simulator.run_until_idle();
-        wildcard.unsubscribe(timeout);
+        wildcard.unsubscribe(timeout)?;
         simulator.broker().close();
 
         let restarted = simulator_on(&disk);

@@ -65,7 +65,9 @@ impl Harness {
     /// Stops the wildcard of a group, if it has one. That must delete the group.
     pub(super) fn stop_wildcard(&mut self, group: usize) -> bool {
         let Some(Wildcard(subscription, _)) = self.wildcards.get(&group) else { return false };
-        assert_eq!(subscription.stop().len(), usize::from(!self.model.groups[group].deleted));
+        let groups = subscription.stats().len();
+        subscription.stop().unwrap();
+        assert_eq!(subscription.stats().len(), groups);
         true
     }
 
@@ -73,8 +75,10 @@ impl Harness {
         let Some(first) = self.model.groups.first_mut() else { return };
         first.events.extend(self.wildcards.contains_key(&0).then_some(Event::MatchedPattern));
         for (&index, Wildcard(subscription, _)) in &self.wildcards {
-            let stats = (!self.model.groups[index].deleted).then(|| self.groups[index].stats());
-            assert_eq!(subscription.stats(), Vec::from_iter(stats));
+            // A subscription that has stopped keeps the stats that it had then.
+            if !self.model.groups[index].deleted {
+                assert_eq!(subscription.stats(), [self.groups[index].stats()]);
+            }
         }
         let live = self.model.groups.iter().filter(|group| !group.deleted);
         assert_eq!(self.topic.group_names().len(), live.count());
