@@ -142,8 +142,8 @@ struct Erased<C, T>(C, PhantomData<fn(T)>);
 
 /// Runs user code, and converts its error or panic to a message.
 fn call<R>(codec: impl FnOnce() -> Result<R, CodecError>) -> Result<R, String> {
-    let result = unwind::contain(|| codec().map_err(|error| error.to_string()));
-    result.unwrap_or_else(|| Err("the codec panicked".into()))
+    let result = unwind::contain_with_message(|| codec().map_err(|error| error.to_string()));
+    result.unwrap_or_else(|message| Err(format!("the codec panicked: {message}")))
 }
 
 impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {

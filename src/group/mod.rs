@@ -962,7 +962,8 @@ impl Group {
 }
 
 fn call_store<R>(call: impl FnOnce() -> Result<R, StoreError>) -> Result<R, Error> {
-    let result = unwind::contain(call).unwrap_or_else(|| Err("the store panicked".into()));
+    let result = unwind::contain_with_message(call)
+        .unwrap_or_else(|message| Err(format!("the store panicked: {message}").into()));
     result.map_err(|error| Error::Store(error.into()))
 }
 

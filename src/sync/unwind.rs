@@ -12,6 +12,26 @@ pub(crate) fn contain<R>(f: impl FnOnce() -> R) -> Option<R> {
     catch_unwind(AssertUnwindSafe(f)).map_err(drop_panic).ok()
 }
 
+/// Runs `f` and returns the message of its panic, for a caller that reports it as an error.
+pub(crate) fn contain_with_message<R>(f: impl FnOnce() -> R) -> Result<R, String> {
+    catch_unwind(AssertUnwindSafe(f)).map_err(|payload| {
+        let message = panic_message(&*payload).to_owned();
+        drop_panic(payload);
+        message
+    })
+}
+
+/// Returns the message that was passed to `panic!`.
+pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> &str {
+    if let Some(literal) = payload.downcast_ref::<&str>() {
+        literal
+    } else if let Some(formatted) = payload.downcast_ref::<String>() {
+        formatted
+    } else {
+        "the panic payload is not a string"
+    }
+}
+
 /// Drops a value whose destructor may panic.
 #[inline]
 pub(crate) fn drop_contained<T>(value: T) {

@@ -6,6 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::sync::unwind;
+
 type BoxError = Box<dyn Error + Send + Sync>;
 
 /// The reason why a record could not be processed, and what should happen to the record.
@@ -95,9 +97,7 @@ impl Failure {
     ///
     /// Pass `&*payload` for a boxed payload. `&payload` also compiles, but refers to the box.
     pub(crate) fn from_panic(payload: &(dyn Any + Send)) -> Failure {
-        let message = payload.downcast_ref::<&str>().copied();
-        let message = message.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-        Self::internal("Panic", message.unwrap_or("the panic payload is not a string"))
+        Self::internal("Panic", unwind::panic_message(payload))
     }
 
     pub(crate) fn disposition(&self) -> Disposition {

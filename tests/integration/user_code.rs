@@ -292,7 +292,10 @@ fn panicking_store_is_reported_as_an_error() -> TestResult {
     let config = GroupConfig::earliest().offset_store(panicking());
     let result = topic.group("g", config.clone().start(StartAt::Committed));
     assert!(matches!(result, Err(Error::Store(_))) && topic.group_names().is_empty());
-    assert!(matches!(topic.group("g", config)?.save_offsets(), Err(Error::Store(_))));
+    assert_eq!(
+        topic.group("g", config)?.save_offsets().unwrap_err().to_string(),
+        "the offset store failed: the store panicked: the callback panicked"
+    );
     assert!(matches!(simulator.broker().close().store_errors[..], [Error::Store(_)]));
     Ok(())
 }

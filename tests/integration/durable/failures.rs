@@ -114,7 +114,7 @@ fn close_reports_unstored_records_of_a_topic_without_groups() -> TestResult {
 
 #[test]
 fn encode_error_keeps_earlier_records_and_no_acknowledgement() -> TestResult {
-    for encode in [refuse_3, panic_at_3] {
+    for (encode, cause) in [refuse_3, panic_at_3].into_iter().zip(["unknown field", "injected"]) {
         let disk = SimulatedDisk::new(1);
         let simulator = simulator_on(&disk);
         let input = simulator.broker().create_topic("input", config())?;
@@ -127,6 +127,7 @@ fn encode_error_keeps_earlier_records_and_no_acknowledgement() -> TestResult {
         output.confirm(at(0, 2))?;
         let error = output.confirm(at(0, 3)).unwrap_err().to_string();
         assert!(error.starts_with("a value cannot be encoded: output/0@3: "), "{error}");
+        assert!(error.contains(cause), "{error}");
 
         let restarted = simulator_on(&disk.restart());
         let [input, output] =
