@@ -408,6 +408,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     pub fn consumer(&self, member: impl Into<MemberConfig>) -> Result<Consumer<T>, Error> {
         let config = member.into();
         let fetcher = self.join(&config, MemberKind::Pull)?.remove(0);
+        self.inner.confirm_join();
+
         Ok(Consumer::new(fetcher, config.strategy.unwrap_or(self.inner.runtime().strategy)))
     }
 
@@ -458,6 +460,8 @@ impl<T: Send + Sync + 'static> Group<T> {
             let executor = config.executor.as_ref().unwrap_or(&runtime.executor);
             executor.spawn(task).map_err(|error| Error::Spawn(error.into()))?;
         }
+
+        group.confirm_join();
         Ok(Subscription { group: group.clone(), member })
     }
 

@@ -165,9 +165,16 @@ impl TopicState {
         settings: GroupSettings,
     ) -> Result<(Arc<Group>, bool), Error> {
         self.context.check_running()?;
+
         if let Some(existing) = self.find_group(name) {
-            return Ok((existing, false));
+            if !existing.has_ended() {
+                return Ok((existing, false));
+            }
+
+            // No member could join it, and its last handler may never return.
+            self.delete_group(&existing);
         }
+
         // Creating a group calls the offset store and may drop payloads, so it holds no lock.
         let (runtime, list) = (self.context.runtime.clone(), Arc::downgrade(self));
         let (name, topic) = (Arc::from(name), self.topic.clone());

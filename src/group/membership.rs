@@ -145,6 +145,9 @@ struct State {
     /// only if its member stops.
     closed: bool,
     deleted: bool,
+    /// Set when a call that adds a member has succeeded. A push member joins before its tasks are
+    /// started, and leaves again if that fails.
+    has_had_member: bool,
 }
 
 impl State {
@@ -199,7 +202,14 @@ impl Membership {
         let owners = vec![None; cursors.len()].into();
         // Most groups have one member, and a vector would start with space for four.
         let members = Vec::with_capacity(1);
-        let state = State { members, owners, next_id: 0, closed: false, deleted: false };
+        let state = State {
+            members,
+            owners,
+            next_id: 0,
+            closed: false,
+            deleted: false,
+            has_had_member: false,
+        };
         let state = Mutex::new(state);
         let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
         Arc::new(Self { topic, group, cursors, assignor, runtime, jitter_seed, state })
@@ -402,9 +412,19 @@ impl Membership {
         state.members.iter().all(|(member, _)| member.id != worker.member.id)
     }
 
-    /// Closes the group to new members and returns `true` if it has no member other than `except`.
+    /// Records that a call that adds a member has succeeded.
+    pub(super) fn confirm_join(&self) {
+        self.state.lock().has_had_member = true;
+    }
+
+    /// Closes the group to new members and returns `true` if it has had a member, and now has none
+    /// other than `except`.
     pub(super) fn close_if_empty(&self, except: Option<MemberId>) -> bool {
         let mut state = self.state.lock();
+        if !state.has_had_member {
+            return false;
+        }
+
         let is_empty = state.members.iter().all(|(member, _)| Some(member.id) == except);
         state.closed |= is_empty;
         is_empty
@@ -436,6 +456,12 @@ impl Membership {
             partitions: self.partitions().filter(|&p| self.reads(&state, worker, p)).collect(),
             is_final: is_closed || worker.member.stopping.is_cancelled(),
         }
+    }
+
+    /// Returns `true` if no member can join, and all that remain have been stopped.
+    pub(super) fn has_ended(&self) -> bool {
+        let state = self.state.lock();
+        state.closed && state.members.iter().all(|(member, _)| member.stopping.is_cancelled())
     }
 
     /// Returns `true` if no member can ever read a partition again.

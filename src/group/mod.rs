@@ -836,13 +836,33 @@ impl Group {
         }
         worker.set_waker(None);
         if self.membership.remove(worker) {
-            if self.settings.ephemeral && self.membership.close_if_empty(None) {
-                self.list.upgrade().inspect(|list| list.delete_group(self));
-            }
+            self.delete_if_unused();
             worker.member.finished.cancel();
             // A close waits for a stopped consumer until it has left.
             self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
         }
+    }
+
+    /// Records that a call that adds a member has succeeded. Until then, an ephemeral group
+    /// outlives a member that leaves, so that the caller can try again after a failure.
+    pub(crate) fn confirm_join(self: &Arc<Self>) {
+        self.membership.confirm_join();
+
+        // A push member is already running, and may have left in the meantime.
+        self.delete_if_unused();
+    }
+
+    /// Deletes an ephemeral group whose last member has left.
+    fn delete_if_unused(self: &Arc<Self>) {
+        if self.settings.ephemeral && self.membership.close_if_empty(None) {
+            self.list.upgrade().inspect(|list| list.delete_group(self));
+        }
+    }
+
+    /// Returns `true` if the group is ephemeral and will deliver nothing more. Only a handler that
+    /// has not returned keeps it from being deleted.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.settings.ephemeral && self.membership.has_ended()
     }
 
     /// Tells the members that the partitions end permanently at these offsets.

@@ -1,12 +1,13 @@
 //! Ephemeral groups, unsubscribing, and topics that are created on first use.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::task::{Wake, Waker};
 
 use ringlog::Overflow::{Block, DropNewest, DropOldest};
 use ringlog::config::{BrokerConfig, MemberConfig};
-use ringlog::executor::Task;
-use ringlog::testing::{FlakyHandler, RecordingHandler, Simulator};
+use ringlog::executor::{Executor, Task};
+use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler, Simulator};
 use ringlog::time::ManualClock;
 use ringlog::{Broker, Error, GroupConfig, Order, RetryPolicy, Subscription, Topic, TopicConfig};
 
@@ -152,6 +153,28 @@ fn ephemeral_group_is_deleted_when_its_last_member_leaves() {
 }
 
 #[test]
+fn name_of_an_ephemeral_group_is_free_after_unsubscribe_times_out() -> TestResult {
+    let broker = threaded_broker();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+    let declare = || topic.group("g", GroupConfig::latest().ephemeral());
+
+    let stuck = BlockingHandler::new();
+    let old = declare()?.subscribe("m", stuck.handler())?;
+    topic.publish(0)?;
+    assert!(stuck.wait_for(1, WATCHDOG));
+    assert!(old.unsubscribe(secs(0)).is_err());
+
+    let mut successor = declare()?.consumer("m")?;
+
+    // The end of the old member must not delete the new group.
+    stuck.release();
+    old.stop();
+    topic.publish(1)?;
+    assert_eq!(consume(&mut successor), [1]);
+    Ok(())
+}
+
+#[test]
 fn unsubscribe_of_one_member_does_not_end_an_ephemeral_group_with_others() {
     each_config(|simulator, topic, config| {
         let (group, recorder) = (topic.group("g", config.ephemeral())?, RecordingHandler::new());
@@ -173,6 +196,45 @@ fn member_that_fails_to_join_does_not_delete_an_ephemeral_group() -> TestResult 
     let group = topic.group("g", GroupConfig::latest().ephemeral())?;
     assert!(group.consumer(MemberConfig::new("m").partitions([1])).is_err());
     group.consumer("m").map(drop)
+}
+
+#[test]
+fn member_that_fails_to_start_does_not_delete_an_ephemeral_group() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
+    let group = topic.group("g", GroupConfig::latest().ephemeral())?;
+    topic.publish(7)?;
+
+    let stopped_executor = mpsc::channel().0;
+    let result = group.subscribe(MemberConfig::new("m").executor(stopped_executor), |_| Ok(()));
+    assert!(matches!(result, Err(Error::Spawn(_))));
+    assert_eq!(topic.group_names(), ["g"]);
+
+    let recorder = RecordingHandler::new();
+    let factory = |partition| if partition == 0 { recorder.handler() } else { panic!() };
+    assert!(catch_unwind(AssertUnwindSafe(|| group.subscribe_with("m", factory))).is_err());
+    simulator.run_until_idle();
+
+    assert_eq!(consume(&mut group.consumer("m")?), [7]);
+    assert_eq!(topic.group_names(), [""; 0]);
+    Ok(())
+}
+
+#[test]
+fn ephemeral_group_is_deleted_if_its_member_leaves_before_subscribe_returns() -> TestResult {
+    struct DropsTasks;
+
+    impl Executor for DropsTasks {
+        fn spawn(&self, _: Task) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+
+    let broker = Broker::with_config(BrokerConfig::new().executor(DropsTasks));
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+    topic.subscribe(|_| Ok(()))?;
+    assert_eq!(topic.group_names(), [""; 0]);
+    Ok(())
 }
 
 #[test]
