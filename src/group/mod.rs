@@ -920,7 +920,7 @@ impl Group {
         }
         let state = self.cursor(partition).inspect(|window| window.delivery_state(offset));
         let is_dead = || self.dead_letters.snapshot().iter().any(|d| d.position() == position);
-        Ok(if state == DeliveryState::Acked && is_dead() {
+        Ok(if matches!(state, DeliveryState::Acked | DeliveryState::Passed) && is_dead() {
             DeliveryState::DeadLettered
         } else {
             state

@@ -41,10 +41,17 @@ pub enum DeliveryState {
     InFlight,
     /// The record has failed and will be delivered again after its backoff.
     RetryScheduled,
-    /// The group has finished with the record, and has no dead letter for it. This includes records
-    /// that the group skipped, filtered, conflated or had withheld from it, and those whose
-    /// dead letters were taken or evicted.
+    /// A member has acknowledged the record, or [`commit`](crate::Group::commit) has.
     Acked,
+    /// The group has finished with the record and has no dead letter for it, but the record is not
+    /// known to have been acknowledged.
+    ///
+    /// This is the state of a record that the group started after, skipped, lost, dropped, filtered
+    /// or conflated, or whose dead letter was taken or evicted. The group does not remember each of
+    /// those. An acknowledged record therefore also has this state if the group has ever dropped,
+    /// filtered or conflated a record of the partition, and it may once the record has left
+    /// the log.
+    Passed,
     /// The record is in the group's dead-letter queue, or is being moved there.
     DeadLettered,
 }

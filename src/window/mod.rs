@@ -567,7 +567,7 @@ impl Window {
         self.skip_settled();
         let mut conflation = mem::take(&mut self.queue().conflation);
         let unsettled = self.spans.unsettled() + self.queue().len();
-        conflation.prune(unsettled, |offset| self.delivery_state(offset) == DeliveryState::Acked);
+        conflation.prune(unsettled, |offset| self.is_settled(offset));
         self.queue().conflation = conflation;
     }
 
@@ -1104,17 +1104,35 @@ impl Window {
         Some(first.0.start..=last.0.end - 1)
     }
 
+    fn is_settled(&self, offset: u64) -> bool {
+        match self.spans.state_of(offset) {
+            Some(state) => state == State::Done,
+            None if offset < self.committed() => true,
+            None => self.queue.as_ref().is_some_and(|queue| queue.has_settled(offset)),
+        }
+    }
+
+    /// Returns `true` if a settled record cannot have been settled by anything but an ack.
+    fn is_known_acked(&self, offset: u64) -> bool {
+        // These records are only counted, so any settled record could be one of them.
+        let Counters { dropped, filtered, conflated, .. } = self.counters;
+        if dropped + filtered + conflated > 0 {
+            return false;
+        }
+
+        // The counters do not cover what the group did before it resumed from a stored offset.
+        let is_withheld = self.withheld.next(offset).is_some_and(|next| next.contains(&offset));
+        offset >= self.start && !is_withheld
+    }
+
     pub(crate) fn delivery_state(&self, offset: u64) -> DeliveryState {
         match self.spans.state_of(offset) {
-            None if offset < self.committed() => DeliveryState::Acked,
-            None if self.queue.as_ref().is_some_and(|queue| queue.has_settled(offset)) => {
-                DeliveryState::Acked
-            }
-            None | Some(State::Pending | State::Blocked) => DeliveryState::Pending,
             Some(State::InFlight(_)) => DeliveryState::InFlight,
             Some(State::Retry(_)) => DeliveryState::RetryScheduled,
             Some(State::Exhausted(_)) => DeliveryState::DeadLettered,
-            Some(State::Done) => DeliveryState::Acked,
+            _ if !self.is_settled(offset) => DeliveryState::Pending,
+            _ if self.is_known_acked(offset) => DeliveryState::Acked,
+            _ => DeliveryState::Passed,
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use ringlog::message::Message;
 use ringlog::stats::DeliveryState;
 use ringlog::testing::{RecordingHandler, Simulator};
-use ringlog::{Error, GroupConfig, RetryPolicy, StartAt, TopicConfig};
+use ringlog::{Error, Failure, GroupConfig, Overflow, RetryPolicy, StartAt, TopicConfig};
 
 use crate::support::*;
 
@@ -138,6 +138,45 @@ fn delivery_state_and_commit_follow_each_step() {
         assert_eq!(state(1), (DeadLettered, 2));
         assert_eq!(*during_calls.lock().unwrap(), [(InFlight, 0), (InFlight, 1), (InFlight, 1)]);
         assert!(matches!(group.delivery_state(at(0, 2)), Err(Error::OffsetOutOfRange { .. })));
+        Ok(())
+    });
+}
+
+#[test]
+fn record_that_the_group_did_not_acknowledge_is_not_reported_as_acked() {
+    use DeliveryState::*;
+
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let config = TopicConfig::<u64>::new().capacity(3).drop_oldest().key_with(|_| 0_u8);
+        let topic = simulator.broker().create_topic("t", config)?;
+        let earliest = || GroupConfig::earliest().order(order);
+
+        let overwritten = topic.group("overwritten", earliest())?;
+        topic.publish_batch(&mut vec![0, 1, 2, 3])?;
+
+        let late = topic.group("late", earliest().start(StartAt::Latest))?;
+        let dropping = topic.group("dropping", earliest().overflow(Overflow::DropOldest(1)))?;
+        let filtering = topic.group("filtering", earliest().filter(|&value| value != 1))?;
+        let conflating = topic.group("conflating", earliest().conflate())?;
+
+        let seeking = topic.group("seeking", earliest())?;
+        seeking.seek(0, StartAt::Offset(2))?;
+
+        let rejecting = topic.group("rejecting", earliest())?;
+        rejecting.consumer("m")?.try_recv(1)?.nack(Failure::reject("malformed"))?;
+        assert_eq!(rejecting.take_dead_letters().len(), 1);
+
+        for group in [&overwritten, &late, &dropping, &filtering, &conflating, &seeking, &rejecting]
+        {
+            consume(&mut group.consumer("m")?);
+            let offset = if group.name() == "overwritten" { 0 } else { 1 };
+            assert_eq!(group.delivery_state(at(0, offset))?, Passed, "{}", group.name());
+        }
+
+        for group in [overwritten, seeking, rejecting] {
+            assert_eq!(group.delivery_state(at(0, 3))?, Acked, "{}", group.name());
+        }
         Ok(())
     });
 }

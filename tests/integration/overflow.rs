@@ -562,7 +562,7 @@ fn dropped_record_is_not_reported_as_acknowledged() -> TestResult {
         let group = log.topic.group("g", GroupConfig::latest().overflow(policy))?;
         log.publish(0..2);
         assert_eq!(group.delivery_state(at(0, 1 - dropped))?, DeliveryState::Pending);
-        assert_ne!(group.delivery_state(at(0, dropped))?, DeliveryState::Pending);
+        assert_eq!(group.delivery_state(at(0, dropped))?, DeliveryState::Passed);
         consume(&mut group.consumer("m")?);
         assert_eq!((group.stats().counters.acked, group.stats().counters.dropped), (1, 1));
     }
