@@ -243,6 +243,30 @@ fn deadlock_during_a_handover_depends_on_how_the_old_member_settles() {
 }
 
 #[test]
+fn waiting_handler_gets_a_deadlock_error_when_the_other_member_leaves() {
+    with_watchdog(WATCHDOG, || {
+        for order in ORDERS {
+            let broker = threaded_broker();
+            let topic = broker.create_topic("t", keyed(1).partitions(2).block(2 * WATCHDOG))?;
+            let group = topic.group("g", GroupConfig::latest().order(order))?;
+            let other = group.consumer(MemberConfig::new("other").partitions([1]))?;
+
+            // Only the other member is free to read partition 1 once the handler has started.
+            let own = topic.clone();
+            let results = publish_in_handler(&group, "m", move || {
+                own.publish_to(1, 1).and(own.publish_to(1, 2))
+            });
+            topic.publish_to(0, 0)?;
+            wait_until(|| topic.stats().partitions[1].blocked == 1);
+
+            drop(other);
+            assert_deadlock(results.recv().unwrap(), 1);
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn handler_that_fills_the_window_cannot_wait_for_an_idle_member() -> TestResult {
     for order in [Order::Shared, Order::Key] {
         let simulator = Simulator::new(0);

@@ -102,6 +102,24 @@ fn every_producer_method_publishes_in_order() -> TestResult {
 }
 
 #[test]
+fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_place() -> TestResult {
+    let broker = Broker::new();
+    let (topic, mut producer) = broker.create_single_producer("t", TopicConfig::<u64>::new())?;
+
+    let mut values = vec![1];
+    assert_eq!(topic.publish_batch(&mut values), Err(PublishError::SingleProducer { value: () }));
+    assert_eq!(values, [1]);
+
+    let result = producer.publish_in_place(1, |_| unreachable!());
+    assert_eq!(result, Err(PublishError::PartitionNotFound { value: (), partition: 1 }));
+
+    broker.close();
+    let result = producer.publish_in_place(0, |_| unreachable!());
+    assert_eq!(result, Err(PublishError::Closed { value: () }));
+    Ok(())
+}
+
+#[test]
 fn in_place_publishing_reuses_old_values() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::<String>::new().capacity(2);

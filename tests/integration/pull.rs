@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use ringlog::config::{BrokerConfig, RetentionPolicy, lease};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, lease};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Consumer, Group, GroupConfig, RecvError, RetryPolicy, SettleError, Topic, TopicConfig,
+    Broker, Consumer, Failure, Group, GroupConfig, Receipt, RecvError, RetryPolicy, SettleError,
+    StartAt, Topic, TopicConfig,
 };
 
 use crate::fixtures::{LiveCounts, Tracked};
@@ -125,6 +126,78 @@ fn dropping_a_delivery_uses_an_attempt_and_releasing_does_not() {
         assert_eq!(batch.iter().next().unwrap().attempt(), 2);
         drop(batch.detach());
         assert_eq!(group.dead_letters()[0].kind(), "Unsettled");
+        Ok(())
+    });
+}
+
+// X36
+#[test]
+fn late_settlement_is_refused_and_changes_nothing() {
+    type TakeBack = fn(&Simulator, &Group<u64>, &mut Option<Consumer<u64>>);
+
+    let causes: [TakeBack; 6] = [
+        |simulator, _, _| simulator.advance(secs(30)),
+        |_, group, _| assert!(group.seek(0, StartAt::Offset(1)).is_ok()),
+        |_, group, _| assert!(group.commit(0, 1, 1).unwrap()),
+        |_, _, consumer| *consumer = None,
+        |_, group, _| _ = group.delete(),
+        |simulator, _, _| simulator.broker().delete_topic("t").unwrap(),
+    ];
+    let settlements: [fn(Receipt) -> Result<(), SettleError>; 6] = [
+        Receipt::ack,
+        Receipt::release,
+        |receipt| receipt.nack(Failure::reject("late")),
+        |receipt| receipt.extend(secs(60)),
+        |receipt| receipt.ack_through(1),
+        |receipt| receipt.settle(2, Ok(())),
+    ];
+
+    each_order(|order| {
+        for take_back in causes {
+            for settle in settlements {
+                let (simulator, _, group, mut consumer) = setup(lease::group().order(order), 3);
+                let late = consumer.try_recv(3)?.detach();
+                late.ack_through(0)?;
+
+                let mut consumer = Some(consumer);
+                take_back(&simulator, &group, &mut consumer);
+
+                // Unless the group is deleted, another member has the records by now.
+                let mut other = group.consumer(MemberConfig::new("second").partitions([0])).ok();
+                let current = other.as_mut().map(|other| other.try_recv(3).unwrap());
+
+                let before = group.stats();
+                assert_eq!(settle(late), Err(SettleError::Fenced));
+                assert_eq!(group.stats(), before);
+                if let Some(batch) = current {
+                    batch.ack()?;
+                }
+            }
+        }
+        Ok(())
+    });
+}
+
+// B-16
+#[test]
+fn offset_of_another_delivery_member_or_partition_is_not_in_flight() {
+    each_order(|order| {
+        let (_simulator, _, group, mut consumer) = setup(lease::group().order(order), 4);
+        let other = group.consumer("second")?;
+        let first = consumer.try_recv(2)?.detach();
+        let second = consumer.try_recv(2)?.detach();
+
+        let before = group.stats();
+        for result in [
+            first.ack_through(2),
+            second.ack_through(1),
+            second.settle(0, Err("failed".into())),
+            other.ack_through(at(0, 0)),
+            consumer.ack_through(at(1, 0)),
+        ] {
+            assert!(matches!(result, Err(SettleError::NotInFlight { .. })), "{result:?}");
+        }
+        assert_eq!(group.stats(), before);
         Ok(())
     });
 }

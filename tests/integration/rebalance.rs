@@ -140,6 +140,23 @@ fn dropping_a_consumer_releases_its_records() {
     });
 }
 
+#[test]
+fn member_leaves_when_its_executor_drops_its_task() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let group = topic.group("g", GroupConfig::earliest())?;
+
+    let (executor, tasks) = std::sync::mpsc::channel();
+    group.subscribe(MemberConfig::new("abandoned").executor(executor), |_| Ok(()))?;
+    let mut other = group.consumer("other")?;
+    topic.publish(7)?;
+    assert!(consume(&mut other).is_empty());
+
+    drop(tasks);
+    assert_eq!((consume(&mut other), group.stats().members.len()), (vec![7], 1));
+    Ok(())
+}
+
 // A-60, A-T10, X15
 #[test]
 fn duplicate_member_name_is_rejected() {

@@ -11,6 +11,7 @@ use ringlog::{
     Broker, Error, GroupConfig, PublishError, RetryPolicy, SettleError, StartAt, TopicConfig,
 };
 
+use crate::fixtures::with_watchdog;
 use crate::support::*;
 
 // A-T6, A-T7, A-T9, B-19, X12, X24
@@ -111,6 +112,28 @@ fn deleting_a_topic_closes_its_handles_and_frees_its_name() {
         assert_eq!(f.topic(TopicConfig::new()).publish(2)?, at(0, 0));
         f.run();
         assert!(member.values().is_empty());
+        Ok(())
+    });
+}
+
+#[test]
+fn deleting_a_topic_fails_a_blocked_publisher_and_refuses_groups_and_members() {
+    with_watchdog(WATCHDOG, || {
+        let broker = Broker::new();
+        let topic =
+            broker.create_topic("t", TopicConfig::new().capacity(1).block(Duration::MAX))?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        topic.publish(0)?;
+
+        let own = topic.clone();
+        let publisher = std::thread::spawn(move || own.publish(1));
+        wait_until(|| topic.stats().partitions[0].blocked == 1);
+        broker.delete_topic("t")?;
+
+        // Deleting the group frees capacity, which the publisher must not use.
+        assert_eq!(publisher.join().unwrap(), Err(PublishError::Closed { value: 1 }));
+        assert!(matches!(topic.group("h", GroupConfig::earliest()), Err(Error::Closed)));
+        assert!(matches!(group.consumer("m"), Err(Error::Closed)));
         Ok(())
     });
 }

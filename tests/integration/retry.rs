@@ -155,6 +155,33 @@ fn dead_lettering_commits_while_the_member_stops() {
 }
 
 #[test]
+fn rejection_after_a_seek_or_a_deletion_stores_no_dead_letter() {
+    let interruptions: [fn(&Group<u64>); 2] =
+        [|group| assert!(group.seek(0, StartAt::Latest).is_ok()), |group| _ = group.delete()];
+
+    each_order(|order| {
+        for interrupt in interruptions {
+            let simulator = Simulator::new(0);
+            let topic = keyed_topic(simulator.broker());
+            let group = topic.group("g", GroupConfig::earliest().order(order))?;
+
+            let own = group.clone();
+            group.subscribe("m", move |_| {
+                interrupt(&own);
+                Err(Failure::reject("malformed"))
+            })?;
+            topic.publish(0)?;
+            simulator.run_until_idle();
+
+            let stats = group.stats();
+            assert_eq!((stats.dead_letters, stats.counters.dead_lettered), (0, 0));
+            assert_eq!(stats.counters.skipped + stats.unacked, 1);
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn hook_sees_dead_letters_that_a_full_queue_evicts() {
     each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());

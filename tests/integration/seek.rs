@@ -133,6 +133,31 @@ fn commit_is_a_compare_and_set_within_the_log() {
     });
 }
 
+//
+#[test]
+fn refused_commit_or_seek_fences_nothing() {
+    each_order(|order| {
+        let simulator = Simulator::new(0);
+        let topic = keyed_topic(simulator.broker());
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
+        let mut consumer = group.consumer("m")?;
+        topic.publish_batch(&mut vec![0, 1])?;
+        let batch = consumer.try_recv(2)?;
+
+        for expected in [1, 1 << 63, u64::MAX] {
+            assert!(!group.commit(0, expected, 2)?);
+        }
+        assert!(matches!(group.commit(0, 0, 3), Err(Error::OffsetOutOfRange { .. })));
+        assert!(matches!(group.commit(1, 0, 0), Err(Error::PartitionNotFound(1))));
+
+        // The topic has no timestamps.
+        let result = group.replay(StartAt::Time(Timestamp::ZERO));
+        assert!(matches!(result, Err(Error::InvalidConfig { .. })));
+
+        Ok(batch.ack()?)
+    });
+}
+
 // X1
 #[test]
 fn group_resumes_from_its_stored_offset() -> TestResult {

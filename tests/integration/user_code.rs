@@ -447,6 +447,34 @@ fn handler_can_drop_the_broker() {
 }
 
 #[test]
+fn destructor_of_a_handler_can_drain_close_or_drop_the_broker() {
+    let actions: [fn(Broker); 3] =
+        [|broker| _ = broker.drain(Duration::MAX), |broker| _ = broker.close(), drop];
+
+    with_watchdog(WATCHDOG, move || {
+        for action in actions {
+            let broker = Broker::with_config(BrokerConfig::new().close_timeout(Duration::MAX));
+            let topic = broker.create_topic("t", TopicConfig::<u8>::new())?;
+            let group = topic.group("g", GroupConfig::earliest())?;
+
+            // The record is never settled, so a call that waited for it would not return.
+            group.pause();
+            topic.publish(0)?;
+
+            let only_handle = Mutex::new(Some(broker));
+            let captured = CallOnDrop(Callback(Arc::new(move || {
+                action(only_handle.lock().unwrap().take().unwrap());
+            })));
+            let subscription = group.subscribe("m", move |_| Err(captured.clone().into()))?;
+            subscription.stop();
+
+            assert_eq!(topic.publish(1), Err(PublishError::Closed { value: 1 }));
+        }
+        Ok(())
+    });
+}
+
+#[test]
 fn handler_can_stop_itself() {
     assert_eq!(acked_after_handler_calls(|_, _, own| own.stop()), [1, 3]);
     assert_eq!(
