@@ -114,6 +114,9 @@ struct State {
     permit_taken: bool,
     /// When the timer will next check the lease, or `Timestamp::MAX`.
     timer: Timestamp,
+    /// The last result of [`Window::collected_end`]. It is updated only if `has_collected` is set.
+    collected_end: Option<u64>,
+    has_collected: bool,
 }
 
 /// One member's state for a cursor. The member must pass it to [`Cursor::leave`] before dropping
@@ -277,7 +280,14 @@ impl Cursor {
         let depths = upstream.iter().map(|cursor| cursor.depth() + 1);
         let role = GatingRole::Committed { depth: depths.max().unwrap_or(0) };
         let window = Window::new(config, start);
-        let state = State { window, fast_path: None, permit_taken: false, timer: Timestamp::MAX };
+        let state = State {
+            window,
+            fast_path: None,
+            permit_taken: false,
+            timer: Timestamp::MAX,
+            collected_end: None,
+            has_collected: false,
+        };
         Self {
             sequence: sequence(role, capacity),
             batch_end: AtomicU64::new(0),
@@ -494,6 +504,17 @@ impl Cursor {
         self.finish(&mut state, committed)
     }
 
+    /// Calls [`Window::mark_collected`]. From then on, each change of [`Window::collected_end`] has the effect
+    /// of a commit, because a close waits for either.
+    pub(crate) fn mark_collected(&self, member: MemberId) -> Effects {
+        let mut state = self.state.lock();
+        let committed = self.revoke(&mut state);
+
+        state.window.mark_collected(member);
+        state.has_collected = true;
+        self.finish(&mut state, committed)
+    }
+
     /// Runs an operation on the up-to-date window.
     pub(crate) fn update<R>(&self, operation: impl FnOnce(&mut Window) -> R) -> (R, Effects) {
         let mut state = self.state.lock();
@@ -588,6 +609,9 @@ impl Cursor {
             }
             QueueLimit::DropNewest { end, .. } => end.store(window.accepted_end(), Relaxed),
         }
+        if state.has_collected {
+            sequence_moved |= state.update_collected_end();
+        }
         let notifications = state.window.take_notifications();
         Effects {
             sequence_moved,
@@ -600,6 +624,13 @@ impl Cursor {
 }
 
 impl State {
+    /// Returns `true` if `collected_end` has changed.
+    #[cold]
+    fn update_collected_end(&mut self) -> bool {
+        let previous = std::mem::replace(&mut self.collected_end, self.window.collected_end());
+        self.collected_end != previous
+    }
+
     /// Returns `time` if the timer is not already set to fire by then.
     fn schedule(&mut self, time: Timestamp) -> Option<Timestamp> {
         (time < self.timer).then(|| {

@@ -7,6 +7,8 @@ use std::collections::HashSet;
 use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
@@ -185,6 +187,75 @@ fn yield_to_executor() -> impl Future<Output = ()> {
     })
 }
 
+/// Drains the topics before a close seals them. It does not wait for a partition of a group that
+/// `is_stuck`, nor for the stages behind it. Returns `false` on timeout.
+///
+/// A consumer that collects records settles the last ones only when it is closed, which needs its
+/// topic to be sealed. Handlers may still publish to that topic, so it is sealed only when nothing
+/// else is left to wait for. The other topics stay open for what the consumer then publishes.
+async fn drain_for_close(
+    context: &Context,
+    topics: &[Arc<TopicState>],
+    waits: Waits<'_>,
+    is_stuck: impl Fn(&Group, u32) -> bool,
+) -> bool {
+    for group in topics.iter().flat_map(|topic| topic.groups()) {
+        group.membership.begin_close();
+    }
+
+    loop {
+        // This is atomic only so that the future is `Send`.
+        let has_skipped = AtomicBool::new(false);
+        let cannot_advance = |group: &Group, partition| {
+            let waits_for_seal = group.waits_for_seal(partition);
+            has_skipped.fetch_or(waits_for_seal, Relaxed);
+            waits_for_seal || is_stuck(group, partition)
+        };
+        let skip = |group: &Group, partition| {
+            cannot_advance(group, partition)
+                || group.is_stalled_by_upstream(partition, &|up| cannot_advance(up, partition))
+        };
+
+        if !drain(context, topics, waits, Extent::Close, skip).await {
+            return false;
+        }
+        if !has_skipped.load(Relaxed) {
+            return true;
+        }
+
+        for topic in topics_to_seal_first(context, topics) {
+            topic.seal();
+        }
+    }
+}
+
+/// Returns the topics that must be sealed for consumers to settle their collected records.
+fn topics_to_seal_first(context: &Context, topics: &[Arc<TopicState>]) -> Vec<Arc<TopicState>> {
+    let mut needed = HashSet::new();
+    let mut waiters = HashSet::new();
+    let groups = Vec::from_iter(topics.iter().flat_map(|topic| topic.groups()));
+
+    for group in &groups {
+        if group.partitions().any(|partition| group.waits_for_seal(partition)) {
+            needed.insert(group.topic.log_id);
+            waiters.extend(group.membership.waiter_ids());
+        }
+    }
+
+    // A task that merges several consumers continues only when all of them are closed.
+    for group in groups.iter().filter(|group| !group.log(0).ring().is_sealed()) {
+        if group.membership.waiter_ids().iter().any(|id| waiters.contains(id)) {
+            needed.insert(group.topic.log_id);
+        }
+    }
+
+    // A topic that another of them feeds waits for a later round, unless they form a cycle.
+    let upstream = &needed - &context.stages.downstream_of(&needed);
+    let chosen = if upstream.is_empty() { needed } else { upstream };
+
+    topics.iter().filter(|state| chosen.contains(&state.topic.log_id)).cloned().collect()
+}
+
 /// Drains, seals and stops the topics. The caller has already cancelled `context.closing`. Calling
 /// this again completes a call whose future was dropped.
 pub(super) async fn close(
@@ -198,7 +269,7 @@ pub(super) async fn close(
     // A handler that closes the broker cannot wait for its own member.
     let caller = current_member(&context.runtime);
     let is_caller = |member: &Arc<Member>| caller.as_ref().is_some_and(|c| Arc::ptr_eq(c, member));
-    // A stream that has stopped reads no partition, but its deliveries can still be settled.
+    // A consumer that has ended reads no partition, but its receipts can still be settled.
     let is_settling = |member: &Arc<Member>| {
         member.kind == MemberKind::Pull && member.stopping.is_cancelled() && !is_caller(member)
     };
@@ -217,7 +288,7 @@ pub(super) async fn close(
             || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
     };
     #[cfg_attr(not(feature = "jetstream"), expect(unused_variables))]
-    let has_drained = drain(context, &topics, waits, Extent::Close, skip).await;
+    let has_drained = drain_for_close(context, &topics, waits, is_stuck).await;
     #[cfg(feature = "jetstream")]
     let obstacles = if has_drained { Vec::new() } else { context.remote_errors() };
 

@@ -68,6 +68,19 @@ impl OutputGraph {
         let inner = live(&edges).filter(|edge| edge.from != edge.to && topics.contains(&edge.from));
         inner.map(|edge| edge.to).collect()
     }
+
+    /// Returns the topics that stages feed from one of `topics`, directly or not.
+    pub(super) fn downstream_of(&self, topics: &HashSet<u64>) -> HashSet<u64> {
+        let mut reached = HashSet::new();
+
+        loop {
+            let count = reached.len();
+            reached.extend(self.fed_by(&(topics | &reached)));
+            if reached.len() == count {
+                return reached;
+            }
+        }
+    }
 }
 
 fn live(edges: &[Weak<OutputStage>]) -> impl Iterator<Item = Arc<OutputStage>> {

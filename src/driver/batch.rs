@@ -2,12 +2,13 @@
 
 use std::marker::PhantomData;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
 
-use super::fetch::{Fetcher, PartitionReader};
+use super::fetch::PartitionReader;
 use super::in_flight::InFlightBatch;
+use super::presence::Presence;
 use super::record::Record;
 use crate::cursor::{Cursor, FastBatch};
 use crate::group::{Action, Group};
@@ -419,7 +420,7 @@ impl<'a, T: 'static> Batch<'a, T> {
             // Revoke the fast path, which reuses this delivery id for its next batch.
             self.source.group.update(partition, |_| ());
         }
-        Receipt { group: self.source.group.clone(), delivery, stream: None }
+        Receipt { presence: self.source.presence.clone(), delivery }
     }
 }
 
@@ -496,7 +497,8 @@ impl<T> fmt::Debug for BatchIter<'_, T> {
 ///
 /// The methods behave as those of [`Batch`] do. An ack covers only the receipt's own records, so
 /// receipts can be settled in any order. **Dropping a receipt nacks the records that are not
-/// settled.** Dropping the consumer releases them, which fences the receipt.
+/// settled.** Dropping the consumer releases them, which fences the receipt, unless the consumer
+/// has been [closed](crate::RecvError::Closed).
 ///
 /// In partition order, a nack or a release fences every later receipt of the partition, and their
 /// unsettled records are redelivered. To process receipts concurrently without that, choose another
@@ -526,23 +528,24 @@ impl<T> fmt::Debug for BatchIter<'_, T> {
 /// ```
 #[must_use = "dropping a receipt nacks its records"]
 pub struct Receipt {
-    pub(super) group: Arc<Group>,
+    presence: Arc<Presence>,
     delivery: InFlightBatch,
-    /// If the receipt came from a stream, this keeps the stream's member in the group.
-    #[cfg_attr(not(feature = "async"), expect(dead_code))]
-    pub(super) stream: Option<Arc<OnceLock<Fetcher>>>,
 }
 
 impl Receipt {
+    pub(super) fn group(&self) -> &Group {
+        &self.presence.group
+    }
+
     /// Returns the end of the lease, which is in the past if the receipt is fenced.
     #[cfg(feature = "async")]
     pub(super) fn deadline(&self) -> crate::time::Timestamp {
-        let cursor = self.group.cursor(self.delivery.partition);
+        let cursor = self.group().cursor(self.delivery.partition);
         cursor.inspect(|window| window.deadline_of(self.delivery.id)).unwrap_or_default()
     }
 
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
-        self.delivery.settle_rest(&self.group, None, action)
+        self.delivery.settle_rest(self.group(), None, action)
     }
 
     /// Returns the partition of the records.
@@ -562,14 +565,14 @@ impl Receipt {
 
     /// Acknowledges this receipt's records up to `offset`; see [`Batch::ack_through`].
     pub fn ack_through(&self, offset: u64) -> Result<(), SettleError> {
-        let offsets = self.delivery.offsets.start..self.delivery.end_after(&self.group, offset)?;
-        self.delivery.settle(&self.group, None, offsets, Action::Ack).map(drop)
+        let offsets = self.delivery.offsets.start..self.delivery.end_after(self.group(), offset)?;
+        self.delivery.settle(self.group(), None, offsets, Action::Ack).map(drop)
     }
 
     /// Acknowledges, nacks or rejects one record; see [`Batch::settle`].
     pub fn settle(&self, offset: u64, result: Result<(), Failure>) -> Result<(), SettleError> {
-        let offsets = offset..self.delivery.end_after(&self.group, offset)?;
-        self.delivery.settle(&self.group, None, offsets, result.into()).map(drop)
+        let offsets = offset..self.delivery.end_after(self.group(), offset)?;
+        self.delivery.settle(self.group(), None, offsets, result.into()).map(drop)
     }
 
     /// Fails all records that are not settled yet; see [`Batch::nack`].
@@ -591,7 +594,7 @@ impl Receipt {
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        self.delivery.abandon(&self.group, None);
+        self.delivery.abandon(self.group(), None);
     }
 }
 

@@ -1,9 +1,17 @@
 //! Acquiring batches from a worker's partitions, and arranging to be woken when there are none.
+//!
+//! # The end of a consumer
+//!
+//! A consumer is closed when its partitions are sealed and settled. One that holds receipts may be
+//! collecting records, and would then wait for its own acks. It is therefore closed as soon as all
+//! records have been delivered. Its receipts can also belong to other threads, so they stay valid
+//! if it is dropped after that.
 
 use std::sync::Arc;
 use std::task::Waker;
 
 use super::in_flight::InFlightBatch;
+use super::presence::Presence;
 use super::priorities::FairQueue;
 use crate::cursor::{Cursor, MemberState, UpstreamState};
 use crate::executor::{Scheduler, Waiter};
@@ -53,6 +61,13 @@ pub(crate) struct Fetcher {
     levels: FairQueue,
     /// Whether the worker is finished once its partitions are.
     is_final: bool,
+    /// Whether the broker is closing, and the caller may hold records until it is closed.
+    may_collect: bool,
+    /// Whether the caller settles its records while it waits for more, as `Consumer::run` does.
+    pub(super) settles_while_waiting: bool,
+    /// Whether the worker stays in the group, after this is dropped, until its receipts are gone.
+    pub(super) keeps_receipts: bool,
+    presence: Arc<Presence>,
     /// The most records to acquire at once, or `None` to choose by the number of partitions.
     pub(super) prefetch: Option<u64>,
     /// The waker that the worker forwards to.
@@ -71,6 +86,10 @@ impl Fetcher {
             next: 0,
             levels: FairQueue::new(&group.topic.priority_weights),
             is_final: false,
+            may_collect: false,
+            settles_while_waiting: worker.member.kind != MemberKind::Pull,
+            keeps_receipts: false,
+            presence: Presence::new(group.clone(), worker.clone()),
             prefetch,
             waker: None,
             scheduler: None,
@@ -214,9 +233,25 @@ impl Fetcher {
         }
         Err(match failure {
             Some(kind) => NoRecords::Storage(kind),
-            None if is_closed => NoRecords::Closed,
+            None if is_closed || (self.may_collect && self.mark_collected()) => self.close(),
             None => NoRecords::Empty(Sleep::until(until)),
         })
+    }
+
+    /// Tells the group that the caller wants more records before it settles those that it has.
+    /// Returns `true` if it has some and no more will come.
+    #[cold]
+    fn mark_collected(&self) -> bool {
+        let has_records = self.group.mark_collected(self.worker.member.id);
+        let has_ended = |reader: &PartitionReader| self.group.has_delivered_all(reader.partition);
+
+        has_records && self.is_final && self.partitions.iter().all(has_ended)
+    }
+
+    #[cold]
+    fn close(&mut self) -> NoRecords {
+        self.keeps_receipts |= self.may_collect && !self.group.deleted.is_cancelled();
+        NoRecords::Closed
     }
 
     #[inline(never)]
@@ -256,6 +291,10 @@ impl Fetcher {
                 is_claimed |= !partition.wait_for_upstream(u64::MAX);
             }
         }
+        // An upstream group may have lost its last member before the registration.
+        if self.may_collect && self.mark_collected() {
+            return Err(self.close());
+        }
         if !is_claimed {
             return result;
         }
@@ -273,19 +312,11 @@ impl Fetcher {
         partitions.find_map(|partition| self.group.blocking_storage_error(partition))
     }
 
-    /// Gives up the worker's partitions. Its detached batches can be settled until it is dropped.
-    #[cfg(feature = "async")]
-    pub(super) fn stop(&mut self) {
-        self.partitions.clear();
-        self.worker.set_waker(None);
-        self.waker = None;
-        self.group.stop_member(&self.worker.member);
-    }
-
     #[cold]
     fn update_assignment(&mut self) {
         let assignment = self.group.membership.assignment(&self.worker);
         self.is_final = assignment.is_final;
+        self.may_collect = assignment.is_closing && !self.settles_while_waiting;
         self.partitions
             .retain(|reader| assignment.partitions.binary_search(&reader.partition).is_ok());
         self.partitions.reserve_exact(assignment.partitions.len() - self.partitions.len());
@@ -304,7 +335,13 @@ impl Fetcher {
 impl Drop for Fetcher {
     fn drop(&mut self) {
         self.partitions.clear();
-        self.group.leave(&self.worker);
+
+        if self.keeps_receipts {
+            self.worker.set_waker(None);
+            self.group.stop_member(&self.worker.member);
+        } else {
+            self.presence.leave();
+        }
     }
 }
 
@@ -316,6 +353,7 @@ pub(super) struct PartitionReader {
     pub(super) log: Arc<Log>,
     pub(super) group: Arc<Group>,
     pub(super) worker: Arc<Worker>,
+    pub(super) presence: Arc<Presence>,
     pub(super) partition: u32,
     /// The last batch that was acquired.
     pub(super) delivery: InFlightBatch,
@@ -362,6 +400,7 @@ impl PartitionReader {
             awaits_close: false,
             gaps: trace::Gaps::default(),
             worker: worker.clone(),
+            presence: fetcher.presence.clone(),
             log,
             group,
             partition,

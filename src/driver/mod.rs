@@ -8,6 +8,7 @@ pub(crate) mod batch;
 pub(crate) mod consumer;
 mod fetch;
 mod in_flight;
+mod presence;
 mod priorities;
 pub(crate) mod push;
 pub(crate) mod record;

@@ -92,6 +92,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         F: FnMut(OwnedRecord<T>) -> Fut,
         Fut: Future<Output = Result<(), Failure>>,
     {
+        self.fetcher.settles_while_waiting = true;
+
         let (group, worker) = (self.fetcher.group.clone(), self.fetcher.worker().clone());
         let (mut scope, window) = (Some(worker.clone()), &group.settings.window);
         let mut is_busy = vec![false; group.partitions().len()];
@@ -166,7 +168,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let (future, receipt) = this.running.as_mut().expect("the call has not completed");
-        let runtime = receipt.group.runtime();
+        let runtime = receipt.group().runtime();
         let is_overdue = this.deadline != Timestamp::MAX && runtime.clock.now() >= this.deadline;
         let progress = match is_overdue {
             true => Poll::Ready(Err(Failure::lease_expired())),

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -34,6 +34,10 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// [`recv_async`](Self::recv_async) does. If `T::clone` panics, the stream nacks
     /// that record and continues.
     ///
+    /// During a close, the stream ends without waiting for its last deliveries to be settled, so
+    /// that an adapter such as `chunks` yields what it has collected. One that fails after that is
+    /// retried only by another member, and otherwise the close reports it as unacknowledged.
+    ///
     /// # Cancel safety
     ///
     /// The stream has no buffer, and acquires a record only in the poll that yields it. Deliveries
@@ -63,8 +67,10 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn into_stream(self) -> Deliveries<T> {
-        Deliveries(Some((self, Arc::default())))
+    pub fn into_stream(mut self) -> Deliveries<T> {
+        // `for_each_concurrent` drops a stream while its last items are being processed.
+        self.fetcher.keeps_receipts = true;
+        Deliveries(Some(self))
     }
 
     /// Acquires and clones one record of a partition for which `is_busy` returns `false`. Returns
@@ -95,30 +101,17 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
 
 /// The stream of [`Consumer::into_stream`].
 #[must_use = "streams do nothing unless they are polled"]
-pub struct Deliveries<T>(Option<(Consumer<T>, Arc<OnceLock<Fetcher>>)>);
-
-impl<T> Deliveries<T> {
-    /// Ends the stream, and moves its fetcher to the cell that the receipts share.
-    ///
-    /// Dropping the fetcher would fence the receipts, and `for_each_concurrent` drops a stream
-    /// while its last items are being processed.
-    fn stop(&mut self) {
-        if let Some((Consumer { mut fetcher, .. }, shared)) = self.0.take() {
-            fetcher.stop();
-            shared.get_or_init(|| fetcher);
-        }
-    }
-}
+pub struct Deliveries<T>(Option<Consumer<T>>);
 
 impl<T: Clone + Send + Sync + 'static> Stream for Deliveries<T> {
     type Item = Delivery<T>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Delivery<T>>> {
-        let Some((consumer, shared)) = &mut self.0 else { return Poll::Ready(None) };
-        let mut next = ready!(consumer.poll_delivery(cx.waker(), |_| false));
-        match &mut next {
-            Some(delivery) => delivery.receipt.stream = Some(shared.clone()),
-            None => self.stop(),
+        let Some(consumer) = &mut self.0 else { return Poll::Ready(None) };
+
+        let next = ready!(consumer.poll_delivery(cx.waker(), |_| false));
+        if next.is_none() {
+            self.0 = None;
         }
         Poll::Ready(next)
     }
@@ -130,15 +123,9 @@ impl<T: Clone + Send + Sync + 'static> FusedStream for Deliveries<T> {
     }
 }
 
-impl<T> Drop for Deliveries<T> {
-    fn drop(&mut self) {
-        self.stop();
-    }
-}
-
 impl<T> fmt::Debug for Deliveries<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Deliveries").field(&self.0.as_ref().map(|(consumer, _)| consumer)).finish()
+        f.debug_tuple("Deliveries").field(&self.0).finish()
     }
 }
 

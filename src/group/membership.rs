@@ -99,6 +99,11 @@ impl Worker {
         fence(SeqCst);
     }
 
+    /// Returns a number that is equal for workers that the same task or `Select` waits for.
+    fn waiter_id(&self) -> Option<usize> {
+        self.waker.read(|waker| waker.as_ref().map(|waker| waker.data().addr()))
+    }
+
     fn notify(self: &Arc<Self>) {
         // Pairs with the fence in `set_waker`.
         fence(SeqCst);
@@ -121,6 +126,8 @@ pub(crate) struct Assignment {
     pub(crate) partitions: Vec<u32>,
     /// Whether the worker is finished once these partitions are.
     pub(crate) is_final: bool,
+    /// Whether the broker is closing or the topic is sealed.
+    pub(crate) is_closing: bool,
 }
 
 pub(crate) struct Membership {
@@ -141,6 +148,8 @@ struct State {
     /// workers that read the partition.
     owners: Box<[Option<Arc<Worker>>]>,
     next_id: u64,
+    /// Set when the broker begins to close.
+    closing: bool,
     /// Set when the topic is sealed or the group is deleted. On a sealed topic a partition moves
     /// only if its member stops.
     closed: bool,
@@ -153,6 +162,10 @@ struct State {
 impl State {
     fn workers(&self) -> impl Iterator<Item = &Arc<Worker>> {
         self.members.iter().flat_map(|(_, workers)| workers)
+    }
+
+    fn consumers(&self) -> impl Iterator<Item = &Arc<Worker>> {
+        self.workers().filter(|worker| worker.member.kind == MemberKind::Pull)
     }
 
     /// Returns the worker that each partition should be assigned to.
@@ -206,6 +219,7 @@ impl Membership {
             members,
             owners,
             next_id: 0,
+            closing: false,
             closed: false,
             deleted: false,
             has_had_member: false,
@@ -430,6 +444,27 @@ impl Membership {
         is_empty
     }
 
+    /// Tells the consumers that the broker is closing.
+    pub(crate) fn begin_close(&self) {
+        let mut state = self.state.lock();
+        state.closing = true;
+
+        let consumers = Vec::from_iter(state.consumers().cloned());
+        for worker in &consumers {
+            worker.changed.store(true, Relaxed);
+        }
+        drop(state);
+
+        consumers.iter().for_each(Worker::notify);
+    }
+
+    /// Returns a number for each task or thread that waits for one of the consumers.
+    pub(crate) fn waiter_ids(&self) -> Vec<usize> {
+        // Reading a waker can drop an earlier one, so it needs the lock to be released.
+        let consumers = Vec::from_iter(self.state.lock().consumers().cloned());
+        consumers.iter().filter_map(|worker| worker.waiter_id()).collect()
+    }
+
     /// Refuses new members, and tells the consumers that their assignment is final. If the group is
     /// `deleted`, it also tells the push members.
     pub(super) fn close(self: &Arc<Self>, deleted: bool) {
@@ -455,6 +490,7 @@ impl Membership {
         Assignment {
             partitions: self.partitions().filter(|&p| self.reads(&state, worker, p)).collect(),
             is_final: is_closed || worker.member.stopping.is_cancelled(),
+            is_closing: state.closing || state.closed,
         }
     }
 

@@ -452,6 +452,51 @@ impl Group {
         self.membership.is_abandoned(partition) || self.has_abandoned_upstream(partition)
     }
 
+    /// [Marks](Window::mark_collected) the records that a member has in flight. Returns `false` if
+    /// there are none.
+    pub(crate) fn mark_collected(&self, member: MemberId) -> bool {
+        let mut has_records = false;
+
+        for partition in self.partitions() {
+            let cursor = self.cursor(partition);
+            if cursor.inspect(|window| window.holders().any(|holder| holder == member)) {
+                self.apply(partition, cursor.mark_collected(member));
+                has_records = true;
+            }
+        }
+        has_records
+    }
+
+    /// Returns `true` if the group has delivered all that it can of a partition which is not
+    /// sealed, and commits no more until consumers settle the records that they have collected.
+    pub(crate) fn waits_for_seal(&self, partition: u32) -> bool {
+        let ring = self.log(partition).ring();
+        let Some(collected_end) = self.cursor(partition).inspect(Window::collected_end) else {
+            return false;
+        };
+
+        let upstream_ends = self.settings.upstream.iter().map(|group| group.committed(partition));
+        !ring.is_sealed() && collected_end >= upstream_ends.fold(ring.end(), u64::min)
+    }
+
+    /// Returns `true` if the group will deliver no more records of a partition, unless a delivery
+    /// fails.
+    pub(crate) fn has_delivered_all(&self, partition: u32) -> bool {
+        let cursor = self.cursor(partition);
+        if cursor.inspect(Window::has_delivered_all) {
+            return true;
+        }
+
+        // A stage also ends where an upstream group has stopped for good.
+        let has_stopped = |upstream: &Self| {
+            upstream.is_abandoned(partition) || upstream.storage_error(partition).is_some()
+        };
+        self.settings.upstream.iter().any(|upstream| {
+            has_stopped(upstream)
+                && cursor.inspect(Window::first_undelivered) >= upstream.committed(partition)
+        })
+    }
+
     /// Returns the start of the log after `reader` has failed to fetch a record, or `None` if the
     /// record is stored but cannot be read.
     ///

@@ -430,8 +430,12 @@ pub enum RecvError {
     TimedOut,
     /// There is no record to deliver and the consumer's token has been cancelled.
     Cancelled,
-    /// The group has been deleted, or the broker is closed and all records of the consumer's
-    /// partitions are settled.
+    /// The group has been deleted, or the broker is closing and the consumer's partitions have no
+    /// more records.
+    ///
+    /// A consumer that holds [receipts](crate::Receipt) gets this error once all records have been
+    /// delivered. It can still settle them, and can receive again if that leads to a retry. Any
+    /// other consumer gets it once all records are settled.
     Closed,
     /// The topic is durable or remote, and the next record of a partition cannot be stored or read.
     /// No other partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has

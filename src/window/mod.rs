@@ -445,13 +445,17 @@ impl Window {
                 available.truncate(end);
                 let gap = if first >= self.gap.end { mem::take(&mut self.gap).count } else { 0 };
                 let id = self.new_id();
-                let delivery = InFlight { id, member, since: now, deadline: self.deadline(now) };
+                let delivery = self.new_delivery(id, member, now);
                 self.deliver(first..end, delivery, failed);
                 self.next_retry =
                     if failed.is_empty() || self.is_partition_order() { 0 } else { end };
                 Acquired::Records { id, offsets: first..end, gap }
             }
         }
+    }
+
+    fn new_delivery(&self, id: DeliveryId, member: MemberId, since: Timestamp) -> InFlight {
+        InFlight { id, member, since, deadline: self.deadline(since), is_collected: false }
     }
 
     /// Returns the deadline of a delivery made at `now`.
@@ -944,6 +948,38 @@ impl Window {
         self.assigned = member;
     }
 
+    /// Marks the records that `member` has in flight as collected: it may not settle them until it
+    /// receives more, or learns that there are no more.
+    pub(crate) fn mark_collected(&mut self, member: MemberId) {
+        for span in self.spans.iter_mut() {
+            if let State::InFlight(delivery) = &mut span.state {
+                delivery.is_collected |= delivery.member == member;
+            }
+        }
+    }
+
+    /// If there are records in flight and all of them are collected, returns
+    /// [`first_undelivered`](Self::first_undelivered).
+    pub(crate) fn collected_end(&self) -> Option<u64> {
+        let has_in_flight = self.spans.in_flight().next().is_some();
+        let are_collected = self.spans.in_flight().all(|(_, delivery)| delivery.is_collected);
+
+        (has_in_flight && are_collected).then(|| self.first_undelivered())
+    }
+
+    /// Returns the lowest offset that a member has yet to acquire, if no delivery fails.
+    pub(crate) fn first_undelivered(&self) -> u64 {
+        let needs_member = |state: State| state.is_waiting() || state == State::Exhausted(None);
+        let first = self.spans.iter().find(|span| needs_member(span.state));
+
+        first.map_or(self.spans.next(), |span| span.offsets.start)
+    }
+
+    /// Returns `true` if the window is sealed, and has no record left unless a delivery fails.
+    pub(crate) fn has_delivered_all(&self) -> bool {
+        self.final_end.is_some_and(|end| self.first_undelivered() >= end)
+    }
+
     /// Releases the records of a member that has left.
     pub(crate) fn leave(&mut self, member: MemberId) {
         if self.spans.in_flight().any(|(_, delivery)| delivery.member == member) {
@@ -1094,7 +1130,7 @@ impl Window {
     ) {
         self.counters.acked += in_flight.start - self.committed();
         self.spans.reset(in_flight.start);
-        let delivery = InFlight { id, member, since, deadline: self.deadline(since) };
+        let delivery = self.new_delivery(id, member, since);
         self.spans.extend_to(in_flight.end, State::InFlight(delivery));
     }
 

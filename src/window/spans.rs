@@ -33,6 +33,8 @@ pub(super) struct InFlight {
     pub(super) since: Timestamp,
     /// `Timestamp::MAX` if there is no lease.
     pub(super) deadline: Timestamp,
+    /// Whether the member has waited for more records, during a close, instead of settling these.
+    pub(super) is_collected: bool,
 }
 
 impl InFlight {

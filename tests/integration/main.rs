@@ -5,6 +5,7 @@ mod asynchronous;
 mod byte_limits;
 mod close;
 mod dedup;
+mod collected_records;
 mod delay;
 mod delivery;
 mod diagnosis;

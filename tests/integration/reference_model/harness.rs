@@ -429,7 +429,15 @@ impl Harness {
             Operation::Leave { member } => {
                 let can_stop = self.running.is_empty();
                 let members = self.select_members(|h| can_stop || !matches!(h, Handle::Push(_)));
-                self.leave(members[member.checked_rem(members.len())?]);
+                let member = members[member.checked_rem(members.len())?];
+
+                // A consumer that has been closed stays in its group until its receipts are gone.
+                let Member { id, handle, .. } = &self.members[member];
+                let mut receipts = self.receipts.iter().map(|&(_, d)| &self.model.deliveries[d]);
+                let has_receipts = receipts.any(|delivery| delivery.member == *id);
+                if !(self.model.closed && (has_receipts || matches!(handle, Handle::Busy(..)))) {
+                    self.leave(member);
+                }
             }
             Operation::Receive { member, max, then } => {
                 let member = self.idle_consumer(member)?;

@@ -1,0 +1,36 @@
+//! The guard that keeps a worker in its group.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+// This atomic only chooses which caller leaves. It synchronizes nothing, so loom need not see it.
+use portable_atomic::AtomicBool;
+
+use crate::group::{Group, Worker};
+
+/// Makes a worker leave its group when it is dropped. A fetcher shares it with its receipts,
+/// because leaving fences them.
+pub(super) struct Presence {
+    pub(super) group: Arc<Group>,
+    pub(super) worker: Arc<Worker>,
+    has_left: AtomicBool,
+}
+
+impl Presence {
+    pub(super) fn new(group: Arc<Group>, worker: Arc<Worker>) -> Arc<Self> {
+        Arc::new(Self { group, worker, has_left: AtomicBool::new(false) })
+    }
+
+    /// Makes the worker leave now, unless it has left.
+    pub(super) fn leave(&self) {
+        if !self.has_left.swap(true, Relaxed) {
+            self.group.leave(&self.worker);
+        }
+    }
+}
+
+impl Drop for Presence {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}
