@@ -1014,6 +1014,10 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// receiving therefore keeps its older receipts too. Watch
     /// [`oldest_unacked_age`](crate::stats::GroupPartitionStats::oldest_unacked_age) to find a
     /// receipt that is never settled.
+    ///
+    /// In partition order, the partitions also move if a consumer does not ask for records for this
+    /// long, as with Kafka's `max.poll.interval.ms`. A consumer that is waiting for records counts
+    /// as asking, and extending a lease extends this limit too.
     #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
     pub fn lease(mut self, lease: Duration) -> Self {
         Arc::make_mut(&mut self.settings.window).lease = Some(lease);

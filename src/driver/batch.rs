@@ -405,7 +405,9 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn extend(&self, by: Duration) -> Result<(), SettleError> {
-        self.settle_rest(Action::Extend(by))
+        self.settle_rest(Action::Extend(by))?;
+        self.source.presence.extend(by);
+        Ok(())
     }
 
     /// Ends the borrow and returns a receipt with which to settle the records later.
@@ -588,7 +590,9 @@ impl Receipt {
 
     /// Moves the lease's deadline to at least `by` from now. It does nothing without a lease.
     pub fn extend(&self, by: Duration) -> Result<(), SettleError> {
-        self.settle_rest(Action::Extend(by))
+        self.settle_rest(Action::Extend(by))?;
+        self.presence.extend(by);
+        Ok(())
     }
 }
 

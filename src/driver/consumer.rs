@@ -190,11 +190,13 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         let group = self.fetcher.group.clone();
         let wait = Wait::new(&*group.runtime().clock, self.strategy, timeout);
         let wait = Wait { tokens: [self.token.as_ref(), None, None], ..wait };
-        let result =
+        let worker = self.fetcher.worker().clone();
+        let result = group.membership.while_blocked(&worker, || {
             wait.block_on(&mut self.parker, |waker| match self.fetcher.fetch(max, waker) {
                 Err(NoRecords::Empty(sleep)) => Err(sleep),
                 result => Ok(result.map_err(RecvError::from)),
-            });
+            })
+        });
         result.unwrap_or_else(|interrupted| match interrupted {
             Interrupted::TimedOut => Err(RecvError::TimedOut),
             // A record that was published before the cancellation may have missed the last check.

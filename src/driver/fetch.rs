@@ -61,6 +61,8 @@ pub(crate) struct Fetcher {
     levels: FairQueue,
     /// Whether the worker is finished once its partitions are.
     is_final: bool,
+    /// Whether each fetch must renew the worker's poll deadline.
+    has_poll_deadline: bool,
     /// Whether the broker is closing, and the caller may hold records until it is closed.
     may_collect: bool,
     /// Whether the caller settles its records while it waits for more, as `Consumer::run` does.
@@ -86,6 +88,7 @@ impl Fetcher {
             next: 0,
             levels: FairQueue::new(&group.topic.priority_weights),
             is_final: false,
+            has_poll_deadline: false,
             may_collect: false,
             settles_while_waiting: worker.member.kind != MemberKind::Pull,
             keeps_receipts: false,
@@ -141,7 +144,9 @@ impl Fetcher {
     fn try_fetch(&mut self, max: u64) -> Result<usize, NoRecords> {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
         if let [only] = &mut self.partitions[..] {
-            if !self.worker.has_changed() && (!only.has_bounds || !only.may_be_out_of_bounds()) {
+            if !self.worker.has_changed()
+                && (only.is_unchecked || (!self.has_poll_deadline && !only.may_be_out_of_bounds()))
+            {
                 if let Some(result) = only.acquire_fast(max, 0) {
                     return result.map(|()| 0);
                 }
@@ -163,6 +168,8 @@ impl Fetcher {
     ) -> Result<usize, NoRecords> {
         if self.worker.has_changed() {
             self.update_assignment();
+        } else if self.has_poll_deadline {
+            self.renew_poll_deadline();
         }
         if !self.levels.is_empty() {
             return self.fetch_by_weight(max, is_busy);
@@ -296,6 +303,11 @@ impl Fetcher {
             return Err(self.close());
         }
         if !is_claimed {
+            if let (Some(deadline), Err(NoRecords::Empty(sleep))) =
+                (&self.worker.poll_deadline, result)
+            {
+                deadline.sleep_until(sleep.until);
+            }
             return result;
         }
         // A producer claimed the awaited offset before the registration, and may not notice it.
@@ -312,10 +324,21 @@ impl Fetcher {
         partitions.find_map(|partition| self.group.blocking_storage_error(partition))
     }
 
+    #[inline(never)]
+    fn renew_poll_deadline(&self) {
+        if let Some(deadline) = &self.worker.poll_deadline {
+            deadline.renew();
+        }
+    }
+
     #[cold]
     fn update_assignment(&mut self) {
+        // The worker may be stalled, and would be stalled again at once with its old deadline.
+        self.renew_poll_deadline();
+
         let assignment = self.group.membership.assignment(&self.worker);
         self.is_final = assignment.is_final;
+        self.has_poll_deadline = assignment.has_poll_deadline;
         self.may_collect = assignment.is_closing && !self.settles_while_waiting;
         self.partitions
             .retain(|reader| assignment.partitions.binary_search(&reader.partition).is_ok());
@@ -328,7 +351,10 @@ impl Fetcher {
         }
         let default = if self.partitions.len() == 1 { u64::MAX } else { FAIR_PREFETCH };
         let max = self.prefetch.unwrap_or(default).min(self.group.settings.window.max_in_flight);
-        self.partitions.iter_mut().for_each(|partition| partition.max_batch = max);
+        for partition in &mut self.partitions {
+            partition.max_batch = max;
+            partition.is_unchecked = !partition.has_bounds && !self.has_poll_deadline;
+        }
     }
 }
 
@@ -360,6 +386,8 @@ pub(super) struct PartitionReader {
     pub(super) on_fast_path: bool,
     /// Whether the start of the log or an upstream group can limit what the group acquires.
     has_bounds: bool,
+    /// Whether there are neither such bounds nor a poll deadline. One flag is cheaper to test.
+    is_unchecked: bool,
     max_batch: u64,
     /// The broker's clock, if the group has a lease.
     lease_clock: Option<Arc<dyn Clock>>,
@@ -387,6 +415,7 @@ impl PartitionReader {
             delivery: InFlightBatch::new(partition),
             on_fast_path: false,
             has_bounds: group.is_lossy() || group.cursor(partition).has_upstream(),
+            is_unchecked: false,
             max_batch: 1,
             lease_clock: window.lease.map(|_| group.runtime().clock.clone()),
             registration: Waiter::new(

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 // This atomic only chooses which caller leaves. It synchronizes nothing, so loom need not see it.
 use portable_atomic::AtomicBool;
@@ -19,6 +20,13 @@ pub(super) struct Presence {
 impl Presence {
     pub(super) fn new(group: Arc<Group>, worker: Arc<Worker>) -> Arc<Self> {
         Arc::new(Self { group, worker, has_left: AtomicBool::new(false) })
+    }
+
+    /// Lets the worker keep its partitions for at least `by` without asking for records.
+    pub(super) fn extend(&self, by: Duration) {
+        if let Some(deadline) = &self.worker.poll_deadline {
+            deadline.extend(by);
+        }
     }
 
     /// Makes the worker leave now, unless it has left.

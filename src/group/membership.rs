@@ -7,6 +7,9 @@
 //! window then holds the new member back until the old one has settled what it has. Partitions that
 //! do not move are not interrupted.
 //!
+//! A worker that lets a lease expire or misses its [`PollDeadline`] is *stalled*. Other members take
+//! its partitions until it asks for records again.
+//!
 //! The lock order is membership, then window. Workers are woken after both are unlocked. Nothing
 //! here refers to a log, so the timer can use this type without ever dropping a payload.
 
@@ -14,14 +17,17 @@ use std::mem;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::task::{Wake, Waker};
+use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::poll_deadline::PollDeadline;
 use crate::cursor::{Cursor, Effects};
 use crate::executor::Runtime;
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicBool, AtomicUsize, fence};
 use crate::sync::{ArcCell, Mutex, unwind};
+use crate::time::Timestamp;
 use crate::trace::{self, Origin};
 use crate::types::MemberId;
 use crate::types::error::Error;
@@ -67,8 +73,10 @@ pub(crate) struct Worker {
     pub(crate) partition: Option<u32>,
     /// Set when the worker must call [`Membership::assignment`]. Written under the lock.
     changed: AtomicBool,
-    /// Set from a lease expiry until the worker next asks for records. Used under the lock.
+    /// Set from a lease expiry or a missed poll deadline until the worker next asks for records. Used under the lock.
     stalled: AtomicBool,
+    /// Present for a consumer in partition order, if the group has a lease.
+    pub(crate) poll_deadline: Option<Box<PollDeadline>>,
     /// The partition of its own topic on which the worker's handler waits to publish. Used under
     /// the lock.
     blocked_on: AtomicUsize,
@@ -117,6 +125,10 @@ impl Wake for Worker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
+        if let Some(deadline) = &self.poll_deadline {
+            // A clock that panics must not cost the consumer its wake-up.
+            unwind::contain(|| deadline.wake());
+        }
         self.waker.read(|waker| waker.iter().for_each(Waker::wake_by_ref));
     }
 }
@@ -128,6 +140,8 @@ pub(crate) struct Assignment {
     pub(crate) is_final: bool,
     /// Whether the broker is closing or the topic is sealed.
     pub(crate) is_closing: bool,
+    /// Whether each fetch must renew the worker's [`PollDeadline`].
+    pub(crate) has_poll_deadline: bool,
 }
 
 pub(crate) struct Membership {
@@ -136,6 +150,8 @@ pub(crate) struct Membership {
     cursors: Box<[Arc<Cursor>]>,
     /// `None` in shared and key order.
     assignor: Option<Assignor>,
+    /// The lease, in partition order. It is the longest time between a consumer's receives.
+    max_poll_interval: Option<Duration>,
     pub(crate) runtime: Arc<Runtime>,
     jitter_seed: u64,
     state: Mutex<State>,
@@ -148,6 +164,8 @@ struct State {
     /// workers that read the partition.
     owners: Box<[Option<Arc<Worker>>]>,
     next_id: u64,
+    /// Whether the timer has an entry that will check the poll deadlines.
+    has_poll_check: bool,
     /// Set when the broker begins to close.
     closing: bool,
     /// Set when the topic is sealed or the group is deleted. On a sealed topic a partition moves
@@ -162,6 +180,30 @@ struct State {
 impl State {
     fn workers(&self) -> impl Iterator<Item = &Arc<Worker>> {
         self.members.iter().flat_map(|(_, workers)| workers)
+    }
+
+    /// Returns `true` if the partitions of a stalled worker could go to another member.
+    fn can_move_partitions(&self) -> bool {
+        let mut active = self.members.iter().filter(|(member, _)| !member.stopping.is_cancelled());
+        !self.closed && active.nth(1).is_some()
+    }
+
+    /// Returns the workers that must ask for records by some time, with that time.
+    fn poll_deadlines(&self) -> Vec<(&Arc<Worker>, Timestamp)> {
+        let mut deadlines = Vec::new();
+        if !self.can_move_partitions() {
+            return deadlines;
+        }
+
+        for worker in self.workers() {
+            if worker.stalled.load(Relaxed) || worker.member.stopping.is_cancelled() {
+                continue;
+            }
+            if let Some(time) = worker.poll_deadline.as_ref().and_then(|deadline| deadline.get()) {
+                deadlines.push((worker, time));
+            }
+        }
+        deadlines
     }
 
     fn consumers(&self) -> impl Iterator<Item = &Arc<Worker>> {
@@ -210,6 +252,7 @@ impl Membership {
         group: Arc<str>,
         cursors: Box<[Arc<Cursor>]>,
         assignor: Option<Assignor>,
+        lease: Option<Duration>,
         runtime: Arc<Runtime>,
     ) -> Arc<Self> {
         let owners = vec![None; cursors.len()].into();
@@ -219,6 +262,7 @@ impl Membership {
             members,
             owners,
             next_id: 0,
+            has_poll_check: false,
             closing: false,
             closed: false,
             deleted: false,
@@ -226,7 +270,17 @@ impl Membership {
         };
         let state = Mutex::new(state);
         let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
-        Arc::new(Self { topic, group, cursors, assignor, runtime, jitter_seed, state })
+        let max_poll_interval = assignor.and(lease);
+        Arc::new(Self {
+            topic,
+            group,
+            cursors,
+            assignor,
+            max_poll_interval,
+            runtime,
+            jitter_seed,
+            state,
+        })
     }
 
     fn partitions(&self) -> Range<u32> {
@@ -320,6 +374,52 @@ impl Membership {
             let [from, to] = workers.each_ref().map(|w| w.as_ref().map(|w| &*w.member.name));
             trace::partition_assigned(self.origin(partition), from, to);
         });
+        self.schedule_poll_check();
+        result
+    }
+
+    /// Sets the timer for the earliest poll deadline, unless it is set.
+    ///
+    /// The check is never more than a lease away, and no deadline moves to less than a lease from
+    /// now. A check that is already scheduled is therefore early enough.
+    fn schedule_poll_check(self: &Arc<Self>) {
+        let Some(interval) = self.max_poll_interval else { return };
+
+        let mut state = self.state.lock();
+        if state.has_poll_check {
+            return;
+        }
+        let Some(earliest) = state.poll_deadlines().iter().map(|&(_, time)| time).min() else {
+            return;
+        };
+        state.has_poll_check = true;
+        drop(state);
+
+        // A clock that panics must not leave the flag set without a check.
+        let now = unwind::contain(|| self.runtime.clock.now()).unwrap_or_default();
+        let time = earliest.min(now.saturating_add(interval));
+        if time != Timestamp::MAX {
+            self.runtime.timer.wake_at(time, Arc::new(PollCheck(Arc::downgrade(self))).into());
+        }
+    }
+
+    /// Runs `wait`, which blocks until the worker has records. It has no poll deadline meanwhile.
+    #[inline]
+    pub(crate) fn while_blocked<R>(
+        self: &Arc<Self>,
+        worker: &Worker,
+        wait: impl FnOnce() -> R,
+    ) -> R {
+        if let Some(deadline) = &worker.poll_deadline {
+            deadline.set_blocked(true);
+        }
+
+        let result = wait();
+
+        if let Some(deadline) = &worker.poll_deadline {
+            deadline.set_blocked(false);
+            self.schedule_poll_check();
+        }
         result
     }
 
@@ -366,7 +466,9 @@ impl Membership {
             }
             _ => vec![None],
         };
-        self.rebalance(|state, _| {
+        let clock = &self.runtime.clock;
+        let first_deadline = self.max_poll_interval.map(|lease| clock.now().saturating_add(lease));
+        self.rebalance(|state, changed| {
             if state.closed {
                 return Err(Error::Closed);
             }
@@ -400,10 +502,34 @@ impl Membership {
                 let (changed, stalled) = (AtomicBool::new(true), AtomicBool::new(false));
                 let (blocked_on, waker) = (AtomicUsize::new(NOT_BLOCKED), ArcCell::default());
                 let member = member.clone();
-                Arc::new(Worker { member, partition, changed, stalled, blocked_on, waker })
+                let lease = self.max_poll_interval.filter(|_| kind == MemberKind::Pull);
+                let poll_deadline =
+                    lease.map(|lease| PollDeadline::new(clock.clone(), lease).into());
+                Arc::new(Worker {
+                    member,
+                    partition,
+                    changed,
+                    stalled,
+                    poll_deadline,
+                    blocked_on,
+                    waker,
+                })
             };
             let workers: Vec<_> = partitions.into_iter().map(new_worker).collect();
+            let was_alone = !state.can_move_partitions();
             state.members.push((member, workers.clone()));
+
+            // A consumer does not renew its deadline while it is alone, so that starts now too.
+            for worker in state.workers() {
+                let Some((deadline, time)) = worker.poll_deadline.as_ref().zip(first_deadline)
+                else {
+                    continue;
+                };
+                if was_alone || worker.member.id == workers[0].member.id {
+                    deadline.postpone(time);
+                    changed.push(worker.clone());
+                }
+            }
             Ok(workers)
         })
     }
@@ -491,6 +617,7 @@ impl Membership {
             partitions: self.partitions().filter(|&p| self.reads(&state, worker, p)).collect(),
             is_final: is_closed || worker.member.stopping.is_cancelled(),
             is_closing: state.closing || state.closed,
+            has_poll_deadline: worker.poll_deadline.is_some() && state.can_move_partitions(),
         }
     }
 
@@ -527,6 +654,28 @@ impl Membership {
             stalled: workers.iter().any(|worker| worker.stalled.load(Relaxed)),
         });
         stats.collect()
+    }
+}
+
+/// The timer's entry for the poll deadlines of a group.
+struct PollCheck(Weak<Membership>);
+
+impl Wake for PollCheck {
+    fn wake(self: Arc<Self>) {
+        let Some(membership) = self.0.upgrade() else { return };
+        let now = unwind::contain(|| membership.runtime.clock.now()).unwrap_or_default();
+
+        // The rebalance schedules the next check.
+        membership.rebalance(|state, changed| {
+            state.has_poll_check = false;
+
+            for (worker, deadline) in state.poll_deadlines() {
+                if deadline <= now && deadline != Timestamp::MAX {
+                    worker.stalled.store(true, Relaxed);
+                    changed.push(worker.clone());
+                }
+            }
+        });
     }
 }
 

@@ -7,6 +7,7 @@ mod copies;
 mod dead_letters;
 mod history;
 mod membership;
+mod poll_deadline;
 mod selector;
 
 use std::cell::Cell;
@@ -308,8 +309,9 @@ impl Group {
             .collect();
         let cursors = partitions.iter().map(|partition| partition.cursor.clone()).collect();
         let assignor = settings.window.is_partition_order().then_some(settings.assignor);
+        let lease = settings.window.lease;
         let membership =
-            Membership::new(topic.name.clone(), name.clone(), cursors, assignor, runtime);
+            Membership::new(topic.name.clone(), name.clone(), cursors, assignor, lease, runtime);
         for selector in partitions.iter().flat_map(|partition| &partition.selector) {
             selector.membership.get_or_init(|| Arc::downgrade(&membership));
         }

@@ -338,7 +338,8 @@ pub struct MemberStats {
     pub name: String,
     /// The partitions that the member reads. An idle member has none.
     pub partitions: Vec<u32>,
-    /// Whether a lease of the member has expired and it has not asked for records since.
+    /// Whether the member has exceeded the group's [lease](crate::GroupConfig::lease) and has not
+    /// asked for records since.
     pub stalled: bool,
 }
 

@@ -15,6 +15,7 @@ mod filters;
 mod fixtures;
 mod lapping;
 mod layering;
+mod leases;
 mod limits;
 mod loss_prevention;
 mod lost_records;

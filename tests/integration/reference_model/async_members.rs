@@ -196,6 +196,8 @@ impl Harness {
                 let partition = records[0].partition;
                 assert!(self.may_start(group, member, partition), "{member} is busy: {records:?}");
                 self.model.groups[group].member(member).stalled = false;
+                self.model.groups[group].member(member).poll_deadline = 0;
+                self.model.groups[group].renew_poll_deadline(member, self.model.now);
                 self.check_priority(group, member, partition);
                 let max = self.batch_limit(group, spec.max_batch(), records.len());
                 let size = BatchSize { max, actual: records.len() };
@@ -261,6 +263,11 @@ impl Harness {
             // A member without a handler has asked for records again, which ends a stall.
             if self.deliveries_of(id).is_empty() {
                 self.model.groups[group].member(id).stalled = false;
+            }
+            // A member that could start a handler is waiting, and still is at the next tick.
+            let concurrency = self.model.groups[group].member(id).spec.concurrency();
+            if self.deliveries_of(id).len() < concurrency {
+                self.model.groups[group].renew_poll_deadline(id, self.model.now + 1);
             }
         }
         for index in members {

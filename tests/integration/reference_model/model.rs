@@ -155,6 +155,8 @@ pub(super) struct Member {
     pub(super) id: usize,
     pub(super) spec: MemberSpec,
     pub(super) stalled: bool,
+    /// The time by which a consumer in partition order must ask for records.
+    pub(super) poll_deadline: u64,
     /// The index, among the member's partitions, of the one that it tries first.
     turn: usize,
     /// With priorities, the virtual time at which the member's last batch began.
@@ -423,6 +425,12 @@ impl Group {
 
     pub(super) fn partitions_of(&self, member: usize) -> Vec<usize> {
         (0..self.partitions.len()).filter(|&p| self.reads(member, p)).collect()
+    }
+
+    pub(super) fn renew_poll_deadline(&mut self, id: usize, now: u64) {
+        let deadline = self.spec.lease.map_or(u64::MAX, |lease| now + lease);
+        let member = self.member(id);
+        member.poll_deadline = member.poll_deadline.max(deadline);
     }
 
     pub(super) fn member(&mut self, id: usize) -> &mut Member {
@@ -720,10 +728,16 @@ impl Model {
                 id,
                 spec,
                 stalled: false,
+                poll_deadline: 0,
                 turn: 0,
                 virtual_time: 0,
                 level_ends: [0; 3],
             });
+            // The deadline of a member that was alone starts now too.
+            let first = if group.members.len() == 2 { 0 } else { group.members.len() - 1 };
+            for id in Vec::from_iter(group.members[first..].iter().map(|member| member.id)) {
+                group.renew_poll_deadline(id, self.now);
+            }
             Ok(())
         }
     }
@@ -804,6 +818,7 @@ impl Model {
         size: BatchSize,
     ) -> Result<usize, Refusal> {
         self.groups[group].member(member).stalled = false;
+        self.groups[group].renew_poll_deadline(member, self.now);
         let levels = self.levels_in_order(group, member);
         let partitions = levels.unwrap_or_else(|| self.groups[group].partitions_of(member));
         if self.spec.weights.is_some() {
@@ -1183,6 +1198,11 @@ impl Model {
         } else if !self.deliveries[id].is_finished {
             return Err(Unsettled::Fenced);
         }
+        let Delivery { group, member, .. } = self.deliveries[id];
+        let member = self.groups[group].members.iter_mut().find(|other| other.id == member);
+        if let (Verdict::Extend(by), Some(member)) = (verdict, member) {
+            member.poll_deadline = member.poll_deadline.max(self.now + by);
+        }
         Ok(())
     }
 
@@ -1238,6 +1258,13 @@ impl Model {
     /// Advances the clock by one millisecond.
     pub(super) fn tick(&mut self) {
         self.now += 1;
+        for group in self.groups.iter_mut().filter(|group| !group.deleted && !self.closed) {
+            if group.spec.order == Order::Partition && group.members.len() > 1 {
+                for member in group.members.iter_mut().filter(|m| !m.spec.driver.is_push()) {
+                    member.stalled |= member.poll_deadline <= self.now;
+                }
+            }
+        }
         for group in 0..self.groups.len() {
             for partition in 0..self.spec.partitions {
                 for (_, id) in self.groups[group].partitions[partition].in_flight() {

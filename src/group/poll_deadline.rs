@@ -1,0 +1,107 @@
+//! The time by which a consumer must ask for records in order to keep its partitions.
+//!
+//! The lease of a delivery ends with its ack, so it cannot detect a consumer that stops between two
+//! receives. In partition order, such a consumer would keep its partitions forever. The group's
+//! lease therefore also limits the time between receives, as Kafka's `max.poll.interval.ms` does.
+//!
+//! The deadline is one lease after the consumer last asked, or the end of a lease that it has
+//! extended. A consumer counts as asking while it blocks in a receive, and while it has left a
+//! waker that has not been woken.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+// Publishers wake consumers, so this state has no lock. It synchronizes nothing, so loom need not
+// see it. A stale value can only stall a consumer that is asking, which its next fetch undoes.
+use portable_atomic::{AtomicBool, AtomicU64};
+
+use crate::time::{Clock, Timestamp};
+
+/// The value of `sleeps_until` if the consumer's last fetch has left no waker.
+const NOT_SLEEPING: u64 = 0;
+
+pub(crate) struct PollDeadline {
+    clock: Arc<dyn Clock>,
+    lease: Duration,
+    /// The deadline in nanoseconds, unless the consumer is blocked or sleeping. It only rises.
+    deadline: AtomicU64,
+    /// When the consumer's sleep ends unless it is woken, in nanoseconds.
+    sleeps_until: AtomicU64,
+    /// Whether the consumer has been woken since its last fetch began.
+    is_woken: AtomicBool,
+    is_blocked: AtomicBool,
+}
+
+impl PollDeadline {
+    /// Returns a deadline that has passed. The caller must [`postpone`](Self::postpone) it.
+    pub(super) fn new(clock: Arc<dyn Clock>, lease: Duration) -> Self {
+        Self {
+            clock,
+            lease,
+            deadline: AtomicU64::new(0),
+            sleeps_until: AtomicU64::new(NOT_SLEEPING),
+            is_woken: AtomicBool::new(false),
+            is_blocked: AtomicBool::new(false),
+        }
+    }
+
+    /// Moves the deadline to at least `time`.
+    pub(super) fn postpone(&self, time: Timestamp) {
+        self.deadline.fetch_max(time.as_nanos(), Relaxed);
+    }
+
+    /// Moves the deadline to at least `by` from now.
+    pub(crate) fn extend(&self, by: Duration) {
+        self.postpone(self.clock.now().saturating_add(by));
+    }
+
+    /// Records that a fetch begins.
+    pub(crate) fn renew(&self) {
+        self.extend(self.lease);
+        self.sleeps_until.store(NOT_SLEEPING, Relaxed);
+        self.is_woken.store(false, Relaxed);
+    }
+
+    /// Records that the fetch has found no records and has left a waker.
+    pub(crate) fn sleep_until(&self, time: Timestamp) {
+        self.sleeps_until.store(time.as_nanos(), Relaxed);
+    }
+
+    /// Records that the consumer is being woken, after which it has one lease to fetch again.
+    #[cold]
+    pub(super) fn wake(&self) {
+        if let Some(until) = self.sleep_end() {
+            self.postpone(self.clock.now().min(until).saturating_add(self.lease));
+        }
+        self.is_woken.store(true, Relaxed);
+    }
+
+    /// Records that the consumer blocks in a receive, or that the call returns.
+    pub(super) fn set_blocked(&self, is_blocked: bool) {
+        if !is_blocked {
+            self.renew();
+        }
+        self.is_blocked.store(is_blocked, Relaxed);
+    }
+
+    /// Returns the deadline, which a wake-up can bring forward to one lease after it. Returns
+    /// `None` while the consumer is blocked.
+    pub(super) fn get(&self) -> Option<Timestamp> {
+        if self.is_blocked.load(Relaxed) {
+            return None;
+        }
+
+        let after_sleep = self.sleep_end().map(|end| end.saturating_add(self.lease));
+        let deadline = Timestamp::from_nanos(self.deadline.load(Relaxed));
+        after_sleep.max(Some(deadline))
+    }
+
+    /// Returns when the consumer's sleep ends, if it is sleeping.
+    fn sleep_end(&self) -> Option<Timestamp> {
+        let until = self.sleeps_until.load(Relaxed);
+        let is_sleeping = until != NOT_SLEEPING && !self.is_woken.load(Relaxed);
+
+        is_sleeping.then_some(Timestamp::from_nanos(until))
+    }
+}
