@@ -33,7 +33,7 @@ use crate::types::MemberId;
 use crate::types::error::Error;
 use crate::types::policy::Assignor;
 use crate::types::stats::MemberStats;
-use crate::wait::CancellationToken;
+use crate::wait::{CancellationToken, WaitList};
 use crate::window::{ExpiredLease, Moment};
 
 /// The value of `Worker::blocked_on` while the worker is not blocked.
@@ -148,6 +148,8 @@ pub(crate) struct Membership {
     topic: Arc<str>,
     group: Arc<str>,
     cursors: Box<[Arc<Cursor>]>,
+    /// The publishers and drains that wait for each partition, or nothing if there is no lease.
+    commit_waiters: Box<[Arc<WaitList>]>,
     /// `None` in shared and key order.
     assignor: Option<Assignor>,
     /// The lease, in partition order. It is the longest time between a consumer's receives.
@@ -251,6 +253,7 @@ impl Membership {
         topic: Arc<str>,
         group: Arc<str>,
         cursors: Box<[Arc<Cursor>]>,
+        commit_waiters: Box<[Arc<WaitList>]>,
         assignor: Option<Assignor>,
         lease: Option<Duration>,
         runtime: Arc<Runtime>,
@@ -275,6 +278,7 @@ impl Membership {
             topic,
             group,
             cursors,
+            commit_waiters,
             assignor,
             max_poll_interval,
             runtime,
@@ -689,7 +693,14 @@ impl Wake for LeaseCheck {
     fn wake(self: Arc<Self>) {
         if let Some(membership) = self.membership.upgrade() {
             let cursor = &membership.cursors[self.partition as usize];
-            membership.apply(self.partition, cursor.check_lease(membership.moment(self.partition)));
+            let effects = cursor.check_lease(membership.moment(self.partition));
+
+            // A record that has left the log can be skipped now that it is no longer in flight. No
+            // member may be asking, and the timer must not drop payloads, so a waiter does that.
+            if effects.wake {
+                membership.commit_waiters[self.partition as usize].fence_and_wake();
+            }
+            membership.apply(self.partition, effects);
         }
     }
 }

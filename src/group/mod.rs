@@ -310,8 +310,17 @@ impl Group {
         let cursors = partitions.iter().map(|partition| partition.cursor.clone()).collect();
         let assignor = settings.window.is_partition_order().then_some(settings.assignor);
         let lease = settings.window.lease;
-        let membership =
-            Membership::new(topic.name.clone(), name.clone(), cursors, assignor, lease, runtime);
+        let leased_logs = topic.logs.iter().filter(|_| lease.is_some());
+        let waiters = leased_logs.map(|log| log.commit_waiters().clone()).collect();
+        let membership = Membership::new(
+            topic.name.clone(),
+            name.clone(),
+            cursors,
+            waiters,
+            assignor,
+            lease,
+            runtime,
+        );
         for selector in partitions.iter().flat_map(|partition| &partition.selector) {
             selector.membership.get_or_init(|| Arc::downgrade(&membership));
         }
@@ -805,11 +814,13 @@ impl Group {
         let (sequence, mut registration) = (self.cursor(partition).sequence(), None);
         move |waker| {
             self.log(partition).check_commits(&mut registration, waker, |synchronize| {
+                // The log knows when its own records expire, but not when the group's copies do.
+                let next_expiry = self.next_expiry(partition);
                 self.trim(partition);
                 let committed =
                     if synchronize { sequence.synchronize() } else { sequence.offset() };
                 let is_done = committed >= end || self.deleted.is_cancelled() || give_up();
-                is_done.then_some(()).ok_or(Sleep::UNTIL_WOKEN)
+                is_done.then_some(()).ok_or(Sleep::until(next_expiry))
             })
         }
     }
