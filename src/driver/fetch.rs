@@ -66,7 +66,7 @@ pub(crate) struct Fetcher {
     /// Whether the broker is closing, and the caller may hold records until it is closed.
     may_collect: bool,
     /// Whether the caller settles its records while it waits for more, as `Consumer::run` does.
-    pub(super) settles_while_waiting: bool,
+    settles_while_waiting: bool,
     /// Whether the worker stays in the group, after this is dropped, until its receipts are gone.
     pub(super) keeps_receipts: bool,
     presence: Arc<Presence>,
@@ -107,6 +107,13 @@ impl Fetcher {
 
     pub(crate) fn worker(&self) -> &Arc<Worker> {
         &self.worker
+    }
+
+    /// Declares that the caller does not wait to be closed before it settles its records.
+    #[cfg(feature = "async")]
+    pub(super) fn settle_while_waiting(&mut self) {
+        self.settles_while_waiting = true;
+        self.may_collect = false;
     }
 
     /// Acquires up to `max` records from one partition, and returns its index in `partitions`. If

@@ -92,7 +92,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         F: FnMut(OwnedRecord<T>) -> Fut,
         Fut: Future<Output = Result<(), Failure>>,
     {
-        self.fetcher.settles_while_waiting = true;
+        self.fetcher.settle_while_waiting();
 
         let (group, worker) = (self.fetcher.group.clone(), self.fetcher.worker().clone());
         let (mut scope, window) = (Some(worker.clone()), &group.settings.window);

@@ -36,7 +36,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     ///
     /// During a close, the stream ends without waiting for its last deliveries to be settled, so
     /// that an adapter such as `chunks` yields what it has collected. One that fails after that is
-    /// retried only by another member, and otherwise the close reports it as unacknowledged.
+    /// retried only by another member, and otherwise the close reports it as unacknowledged. With
+    /// an adapter that collects nothing, use [`until_settled`](Deliveries::until_settled).
     ///
     /// # Cancel safety
     ///
@@ -56,7 +57,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// let workers = jobs.group("workers", GroupConfig::earliest().order(Order::Shared))?;
     /// jobs.publish_batch_async(&mut vec![1, 2, 3]).await?;
     ///
-    /// let deliveries = workers.consumer("worker")?.into_stream().take(3);
+    /// let deliveries = workers.consumer("worker")?.into_stream().until_settled().take(3);
     /// deliveries
     ///     .for_each_concurrent(8, async |job| {
     ///         println!("attempt {} of job {}", job.attempt(), job.value());
@@ -102,6 +103,20 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
 /// The stream of [`Consumer::into_stream`].
 #[must_use = "streams do nothing unless they are polled"]
 pub struct Deliveries<T>(Option<Consumer<T>>);
+
+impl<T> Deliveries<T> {
+    /// Makes a close end the stream only when its deliveries are settled, so that it also yields
+    /// the retries of the last ones.
+    ///
+    /// This suits `for_each_concurrent`, as in the example of [`Consumer::into_stream`]. An adapter
+    /// that holds deliveries until the stream ends, such as `chunks`, would make the close time out.
+    pub fn until_settled(mut self) -> Self {
+        if let Some(consumer) = &mut self.0 {
+            consumer.fetcher.settle_while_waiting();
+        }
+        self
+    }
+}
 
 impl<T: Clone + Send + Sync + 'static> Stream for Deliveries<T> {
     type Item = Delivery<T>;

@@ -514,7 +514,7 @@ mod stream {
         let topic = keyed_topic(&broker);
         let (group, delivered) = (group_with(&topic, order), RefCell::new(Vec::new()));
         topic.publish_batch(&mut (0..8).collect()).unwrap();
-        let deliveries = group.consumer("m").unwrap().into_stream();
+        let deliveries = group.consumer("m").unwrap().into_stream().until_settled();
         let process = deliveries.for_each_concurrent(None, async |delivery| {
             let value = *delivery.value();
             let is_first = !delivered.borrow().contains(&value);
@@ -547,7 +547,8 @@ mod stream {
             let topic = keyed_topic(&broker);
             let group = group_with(&topic, order);
             topic.publish_batch(&mut vec![1, 2, 3])?;
-            let process = group.consumer("m")?.into_stream().for_each_concurrent(2, async |job| {
+            let deliveries = group.consumer("m")?.into_stream().until_settled();
+            let process = deliveries.for_each_concurrent(2, async |job| {
                 let _ = timeout(secs(5), async {
                     sleep(if *job.value() == 2 { secs(6) } else { secs(1) }).await;
                     job.ack()
