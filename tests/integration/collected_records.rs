@@ -268,7 +268,7 @@ async fn run_retries_a_call_that_fails_during_the_close() -> TestResult {
         topic.publish(7)?;
         broker.close_timeout_async(Duration::ZERO).await;
 
-        assert!(broker.drain_async(secs(60)).await);
+        broker.drain_async(secs(60)).await?;
         assert_eq!(group.stats().counters.acked, 1);
     }
     Ok(())

@@ -176,12 +176,12 @@ fn end_of_the_lease_of_an_expired_record_wakes_a_drain() {
         let mut drain = pin!(simulator.broker().drain_async(secs(60)));
 
         simulator.advance(millis(1500));
-        assert_eq!(drain.as_mut().poll(&mut context), Poll::Pending);
+        assert!(drain.as_mut().poll(&mut context).is_pending());
         counter.take();
 
         simulator.advance(millis(500));
         assert!(counter.take());
-        assert_eq!(drain.poll(&mut context), Poll::Ready(true));
+        assert!(matches!(drain.poll(&mut context), Poll::Ready(Ok(()))));
         Ok(())
     });
 }
@@ -233,7 +233,7 @@ fn drain_ends_when_the_copies_of_a_group_without_members_expire() -> TestResult 
     simulator.advance(secs(9));
     topic.publish_batch(&mut vec![1; 8])?;
 
-    assert!(simulator.broker().drain(secs(60)));
+    simulator.broker().drain(secs(60))?;
     assert!(simulator.now() < Timestamp::ZERO.saturating_add(secs(11)), "{simulator:?}");
     Ok(())
 }
