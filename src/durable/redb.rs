@@ -13,10 +13,13 @@
 //! A commit takes one sync, so recovery cannot distinguish a damaged last commit from one that a
 //! power failure interrupted. It rolls both back. A clean close adds an empty two-phase commit,
 //! so that damage to a closed file never rolls back a row.
+//!
+//! A transaction can also look complete although its sync has failed; see [`unsynced`].
 
 mod file;
 #[cfg(all(test, feature = "testing"))]
 mod tests;
+mod unsynced;
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -70,6 +73,9 @@ impl RedbStore {
 
         let path = dir.join(DATA_FILE);
         if !path.try_exists().map_err(dir_error)? {
+            // An earlier attempt may have created directories and failed to sync them.
+            sync_ancestors(&dir).map_err(dir_error)?;
+
             // The file gets its name only when it is complete, so an incomplete data file is
             // always a damaged one.
             let new_path = dir.join(NEW_FILE);
@@ -95,7 +101,7 @@ impl RedbStore {
         Self::load(file, None, cache_bytes)
     }
 
-    /// Verifies and opens an initialized file. It writes nothing unless it accepts the file.
+    /// Verifies and opens an initialized file. It changes nothing unless it accepts the file.
     fn load(
         file: Arc<DataFile>,
         lock: Option<DirectoryLock>,
@@ -105,6 +111,9 @@ impl RedbStore {
         if len < BLOCK_LEN as u64 {
             return Err(file.error(StorageErrorKind::Truncated, format!("it has {len} bytes")));
         }
+
+        file.rewrite_last_transaction()?;
+
         file.defer_writes();
         let database = file.run(|| {
             let mut builder = Database::builder();
@@ -247,14 +256,32 @@ fn open_file(path: &Path, is_new: bool) -> Result<Arc<DataFile>, StorageError> {
     Ok(DataFile::new(path.display().to_string(), FileBackend::new(file)))
 }
 
-/// Creates a directory and its missing ancestors, and syncs the parent of each.
+/// Creates a directory and its missing ancestors.
 fn create_dir(dir: &Path) -> io::Result<()> {
-    let missing = dir.ancestors().take_while(|ancestor| !ancestor.exists()).count();
-    if missing == 0 && !dir.is_dir() {
+    if dir.exists() && !dir.is_dir() {
         return Err(io::ErrorKind::NotADirectory.into());
     }
-    fs::create_dir_all(dir)?;
-    dir.ancestors().skip(1).take(missing).try_for_each(sync_dir)
+    fs::create_dir_all(dir)
+}
+
+/// Makes the path to `dir` permanent.
+fn sync_ancestors(dir: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
+
+    for ancestor in dir.ancestors().skip(1) {
+        let Err(error) = sync_dir(ancestor) else { continue };
+
+        // An ancestor can belong to another user, or be on a file system without syncs.
+        let cannot_be_synced = matches!(
+            error.kind(),
+            PermissionDenied | ReadOnlyFilesystem | InvalidInput | Unsupported
+        );
+        if !cannot_be_synced {
+            return Err(error);
+        }
+    }
+
+    Ok(())
 }
 
 fn sync_dir(dir: &Path) -> io::Result<()> {

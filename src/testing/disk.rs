@@ -51,7 +51,8 @@ struct Shared {
 #[derive(Default)]
 struct State {
     seed: u64,
-    /// The contents that reads return: `synced` with the `unsynced` operations applied.
+    /// The contents that reads return, as if from the operating system's cache. This is `synced`
+    /// with the `unsynced` operations applied, plus the writes that a failed sync has lost.
     current: Vec<u8>,
     synced: Vec<u8>,
     unsynced: Vec<Operation>,
@@ -61,6 +62,7 @@ struct State {
     is_off: bool,
     operations_until_off: Option<u64>,
     write_error: Option<io::ErrorKind>,
+    syncs_until_failure: Option<u64>,
     ignores_syncs: bool,
     pauses_syncs: bool,
     paused_syncs: usize,
@@ -99,23 +101,8 @@ impl SimulatedDisk {
         self.cut_power();
         let state = self.state();
         let mut rng = fastrand::Rng::with_seed(state.seed);
-        // With a fixed probability, a large commit would almost never survive whole or nearly so.
-        let probability = [0.0, 0.5, 0.9, 0.99, 1.0][rng.usize(..5)];
-        let mut contents = state.synced.clone();
-        for operation in &state.unsynced {
-            match operation {
-                Operation::Write(offset, data) => {
-                    // redb starts every write at the start of a sector.
-                    for (index, sector) in data.chunks(SECTOR_LEN).enumerate() {
-                        if rng.f64() < probability {
-                            write(&mut contents, offset + index * SECTOR_LEN, sector);
-                        }
-                    }
-                }
-                Operation::Resize(_) if rng.f64() < probability => operation.apply(&mut contents),
-                Operation::Resize(_) => {}
-            }
-        }
+        let contents = state.surviving_contents(&mut rng);
+
         Self::from_state(State {
             seed: rng.u64(..),
             current: contents.clone(),
@@ -129,6 +116,32 @@ impl SimulatedDisk {
     /// Reads still succeed.
     pub fn fail_with(&self, kind: io::ErrorKind) {
         self.state().write_error = Some(kind);
+    }
+
+    /// Lets `syncs` more syncs succeed, and makes the next one fail. Later syncs succeed again.
+    ///
+    /// The failure has the effect that it has on Linux. A random part of the unsynced data does not
+    /// reach the disk, and no later sync stores it unless it is written again. Reads still return
+    /// that data until the disk is [restarted](Self::restart).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::config::BrokerConfig;
+    /// use ringlog::testing::SimulatedDisk;
+    /// use ringlog::{Broker, TopicConfig};
+    ///
+    /// let disk = SimulatedDisk::new(7);
+    /// let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new())?;
+    /// let payments = broker.create_topic("payments", TopicConfig::<u64>::new().durable())?;
+    /// payments.flush()?;
+    ///
+    /// disk.fail_sync_after(0);
+    /// assert!(payments.confirm(payments.publish(250)?).is_err());
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn fail_sync_after(&self, syncs: u64) {
+        self.state().syncs_until_failure = Some(syncs);
     }
 
     /// Makes syncs block until [`resume_syncs`](Self::resume_syncs) is called or the power fails.
@@ -232,6 +245,49 @@ impl fmt::Debug for SimulatedDisk {
 }
 
 impl State {
+    /// Returns the synced contents with a random part of the unsynced operations applied.
+    fn surviving_contents(&self, rng: &mut fastrand::Rng) -> Vec<u8> {
+        // With a fixed probability, a large commit would almost never survive whole or nearly so.
+        let probability = [0.0, 0.5, 0.9, 0.99, 1.0][rng.usize(..5)];
+        let mut contents = self.synced.clone();
+
+        for operation in &self.unsynced {
+            match operation {
+                Operation::Write(offset, data) => {
+                    // redb starts every write at the start of a sector.
+                    for (index, sector) in data.chunks(SECTOR_LEN).enumerate() {
+                        if rng.f64() < probability {
+                            write(&mut contents, offset + index * SECTOR_LEN, sector);
+                        }
+                    }
+                }
+                Operation::Resize(_) if rng.f64() < probability => operation.apply(&mut contents),
+                Operation::Resize(_) => {}
+            }
+        }
+
+        contents
+    }
+
+    /// Counts a sync, and fails it if it is the one that `fail_sync_after` has chosen.
+    fn check_sync(&mut self) -> io::Result<()> {
+        let Some(syncs) = self.syncs_until_failure else { return Ok(()) };
+        self.syncs_until_failure = syncs.checked_sub(1);
+        if syncs > 0 {
+            return Ok(());
+        }
+
+        let mut rng = fastrand::Rng::with_seed(self.seed);
+        self.synced = self.surviving_contents(&mut rng);
+        self.seed = rng.u64(..);
+        self.unsynced.clear();
+
+        // The length is in the file system's journal, which does not drop an update.
+        Operation::Resize(self.current.len()).apply(&mut self.synced);
+
+        Err(io::Error::other("the simulated disk has failed a sync"))
+    }
+
     fn check_power(&self) -> io::Result<()> {
         if self.is_off { Err(io::Error::other("the simulated disk has no power")) } else { Ok(()) }
     }
@@ -293,6 +349,7 @@ impl StorageBackend for Backend {
             state.paused_syncs -= 1;
         }
         self.disk.count_operation(&mut state)?;
+        state.check_sync()?;
         state.syncs += 1;
         if !state.ignores_syncs {
             for operation in mem::take(&mut state.unsynced) {

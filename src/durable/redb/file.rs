@@ -7,6 +7,7 @@ use std::{io, mem};
 use redb::{BackendError, StorageBackend};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::unsynced::{UnsyncedPages, ranges_to_rewrite};
 use crate::sync::Mutex;
 use crate::sync::unwind::contain;
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -14,6 +15,9 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 /// The size of redb's smallest page. Every page is a power of two of these blocks, and redb reads
 /// and writes whole pages. The first block of the file has the file header.
 pub(super) const BLOCK_LEN: usize = 4096;
+
+/// The most bytes that opening reads and writes again at once.
+const MAX_REWRITE_LEN: usize = 1 << 20;
 
 pub(super) struct DataFile {
     name: String,
@@ -25,6 +29,7 @@ pub(super) struct DataFile {
     /// several kilobytes long, the other blocks contain only values, which have row checksums.
     checksums: Mutex<Vec<u32>>,
     deferred: Mutex<Deferred>,
+    unsynced: Mutex<UnsyncedPages>,
 }
 
 /// Operations that redb has requested and that have not reached the backend yet.
@@ -46,6 +51,7 @@ impl DataFile {
             failure: OnceLock::new(),
             checksums: Mutex::default(),
             deferred: Mutex::default(),
+            unsynced: Mutex::default(),
         })
     }
 
@@ -55,6 +61,34 @@ impl DataFile {
 
     pub(super) fn len(&self) -> Result<u64, StorageError> {
         self.check(self.backend.len())
+    }
+
+    /// Makes sure that the disk has everything that reads return for the last transaction, even if
+    /// its sync has failed. This changes no byte. The file must have at least one block.
+    ///
+    /// It must precede the verification of the file, because the cache can drop a page that the
+    /// disk does not have at any time.
+    pub(super) fn rewrite_last_transaction(&self) -> Result<(), StorageError> {
+        let mut buffer = vec![0; BLOCK_LEN];
+        self.check(self.backend.read(0, &mut buffer))?;
+
+        let ranges = ranges_to_rewrite(&buffer);
+        if ranges.is_empty() {
+            return Ok(());
+        }
+
+        let file_len = self.len()?;
+        for range in ranges {
+            let end = range.end.min(file_len);
+            for offset in (range.start..end).step_by(MAX_REWRITE_LEN) {
+                let len = (end - offset).min(MAX_REWRITE_LEN as u64);
+                buffer.resize(len as usize, 0);
+                self.check(self.backend.read(offset, &mut buffer))?;
+                self.check(self.backend.write(offset, &buffer))?;
+            }
+        }
+
+        self.check(self.backend.sync_data())
     }
 
     /// Keeps the file unchanged until `apply_deferred_writes`. This is needed while redb opens
@@ -83,13 +117,23 @@ impl DataFile {
         }
         let Deferred { headers, needs_sync, .. } = mem::take(&mut *deferred);
         drop(deferred);
+
+        let mut unsynced = mem::take(&mut *self.unsynced.lock());
         if needs_sync {
             self.check(self.backend.sync_data())?;
+            unsynced = UnsyncedPages::default();
         }
-        headers.iter().try_for_each(|header| {
-            self.check(self.backend.write(0, header))?;
-            self.check(self.backend.sync_data())
-        })
+
+        for mut header in headers {
+            // The pages are on disk after the first header's sync, so later lists are empty.
+            mem::take(&mut unsynced).append_to(&mut header);
+            debug_assert!(header.len() <= BLOCK_LEN);
+
+            self.check(self.backend.write(0, &header))?;
+            self.check(self.backend.sync_data())?;
+        }
+
+        Ok(())
     }
 
     /// Passes the stored and the actual checksum of a page's first block to `f`.
@@ -182,7 +226,11 @@ impl StorageBackend for Backend {
         }
         drop(deferred);
         self.0.with_checksum(offset, data, |stored, actual| *stored = actual);
-        self.0.check(self.0.backend.write(offset, data)).map_err(backend_error)
+        self.0.check(self.0.backend.write(offset, data)).map_err(backend_error)?;
+
+        // Listing the page earlier would let a concurrent sync remove it before it is written.
+        self.0.unsynced.lock().insert(offset..offset + data.len() as u64);
+        Ok(())
     }
 }
 

@@ -103,6 +103,51 @@ fn power_failure_while_the_file_grows_is_not_reported_as_truncation() {
 }
 
 #[test]
+fn reopening_after_a_failed_sync_stores_a_transaction_of_scattered_pages() {
+    const ROWS: u64 = 1200;
+
+    let disk = SimulatedDisk::new(0);
+    let store = disk.open(CACHE_BYTES).unwrap();
+    let remove = |index| Change::Remove(key(index)..key(index + 1));
+    store.commit((0..ROWS).map(|index| put(index, 3000)).collect()).unwrap();
+    store.commit((0..ROWS).step_by(2).map(remove).collect()).unwrap();
+    store.commit(vec![put(ROWS, 10)]).unwrap();
+
+    // These rows fill more gaps than a header can list.
+    disk.fail_sync_after(0);
+    store.commit((0..ROWS).step_by(3).map(|index| put(index, 2900)).collect()).unwrap_err();
+    drop(store);
+
+    let store = disk.open(CACHE_BYTES).unwrap();
+    let rows = read_all(&store).unwrap();
+    assert_eq!(rows[&key(0)].len(), 2900);
+    store.close(None).unwrap();
+
+    assert!(read_all(&disk.restart().open(CACHE_BYTES).unwrap()).unwrap() == rows);
+}
+
+#[test]
+fn open_rewrites_only_the_last_transaction_unless_its_list_is_damaged() {
+    let file = MemoryFile::default();
+    let store = file.open().unwrap();
+    store.commit((0..20).map(|index| put(index, 60_000)).collect()).unwrap();
+    store.commit(vec![put(20, 10)]).unwrap();
+
+    let rewritten_bytes = |block: &[u8]| -> u64 {
+        unsynced::ranges_to_rewrite(block).iter().map(|range| range.end - range.start).sum()
+    };
+    let mut block = file.bytes()[..BLOCK_LEN].to_vec();
+    assert!((2 * BLOCK_LEN as u64..100_000).contains(&rewritten_bytes(&block)));
+
+    // A file of version 0.2 has no list.
+    block[320..].fill(0);
+    assert_eq!(rewritten_bytes(&block), u64::MAX);
+
+    store.close(None).unwrap();
+    assert_eq!(rewritten_bytes(&file.bytes()[..BLOCK_LEN]), 0);
+}
+
+#[test]
 fn full_disk_is_reported_by_every_later_commit() {
     let disk = SimulatedDisk::new(0);
     let store = disk.open(CACHE_BYTES).unwrap();

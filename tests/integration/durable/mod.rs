@@ -2,6 +2,7 @@
 
 mod corruption;
 mod crashes;
+mod failed_syncs;
 mod failures;
 mod history;
 mod large_logs;
