@@ -1040,6 +1040,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
     /// Sets how many dead letters the group keeps. The default is 1,024. A full queue evicts its
     /// oldest dead letter and counts the eviction.
+    ///
+    /// The dead letters that a group restores from a durable topic do not count towards the
+    /// capacity. They stay until they are taken or redriven.
     pub fn dead_letter_capacity(mut self, capacity: usize) -> Self {
         self.settings.dead_letters.capacity = capacity;
         self

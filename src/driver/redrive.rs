@@ -64,8 +64,7 @@ impl<'a> Redrive<'a> {
 
 impl Drop for Redrive<'_> {
     fn drop(&mut self) {
-        drop(self.dead_letter.take().map(|dead_letter| self.group.dead_letters.push(dead_letter)));
-        self.group.dead_letters.end_redrive(self.id);
+        self.group.dead_letters.end_redrive(self.id, self.dead_letter.take());
         self.group.notify_storage();
     }
 }

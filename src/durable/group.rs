@@ -69,13 +69,14 @@ pub(crate) fn decode_dead_letter(
     topic: &Arc<str>,
     group: &Arc<str>,
 ) -> AnyDeadLetter {
-    let decoded = row.payload.map(|bytes| codec.decode(&bytes).map_err(|reason| (bytes, reason)));
-    let (payload, undecoded) = match decoded.transpose() {
-        Ok(payload) => (payload.map(Into::into), None),
-        Err(undecoded) => (None, Some(undecoded)),
+    let (payload, decode_error) = match row.payload.as_ref().map(|bytes| codec.decode(bytes)) {
+        Some(Ok(payload)) => (Some(payload.into()), None),
+        Some(Err(reason)) => (None, Some(reason)),
+        None => (None, None),
     };
+
     let error: Arc<dyn Error + Send + Sync> =
-        Arc::new(RestoredError { message: row.error, undecoded });
+        Arc::new(RestoredError { message: row.error, stored_payload: row.payload, decode_error });
     let details = Details {
         topic: topic.clone(),
         group: group.clone(),
@@ -90,17 +91,28 @@ pub(crate) fn decode_dead_letter(
 }
 
 /// The error of a dead letter that was stored before a restart.
-#[derive(Debug)]
 struct RestoredError {
     message: String,
-    /// A payload that the codec cannot decode, and the reason. It is stored again unchanged.
-    undecoded: Option<(Vec<u8>, String)>,
+    /// The bytes of the payload, which are stored again unchanged. Encoding the decoded value would
+    /// lose whatever the declared type or codec ignores.
+    stored_payload: Option<Vec<u8>>,
+    /// Why the codec cannot decode those bytes.
+    decode_error: Option<String>,
+}
+
+impl fmt::Debug for RestoredError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RestoredError")
+            .field("message", &self.message)
+            .field("decode_error", &self.decode_error)
+            .finish_non_exhaustive()
+    }
 }
 
 impl fmt::Display for RestoredError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
-        let Some((_, reason)) = &self.undecoded else { return Ok(()) };
+        let Some(reason) = &self.decode_error else { return Ok(()) };
         write!(f, " (the payload cannot be decoded: {reason})")
     }
 }
@@ -137,12 +149,12 @@ pub(crate) fn encode_dead_letter(
     let Details { topic, group, position, timestamp, attempts, kind, error, failed_at } =
         &dead_letter.details;
     let (error, mut payload) = match error.downcast_ref() {
-        Some(RestoredError { message, undecoded }) => {
-            (message.clone(), undecoded.clone().map(|(bytes, _)| bytes))
+        Some(RestoredError { message, stored_payload, .. }) => {
+            (message.clone(), stored_payload.clone())
         }
         None => (describe(&**error), None),
     };
-    if let Some(value) = dead_letter.payload() {
+    if let (None, Some(value)) = (&payload, dead_letter.payload()) {
         codec.encode(value, payload.insert(Vec::new())).map_err(|reason| {
             let record = format!("the dead letter of {topic}/{position} in group `{group}`");
             StorageError::new(StorageErrorKind::Encode, format_args!("{record}: {reason}"))
@@ -206,7 +218,7 @@ impl GroupWriter {
     pub(super) fn has_changed(&self, group: &Group) -> bool {
         let offsets = group.partitions().map(|p| group.cursor(p).sequence().synchronize());
         !offsets.eq(self.partitions.iter().map(|saved| saved.committed))
-            || group.dead_letters.ids() != self.dead_letter_ids
+            || !group.dead_letters.has_ids(&self.dead_letter_ids)
     }
 
     /// Reads the group's state, and makes it forget the withheld ranges that no stage needs.
@@ -228,7 +240,7 @@ impl GroupWriter {
         let partitions = group.partitions().map(read).collect();
         // A dead letter is queued before its record is committed, so none of them is missed.
         let (dead_letter_ids, new_dead_letters) =
-            group.dead_letters.since(self.dead_letter_ids.queued.end);
+            group.dead_letters.since(self.dead_letter_ids.next);
         Snapshot { partitions, dead_letter_ids, new_dead_letters }
     }
 
@@ -266,12 +278,14 @@ impl GroupWriter {
                 changes.push(key(GroupField::Withheld).put(&Vec::from_iter(new.withheld.ranges())));
             }
         }
-        let (key, old) = (self.key.field(GroupField::DeadLetter), &self.dead_letter_ids);
+
+        let key = self.key.field(GroupField::DeadLetter);
         let new = &snapshot.dead_letter_ids;
-        let dequeued = old.queued.start..old.queued.end.min(new.queued.start);
-        let removed = old.in_redrive.iter().copied().chain(dequeued);
-        let removed = removed.filter(|id| !new.in_redrive.contains(id));
-        changes.extend(removed.map(|id| Change::Remove(key.numbered(id..id + 1))));
+        for stored in self.dead_letter_ids.present.iter() {
+            for removed in new.present.gaps(stored) {
+                changes.push(Change::Remove(key.numbered(removed)));
+            }
+        }
         for (id, dead_letter) in &snapshot.new_dead_letters {
             changes.push(key.number(*id).put(&encode_dead_letter(dead_letter, codec)?));
         }

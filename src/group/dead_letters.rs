@@ -1,8 +1,14 @@
 //! A group's bounded queue of dead letters.
+//!
+//! The capacity applies only to the dead letters that the group has added since it was declared.
+//! Those that it has restored are never evicted, because the storage does not know the capacity
+//! under which they were kept.
 
 use std::any::{Any, TypeId};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+
+use rangemap::RangeSet;
 
 use crate::ring::Reader;
 use crate::sync::Mutex;
@@ -37,12 +43,12 @@ impl DeadLetterConfig {
     }
 }
 
-/// The ids of a group's dead letters. Those in a redrive are lower than the queued ones.
-#[cfg(feature = "durable")]
+/// The ids of a group's dead letters. Each id is higher than all earlier ones.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct DeadLetterIds {
-    pub(crate) in_redrive: Vec<u64>,
-    pub(crate) queued: std::ops::Range<u64>,
+    /// The ids of the dead letters that are queued or in a redrive.
+    pub(crate) present: RangeSet<u64>,
+    pub(crate) next: u64,
 }
 
 pub(crate) struct DeadLetterQueue {
@@ -52,89 +58,135 @@ pub(crate) struct DeadLetterQueue {
 
 #[derive(Default)]
 struct State {
-    queue: VecDeque<AnyDeadLetter>,
-    /// The id of the next dead letter. The queue has the consecutive ids before it.
-    next_id: u64,
+    ids: DeadLetterIds,
+    queue: BTreeMap<u64, AnyDeadLetter>,
+    /// The ids of the queued dead letters that count towards the capacity.
+    evictable: BTreeSet<u64>,
     /// The dead letters that a redrive has taken. A durable topic keeps them on disk meanwhile.
-    in_redrive: Vec<(u64, AnyDeadLetter)>,
+    in_redrive: BTreeMap<u64, (AnyDeadLetter, Origin)>,
     evicted: u64,
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Origin {
+    New,
+    Restored,
+}
+
 impl State {
-    fn first_id(&self) -> u64 {
-        self.next_id - self.queue.len() as u64
+    fn push(&mut self, dead_letter: AnyDeadLetter, origin: Origin) {
+        let id = self.ids.next;
+        self.ids.next += 1;
+        self.ids.present.insert(id..id + 1);
+
+        self.queue.insert(id, dead_letter);
+        if origin == Origin::New {
+            self.evictable.insert(id);
+        }
     }
 
-    #[cfg(feature = "durable")]
-    fn ids(&self) -> DeadLetterIds {
-        let in_redrive = self.in_redrive.iter().map(|(id, _)| *id).collect();
-        DeadLetterIds { in_redrive, queued: self.first_id()..self.next_id }
+    fn remove(&mut self, id: u64) -> Option<AnyDeadLetter> {
+        self.ids.present.remove(id..id + 1);
+        self.evictable.remove(&id);
+        self.queue.remove(&id)
+    }
+
+    /// Removes the oldest evictable dead letter if there are more than `capacity`.
+    fn evict(&mut self, capacity: usize) -> Option<AnyDeadLetter> {
+        if self.evictable.len() <= capacity {
+            return None;
+        }
+
+        self.evicted += 1;
+        self.remove(*self.evictable.first()?)
     }
 }
 
 impl DeadLetterQueue {
-    /// Creates a queue with the newest of the `restored` dead letters.
     pub(super) fn new(capacity: usize, restored: Vec<AnyDeadLetter>) -> Self {
-        let queue = Self { capacity, state: Mutex::default() };
-        restored.into_iter().for_each(|dead_letter| drop(queue.push(dead_letter)));
-        queue
+        let mut state = State::default();
+        for dead_letter in restored {
+            state.push(dead_letter, Origin::Restored);
+        }
+
+        Self { capacity, state: Mutex::new(state) }
     }
 
-    /// Appends a dead letter, and returns the oldest one if the queue was full. The caller must
-    /// drop that without holding a lock.
+    /// Appends a dead letter, and returns the one that this evicts, if any. The caller must drop
+    /// that without holding a lock.
     #[must_use]
     pub(crate) fn push(&self, dead_letter: AnyDeadLetter) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
-        state.queue.push_back(dead_letter);
-        state.next_id += 1;
-        let is_over = state.queue.len() > self.capacity;
-        state.evicted += u64::from(is_over);
-        is_over.then(|| state.queue.pop_front()).flatten()
+        state.push(dead_letter, Origin::New);
+        state.evict(self.capacity)
     }
 
     #[cfg(feature = "jetstream")]
     pub(crate) fn pop_oldest(&self) -> Option<AnyDeadLetter> {
-        self.state.lock().queue.pop_front()
+        let mut state = self.state.lock();
+        let oldest = *state.queue.keys().next()?;
+        state.remove(oldest)
     }
 
     /// Takes the oldest dead letter. The caller must pass its id to
     /// [`end_redrive`](Self::end_redrive).
     pub(crate) fn begin_redrive(&self) -> Option<(u64, AnyDeadLetter)> {
         let mut state = self.state.lock();
-        let oldest = (state.first_id(), state.queue.pop_front()?);
-        state.in_redrive.push(oldest.clone());
-        Some(oldest)
+        let (id, dead_letter) = state.queue.pop_first()?;
+        let origin = if state.evictable.remove(&id) { Origin::New } else { Origin::Restored };
+
+        state.in_redrive.insert(id, (dead_letter.clone(), origin));
+        Some((id, dead_letter))
     }
 
-    pub(crate) fn end_redrive(&self, id: u64) {
+    /// Removes the dead letter that a redrive has taken. If the redrive has not succeeded, `failed`
+    /// replaces it at the end of the queue.
+    pub(crate) fn end_redrive(&self, id: u64, failed: Option<AnyDeadLetter>) {
         let mut state = self.state.lock();
-        let index = state.in_redrive.iter().position(|(other, _)| *other == id);
-        let removed = index.map(|index| state.in_redrive.remove(index));
-        drop((state, removed));
+        let (taken, origin) = state.in_redrive.remove(&id).expect("the redrive has begun");
+        state.ids.present.remove(id..id + 1);
+
+        if let Some(dead_letter) = failed {
+            state.push(dead_letter, origin);
+        }
+        let evicted = state.evict(self.capacity);
+
+        // Dropping a payload runs user code.
+        drop(state);
+        drop((taken, evicted));
     }
 
     /// Returns the ids of all dead letters, and the dead letters from `first_id` on.
     #[cfg(feature = "durable")]
     pub(crate) fn since(&self, first_id: u64) -> (DeadLetterIds, Vec<(u64, AnyDeadLetter)>) {
         let state = self.state.lock();
-        let in_redrive = state.in_redrive.iter().map(|(id, dead_letter)| (*id, dead_letter));
-        let known = first_id.saturating_sub(state.first_id()) as usize;
-        let queued = (state.first_id()..state.next_id).zip(&state.queue).skip(known);
-        let new = in_redrive.filter(|(id, _)| *id >= first_id).chain(queued);
-        (state.ids(), new.map(|(id, dead_letter)| (id, dead_letter.clone())).collect())
+
+        let mut new = Vec::new();
+        for (&id, (dead_letter, _)) in state.in_redrive.range(first_id..) {
+            new.push((id, dead_letter.clone()));
+        }
+        for (&id, dead_letter) in state.queue.range(first_id..) {
+            new.push((id, dead_letter.clone()));
+        }
+
+        (state.ids.clone(), new)
     }
 
     #[cfg(feature = "durable")]
-    pub(crate) fn ids(&self) -> DeadLetterIds {
-        self.state.lock().ids()
+    pub(crate) fn has_ids(&self, ids: &DeadLetterIds) -> bool {
+        self.state.lock().ids == *ids
     }
 
-    pub(crate) fn snapshot(&self) -> VecDeque<AnyDeadLetter> {
-        self.state.lock().queue.clone()
+    /// Returns the queued dead letters, oldest first.
+    pub(crate) fn snapshot(&self) -> Vec<AnyDeadLetter> {
+        self.state.lock().queue.values().cloned().collect()
     }
 
-    pub(crate) fn take_all(&self) -> VecDeque<AnyDeadLetter> {
-        std::mem::take(&mut self.state.lock().queue)
+    /// Removes the queued dead letters and returns them, oldest first.
+    pub(crate) fn take_all(&self) -> Vec<AnyDeadLetter> {
+        let mut state = self.state.lock();
+        let ids = Vec::from_iter(state.queue.keys().copied());
+        ids.into_iter().filter_map(|id| state.remove(id)).collect()
     }
 
     /// Returns the number of dead letters in the queue, and the number evicted so far.

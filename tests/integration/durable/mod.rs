@@ -2,6 +2,7 @@
 
 mod corruption;
 mod crashes;
+mod dead_letters;
 mod failed_syncs;
 mod failures;
 mod history;

@@ -1,0 +1,126 @@
+//! Declaring a group again removes and changes none of its stored dead letters.
+
+use std::ops::Range;
+
+use ringlog::durable::{Codec, CodecError};
+use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::{Failure, Group, GroupConfig, Topic, TopicConfig};
+
+use super::{config, simulator_on, store};
+use crate::support::TestResult;
+
+/// One run of a program that declares the topic and the group. Dropping it closes the broker.
+struct Run {
+    topic: Topic<u64>,
+    group: Group<u64>,
+    _simulator: Simulator,
+}
+
+impl Run {
+    fn start(disk: &SimulatedDisk, capacity: Option<usize>) -> Self {
+        let mut group = GroupConfig::earliest();
+        if let Some(capacity) = capacity {
+            group = group.dead_letter_capacity(capacity);
+        }
+
+        let simulator = simulator_on(disk);
+        let topic = simulator.broker().create_topic("t", config()).unwrap();
+        let group = topic.group("g", group).unwrap();
+        Self { topic, group, _simulator: simulator }
+    }
+
+    fn reject(&self, values: Range<u64>) {
+        store(&self.topic, values);
+
+        let mut consumer = self.group.consumer("m").unwrap();
+        while let Ok(batch) = consumer.try_recv(100) {
+            batch.nack(Failure::reject("no")).unwrap();
+        }
+        self.topic.flush().unwrap();
+    }
+
+    fn payloads(&self) -> Vec<u64> {
+        self.group.dead_letters().iter().map(|dead| *dead.payload().unwrap()).collect()
+    }
+}
+
+#[test]
+fn declaring_with_default_settings_keeps_all_dead_letters() {
+    let disk = SimulatedDisk::new(1);
+    Run::start(&disk, Some(5000)).reject(0..1100);
+
+    for capacity in [None, Some(5000)] {
+        assert_eq!(Run::start(&disk, capacity).payloads().len(), 1100);
+    }
+}
+
+#[test]
+fn new_dead_letters_evict_only_each_other() {
+    for capacity in 0..4 {
+        let disk = SimulatedDisk::new(1);
+        Run::start(&disk, None).reject(0..5);
+
+        let run = Run::start(&disk, Some(capacity as usize));
+        run.reject(5..10);
+        run.reject(10..15);
+        let expected = Vec::from_iter((0..5).chain(15 - capacity..15));
+        assert_eq!(run.payloads(), expected);
+        assert_eq!(run.group.stats().dead_letters_evicted, 10 - capacity);
+        drop(run);
+
+        assert_eq!(Run::start(&disk, Some(0)).payloads(), expected);
+    }
+}
+
+#[test]
+fn restored_dead_letter_is_not_evicted_after_a_failed_redrive() {
+    for capacity in 0..2 {
+        let disk = SimulatedDisk::new(1);
+        Run::start(&disk, None).reject(0..4);
+
+        let run = Run::start(&disk, Some(capacity as usize));
+        run.topic.flush().unwrap();
+        run.group.redrive(|value| if *value == 2 { Ok(()) } else { Err("no".into()) });
+        run.reject(4..8);
+        drop(run);
+
+        let expected = Vec::from_iter([0, 1, 3].into_iter().chain(8 - capacity..8));
+        assert_eq!(Run::start(&disk, None).payloads(), expected);
+    }
+}
+
+#[test]
+fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let service = simulator_on(&disk);
+    let topic = service.broker().create_topic("t", TopicConfig::<(u8, u8)>::new().durable())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    topic.confirm(topic.publish((1, 2))?)?;
+    group.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
+    service.broker().close();
+
+    let script = simulator_on(&disk);
+    let topic = script.broker().create_topic("t", TopicConfig::new().durable_with(FirstByte))?;
+    assert_eq!(topic.group("g", GroupConfig::earliest())?.dead_letters()[0].payload(), Some(&1));
+    script.broker().close();
+
+    let service = simulator_on(&disk);
+    let topic = service.broker().create_topic("t", TopicConfig::<(u8, u8)>::new().durable())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    assert_eq!(group.dead_letters()[0].payload(), Some(&(1, 2)));
+    Ok(())
+}
+
+/// Ignores the fields after the first, as a JSON codec ignores those that it does not know.
+struct FirstByte;
+
+impl Codec<u8> for FirstByte {
+    fn encode(&self, value: &u8, out: &mut Vec<u8>) -> Result<(), CodecError> {
+        out.push(*value);
+        Ok(())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<u8, CodecError> {
+        Ok(bytes[0])
+    }
+}
