@@ -171,7 +171,9 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Settles one record under the lock. Returns `false` if the handler must not continue.
     #[inline(always)]
     fn settle_or_release_rest(&self, offset: u64, action: Action) -> bool {
-        let continues = self.settle_locked(offset..offset + 1, action).unwrap_or(false)
+        // A handler that gives one record back wants none of the later ones either.
+        let continues = !matches!(action, Action::Release)
+            && self.settle_locked(offset..offset + 1, action).unwrap_or(false)
             && !self.source.worker.member.stopping.is_cancelled()
             && self.source.log.check_session();
         if !continues {

@@ -10,7 +10,7 @@ use std::task::Waker;
 use super::batch::Batch;
 use super::fetch::{Fetcher, NoRecords};
 use super::record::Record;
-use crate::executor::{Job, Runtime, Scheduler, Step};
+use crate::executor::{Job, Runtime, Scheduler, Step, Turn};
 use crate::group::{Action, Group, Member, Worker};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
@@ -100,11 +100,13 @@ pub(crate) trait Handler<T>: Send + 'static {
     /// Whether the handler is called once for each record.
     const PER_RECORD: bool;
 
-    /// `on_failure` decides what happens to records for which the handler fails.
+    /// `on_failure` decides what happens to records for which the handler fails. On a pool, the
+    /// records that remain when the `turn` is over are released.
     fn handle(
         &mut self,
         batch: Batch<'_, T>,
         member: &Member,
+        turn: Option<&mut Turn<'_>>,
         on_failure: impl Fn(Failure) -> Action,
     );
 }
@@ -122,11 +124,12 @@ where
         &mut self,
         batch: Batch<'_, T>,
         member: &Member,
+        turn: Option<&mut Turn<'_>>,
         on_failure: impl Fn(Failure) -> Action,
     ) {
         // Even a disabled span in the loop would nearly double the cost of each record.
-        if trace::Span::may_be_enabled() {
-            return handle_in_spans(&mut self.0, batch, member, on_failure);
+        if turn.is_some() || trace::Span::may_be_enabled() {
+            return handle_with_checks(&mut self.0, batch, member, turn, on_failure);
         }
         batch.settle_each(|record| {
             call(|| (self.0)(record)).map_or_else(&on_failure, |()| Action::Ack)
@@ -134,17 +137,34 @@ where
     }
 }
 
+/// The per-record loop for a handler that runs in spans or on a pool.
 #[cold]
 #[inline(never)]
-fn handle_in_spans<T: 'static>(
+fn handle_with_checks<T: 'static>(
     handler: &mut dyn FnMut(Record<'_, T>) -> Result<(), Failure>,
     batch: Batch<'_, T>,
     member: &Member,
+    mut turn: Option<&mut Turn<'_>>,
     on_failure: impl Fn(Failure) -> Action,
 ) {
+    let first = batch.offsets().start;
+    let has_spans = trace::Span::may_be_enabled();
+
     batch.settle_each(|record| {
-        let span = trace::Span::new(|| describe(member, record, 1));
-        span.in_scope(|| call(|| handler(record))).map_or_else(&on_failure, |()| Action::Ack)
+        if let Some(turn) = &mut turn {
+            // The first record is always handled, so that every batch makes progress.
+            if record.offset() != first && !turn.may_continue(&*member.runtime.clock) {
+                return Action::Release;
+            }
+        }
+
+        let result = if has_spans {
+            let span = trace::Span::new(|| describe(member, record, 1));
+            span.in_scope(|| call(|| handler(record)))
+        } else {
+            call(|| handler(record))
+        };
+        result.map_or_else(&on_failure, |()| Action::Ack)
     });
 }
 
@@ -161,6 +181,7 @@ where
         &mut self,
         batch: Batch<'_, T>,
         member: &Member,
+        _: Option<&mut Turn<'_>>,
         on_failure: impl Fn(Failure) -> Action,
     ) {
         let first = || batch.iter().next().expect("a batch has a record");
@@ -212,10 +233,10 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
         let scope = Some(fetcher.worker().clone());
         Self { handler: Some(handler), fetcher, group, member, scope, payload: PhantomData }
     }
-}
 
-impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
-    fn poll(&mut self, waker: Option<&Waker>) -> Step {
+    /// Delivers at most one batch. Inlining removes the checks of `turn` from `poll`.
+    #[inline(always)]
+    fn deliver(&mut self, waker: Option<&Waker>, turn: Option<&mut Turn<'_>>) -> Step {
         let Some(handler) = &mut self.handler else { return Step::Done };
         // Fetching can run a dead-letter hook, which must not wait for its own member either.
         let _scope = Scope::enter(&mut self.scope);
@@ -225,9 +246,19 @@ impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
             Err(_) => return Step::Done,
         };
         let batch = Batch::new(&mut self.fetcher.partitions[index]);
-        handler
-            .handle(batch, &self.member, |failure| action_for(failure, &self.group, &self.member));
+        let on_failure = |failure| action_for(failure, &self.group, &self.member);
+        handler.handle(batch, &self.member, turn, on_failure);
         Step::Progress
+    }
+}
+
+impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
+    fn poll(&mut self, waker: Option<&Waker>) -> Step {
+        self.deliver(waker, None)
+    }
+
+    fn poll_in_turn(&mut self, waker: &Waker, turn: &mut Turn<'_>) -> Step {
+        self.deliver(Some(waker), Some(turn))
     }
 
     fn trails_publisher(&self) -> bool {

@@ -40,6 +40,7 @@ mod task_wait;
 mod timer;
 #[cfg(feature = "tokio")]
 pub(crate) mod tokio;
+mod turn;
 
 use std::sync::{Arc, mpsc};
 use std::task::Waker;
@@ -54,6 +55,7 @@ pub(crate) use relay::Waiter;
 #[cfg(feature = "async")]
 pub(crate) use task_wait::TaskWait;
 pub(crate) use timer::Alarm;
+pub(crate) use turn::Turn;
 
 use crate::sync::yield_now;
 use crate::time::Clock;
@@ -113,6 +115,11 @@ pub enum Step {
 /// The work of a task.
 pub(crate) trait Job: Send {
     fn poll(&mut self, waker: Option<&Waker>) -> Step;
+
+    /// Polls the job on a pool. A job that calls a handler repeatedly stops when its turn is over.
+    fn poll_in_turn(&mut self, waker: &Waker, _: &mut Turn<'_>) -> Step {
+        self.poll(Some(waker))
+    }
 
     /// Returns `true` if the last batch suggests that a publisher is writing just ahead.
     fn trails_publisher(&self) -> bool {

@@ -32,7 +32,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use super::relay::Relays;
-use super::{Alarm, Executor, Job, Step, Task};
+use super::{Alarm, Executor, Job, Step, Task, Turn};
 use crate::sync::atomic::AtomicUsize;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{BlockingQueue, Condvar, Mutex, RaceDetector, unwind};
@@ -50,10 +50,15 @@ const POLLS_PER_TURN: u32 = 2;
 
 /// An executor that runs any number of push members on a few threads.
 ///
-/// Members take turns of at most two batches, in the order in which they were woken. A task never
-/// runs on two threads at once, so its handler sees records in the same order as on a thread of its
-/// own. An idle member uses no CPU time, and its [`WaitStrategy`](crate::config::WaitStrategy) has
-/// no effect.
+/// Members take turns in the order in which they were woken. A task never runs on two threads at
+/// once, so its handler sees records in the same order as on a thread of its own. An idle member
+/// uses no CPU time, and its [`WaitStrategy`](crate::config::WaitStrategy) has no effect.
+///
+/// While another member waits, a turn has at most two batches. A per-record handler also gives back
+/// the rest of its batch after about half a millisecond on the broker's clock, so a slow one makes
+/// two or three calls in a turn. A call is never interrupted, so limit the
+/// [prefetch](crate::config::MemberConfig::prefetch) of a batch handler that is slow for each
+/// record.
 ///
 /// Clones refer to the same pool, and several brokers can share one. The threads are named
 /// `ringlog-pool-N`. They exit when all members have stopped and all clones have been dropped,
@@ -233,6 +238,11 @@ impl Scheduler {
         }))
     }
 
+    /// Returns `true` if a task is waiting for a thread.
+    pub(super) fn has_waiting_task(&self) -> bool {
+        self.queue.has_backlog()
+    }
+
     fn remove_user(&self) {
         if self.users.fetch_sub(1, Relaxed) == 1 {
             self.threads.lock().stopped = true;
@@ -366,10 +376,12 @@ impl Wake for PoolTask {
 
 impl Work {
     fn poll(&mut self, waker: &Waker, scheduler: &Scheduler) -> TurnEnd {
+        let mut turn = Turn::new(scheduler);
         let mut polls = 0_u32;
+
         loop {
             polls = polls.saturating_add(1);
-            match self.job.poll(Some(waker)) {
+            match self.job.poll_in_turn(waker, &mut turn) {
                 Step::Done => return TurnEnd::Done,
                 Step::Idle(sleep) => {
                     if let Some(runtime) = self.job.runtime() {
@@ -379,7 +391,8 @@ impl Work {
                 }
                 // This thread has blocked during the poll, and another one has replaced it.
                 Step::Progress if !hook::is_set() => return TurnEnd::Yield,
-                Step::Progress if polls >= POLLS_PER_TURN && scheduler.queue.has_backlog() => {
+                Step::Progress if turn.is_over() => return TurnEnd::Yield,
+                Step::Progress if polls >= POLLS_PER_TURN && scheduler.has_waiting_task() => {
                     return TurnEnd::Yield;
                 }
                 Step::Progress => {}

@@ -248,6 +248,74 @@ fn turn_ends_after_two_batches_if_another_task_is_waiting() -> TestResult {
     Ok(())
 }
 
+/// Subscribes a busy member whose calls from `first_slow` on take a millisecond each. One of its
+/// calls, `arrival`, publishes a record for a second member. Returns the number of further calls
+/// for which that record waits.
+fn calls_before_another_member(
+    config: GroupConfig<u64>,
+    member: MemberConfig,
+    first_slow: u64,
+    arrival: u64,
+) -> u64 {
+    const BACKLOG: u64 = 200;
+
+    let (broker, clock) = manual_broker(Pool::new(1).unwrap());
+    let (sender, calls) = mpsc::channel();
+
+    let quiet = topic(&broker, "quiet", 1);
+    let report = sender.clone();
+    quiet.subscribe(move |_| Ok(report.send(None)?)).unwrap();
+
+    let busy = broker.create_topic("busy", TopicConfig::<u64>::new().key(|v| v)).unwrap();
+    publish(&busy, 0..BACKLOG);
+    let handler = move |record: Record<'_, u64>| {
+        if *record == arrival {
+            quiet.publish(0)?;
+        }
+        if *record >= first_slow {
+            clock.advance(Duration::from_millis(1));
+        }
+        Ok(sender.send(Some((*record, record.attempt(), record.gap())))?)
+    };
+    busy.group("g", config).unwrap().subscribe(member, handler).unwrap();
+
+    // The end of a turn must not reorder, repeat or fail a record.
+    let calls = Vec::from_iter((0..=BACKLOG).map(|_| next(&calls)));
+    assert!(calls.iter().flatten().copied().eq((0..BACKLOG).map(|value| (value, 1, 0))));
+
+    calls.iter().position(Option::is_none).unwrap() as u64 - arrival - 1
+}
+
+#[test]
+fn slow_handler_ends_its_turn_within_a_batch() {
+    let member = MemberConfig::new("m");
+    let cases = [
+        (GroupConfig::earliest(), member.clone()),
+        (GroupConfig::earliest().lease(secs(60)), member.clone().prefetch(100)),
+        (GroupConfig::earliest().overflow(Overflow::DropOldest(500)), member.clone().prefetch(100)),
+        (GroupConfig::earliest().order(Order::Shared), member.clone().prefetch(100)),
+        (GroupConfig::earliest().order(Order::Key), member.prefetch(100)),
+    ];
+
+    for (config, member) in cases {
+        for arrival in [0, 1, 37, 99] {
+            let calls = calls_before_another_member(config.clone(), member.clone(), 0, arrival);
+            assert!(calls <= 2, "{config:?}: the record waited for {calls} calls");
+        }
+    }
+}
+
+#[test]
+fn handler_that_becomes_slow_ends_its_turn_within_eight_calls() {
+    for first_slow in [1, 5, 50, 57] {
+        let member = MemberConfig::new("m");
+        let calls = calls_before_another_member(GroupConfig::earliest(), member, first_slow, 0);
+
+        // Fast calls do not end the turn.
+        assert!((first_slow..first_slow + 8).contains(&calls), "{calls} for {first_slow}");
+    }
+}
+
 #[test]
 fn handlers_that_keep_waking_each_other_starve_no_other_subscription() -> TestResult {
     let (broker, total) = (pooled_broker(1), Arc::default());
