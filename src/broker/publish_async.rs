@@ -20,6 +20,10 @@ use crate::types::Position;
 use crate::types::error::PublishError;
 use crate::wait::Registration;
 
+/// A publish yields to other tasks once each time that its partition has grown by this many
+/// records. The offset serves as the counter, because a future lasts for only one publish.
+const RECORDS_PER_TURN: u64 = 1024;
+
 /// The future of [`Topic::publish_async`](crate::Topic::publish_async) and related methods.
 ///
 /// # Panics
@@ -67,7 +71,7 @@ impl<'a, T> Publish<'a, T> {
         writers: Option<&'a mut [SingleWriter<T>]>,
         (partition, value): (u32, T),
     ) -> Self {
-        let append = Append { publisher, writers, partition, weight: None, waiting: None };
+        let append = Append::new(publisher, writers, partition);
         Self { append, value: Some(value) }
     }
 
@@ -118,7 +122,7 @@ pub(super) async fn publish_batch<T: 'static>(
     router: &Router<T>,
     values: &mut Vec<T>,
 ) -> Result<(), PublishError<()>> {
-    let mut append = Append { publisher, writers, partition: 0, weight: None, waiting: None };
+    let mut append = Append::new(publisher, writers, 0);
     let mut values = ValueBatch::new(values);
     while let Some((first, len)) = values.peek() {
         let max;
@@ -138,6 +142,19 @@ struct Append<'a, T> {
     /// The weight of the next value, once it has been polled on a topic with a byte limit.
     weight: Option<u64>,
     waiting: Option<Box<Waiting>>,
+    /// Whether this future has let other tasks run.
+    has_yielded: bool,
+}
+
+impl<'a, T> Append<'a, T> {
+    #[inline]
+    fn new(
+        publisher: &'a Publisher,
+        writers: Option<&'a mut [SingleWriter<T>]>,
+        partition: u32,
+    ) -> Self {
+        Self { publisher, writers, partition, weight: None, waiting: None, has_yielded: false }
+    }
 }
 
 /// The state of an append that has found its partition full.
@@ -156,9 +173,18 @@ impl<T: 'static> Append<'_, T> {
         values: &mut impl Values<T>,
         max: u64,
     ) -> Poll<Result<u64, PublishErrorKind>> {
-        let Self { publisher, writers, partition, weight, waiting } = self;
+        let Self { publisher, writers, partition, weight, waiting, has_yielded } = self;
         let earlier = waiting.take();
         let log = publisher.open_log(writers.is_some(), *partition)?;
+
+        // A future that has waited for capacity has yielded too.
+        *has_yielded |= earlier.is_some();
+        if !*has_yielded && ends_turn(log, max) {
+            *has_yielded = true;
+            waker.wake_by_ref();
+            return Poll::Pending;
+        }
+
         let (timestamp, weight) = match &earlier {
             Some(earlier) => (earlier.timestamp, *weight),
             None if log.has_fast_append() => (None, None),
@@ -231,4 +257,11 @@ fn poll_capacity(
         log.count_failure(error);
         publisher.on_append_error(error, member.as_deref())
     }))
+}
+
+/// Returns `true` if appending `count` records would pass a multiple of [`RECORDS_PER_TURN`].
+#[inline]
+fn ends_turn(log: &Log, count: u64) -> bool {
+    // In a loom model, this load could hide a missing ordering.
+    !cfg!(ringlog_loom) && count >= RECORDS_PER_TURN - log.ring().end() % RECORDS_PER_TURN
 }

@@ -380,7 +380,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// partition is full.
     ///
     /// The wait is limited by [`TopicConfig::block`](crate::TopicConfig::block), which is one
-    /// second by default. A publish that need not wait does not yield to other tasks.
+    /// second by default. About once in 1,024 records, a publish yields to other tasks first even
+    /// if it need not wait, so that a loop of publishes cannot starve them.
     ///
     /// Waiting publishers are not served in order, and each commit wakes all of them. If thousands
     /// of tasks can wait for one partition, limit their number with a semaphore.

@@ -1,7 +1,9 @@
 //! One slow party does not stall the others, and work is spread evenly and repeatably.
 
 use std::collections::HashSet;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, Barrier, mpsc};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use ringlog::config::BrokerConfig;
@@ -10,7 +12,7 @@ use ringlog::time::ManualClock;
 use ringlog::{Broker, Failure, GroupConfig, RetryPolicy, TopicConfig};
 
 use crate::fixtures::with_watchdog;
-use crate::support::{TestResult, WATCHDOG};
+use crate::support::{CountingWaker, TestResult, WATCHDOG};
 
 #[test]
 fn backlog_in_one_partition_delays_another_by_a_few_calls() -> TestResult {
@@ -113,5 +115,50 @@ fn simulation_with_jitter_depends_only_on_the_seed() -> TestResult {
     };
     assert_eq!(run(1)?, run(1)?);
     assert_ne!(run(1)?.1, run(2)?.1);
+    Ok(())
+}
+
+/// Without a yield, the loop would keep every other task of its thread from running.
+#[test]
+fn async_publisher_that_never_waits_yields_to_other_tasks() -> TestResult {
+    const RECORDS: u64 = 3000;
+
+    let broker = Broker::new();
+    let shared = broker.create_topic("shared", TopicConfig::<u64>::new())?;
+    let batched = broker.create_topic("batched", TopicConfig::<u64>::new())?;
+    let (single, mut producer) = broker.create_single_producer("one", TopicConfig::new())?;
+
+    let publish_each = pin!(async {
+        for value in 0..RECORDS {
+            shared.publish_async(value).await.unwrap();
+        }
+    });
+    let publish_batches = pin!(async {
+        for _ in 0..RECORDS / 10 {
+            batched.publish_batch_async(&mut vec![0; 10]).await.unwrap();
+        }
+    });
+    let produce_each = pin!(async {
+        for value in 0..RECORDS {
+            producer.publish_async(value).await.unwrap();
+        }
+    });
+    let tasks: [(_, Pin<&mut dyn Future<Output = ()>>); 3] =
+        [(&shared, publish_each), (&batched, publish_batches), (&single, produce_each)];
+
+    for (topic, mut task) in tasks {
+        let wakes = Arc::new(CountingWaker::default());
+        let waker = Waker::from(wakes.clone());
+        let mut ends = vec![0];
+
+        while task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+            assert!(wakes.take());
+            ends.push(topic.stats().partitions[0].end);
+        }
+        ends.push(RECORDS);
+
+        assert_eq!(topic.stats().partitions[0].end, RECORDS);
+        assert!(ends.windows(2).all(|turn| (900..1100).contains(&(turn[1] - turn[0]))), "{ends:?}");
+    }
     Ok(())
 }
