@@ -54,10 +54,17 @@
 //! # Deleted topics and groups
 //!
 //! The first report after a topic or a group is deleted, or the broker is dropped, sets its gauges
-//! to zero. Its counters keep the values of the last report before that. The `metrics` crate cannot
-//! remove a series, so configure the exporter's idle timeout if groups are short-lived.
+//! to zero. Its counters keep the values of the last report before that. If the name is used again,
+//! the counters continue from those values.
 //!
-//! If the name is used again, the counters continue from those values.
+//! The `metrics` crate cannot remove a series, so short-lived names share theirs:
+//!
+//! - The groups whose names the broker generates, such as that of
+//!   [`Topic::subscribe`](crate::Topic::subscribe), have the `group` label `(unnamed)`.
+//! - Once more than 100 reported topics and groups no longer exist, each new name is replaced by
+//!   `(other)`. [`Reporter::max_deleted_names`] changes that limit.
+//!
+//! A shared series has the highest lag and age of its groups, and the sum of every other value.
 //!
 //! [`overwritten`]: crate::stats::PartitionStats::dropped
 //! [`expired`]: crate::stats::PartitionStats::expired
@@ -75,22 +82,31 @@ use std::time::Duration;
 use metrics::{Label, Unit, counter, describe_counter, describe_gauge, gauge};
 
 use crate::broker::Broker;
-use crate::broker::monitor::{Identity, Monitor, TopicSnapshot};
+use crate::broker::monitor::{GroupSnapshot, Identity, Monitor, TopicSnapshot};
 use crate::time::Timestamp;
 use crate::types::stats::{GroupPartitionStats, GroupStats, PartitionStats};
 
 /// The most samples that the reporter keeps for a partition.
 const MAX_SAMPLES: usize = 64;
 
+const DEFAULT_MAX_DELETED_NAMES: usize = 100;
+/// The label of the groups whose names are generated.
+const UNNAMED: &str = "(unnamed)";
+/// The label of the topics and groups that appear after too many others have been deleted.
+const OTHER: &str = "(other)";
+
 /// A metric's name, its `reason` label if it has one, its description and its value in an `S`.
 type Metric<S> = (&'static str, Option<&'static str>, &'static str, Value<S>);
 
 enum Value<S> {
     Counter(fn(&S) -> u64),
+    /// A gauge whose values are added in a shared series.
     Gauge(fn(&S) -> f64),
+    /// A gauge whose highest value is used in a shared series.
+    MaxGauge(fn(&S) -> f64),
 }
 
-use Value::{Counter, Gauge};
+use Value::{Counter, Gauge, MaxGauge};
 
 #[rustfmt::skip]
 const TOPIC: &[Metric<u64>] = &[
@@ -135,7 +151,8 @@ const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Duration)>] = &[
     ("ringlog_excluded_total", Some("withheld"), EXCLUDED,
         Counter(|(s, _)| s.counters.withheld)),
     ("ringlog_lag_records", None,
-        "Records from the committed offset to the end of the log.", Gauge(|(s, _)| s.lag as f64)),
+        "Records from the committed offset to the end of the log.",
+        MaxGauge(|(s, _)| s.lag as f64)),
     ("ringlog_queued_records", None,
         "Unacknowledged records that are not in flight.",
         Gauge(|(s, _)| (s.unacked - s.in_flight) as f64)),
@@ -143,7 +160,7 @@ const GROUP_PARTITION: &[Metric<(GroupPartitionStats, Duration)>] = &[
         "Records that members have received and not settled.", Gauge(|(s, _)| s.in_flight as f64)),
     ("ringlog_oldest_unacked_age_seconds", None,
         "The time since the oldest unacknowledged record was published.",
-        Gauge(|(_, age)| age.as_secs_f64())),
+        MaxGauge(|(_, age)| age.as_secs_f64())),
 ];
 const EXCLUDED: &str = "Records that the group's settings exclude from delivery.";
 const DROPPED: &str = "Records that the group lost.";
@@ -180,6 +197,7 @@ const GROUP: &[Metric<GroupStats>] = &[
 pub struct Reporter {
     monitor: Monitor,
     labels: Vec<Label>,
+    max_deleted_names: usize,
     /// No thread ever waits for this lock, so a recorder that runs under it cannot deadlock.
     state: Mutex<State>,
 }
@@ -187,7 +205,12 @@ pub struct Reporter {
 impl Reporter {
     /// Creates a reporter for `broker`.
     pub fn new(broker: &Broker) -> Self {
-        Self { monitor: Monitor::new(broker), labels: Vec::new(), state: Mutex::default() }
+        Self {
+            monitor: Monitor::new(broker),
+            labels: Vec::new(),
+            max_deleted_names: DEFAULT_MAX_DELETED_NAMES,
+            state: Mutex::default(),
+        }
     }
 
     /// Adds a label to every metric. Brokers that report to the same recorder need different
@@ -206,6 +229,24 @@ impl Reporter {
         self
     }
 
+    /// Sets how many deleted topics and groups may keep series of their own, before new names
+    /// [share theirs](self#deleted-topics-and-groups). The default is 100. Names that already have
+    /// series keep them.
+    ///
+    /// `usize::MAX` removes the limit, which suits an exporter that drops idle series.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::{Broker, metrics::Reporter};
+    /// # let broker = Broker::new();
+    /// let reporter = Reporter::new(&broker).max_deleted_names(1_000);
+    /// ```
+    #[must_use]
+    pub fn max_deleted_names(self, max_deleted_names: usize) -> Self {
+        Self { max_deleted_names, ..self }
+    }
+
     /// Reads the stats and updates every metric.
     ///
     /// Like [`Broker::stats`], this locks each group briefly and never waits for a handler, so an
@@ -220,13 +261,17 @@ impl Reporter {
             Err(TryLockError::Poisoned(error)) => error.into_inner(),
             Err(TryLockError::WouldBlock) => return,
         };
-        state.reports += 1;
+
         describe(TOPIC);
         describe(PARTITION);
         describe(GROUP_PARTITION);
         describe(GROUP);
-        self.monitor.topics().for_each(|topic| state.report_topic(topic, &self.labels));
-        state.retire_deleted(&self.labels);
+
+        state.begin_report(self.max_deleted_names);
+        for topic in self.monitor.topics() {
+            state.report_topic(topic, &self.labels);
+        }
+        state.finish_report(&self.labels);
     }
 }
 
@@ -240,15 +285,15 @@ fn describe<S>(metrics: &[Metric<S>]) {
     for &(name, _, description, ref value) in metrics {
         match value {
             Counter(_) => describe_counter!(name, description),
-            Gauge(_) if name.ends_with("_seconds") => {
+            Gauge(_) | MaxGauge(_) if name.ends_with("_seconds") => {
                 describe_gauge!(name, Unit::Seconds, description);
             }
-            Gauge(_) => describe_gauge!(name, description),
+            Gauge(_) | MaxGauge(_) => describe_gauge!(name, description),
         }
     }
 }
 
-/// The labels of a topic, a partition, a group, or a group's partition.
+/// A topic, a partition, a group or a group's partition, either by its name or by its labels.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Key {
     topic: Arc<str>,
@@ -265,6 +310,24 @@ impl Key {
     }
 }
 
+/// Something that has stats, and the series that they are added to.
+struct Subject {
+    identity: Identity,
+    key: Key,
+    series: Key,
+}
+
+impl Subject {
+    fn partition(&self, index: usize) -> Self {
+        let partition = Some(index);
+        Self {
+            identity: self.identity.clone(),
+            key: Key { partition, ..self.key.clone() },
+            series: Key { partition, ..self.series.clone() },
+        }
+    }
+}
+
 /// What the reporter remembers about one [`Key`].
 struct Entry {
     identity: Identity,
@@ -275,95 +338,167 @@ struct Entry {
     samples: Samples,
 }
 
+/// A topic, or a group with its topic.
+type Name = (Arc<str>, Option<Arc<str>>);
+
+/// Decides which topics and groups have series of their own.
+#[derive(Default)]
+struct Names {
+    /// The names that have series, and whether the current report has included each.
+    labeled: HashMap<Name, bool>,
+    /// Whether too many of those have been deleted for the current report to add another.
+    is_full: bool,
+}
+
+impl Names {
+    fn begin_report(&mut self, max_deleted: usize) {
+        if max_deleted == usize::MAX {
+            // Without a limit, there is no reason to remember deleted names.
+            self.labeled.clear();
+        }
+
+        let deleted = self.labeled.values().filter(|is_reported| !**is_reported).count();
+        self.is_full = deleted > max_deleted;
+
+        for is_reported in self.labeled.values_mut() {
+            *is_reported = false;
+        }
+    }
+
+    /// Returns the label for the last part of `name`.
+    fn label(&mut self, name: Name) -> Arc<str> {
+        if self.is_full && !self.labeled.contains_key(&name) {
+            return OTHER.into();
+        }
+
+        self.labeled.insert(name.clone(), true);
+        let (topic, group) = name;
+        group.unwrap_or(topic)
+    }
+}
+
 #[derive(Default)]
 struct State {
     reports: u64,
     live: HashMap<Key, Entry>,
+    names: Names,
+    /// The value of each gauge in the current report, by its name and labels. It is `None` if only
+    /// the previous report had that gauge.
+    gauges: HashMap<(&'static str, Key), Option<f64>>,
 }
 
 impl State {
-    fn report_topic(&mut self, topic: TopicSnapshot, extra: &[Label]) {
-        let TopicSnapshot { identity, name, delayed, partitions, groups, time } = topic;
-        let key = |group, partition| Key { topic: name.clone(), group, partition };
-        self.set(key(None, None), &identity, TOPIC, &delayed, extra);
-        for (index, log) in partitions.iter().enumerate() {
-            self.set(key(None, Some(index)), &identity, PARTITION, log, extra)
-                .samples
-                .push(log.end, time);
-        }
-        for group in groups {
-            let name = Some(Arc::from(&*group.stats.name));
-            self.set(key(name.clone(), None), &group.identity, GROUP, &group.stats, extra);
-            for (index, stats) in group.stats.partitions.into_iter().enumerate() {
-                let mut sampled = || {
-                    let log = self.live.get_mut(&key(None, Some(index)))?;
-                    log.samples.first_seen(stats.committed)
-                };
-                // If the record has been overwritten, the timestamp is that of a later one.
-                let earliest = || group.timestamps[index].into_iter().chain(sampled()).min();
-                let since = (stats.unacked > 0).then(earliest);
-                let age = time.saturating_duration_since(since.flatten().unwrap_or(time));
-                let key = key(name.clone(), Some(index));
-                self.set(key, &group.identity, GROUP_PARTITION, &(stats, age), extra);
-            }
+    fn begin_report(&mut self, max_deleted_names: usize) {
+        self.reports += 1;
+        self.names.begin_report(max_deleted_names);
+
+        for value in self.gauges.values_mut() {
+            *value = None;
         }
     }
 
-    /// Sets the metrics of one key.
-    fn set<S>(
+    fn report_topic(&mut self, topic: TopicSnapshot, extra: &[Label]) {
+        let TopicSnapshot { identity, name, delayed, partitions, groups, time } = topic;
+        let key = Key { topic: name.clone(), group: None, partition: None };
+        let series = Key { topic: self.names.label((name, None)), ..key.clone() };
+        let topic = Subject { identity, key, series };
+
+        self.add(&topic, TOPIC, &delayed, extra);
+        for (index, log) in partitions.iter().enumerate() {
+            let entry = self.add(&topic.partition(index), PARTITION, log, extra);
+            entry.samples.push(log.end, time);
+        }
+
+        for group in groups {
+            self.report_group(&topic, group, time, extra);
+        }
+    }
+
+    fn report_group(
         &mut self,
-        key: Key,
-        identity: &Identity,
+        topic: &Subject,
+        group: GroupSnapshot,
+        time: Timestamp,
+        extra: &[Label],
+    ) {
+        let GroupSnapshot { identity, has_generated_name, stats, timestamps } = group;
+        let name = Some(Arc::from(&*stats.name));
+        let label = if has_generated_name {
+            UNNAMED.into()
+        } else {
+            self.names.label((topic.series.topic.clone(), name.clone()))
+        };
+        let key = Key { group: name, ..topic.key.clone() };
+        let series = Key { group: Some(label), ..topic.series.clone() };
+        let group = Subject { identity, key, series };
+
+        self.add(&group, GROUP, &stats, extra);
+        for (index, stats) in stats.partitions.into_iter().enumerate() {
+            let mut since = time;
+            if stats.unacked > 0 {
+                let log = self.live.get_mut(&topic.partition(index).key);
+                let sampled = log.and_then(|log| log.samples.first_seen(stats.committed));
+
+                // If the record has been overwritten, the timestamp is that of a later one.
+                since = timestamps[index].into_iter().chain(sampled).min().unwrap_or(time);
+            }
+
+            let age = time.saturating_duration_since(since);
+            self.add(&group.partition(index), GROUP_PARTITION, &(stats, age), extra);
+        }
+    }
+
+    /// Increments the counters of a subject's series, and collects the values of its gauges.
+    fn add<S>(
+        &mut self,
+        subject: &Subject,
         metrics: &[Metric<S>],
         stats: &S,
         extra: &[Label],
     ) -> &mut Entry {
-        let labels = key.labels(extra);
-        if self.live.get(&key).is_some_and(|entry| !entry.identity.ptr_eq(identity)) {
-            self.live.remove(&key);
+        let Subject { identity, key, series } = subject;
+        if self.live.get(key).is_some_and(|entry| !entry.identity.ptr_eq(identity)) {
+            self.live.remove(key);
         }
-        let entry = self.live.entry(key).or_insert_with(|| {
+
+        let entry = self.live.entry(key.clone()).or_insert_with(|| {
             let counts = vec![0; metrics.len()];
             Entry { identity: identity.clone(), report: 0, counts, samples: Samples::default() }
         });
         entry.report = self.reports;
+
+        let labels = series.labels(extra);
         for (&(name, reason, _, ref value), last) in metrics.iter().zip(&mut entry.counts) {
-            let labels = match reason {
-                Some(reason) => {
-                    labels.iter().cloned().chain([Label::new("reason", reason)]).collect()
-                }
-                None => labels.clone(),
-            };
             match value {
                 Counter(read) => {
+                    let reason = reason.map(|reason| Label::new("reason", reason));
+                    let labels: Arc<[_]> = labels.iter().cloned().chain(reason).collect();
                     let increase = read(stats).saturating_sub(*last);
                     counter!(name, labels).increment(increase);
                     *last += increase;
                 }
-                Gauge(read) => gauge!(name, labels).set(read(stats)),
+                Gauge(read) => {
+                    let sum = self.gauges.entry((name, series.clone())).or_default();
+                    *sum = Some(sum.unwrap_or(0.0) + read(stats));
+                }
+                MaxGauge(read) => {
+                    let max = self.gauges.entry((name, series.clone())).or_default();
+                    *max = Some(max.unwrap_or(0.0).max(read(stats)));
+                }
             }
         }
+
         entry
     }
 
-    /// Resets the gauges of the keys that the current report has not included.
-    fn retire_deleted(&mut self, extra: &[Label]) {
-        let stale = self.live.iter().filter(|(_, entry)| entry.report != self.reports);
-        for key in stale.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            match (&key.group, key.partition) {
-                (None, None) => reset_gauges(TOPIC, key.labels(extra)),
-                (None, Some(_)) => reset_gauges(PARTITION, key.labels(extra)),
-                (Some(_), Some(_)) => reset_gauges(GROUP_PARTITION, key.labels(extra)),
-                (Some(_), None) => reset_gauges(GROUP, key.labels(extra)),
-            }
-            self.live.remove(&key);
+    /// Sets the gauges. Those of deleted topics and groups are set to zero, and then forgotten.
+    fn finish_report(&mut self, extra: &[Label]) {
+        for ((name, series), value) in &self.gauges {
+            gauge!(*name, series.labels(extra)).set(value.unwrap_or(0.0));
         }
-    }
-}
 
-fn reset_gauges<S>(metrics: &[Metric<S>], labels: Arc<[Label]>) {
-    for &(name, ..) in metrics.iter().filter(|(.., value)| matches!(value, Gauge(_))) {
-        gauge!(name, labels.clone()).set(0.0);
+        self.gauges.retain(|_, value| value.is_some());
+        self.live.retain(|_, entry| entry.report == self.reports);
     }
 }
 

@@ -176,7 +176,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
         config: GroupConfig<T>,
         join: impl FnOnce(&Group<T>) -> Result<M, Error>,
     ) -> Result<M, Error> {
-        let (state, settings) = (self.state(), self.settings_for(config.ephemeral())?);
+        let state = self.state();
+        let mut settings = self.settings_for(config.ephemeral())?;
+        settings.has_generated_name = true;
+
         let mut name = state.context.ids.next_id("s");
         validate_name("subscription name", &name)?;
         let group = loop {
@@ -891,7 +894,7 @@ impl Subscription {
     /// Returns a copy of the group's dead letters, oldest first, also after the member has stopped.
     /// Their payloads can be downcast to the topic's type.
     pub fn dead_letters(&self) -> Vec<DeadLetter<dyn Any + Send + Sync>> {
-        self.group.dead_letters.snapshot().into()
+        self.group.dead_letters.snapshot()
     }
 
     /// Waits until the records published to the member's partitions so far are settled, and then

@@ -24,6 +24,7 @@ pub(crate) struct TopicSnapshot {
 
 pub(crate) struct GroupSnapshot {
     pub(crate) identity: Identity,
+    pub(crate) has_generated_name: bool,
     pub(crate) stats: GroupStats,
     /// For each partition, the timestamp of the first record that exists from the committed
     /// offset on, if it has one.
@@ -62,5 +63,6 @@ fn read_group(group: &Arc<Group>) -> GroupSnapshot {
     let stats = group.stats();
     let timestamps = (0..).zip(&stats.partitions).map(|(i, p)| group.timestamp(i, p.committed));
     let identity = Arc::<Group>::downgrade(group);
-    GroupSnapshot { identity, timestamps: timestamps.collect(), stats }
+    let has_generated_name = group.settings.has_generated_name;
+    GroupSnapshot { identity, has_generated_name, timestamps: timestamps.collect(), stats }
 }

@@ -366,3 +366,95 @@ fn recorder_may_reenter_and_panic() -> TestResult {
     registry.expect(&reporter, &[("published_total t 0", 1)]);
     Ok(())
 }
+
+#[test]
+fn groups_with_generated_names_share_their_series() -> TestResult {
+    let (simulator, reporter, registry) = setup();
+    let topic = keyed_topic(simulator.broker());
+
+    let mut series = Vec::new();
+    for _ in 0..20 {
+        let mut consumer = topic.consumer(GroupConfig::latest())?;
+        topic.publish(0)?;
+        consumer.try_recv(1)?.ack()?;
+        series.push(registry.scrape(&reporter).len());
+    }
+    assert_eq!(series[0], series[19]);
+
+    let _slow = topic.consumer(GroupConfig::latest())?;
+    topic.publish(0)?;
+    let _fast = topic.consumer(GroupConfig::latest())?;
+    topic.publish(0)?;
+    let expected = [
+        ("published_total t 0", 22),
+        ("backlog_records t 0", 2),
+        ("acked_total t (unnamed) 0", 20),
+        ("lag_records t (unnamed) 0", 2),
+        ("queued_records t (unnamed) 0", 3),
+        ("members t (unnamed)", 2),
+    ];
+    registry.expect(&reporter, &expected);
+    Ok(())
+}
+
+#[test]
+fn short_lived_names_create_a_bounded_number_of_series() -> TestResult {
+    for deletes_topics in [false, true] {
+        let (simulator, reporter, registry) = setup();
+        let broker = simulator.broker();
+        let lasting = keyed_topic(broker);
+        let mut series = Vec::new();
+
+        for index in 0..120 {
+            let name = format!("n{index}");
+            let topic = if deletes_topics {
+                broker.create_topic(&name, TopicConfig::<u64>::new())?
+            } else {
+                lasting.clone()
+            };
+            let group = topic.group(&name, GroupConfig::latest().ephemeral())?;
+            let mut consumer = group.consumer("m")?;
+            topic.publish(0)?;
+            consumer.try_recv(1)?.ack()?;
+
+            metrics::with_local_recorder(&registry, || reporter.report());
+            series.push(registry.values.lock().unwrap().len());
+            if deletes_topics {
+                broker.delete_topic(&name)?;
+            }
+        }
+        assert_eq!(series[110], series[119]);
+
+        // The names without series of their own are still counted.
+        let mut values = registry.scrape(&reporter);
+        values.retain(|name, _| name.starts_with("acked_total"));
+        assert_eq!(values.values().sum::<f64>(), 120.0);
+    }
+    Ok(())
+}
+
+#[test]
+fn max_deleted_names_decides_when_new_names_share_their_series() -> TestResult {
+    let cases = [
+        (0, ["a", "(other)", "(other)"]),
+        (1, ["a", "b", "(other)"]),
+        (usize::MAX, ["a", "b", "c"]),
+    ];
+
+    for (limit, labels) in cases {
+        let (simulator, reporter, registry) = setup();
+        let reporter = reporter.max_deleted_names(limit);
+        let topic = keyed_topic(simulator.broker());
+
+        // A name that has had series gets them again.
+        for (name, label) in ["a", "b", "c"].into_iter().zip(labels).chain([("a", "a")]) {
+            let group = topic.group(name, GroupConfig::latest().ephemeral())?;
+            let consumer = group.consumer("m")?;
+            registry.expect(&reporter, &[(&format!("members t {label}"), 1)]);
+
+            drop(consumer);
+            registry.expect(&reporter, &[]);
+        }
+    }
+    Ok(())
+}
