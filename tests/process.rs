@@ -15,6 +15,7 @@ use std::{env, fs, hint, thread};
 
 use futures::{FutureExt, StreamExt};
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
+use ringlog::durable::StorageConfig;
 use ringlog::executor::Step;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::Simulator;
@@ -127,10 +128,16 @@ mod allocation {
         }
     }
 
-    /// Repeats `cycle`, and checks that the least memory in use does not grow. The least is
+    #[track_caller]
+    fn assert_leaks_nothing(cycle: impl FnMut()) {
+        // A leaked `Arc` has at least 16 bytes.
+        assert_grows_by_at_most(4, cycle);
+    }
+
+    /// Repeats `cycle`, and checks by how much the least memory in use grows. The least is
     /// compared because crossbeam-epoch frees memory in batches.
     #[track_caller]
-    fn assert_leaks_nothing(mut cycle: impl FnMut()) {
+    fn assert_grows_by_at_most(bytes_per_cycle: isize, mut cycle: impl FnMut()) {
         const CYCLES: isize = 200;
         let mut least_in_use = || {
             let in_use = |_| {
@@ -140,8 +147,7 @@ mod allocation {
             (0..CYCLES).map(in_use).min().unwrap()
         };
         let [_warm_up, early, _, late] = [(); 4].map(|()| least_in_use());
-        // This allows 4 bytes for each cycle, and a leaked `Arc` has at least 16.
-        assert!(late - early <= 4 * 2 * CYCLES, "{early} bytes grew to {late}");
+        assert!(late - early <= bytes_per_cycle * 2 * CYCLES, "{early} bytes grew to {late}");
     }
 
     #[test]
@@ -217,6 +223,88 @@ mod allocation {
             let topic = create(&simulator, "lasting");
             assert_leaks_nothing(|| _ = join_and_leave(&simulator, &topic).delete().unwrap());
             assert_leaks_nothing(|| _ = join_and_leave(&simulator, &topic));
+        });
+    }
+
+    #[test]
+    fn deleted_groups_leave_no_lease_checks_in_the_timer() {
+        isolated(|| {
+            let simulator = Simulator::new(0);
+            let topic = simulator.broker().create_topic("t", config().capacity(4)).unwrap();
+
+            assert_leaks_nothing(|| {
+                let config = GroupConfig::latest().lease(Duration::from_secs(3600));
+                let group = topic.group("g", config).unwrap();
+                topic.publish(7).unwrap();
+                group.consumer("m").unwrap().recv(1).unwrap().ack().unwrap();
+                let _ = group.delete();
+            });
+        });
+    }
+
+    #[test]
+    fn generated_names_wildcards_and_outputs_leave_no_memory_behind() {
+        isolated(|| {
+            let simulator = Simulator::new(0);
+            let broker = simulator.broker();
+            let topic = broker.create_topic("t", config().capacity(4)).unwrap();
+            let group = topic.group("g", GroupConfig::latest()).unwrap();
+            broker.subscribe_matching::<u64>("replies.*", |_| Ok(())).unwrap();
+
+            let mut names = (0..).map(|index| format!("replies.{index}"));
+            assert_leaks_nothing(|| {
+                let name = names.next().unwrap();
+                let replies = broker.create_topic(&name, config().capacity(4)).unwrap();
+                group.output(&replies).unwrap().publish(7).unwrap();
+                replies.publish_after(8, Duration::from_secs(3600)).unwrap();
+                simulator.run_until_idle();
+                broker.delete_topic(&name).unwrap();
+
+                drop((
+                    group.consumer(&*name).unwrap(),
+                    topic.consumer(GroupConfig::latest()).unwrap(),
+                ));
+                let _ = broker.subscribe_matching::<u64>("t", |_| Ok(())).unwrap().stop();
+                simulator.run_until_idle();
+            });
+        });
+    }
+
+    #[test]
+    fn stopped_wildcards_leave_no_groups_in_the_storage_writer() {
+        isolated(|| {
+            // The rows stay in the file, so they must not be in memory.
+            let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+            let directory = directory.unwrap();
+            let storage = StorageConfig::new(&directory).cache_bytes(0);
+            let simulator = Simulator::open(0, storage, BrokerConfig::new()).unwrap();
+            let broker = simulator.broker();
+            broker.create_topic("t", config().durable()).unwrap();
+
+            // The maps of the file's pages grow with it. A group would take about 600 bytes.
+            let mut names = (0..).map(|index| format!("g{index}"));
+            assert_grows_by_at_most(50, || {
+                let (name, config) = (names.next().unwrap(), GroupConfig::<u64>::latest());
+                let _ = broker.group_matching("t", &name, config, |_| Ok(())).unwrap().stop();
+            });
+        });
+    }
+
+    #[test]
+    fn dead_letters_leave_no_withheld_ranges_behind() {
+        isolated(|| {
+            let simulator = Simulator::new(0);
+            let topic = simulator.broker().create_topic("t", config().capacity(4)).unwrap();
+            let first = topic.group("a", GroupConfig::latest().dead_letter_capacity(1)).unwrap();
+            let stage = topic.group("b", GroupConfig::latest().after(["a"])).unwrap();
+            let reject_one = |value| if value == 1 { Err(Failure::reject("no")) } else { Ok(()) };
+            first.subscribe("m", move |record| reject_one(*record)).unwrap();
+            stage.subscribe("m", |_| Ok(())).unwrap();
+
+            assert_leaks_nothing(|| {
+                topic.publish_batch(&mut vec![0, 1]).unwrap();
+                simulator.run_until_idle();
+            });
         });
     }
 

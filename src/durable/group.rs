@@ -208,6 +208,11 @@ impl GroupWriter {
         self.group.as_ptr() == Arc::as_ptr(group)
     }
 
+    /// Returns `true` if the group no longer exists in memory.
+    pub(super) fn is_obsolete(&self) -> bool {
+        self.group.strong_count() == 0
+    }
+
     /// Returns `true` if the group has not been saved since it was created or restored.
     pub(super) fn is_new(&self) -> bool {
         self.partitions.is_empty()

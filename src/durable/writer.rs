@@ -96,6 +96,9 @@ impl TopicWriter {
         storage: &Storage,
         only_new: bool,
     ) -> Result<Vec<GroupSnapshot>, StorageError> {
+        // A wildcard subscription deletes its groups without erasing them.
+        self.groups.retain(|_, writer| !writer.is_obsolete());
+
         let (all, mut selected) = (self.host.groups(), Vec::new());
         for group in all.iter().filter(|group| group.settings.is_stored()) {
             let is_new = !self.groups.get(&group.name).is_some_and(|writer| writer.is_for(group));

@@ -54,7 +54,7 @@ pub(crate) use pool::Scheduler;
 pub(crate) use relay::Waiter;
 #[cfg(feature = "async")]
 pub(crate) use task_wait::TaskWait;
-pub(crate) use timer::Alarm;
+pub(crate) use timer::{Alarm, AlarmSet};
 pub(crate) use turn::Turn;
 
 use crate::sync::yield_now;

@@ -23,12 +23,38 @@ pub(crate) struct Timer {
 #[derive(Default)]
 pub(crate) struct Alarm(Option<(Arc<Mutex<State>>, Key)>);
 
+impl Alarm {
+    fn is_scheduled(&self) -> bool {
+        self.0.as_ref().is_some_and(|(state, key)| state.lock().alarms.contains_key(key))
+    }
+}
+
 impl Drop for Alarm {
     fn drop(&mut self) {
         if let Some((state, key)) = &self.0 {
             let wakers = state.lock().remove(*key);
             wakers.into_iter().for_each(unwind::drop_contained);
         }
+    }
+}
+
+/// Several scheduled wake-ups of one owner. Dropping this cancels those that have not happened.
+#[derive(Default)]
+pub(crate) struct AlarmSet(Mutex<Vec<Alarm>>);
+
+impl AlarmSet {
+    fn insert(&self, alarm: Alarm) {
+        let mut alarms = self.0.lock();
+
+        // Cleaning up only a full vector keeps the amortized cost constant. An alarm that has gone
+        // off has no waker, so dropping it runs no user code.
+        if alarms.len() == alarms.capacity() {
+            alarms.retain(Alarm::is_scheduled);
+            let scheduled = alarms.len();
+            alarms.reserve(scheduled);
+        }
+
+        alarms.push(alarm);
     }
 }
 
@@ -86,12 +112,15 @@ impl Timer {
         spawn(job).inspect_err(|_| self.state.lock().started = false)
     }
 
-    /// Wakes `waker` when the clock reaches `time`.
-    pub(crate) fn wake_at(&self, time: Timestamp, waker: Waker) {
-        self.change(|state| {
+    /// Wakes `waker` when the clock reaches `time`, unless `owner` is dropped first.
+    pub(crate) fn wake_at(&self, owner: &AlarmSet, time: Timestamp, waker: Waker) {
+        let key = self.change(|state| {
             let key = state.new_key(time);
             state.alarms.insert(key, waker);
+            key
         });
+
+        owner.insert(Alarm(Some((self.state.clone(), key))));
     }
 
     /// Replaces `alarm` with one that wakes `waker` at the end of `sleep`.

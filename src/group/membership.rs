@@ -23,7 +23,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::poll_deadline::PollDeadline;
 use crate::cursor::{Cursor, Effects};
-use crate::executor::Runtime;
+use crate::executor::{AlarmSet, Runtime};
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicBool, AtomicUsize, fence};
 use crate::sync::{ArcCell, Mutex, unwind};
@@ -156,6 +156,8 @@ pub(crate) struct Membership {
     max_poll_interval: Option<Duration>,
     pub(crate) runtime: Arc<Runtime>,
     jitter_seed: u64,
+    /// Without this, the timer would keep the checks of a deleted group for a whole lease.
+    lease_checks: AlarmSet,
     state: Mutex<State>,
 }
 
@@ -283,6 +285,7 @@ impl Membership {
             max_poll_interval,
             runtime,
             jitter_seed,
+            lease_checks: AlarmSet::default(),
             state,
         })
     }
@@ -403,7 +406,8 @@ impl Membership {
         let now = unwind::contain(|| self.runtime.clock.now()).unwrap_or_default();
         let time = earliest.min(now.saturating_add(interval));
         if time != Timestamp::MAX {
-            self.runtime.timer.wake_at(time, Arc::new(PollCheck(Arc::downgrade(self))).into());
+            let check = PollCheck(Arc::downgrade(self));
+            self.runtime.timer.wake_at(&self.lease_checks, time, Arc::new(check).into());
         }
     }
 
@@ -431,7 +435,7 @@ impl Membership {
     pub(super) fn apply(self: &Arc<Self>, partition: u32, effects: Effects) {
         if let Some(time) = effects.timer {
             let check = LeaseCheck { membership: Arc::downgrade(self), partition };
-            self.runtime.timer.wake_at(time, Arc::new(check).into());
+            self.runtime.timer.wake_at(&self.lease_checks, time, Arc::new(check).into());
         }
         if let Some(member) = effects.stalled {
             self.rebalance(|state, changed| {
