@@ -23,6 +23,8 @@
 //! which lets [`PageTable::find`] trust the base of a page without pinning it.
 
 use std::collections::TryReserveError;
+use std::marker::PhantomData;
+use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::ptr::{self, NonNull};
 
@@ -148,7 +150,7 @@ impl PageTable {
             // Acquire: if a producer has removed and unpinned the page, the check below sees that.
             // Pairs with `PinnedPage::drop`.
             page.pins.fetch_add(1, Acquire);
-            let pinned = PinnedPage(page);
+            let pinned = PinnedPage::from_pinned(page);
             if self.load(entry).is_some_and(|current| ptr::eq(current, page)) {
                 return Some(pinned);
             }
@@ -200,7 +202,7 @@ impl PageTable {
         new.get().weights.iter().for_each(|word| word.store(0, Relaxed));
         new.get().base.store(base, Relaxed);
         preemption_point();
-        let old = old.as_ref().map_or(ptr::null_mut(), |old| ptr::from_ref(old.0).cast_mut());
+        let old = old.as_ref().map_or(ptr::null_mut(), |old| old.page.as_ptr());
         // Release: the new page is ready before another thread finds it. Pairs with `load`.
         match entry.compare_exchange(old, new.0.as_ptr(), Release, Relaxed) {
             Ok(old) => {
@@ -263,22 +265,40 @@ impl Drop for PageTable {
 }
 
 /// A page that is not reused until this guard is dropped.
-pub(super) struct PinnedPage<'a>(&'a Page);
+///
+/// It stores a pointer, because a [`Reader`](super::Reader) keeps a guard beside the `Arc` that owns
+/// the page. A reference would have to stay valid throughout any call that takes the reader by
+/// value, even if that call drops the reader and so frees the page.
+pub(super) struct PinnedPage<'a> {
+    page: NonNull<Page>,
+    lifetime: PhantomData<&'a Page>,
+}
+
+// SAFETY: The guard gives the same access as `&Page`, and `Page` is `Sync`.
+unsafe impl Send for PinnedPage<'_> {}
+// SAFETY: As above.
+unsafe impl Sync for PinnedPage<'_> {}
 
 impl<'a> PinnedPage<'a> {
+    /// Takes over a pin that the caller has added to the page's count.
+    fn from_pinned(page: &'a Page) -> Self {
+        Self { page: NonNull::from(page), lifetime: PhantomData }
+    }
+
     /// Pins a page that is in no table, and so is never reused.
     pub(super) fn detached(page: &'a Page) -> Self {
         // No thread reads this count. It only balances the decrement when the guard is dropped.
         page.pins.fetch_add(1, Relaxed);
-        Self(page)
+        Self::from_pinned(page)
     }
 
     /// # Safety
     ///
     /// The guard must be dropped before the page.
     pub(super) unsafe fn extend_lifetime(self) -> PinnedPage<'static> {
-        // SAFETY: Only the lifetime changes, and the caller keeps the page alive.
-        unsafe { std::mem::transmute(self) }
+        // The new guard takes over the pin.
+        let page = ManuallyDrop::new(self).page;
+        PinnedPage { page, lifetime: PhantomData }
     }
 }
 
@@ -287,7 +307,9 @@ impl Deref for PinnedPage<'_> {
 
     #[inline(always)]
     fn deref(&self) -> &Page {
-        self.0
+        // SAFETY: The page outlives the guard, by its lifetime or by the contract of
+        // `extend_lifetime`.
+        unsafe { self.page.as_ref() }
     }
 }
 
@@ -295,7 +317,7 @@ impl Drop for PinnedPage<'_> {
     fn drop(&mut self) {
         // Release: this thread has finished with the values, and may have removed the page from its
         // entry. Pairs with `is_reusable` and `pin_entry`.
-        self.0.pins.fetch_sub(1, Release);
+        self.pins.fetch_sub(1, Release);
     }
 }
 

@@ -1,0 +1,174 @@
+//! Very small tests that reach the unsafe code, for running under Miri.
+//!
+//! They are a binary of their own because Miri is slow to start a large one. Each payload owns heap
+//! memory, so Miri reports it if a payload is read after it was dropped, or is dropped twice.
+
+use std::thread;
+use std::time::Duration;
+
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
+use ringlog::executor::Pool;
+use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::{Broker, Consumer, Error, Failure, GroupConfig, Overflow, Topic, TopicConfig};
+
+type Payload = Box<u8>;
+type TestResult = Result<(), Error>;
+
+fn config(capacity: usize) -> TopicConfig<Payload> {
+    TopicConfig::new().capacity(capacity)
+}
+
+fn publish(topic: &Topic<Payload>, values: impl IntoIterator<Item = u8>) -> TestResult {
+    for value in values {
+        topic.publish(Box::new(value))?;
+    }
+    Ok(())
+}
+
+/// Receives and acknowledges everything that is available.
+fn consume(consumer: &mut Consumer<Payload>) -> Vec<u8> {
+    let mut values = Vec::new();
+    while let Ok(batch) = consumer.try_recv(usize::MAX) {
+        values.extend(batch.iter().map(|record| **record.value()));
+        batch.ack().unwrap();
+    }
+    values
+}
+
+/// The rejection borrows the copy again for its dead letter, and is the last to release it.
+#[test]
+fn receipt_rejects_a_copied_record() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", config(2))?;
+    let group = topic.group("g", GroupConfig::latest().overflow(Overflow::DropNewest(1)))?;
+    let mut consumer = group.consumer("m")?;
+    publish(&topic, 0..8)?;
+
+    let receipt = consumer.try_recv(1)?.detach();
+    assert!(consumer.try_recv(1).is_err());
+    receipt.nack(Failure::reject("failed"))?;
+
+    assert_eq!(group.dead_letters()[0].payload(), Some(&Box::new(0)));
+    Ok(())
+}
+
+#[test]
+fn consumer_is_the_last_owner_of_a_copy() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", config(2))?;
+    let group = topic.group("g", GroupConfig::latest().overflow(Overflow::DropNewest(1)))?;
+    let mut consumer = group.consumer("m")?;
+    publish(&topic, 0..6)?;
+
+    let batch = consumer.try_recv(1)?;
+    broker.delete_topic("t")?;
+    drop((broker, topic, group));
+
+    assert_eq!(**batch.iter().next().unwrap().value(), 0);
+    drop(batch);
+    drop(consumer);
+    Ok(())
+}
+
+#[test]
+fn borrowed_record_outlives_its_slot_and_its_topic() -> TestResult {
+    for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", config(2).drop_oldest().retention(retention))?;
+        let mut consumer = topic.consumer(GroupConfig::latest())?;
+        publish(&topic, [0])?;
+
+        let batch = consumer.try_recv(1)?;
+        topic.publish_batch(&mut (1..8).map(Box::new).collect())?;
+        broker.delete_topic("t")?;
+        drop((broker, topic));
+
+        assert_eq!(**batch.iter().next().unwrap().value(), 0);
+    }
+    Ok(())
+}
+
+#[test]
+fn byte_limit_drops_the_records_around_a_borrowed_one() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", config(4).max_bytes(2, |_| 1).drop_oldest())?;
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+    publish(&topic, 0..2)?;
+
+    let batch = consumer.try_recv(1)?;
+    publish(&topic, 2..10)?;
+    assert_eq!(**batch.iter().next().unwrap().value(), 0);
+    batch.ack()?;
+
+    assert_eq!(consume(&mut consumer), [8, 9]);
+    Ok(())
+}
+
+#[test]
+fn single_producer_reuses_values_in_place() -> TestResult {
+    let broker = Broker::new();
+    let (topic, mut producer) = broker.create_single_producer("t", config(1))?;
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+
+    for value in 0..5 {
+        producer.publish_in_place(0, |old| **old = value)?;
+        assert_eq!(consume(&mut consumer), [value]);
+    }
+    Ok(())
+}
+
+#[test]
+fn delayed_record_is_published_or_taken() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", config(1))?;
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+    topic.publish_after(Box::new(0), Duration::from_secs(1))?;
+    topic.publish_after(Box::new(1), Duration::from_secs(2))?;
+
+    simulator.advance(Duration::from_secs(1));
+
+    assert_eq!(consume(&mut consumer), [0]);
+    assert_eq!(*topic.take_delayed()[0].1, 1);
+    Ok(())
+}
+
+#[test]
+fn receipt_rejects_a_record_that_was_read_from_disk() -> TestResult {
+    let disk = SimulatedDisk::new(0);
+    let simulator = Simulator::open(0, disk.storage(), BrokerConfig::new())?;
+    let topic = simulator.broker().create_topic("t", config(1).durable())?;
+    publish(&topic, 0..3)?;
+    topic.flush()?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let mut consumer = group.consumer("m")?;
+
+    let receipt = consumer.try_recv(1)?.detach();
+    assert_eq!(consume(&mut consumer), [1, 2]);
+    receipt.nack(Failure::reject("failed"))?;
+
+    assert_eq!(group.dead_letters()[0].payload(), Some(&Box::new(0)));
+    Ok(())
+}
+
+#[test]
+fn pool_delivers_the_records_of_two_publishers() -> TestResult {
+    let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
+    let topic = broker.create_topic("t", config(2).block(Duration::MAX))?;
+    let pool = Pool::new(2)?;
+    for name in ["first", "second"] {
+        let member = MemberConfig::new("m").executor(pool.clone());
+        topic.group(name, GroupConfig::latest())?.subscribe(member, |record| {
+            assert!(**record.value() < 3);
+            Ok(())
+        })?;
+    }
+
+    thread::scope(|scope| {
+        scope.spawn(|| publish(&topic, 0..3).unwrap());
+        publish(&topic, 0..3).unwrap();
+    });
+
+    let report = broker.close_timeout(Duration::MAX);
+    assert!(report.groups.iter().all(|group| group.counters.acked == 6));
+    Ok(())
+}
