@@ -55,6 +55,7 @@ thread_local! {
     static ALLOCATIONS: Cell<u64> = const { Cell::new(0) };
     /// The bytes that this thread has allocated, minus those that it has freed.
     static LIVE_BYTES: Cell<isize> = const { Cell::new(0) };
+    static DEALLOCATIONS: Cell<u64> = const { Cell::new(0) };
     static HOOK: Cell<Option<fn(Layout)>> = const { Cell::new(None) };
     static IN_SYSTEM_ALLOCATOR: AtomicBool = const { AtomicBool::new(false) };
 }
@@ -80,6 +81,7 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
+        DEALLOCATIONS.set(DEALLOCATIONS.get() + 1);
         LIVE_BYTES.set(LIVE_BYTES.get() - layout.size() as isize);
         // SAFETY: The caller upholds the same contract.
         in_system_allocator(|| unsafe { System.dealloc(pointer, layout) });
@@ -135,7 +137,7 @@ mod allocation {
     }
 
     /// Repeats `cycle`, and checks by how much the least memory in use grows. The least is
-    /// compared because crossbeam-epoch frees memory in batches.
+    /// compared because the use varies from one cycle to the next.
     #[track_caller]
     fn assert_grows_by_at_most(bytes_per_cycle: isize, mut cycle: impl FnMut()) {
         const CYCLES: isize = 200;
@@ -350,6 +352,37 @@ mod allocation {
             let before = ALLOCATIONS.get();
             (0..CAPACITY).for_each(|value| assert!(producer.publish(value).is_ok()));
             assert_eq!(ALLOCATIONS.get(), before);
+        });
+    }
+
+    #[test]
+    fn publish_frees_no_memory_of_another_broker() {
+        isolated(|| {
+            let broker = Broker::new();
+            let config = TopicConfig::<u64>::new().capacity(2);
+            let (topic, mut producer) = broker.create_single_producer("t", config).unwrap();
+            let mut consumer = topic.consumer(GroupConfig::latest()).unwrap();
+            let mut deallocations_in = |rounds| {
+                let before = DEALLOCATIONS.get();
+                for value in 0..rounds {
+                    producer.try_publish(value).unwrap();
+                    consumer.try_recv(1).unwrap().ack().unwrap();
+                }
+                DEALLOCATIONS.get() - before
+            };
+            deallocations_in(1_000);
+
+            // Each join and each deletion replaces a list of gating sequences.
+            let other = thread::spawn(|| {
+                let broker = Broker::new();
+                let topic = broker.create_topic("t", TopicConfig::<u64>::new()).unwrap();
+                for _ in 0..100 {
+                    let _ = topic.group("g", GroupConfig::latest()).unwrap().delete();
+                }
+            });
+            other.join().unwrap();
+
+            assert_eq!(deallocations_in(1_000), 0);
         });
     }
 

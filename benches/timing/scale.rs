@@ -156,11 +156,6 @@ fn heap_bytes() -> usize {
     stats.bytes_allocated - stats.bytes_deallocated
 }
 
-/// Frees the lists that the previous scenario has left to epoch-based reclamation.
-fn free_garbage() {
-    (0..10_000).for_each(|_| crossbeam_epoch::pin().flush());
-}
-
 /// Delivers one record to each subscription, which is then idle, and returns how long that took.
 fn deliver_one(broker: &Broker, topics: &[Topic<Payload>]) -> Result<Duration> {
     let start = Instant::now();
@@ -207,7 +202,6 @@ fn one_topic(
 ) -> Result<()> {
     let broker = pooled(BrokerConfig::new())?;
     let topic = broker.create_topic("topic", config)?;
-    free_garbage();
     let (before, start) = (heap_bytes(), Instant::now());
     (0..count).try_for_each(|_| topic.subscribe_with_config(group(), |_| Ok(())).map(drop))?;
     let (subscribe, deliver) = (start.elapsed(), deliver_one(&broker, &[topic])?);
@@ -235,7 +229,6 @@ fn task_each(progress: &ProgressBar, count: usize) -> Result<()> {
     let topic = broker.create_topic("topic", TopicConfig::new())?;
     let mut tasks = Vec::with_capacity(count);
     tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
-        free_garbage();
         let (before, start) = (heap_bytes(), Instant::now());
         for index in 0..count {
             let group = topic.group(&index.to_string(), GroupConfig::latest())?;

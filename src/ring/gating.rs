@@ -21,7 +21,7 @@ use std::sync::{Arc, Weak};
 
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use crate::sync::{EpochCell, Slab, preemption_point};
+use crate::sync::{ArcCell, Slab, preemption_point};
 use crate::types::stats::PartitionStatus;
 
 /// An offset that limits producers, stored with two flag bits for its owner's use.
@@ -128,11 +128,12 @@ impl GatingSequence {
 }
 
 /// A copy-on-write list that producers can scan without locking or allocating.
-pub(crate) struct SequenceList<S>(EpochCell<Slab<Arc<S>>>);
+pub(crate) struct SequenceList<S>(ArcCell<Slab<Arc<S>>>);
 
 impl<S> Default for SequenceList<S> {
     fn default() -> Self {
-        Self(EpochCell::default())
+        // An empty slab allocates, so a scan must not have to create one.
+        Self(ArcCell::new(Slab::default()))
     }
 }
 

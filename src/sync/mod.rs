@@ -16,7 +16,7 @@ pub(crate) use crossbeam_utils::CachePadded;
 pub(crate) use futex::Futex;
 pub(crate) use queue::BlockingQueue;
 pub(crate) use slab::Slab;
-pub(crate) use snapshot::{ArcCell, EpochCell};
+pub(crate) use snapshot::ArcCell;
 
 #[cfg(ringlog_loom)]
 use loom as imp;

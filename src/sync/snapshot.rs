@@ -1,25 +1,30 @@
-//! Copy-on-write cells. Reads and updates are lock-free.
+//! A copy-on-write cell. Reads and updates are lock-free.
+//!
 //! `update` calls its closure again if another thread replaced the value in the meantime. It
 //! publishes the new value with a Release compare-and-swap, which pairs with the Acquire loads, so
 //! a thread that finds a value sees it initialized.
-#![allow(unsafe_code)]
+//!
+//! A reader frees at most the value that it has read. Epoch-based reclamation would not suit
+//! publishers, because it makes any reader free what other threads and libraries have retired.
 
-pub(crate) use imp::{ArcCell, EpochCell};
+pub(crate) use imp::ArcCell;
 
 #[cfg(not(ringlog_loom))]
 mod imp {
     use std::sync::Arc;
-    use std::sync::atomic::Ordering;
 
     use arc_swap::ArcSwapOption;
-    use crossbeam_epoch::{self as epoch, Atomic, Owned};
 
-    /// A cell whose old value is dropped as soon as its last reader finishes. It allocates nothing
-    /// for its initial value.
+    /// A cell whose old value is dropped as soon as its last reader finishes. A default cell
+    /// allocates nothing, and instead creates a default value for each read until it is updated.
     #[derive(Default)]
     pub(crate) struct ArcCell<T>(ArcSwapOption<T>);
 
     impl<T: Default> ArcCell<T> {
+        pub(crate) fn new(value: T) -> Self {
+            Self(ArcSwapOption::from_pointee(value))
+        }
+
         pub(crate) fn read<R>(&self, f: impl FnOnce(&T) -> R) -> R {
             with_value(&self.0.load(), f)
         }
@@ -43,61 +48,15 @@ mod imp {
             None => f(&T::default()),
         }
     }
-
-    /// A cell whose old values are dropped later, on any thread. It must not own user values.
-    pub(crate) struct EpochCell<T>(Atomic<T>);
-
-    impl<T: Default> Default for EpochCell<T> {
-        fn default() -> Self {
-            Self(Atomic::new(T::default()))
-        }
-    }
-
-    impl<T: Send + 'static> EpochCell<T> {
-        pub(crate) fn read<R>(&self, f: impl FnOnce(&T) -> R) -> R {
-            let guard = epoch::pin();
-            // SAFETY: The pointer is never null, and the guard defers the value's destruction.
-            f(unsafe { self.0.load(Ordering::Acquire, &guard).deref() })
-        }
-
-        pub(crate) fn update<R>(&self, mut f: impl FnMut(&T) -> (T, R)) -> R {
-            let guard = epoch::pin();
-            loop {
-                let current = self.0.load(Ordering::Acquire, &guard);
-                // SAFETY: The pointer is never null, and the guard defers the value's destruction.
-                let (new, result) = f(unsafe { current.deref() });
-                let (success, failure) = (Ordering::Release, Ordering::Relaxed);
-                if self
-                    .0
-                    .compare_exchange(current, Owned::new(new), success, failure, &guard)
-                    .is_ok()
-                {
-                    // SAFETY: This thread unlinked the value, and `T` is `Send + 'static`.
-                    unsafe { guard.defer_destroy(current) };
-                    return result;
-                }
-            }
-        }
-    }
-
-    impl<T> Drop for EpochCell<T> {
-        fn drop(&mut self) {
-            // SAFETY: The pointer is never null, and `&mut self` excludes every reader.
-            drop(unsafe { std::mem::replace(&mut self.0, Atomic::null()).into_owned() });
-        }
-    }
 }
 
-/// Loom cannot see inside arc-swap, and crossbeam-epoch multiplies the number of executions by
-/// thousands. This replacement keeps every version and offers only release/acquire publication,
-/// which is no stronger than what either library guarantees.
+/// Loom cannot see inside arc-swap. This replacement keeps every version and offers only
+/// release/acquire publication, which is no stronger than what that library guarantees.
 #[cfg(ringlog_loom)]
 mod imp {
     use std::sync::{Arc, Mutex};
 
     use crate::sync::atomic::{AtomicUsize, Ordering};
-
-    pub(crate) type EpochCell<T> = ArcCell<T>;
 
     pub(crate) struct ArcCell<T> {
         versions: Mutex<Vec<Arc<T>>>,
@@ -106,11 +65,15 @@ mod imp {
 
     impl<T: Default> Default for ArcCell<T> {
         fn default() -> Self {
-            Self { versions: Mutex::new(vec![Arc::default()]), current: AtomicUsize::new(0) }
+            Self::new(T::default())
         }
     }
 
     impl<T> ArcCell<T> {
+        pub(crate) fn new(value: T) -> Self {
+            Self { versions: Mutex::new(vec![Arc::new(value)]), current: AtomicUsize::new(0) }
+        }
+
         fn load(&self) -> (usize, Arc<T>) {
             let index = self.current.load(Ordering::Acquire);
             (index, self.versions.lock().unwrap()[index].clone())
