@@ -16,7 +16,7 @@ use std::{env, fs, hint, thread};
 use futures::{FutureExt, StreamExt};
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::durable::StorageConfig;
-use ringlog::executor::Step;
+use ringlog::executor::{Pool, Step};
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, ManualClock, Timestamp};
@@ -383,6 +383,27 @@ mod allocation {
             other.join().unwrap();
 
             assert_eq!(deallocations_in(1_000), 0);
+        });
+    }
+
+    /// A queue that grows in blocks makes a publisher wait for one that is installing a block.
+    #[test]
+    fn publish_that_wakes_a_pool_allocates_nothing() {
+        isolated(|| {
+            let broker = Broker::with_config(BrokerConfig::new().executor(Pool::new(1).unwrap()));
+            let (topic, mut producer) = broker.create_single_producer("t", config()).unwrap();
+            for _ in 0..8 {
+                topic.subscribe(|_| Ok(())).unwrap();
+            }
+
+            let mut allocations = 0;
+            for value in 0..100 {
+                let before = ALLOCATIONS.get();
+                producer.publish(value).unwrap();
+                allocations += ALLOCATIONS.get() - before;
+                broker.drain(Duration::MAX).unwrap();
+            }
+            assert_eq!(allocations, 0);
         });
     }
 

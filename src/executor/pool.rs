@@ -34,8 +34,8 @@ use std::{fmt, io};
 use super::relay::Relays;
 use super::{Alarm, Executor, Job, Step, Task, Turn};
 use crate::sync::atomic::AtomicUsize;
-use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use crate::sync::{BlockingQueue, Condvar, Mutex, RaceDetector, unwind};
+use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use crate::sync::{BlockingQueue, Condvar, Mutex, Node, RaceDetector, unwind};
 use crate::types::error::Error;
 use crate::wait::hook::{self, BlockingHook};
 
@@ -200,8 +200,7 @@ fn spawn_thread(index: usize, body: ThreadBody) -> io::Result<()> {
 
 /// The state that a pool's handles, threads and tasks share.
 pub(crate) struct Scheduler {
-    /// `None` tells the threads to exit.
-    queue: BlockingQueue<Option<Arc<PoolTask>>>,
+    queue: BlockingQueue<PoolTask>,
     /// The number of unfinished tasks, plus one while a [`Pool`] exists.
     users: AtomicUsize,
     pub(super) relays: Relays,
@@ -230,7 +229,7 @@ impl Scheduler {
     /// [`Pool`] or be one of its tasks, so that the threads have not been stopped.
     pub(super) fn add_idle_task(self: &Arc<Self>, job: Box<dyn Job>) -> Waker {
         self.users.fetch_add(1, Relaxed);
-        Waker::from(Arc::new(PoolTask {
+        Waker::from(Node::new(PoolTask {
             state: AtomicUsize::new(0),
             work: Mutex::new(Some(Work { job, alarm: Alarm::default() })),
             handover: RaceDetector::default(),
@@ -247,7 +246,7 @@ impl Scheduler {
         if self.users.fetch_sub(1, Relaxed) == 1 {
             self.threads.lock().stopped = true;
             self.vacancy.notify_all();
-            self.queue.push(None);
+            self.queue.stop_one();
         }
     }
 
@@ -273,7 +272,7 @@ impl Scheduler {
         }
         hook::replace(None);
         // Pass the request to exit on to the next thread.
-        self.queue.push(None);
+        self.queue.stop_one();
     }
 
     /// Makes a thread that has blocked active again. Returns `false` if it must exit instead.
@@ -319,7 +318,7 @@ struct PoolTask {
     state: AtomicUsize,
     /// `None` during a turn and after the last one. The lock is never contended.
     work: Mutex<Option<Work>>,
-    /// Checks that a turn takes `work` only after the previous turn has put it back.
+    /// Checks that a turn, the push that follows it and the next turn happen in that order.
     handover: RaceDetector,
     scheduler: Arc<Scheduler>,
 }
@@ -336,7 +335,7 @@ enum TurnEnd {
     Done,
 }
 
-impl PoolTask {
+impl Node<PoolTask> {
     fn run_turn(self: Arc<Self>) {
         // Acquire: this turn sees the previous turn, and the changes that the task was woken for.
         // Pairs with the end of this function and with `wake_by_ref`.
@@ -354,22 +353,26 @@ impl PoolTask {
         }
         *self.work.lock() = Some(work);
         self.handover.write();
-        // Release: the next turn finds the work. Pairs with the start of this function.
+        // Release: the next turn finds the work. Pairs with the start of this function, and with
+        // `wake_by_ref`.
         if self.state.fetch_and(!RUNNING, Release) & NOTIFIED != 0 {
-            self.scheduler.queue.push(Some(self.clone()));
+            self.scheduler.queue.push(self.clone());
         }
     }
 }
 
-impl Wake for PoolTask {
+impl Wake for Node<PoolTask> {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
         // Release: the next turn sees what this thread has changed. Pairs with `run_turn`.
-        if self.state.fetch_or(NOTIFIED, Release) == 0 {
-            self.scheduler.queue.push(Some(self.clone()));
+        // Acquire: the task has left the queue before it is pushed again. Pairs with the end of
+        // `run_turn`.
+        if self.state.fetch_or(NOTIFIED, AcqRel) == 0 {
+            self.handover.write();
+            self.scheduler.queue.push(self.clone());
         }
     }
 }

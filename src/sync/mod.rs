@@ -14,7 +14,7 @@ pub(crate) mod unwind;
 pub(crate) use barrier::AsymmetricBarrier;
 pub(crate) use crossbeam_utils::CachePadded;
 pub(crate) use futex::Futex;
-pub(crate) use queue::BlockingQueue;
+pub(crate) use queue::{BlockingQueue, Node};
 pub(crate) use slab::Slab;
 pub(crate) use snapshot::ArcCell;
 
