@@ -174,6 +174,9 @@ pub use types::storage::{StorageError, StorageErrorKind};
 pub use types::{Position, message, stats, store};
 pub use wait::CancellationToken;
 
+#[cfg(ringlog_loom)]
+pub use sync::PortableFutex;
+
 /// Marks a point at which loom must try switching threads. Only the loom models can call this.
 #[cfg(ringlog_loom)]
 pub fn preemption_point() {

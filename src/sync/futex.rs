@@ -1,19 +1,24 @@
 //! An atomic 32-bit value that a thread can sleep on.
 //!
-//! Linux uses the `futex` system call. Other systems and loom use a mutex and a condition
-//! variable. Both implementations have the same interface:
+//! Linux uses the `futex` system call. Other systems park and unpark threads, and loom models the
+//! system call with a mutex and a condition variable. All three have the same interface:
 //!
 //! - `wait(expected, timeout)` sleeps only if the value equals `expected`. It can return
 //!   spuriously, so the caller must check its condition and its deadline again.
 //! - `wake_one()` wakes one sleeping thread. If a thread changes the value and then calls
-//!   `wake_one`, a concurrent `wait` either sees the change or is already asleep.
+//!   `wake_one`, a concurrent `wait` either sees the change or is already asleep. Except in the
+//!   model, it takes no lock.
 //!
 //! Neither call orders other memory accesses. The caller does that through the atomic value.
 
 #[cfg(all(target_os = "linux", not(ringlog_loom)))]
 pub(crate) use linux::Futex;
-#[cfg(any(not(target_os = "linux"), ringlog_loom))]
+#[cfg(ringlog_loom)]
+pub(crate) use model::Futex;
+#[cfg(not(any(target_os = "linux", ringlog_loom)))]
 pub(crate) use portable::Futex;
+#[cfg(ringlog_loom)]
+pub use portable::Futex as PortableFutex;
 
 #[cfg(all(target_os = "linux", not(ringlog_loom)))]
 mod linux {
@@ -62,16 +67,110 @@ mod linux {
     }
 }
 
+/// A futex that is built on `thread::park`. The standard library unparks a thread without a lock on
+/// macOS, Windows and the BSDs.
+///
+/// # Protocol
+///
+/// 1. A sleeper adds itself to the list, executes a fence, and parks unless the value has changed.
+/// 2. A waker changes the value, executes a fence, and unparks the sleepers in turn until it has
+///    claimed one.
+///
+/// Either the sleeper sees the new value, or the waker sees the sleeper. A sleeper claims itself
+/// before it returns, so no wake-up is used up by a thread that will not check the value again.
 #[cfg(any(not(target_os = "linux"), ringlog_loom, test))]
+#[allow(unreachable_pub, missing_docs, missing_debug_implementations, reason = "public for loom")]
 mod portable {
+    use std::ops::Deref;
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use crate::sync::ArcCell;
+    use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
+    use crate::sync::atomic::{AtomicBool, fence};
+    use crate::sync::imp::sync::atomic::AtomicU32;
+    use crate::sync::imp::thread::{self, Thread};
+
+    pub struct Futex {
+        value: AtomicU32,
+        sleepers: ArcCell<Vec<Arc<Sleeper>>>,
+    }
+
+    struct Sleeper {
+        thread: Thread,
+        is_claimed: AtomicBool,
+    }
+
+    impl Futex {
+        pub fn new(value: u32) -> Self {
+            Self { value: AtomicU32::new(value), sleepers: ArcCell::default() }
+        }
+
+        /// Sleeps if the value equals `expected`, for at most `timeout`. May return spuriously.
+        pub fn wait(&self, expected: u32, timeout: Option<Duration>) {
+            let is_claimed = AtomicBool::new(false);
+            let sleeper = Arc::new(Sleeper { thread: thread::current(), is_claimed });
+            self.change_sleepers(|sleepers| sleepers.push(sleeper.clone()));
+
+            // Pairs with the fence in `wake_one`.
+            fence(SeqCst);
+            if self.value.load(Relaxed) == expected {
+                match timeout {
+                    #[cfg(not(ringlog_loom))]
+                    Some(timeout) => thread::park_timeout(timeout),
+                    _ => thread::park(),
+                }
+            }
+
+            sleeper.is_claimed.swap(true, Relaxed);
+            self.change_sleepers(|sleepers| sleepers.retain(|other| !Arc::ptr_eq(other, &sleeper)));
+        }
+
+        /// Wakes one thread that sleeps in `wait`, if there is one.
+        pub fn wake_one(&self) {
+            // Pairs with the fence in `wait`.
+            fence(SeqCst);
+
+            self.sleepers.read(|sleepers| {
+                for sleeper in sleepers {
+                    let was_claimed = sleeper.is_claimed.swap(true, Relaxed);
+
+                    // Another waker that has claimed this sleeper may be suspended.
+                    sleeper.thread.unpark();
+                    if !was_claimed {
+                        return;
+                    }
+                }
+            });
+        }
+
+        fn change_sleepers(&self, change: impl Fn(&mut Vec<Arc<Sleeper>>)) {
+            self.sleepers.update(|old| {
+                let mut new = old.clone();
+                change(&mut new);
+                (new, ())
+            });
+        }
+    }
+
+    impl Deref for Futex {
+        type Target = AtomicU32;
+
+        #[inline]
+        fn deref(&self) -> &AtomicU32 {
+            &self.value
+        }
+    }
+}
+
+/// The fences of the portable futex would hide missing orderings in its callers.
+#[cfg(ringlog_loom)]
+mod model {
     use std::ops::Deref;
     use std::sync::PoisonError;
     use std::sync::atomic::Ordering;
-    #[cfg(not(ringlog_loom))]
-    use std::sync::{Condvar, Mutex, atomic::AtomicU32};
     use std::time::Duration;
 
-    #[cfg(ringlog_loom)]
     use loom::sync::{Condvar, Mutex, atomic::AtomicU32};
 
     #[derive(Debug)]
@@ -89,7 +188,6 @@ mod portable {
         /// Sleeps if the value equals `expected`, for at most `timeout`. May return spuriously.
         pub(crate) fn wait(&self, expected: u32, timeout: Option<Duration>) {
             // Loom does not model time, so a timeout expires as soon as other threads have run.
-            #[cfg(ringlog_loom)]
             if timeout.is_some() {
                 return loom::thread::yield_now();
             }
@@ -99,10 +197,7 @@ mod portable {
             if self.value.load(Ordering::Relaxed) != expected {
                 return;
             }
-            match timeout {
-                Some(timeout) => drop(self.condvar.wait_timeout(guard, timeout)),
-                None => drop(self.condvar.wait(guard)),
-            }
+            drop(self.condvar.wait(guard));
         }
 
         /// Wakes one thread that sleeps in `wait`, if there is one.

@@ -14,6 +14,8 @@ pub(crate) mod unwind;
 pub(crate) use barrier::AsymmetricBarrier;
 pub(crate) use crossbeam_utils::CachePadded;
 pub(crate) use futex::Futex;
+#[cfg(ringlog_loom)]
+pub use futex::PortableFutex;
 pub(crate) use queue::{BlockingQueue, Node};
 pub(crate) use slab::Slab;
 pub(crate) use snapshot::ArcCell;

@@ -16,6 +16,7 @@ mod close;
 mod durable;
 mod filter;
 mod fixture;
+mod futex;
 mod futures;
 mod harness;
 mod overflow;
