@@ -168,7 +168,8 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String> {
-        Ok(Arc::new(call(|| self.0.decode(bytes))?))
+        // The value moves to the heap at once, so that a large one is not copied on the stack.
+        call(|| Ok(Arc::new(self.0.decode(bytes)?) as Arc<dyn Any + Send + Sync>))
     }
 
     fn decode_records(
@@ -176,12 +177,20 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         first_offset: u64,
         records: &[(Timestamp, &[u8])],
     ) -> Result<CopiedRecords, String> {
-        let (offsets, mut error) = (first_offset..first_offset + records.len() as u64, None);
-        let copies = CopiedRecords::from_fn(offsets, true, |offset| {
-            let (timestamp, bytes) = records[(offset - first_offset) as usize];
-            let value = error.is_none().then(|| call(|| self.0.decode(bytes)))?;
-            Some((value.map_err(|message| error = Some(message)).ok()?, Some(timestamp)))
-        });
-        error.filter(|_| !copies.contains(first_offset)).map_or(Ok(copies), Err)
+        let offsets = first_offset..first_offset + records.len() as u64;
+        let mut copies = CopiedRecords::empty::<T>(offsets.clone(), true);
+
+        for (offset, &(timestamp, bytes)) in offsets.zip(records) {
+            let decoded = call(|| {
+                copies.insert(offset, self.0.decode(bytes)?, Some(timestamp));
+                Ok(())
+            });
+            match decoded {
+                Ok(()) => {}
+                Err(message) if offset == first_offset => return Err(message),
+                Err(_) => break,
+            }
+        }
+        Ok(copies)
     }
 }

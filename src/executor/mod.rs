@@ -189,13 +189,22 @@ impl Task {
     }
 }
 
+/// The stack that a thread has by default.
+const DEFAULT_STACK_SIZE: usize = 2 * 1024 * 1024;
+/// The size of the largest payload type for which the default stack is enough.
+const MAX_SMALL_PAYLOAD_SIZE: usize = 8 * 1024;
+/// How many payloads a thread's stack must hold. The deepest case is a handler whose publish has to
+/// clone records for a group. An unoptimized build copies a value each time that it moves it.
+const PAYLOADS_ON_STACK: usize = if cfg!(debug_assertions) { 96 } else { 16 };
+
 fn thread_builder(name: String, payload_size: usize) -> thread::Builder {
     let builder = thread::Builder::new().name(name);
-    match payload_size {
-        // An unoptimized build makes several copies of a value that it moves.
-        size if size > 16 * 1024 => builder.stack_size(2 * 1024 * 1024 + 16 * size),
-        _ => builder,
+    if payload_size <= MAX_SMALL_PAYLOAD_SIZE {
+        return builder;
     }
+
+    let payloads = payload_size.saturating_mul(PAYLOADS_ON_STACK);
+    builder.stack_size(payloads.saturating_add(DEFAULT_STACK_SIZE))
 }
 
 #[cfg(ringlog_loom)]

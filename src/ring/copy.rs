@@ -8,7 +8,7 @@ use crate::sync::unwind;
 use crate::time::Timestamp;
 
 /// Consecutive records, cloned or decoded into a page of their own so that a
-/// [`Reader`](super::Reader) can borrow them as it does any others. The page never changes.
+/// [`Reader`](super::Reader) can borrow them as it does any others. A shared page never changes.
 pub(crate) struct CopiedRecords {
     pub(super) page: Page,
     offsets: Range<u64>,
@@ -19,32 +19,47 @@ impl CopiedRecords {
     pub(crate) fn new<T: Clone + Send + Sync + 'static>(records: Records<'_, T>) -> Self {
         let offsets = records.offsets();
         let has_timestamps = records.get(offsets.start).is_some_and(|(_, time)| time.is_some());
-        Self::from_fn(offsets, has_timestamps, |offset| {
-            let (value, timestamp) = records.get(offset)?;
-            Some((unwind::contain(|| value.clone())?, timestamp))
-        })
+        let mut copies = Self::empty::<T>(offsets.clone(), has_timestamps);
+
+        for offset in offsets {
+            let (value, timestamp) = records.get(offset).expect("the record is borrowed");
+            // Returning the clone from the closure would copy it to several more stack frames.
+            unwind::contain(|| copies.insert(offset, value.clone(), timestamp));
+        }
+        copies
     }
 
-    /// Stores the value and the timestamp that `record` returns for each offset, if any.
-    pub(crate) fn from_fn<T: Send + Sync + 'static>(
+    /// Allocates a page for records of type `T` at `offsets`.
+    pub(crate) fn empty<T: Send + Sync + 'static>(
         offsets: Range<u64>,
         has_timestamps: bool,
-        mut record: impl FnMut(u64) -> Option<(T, Option<Timestamp>)>,
     ) -> Self {
         let len = ((offsets.end - offsets.start) as usize).next_power_of_two();
         let page = Page::new(SlotLayout::of::<T>(), len, has_timestamps);
-        for offset in offsets.clone() {
-            let Some((value, timestamp)) = record(offset) else { continue };
-            page.set_timestamps(offset, 1, timestamp);
-            // SAFETY: The page stores `T` and is not shared yet. It has at least as many slots as
-            // there are offsets, so each slot is written once.
-            unsafe {
-                let slot = page.slots::<T>(offset);
-                slot.replace(value);
-                slot.publish(offset);
-            }
-        }
         Self { page, offsets }
+    }
+
+    /// Stores the record at `offset`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the page is for another type or other offsets.
+    pub(crate) fn insert<T: Send + Sync + 'static>(
+        &mut self,
+        offset: u64,
+        value: T,
+        timestamp: Option<Timestamp>,
+    ) {
+        assert!(self.page.has_layout(&SlotLayout::of::<T>()) && self.offsets.contains(&offset));
+
+        self.page.set_timestamps(offset, 1, timestamp);
+        // SAFETY: The page stores `T`, and `&mut self` gives this thread all of its slots. A value
+        // that this replaces is dropped only after the slot is published.
+        unsafe {
+            let slot = self.page.slots::<T>(offset);
+            let _replaced = slot.replace(value);
+            slot.publish(offset);
+        }
     }
 
     pub(crate) fn offsets(&self) -> &Range<u64> {
