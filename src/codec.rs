@@ -178,7 +178,9 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         records: &[(Timestamp, &[u8])],
     ) -> Result<CopiedRecords, String> {
         let offsets = first_offset..first_offset + records.len() as u64;
-        let mut copies = CopiedRecords::empty::<T>(offsets.clone(), true);
+        let Some(mut copies) = CopiedRecords::empty::<T>(offsets.clone(), true) else {
+            return Err("there is not enough memory for the decoded records".into());
+        };
 
         for (offset, &(timestamp, bytes)) in offsets.zip(records) {
             let decoded = call(|| {

@@ -338,7 +338,9 @@ impl<T> TopicConfig<T> {
 
     /// Sets the exact number of records that each partition holds, from 1 to 2<sup>30</sup>.
     ///
-    /// Memory is allocated as a partition first fills, or at once for a single-producer topic.
+    /// Memory is allocated as a partition first fills, or at once for a single-producer topic. If
+    /// the allocator fails, creating the topic returns [`Error::InvalidConfig`], and a publish
+    /// returns [`PublishError::OutOfMemory`](crate::PublishError::OutOfMemory).
     pub fn capacity(mut self, capacity: usize) -> Self {
         self.log.capacity = capacity;
         self
@@ -730,7 +732,7 @@ impl<T: Clone + Send + Sync + 'static> GroupConfig<T> {
     /// Returns the default settings for a group that starts at `start`.
     pub fn new(start: StartAt) -> Self {
         let mut config = Self::with_payload_copy(start, |value| Some(value.clone()));
-        config.settings.copy_records = Some(|reader| reader.records::<T>().map(CopiedRecords::new));
+        config.settings.copy_records = Some(|reader| CopiedRecords::new(reader.records::<T>()?));
         config
     }
 

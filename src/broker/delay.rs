@@ -17,8 +17,8 @@ use std::task::Waker;
 
 use super::publish::PublishErrorKind;
 use crate::executor::{Job, Runtime, Step};
-use crate::log::Log;
-use crate::sync::{Mutex, unwind};
+use crate::log::{AppendError, Log};
+use crate::sync::{Mutex, try_box, unwind};
 use crate::time::{Clock, Timestamp};
 use crate::trace::DELAY_THREAD;
 use crate::wait::{Parker, Registration, Sleep, Wait, WaitList};
@@ -133,7 +133,8 @@ impl DelayQueue {
             return Err(PublishErrorKind::DelayQueueFull);
         }
         let key = Key { partition, due, sequence: state.next_sequence };
-        state.records.insert(key, Box::new(Delayed(value.take(), weight)));
+        let record = try_box(|| Delayed(value.take(), weight));
+        state.records.insert(key, record.ok_or(PublishErrorKind::OutOfMemory)?);
         state.next_sequence += 1;
         state.len += 1;
         let is_first = state.first_from(partition) == Some(key);
@@ -257,8 +258,13 @@ fn append(
     let mut push = || record.push(log, timestamp);
     let mut check = |synchronize| log.try_append(&mut push, weight, synchronize);
     let result = check(false).or_else(|_| log.check_commits(registration, waker, check))?;
-    // A log is sealed only after its queue, which ends the pass.
-    result.map(drop).map_err(|_| Sleep::UNTIL_WOKEN)
+    match result {
+        Ok(_) => Ok(()),
+        // Nothing reports that memory has become available.
+        Err(AppendError::OutOfMemory) => Err(Sleep { recheck: true, ..Sleep::UNTIL_WOKEN }),
+        // A log is sealed only after its queue, which ends the pass.
+        Err(_) => Err(Sleep::UNTIL_WOKEN),
+    }
 }
 
 /// The exclusive right to append a queue's records.

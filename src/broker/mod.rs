@@ -33,7 +33,7 @@ use rpds::RedBlackTreeMapSync;
 use crate::driver::push::current_member;
 use crate::executor::Runtime;
 use crate::group::{Group, TopicLogs};
-use crate::log::{Log, LogConfig};
+use crate::log::{Log, LogConfig, check_memory};
 use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
 use crate::time::Timestamp;
@@ -179,7 +179,8 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Error::TopicExists`] if the name is taken, [`Error::InvalidConfig`] for an empty
-    /// name or a bad setting, and [`Error::Closed`] if the broker is closing. It also fails if a
+    /// name, a bad setting or a capacity for which there is not enough memory, and
+    /// [`Error::Closed`] if the broker is closing. It also fails if a
     /// [wildcard subscription](Self::group_matching) cannot add its group to the topic. A durable
     /// topic returns [`Error::Storage`] if it is stored with another number of partitions, or if
     /// the storage has failed.
@@ -289,6 +290,9 @@ impl Broker {
         // The storage removes the old records of a durable topic.
         let max_age = config.log.max_age.filter(|_| stored.is_none());
         let (log, layout) = (LogConfig { max_age, ..config.log }, SlotLayout::of::<T>());
+        let partitions = config.partition_count();
+        check_memory(&log, &layout, single_producer.is_some(), partitions)?;
+
         let new_log = |_partition| {
             let external = match stored {
                 #[cfg(feature = "durable")]
@@ -298,7 +302,6 @@ impl Broker {
             let clock = context.runtime.clock.clone();
             Log::new(log, layout, single_producer, clock, external).map(Arc::new)
         };
-        let partitions = config.partition_count();
         let logs = (0..partitions).map(new_log).collect::<Result<_, _>>()?;
         let weights = config.priorities.as_ref().map(|(weights, _)| weights.clone());
         let logs = TopicLogs {

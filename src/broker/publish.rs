@@ -188,6 +188,7 @@ impl<T: 'static> Writer<T> for MultiWriter {
 pub(super) enum PublishErrorKind {
     Full,
     TooLarge,
+    OutOfMemory,
     Closed,
     Cancelled,
     WouldDeadlock,
@@ -449,6 +450,7 @@ impl Publisher {
             AppendError::WouldDeadlock => return PublishErrorKind::WouldDeadlock,
             AppendError::Full => return PublishErrorKind::Full,
             AppendError::TooLarge => return PublishErrorKind::TooLarge,
+            AppendError::OutOfMemory => return PublishErrorKind::OutOfMemory,
             AppendError::Cancelled
                 if self.token.as_ref().is_some_and(CancellationToken::is_cancelled) =>
             {
@@ -503,6 +505,7 @@ impl Publisher {
                 let (topic, capacity) = (self.state.topic.name.clone(), self.state.delay_capacity);
                 PublishError::DelayQueueFull { value: (), topic, capacity: capacity as u64 }
             }
+            PublishErrorKind::OutOfMemory => PublishError::OutOfMemory { value: () },
             PublishErrorKind::Spawn => PublishError::Spawn { value: () },
             PublishErrorKind::DelayNotDurable => PublishError::DelayNotDurable { value: () },
             PublishErrorKind::Closed => match self.logs[0].storage_failure() {

@@ -93,8 +93,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`PublishError::Full`] if the partition stays full, and [`PublishError::Closed`] if
-    /// the broker is closing or the topic is deleted. The other [`PublishError`]s arise only with a
+    /// Returns [`PublishError::Full`] if the partition stays full, [`PublishError::OutOfMemory`] if
+    /// it cannot grow to its capacity, and [`PublishError::Closed`] if the broker is closing or the
+    /// topic is deleted. The other [`PublishError`]s arise only with a
     /// cancellation token, a custom partitioner, priorities, a byte limit, a durable or
     /// single-producer topic, or when a handler publishes to its own topic. Every error contains
     /// the value.

@@ -18,7 +18,7 @@
 //!
 //! 1. The sequence is at most the committed offset or the end of the copies, whichever is higher.
 //!    Every needed record is therefore in the ring or has a copy. The exceptions, such as a `clone`
-//!    that panics, are counted as dropped.
+//!    that panics or a failed allocation, are counted as dropped.
 //! 2. The copies are sorted and do not overlap.
 
 use std::ops::Range;

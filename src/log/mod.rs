@@ -34,7 +34,7 @@ pub(crate) use external::LogSource;
 
 use crate::ring::{
     Advance, AdvanceSequence, Capacity, GatingRole, GatingSequence, Ring, RingConfig, ScanStart,
-    SequenceList, SlotLayout, UNLIMITED,
+    SequenceList, SlotLayout, UNLIMITED, initial_bytes,
 };
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
@@ -63,6 +63,7 @@ pub(crate) struct LogConfig {
 pub(crate) enum AppendError {
     Full,
     TooLarge,
+    OutOfMemory,
     Sealed,
     Cancelled,
     WouldDeadlock,
@@ -98,6 +99,30 @@ pub(crate) struct GatingGroup {
 /// `max_age` old is kept.
 pub(crate) fn expiry(time: Timestamp, max_age: Duration) -> Timestamp {
     time.saturating_add(max_age).saturating_add(Duration::from_nanos(1))
+}
+
+/// Checks that the memory which the logs of a new topic allocate in advance is available.
+///
+/// One request for all of it fails at once and touches nothing. Allocating pages until one fails
+/// would exhaust the memory, so that an allocation on any other thread could abort the process.
+pub(crate) fn check_memory(
+    config: &LogConfig,
+    layout: &SlotLayout,
+    single_producer: bool,
+    partitions: u32,
+) -> Result<(), Error> {
+    let bytes_per_log = initial_bytes(layout, config.capacity, single_producer);
+    let bytes = bytes_per_log.saturating_mul(partitions as usize);
+
+    let mut probe = Vec::<u8>::new();
+    probe.try_reserve_exact(bytes).map_err(|_| not_enough_memory())?;
+    // The compiler may otherwise remove the allocation, and assume that it succeeds.
+    std::hint::black_box(&mut probe);
+    Ok(())
+}
+
+fn not_enough_memory() -> Error {
+    Error::invalid("capacity", "there is not enough memory for the topic's partitions")
 }
 
 pub(crate) struct Log {
@@ -162,8 +187,7 @@ impl Log {
             weights,
             single_producer,
         };
-        let ring =
-            Ring::new(ring).map_err(|error| Error::invalid("capacity", error.to_string()))?;
+        let ring = Ring::new(ring).ok_or_else(not_enough_memory)?;
         let (gating, counters) = (SequenceList::default(), LogCounters::default());
         if let Some(external) = external.as_ref().filter(|external| !external.is_remote) {
             gating.insert(&external.high_watermark);
@@ -381,10 +405,16 @@ impl Log {
             let mut to_advance = None;
             match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_advance))
             {
-                Capacity::Available => match self.reserve_and_push(push, weight, synchronize)? {
-                    Some(offset) => return Ok(Ok(offset)),
-                    None => continue,
-                },
+                Capacity::Available => {
+                    let failed_allocations = self.ring.failed_allocations();
+                    if let Some(offset) = self.reserve_and_push(push, weight, synchronize)? {
+                        return Ok(Ok(offset));
+                    }
+                    if self.ring.failed_allocations() != failed_allocations {
+                        return Ok(Err(AppendError::OutOfMemory));
+                    }
+                    continue;
+                }
                 Capacity::Sealed => return Ok(Err(AppendError::Sealed)),
                 Capacity::Full => {}
             }

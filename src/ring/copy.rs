@@ -15,28 +15,29 @@ pub(crate) struct CopiedRecords {
 }
 
 impl CopiedRecords {
-    /// Clones the records, and leaves out any whose `clone` panics.
-    pub(crate) fn new<T: Clone + Send + Sync + 'static>(records: Records<'_, T>) -> Self {
+    /// Clones the records, and leaves out any whose `clone` panics. Returns `None` if there is not
+    /// enough memory.
+    pub(crate) fn new<T: Clone + Send + Sync + 'static>(records: Records<'_, T>) -> Option<Self> {
         let offsets = records.offsets();
         let has_timestamps = records.get(offsets.start).is_some_and(|(_, time)| time.is_some());
-        let mut copies = Self::empty::<T>(offsets.clone(), has_timestamps);
+        let mut copies = Self::empty::<T>(offsets.clone(), has_timestamps)?;
 
         for offset in offsets {
             let (value, timestamp) = records.get(offset).expect("the record is borrowed");
             // Returning the clone from the closure would copy it to several more stack frames.
             unwind::contain(|| copies.insert(offset, value.clone(), timestamp));
         }
-        copies
+        Some(copies)
     }
 
-    /// Allocates a page for records of type `T` at `offsets`.
+    /// Allocates a page for records of type `T` at `offsets`, if there is enough memory.
     pub(crate) fn empty<T: Send + Sync + 'static>(
         offsets: Range<u64>,
         has_timestamps: bool,
-    ) -> Self {
+    ) -> Option<Self> {
         let len = ((offsets.end - offsets.start) as usize).next_power_of_two();
-        let page = Page::new(SlotLayout::of::<T>(), len, has_timestamps);
-        Self { page, offsets }
+        let page = Page::new(SlotLayout::of::<T>(), len, has_timestamps)?;
+        Some(Self { page, offsets })
     }
 
     /// Stores the record at `offset`.

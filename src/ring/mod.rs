@@ -46,7 +46,6 @@ mod table;
 mod values;
 mod weights;
 
-use std::collections::TryReserveError;
 use std::marker::PhantomData;
 use std::ptr::NonNull;
 use std::sync::Arc;
@@ -57,6 +56,7 @@ pub(crate) use gating::{
 };
 pub(crate) use page::SlotLayout;
 pub(crate) use reader::{Reader, Records};
+pub(crate) use table::initial_bytes;
 pub(crate) use values::{ValueBatch, Values};
 
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release, SeqCst};
@@ -122,12 +122,13 @@ struct EagerDrop {
 }
 
 impl Ring {
-    pub(crate) fn new(config: RingConfig) -> Result<Self, TryReserveError> {
+    /// Returns `None` if there is not enough memory.
+    pub(crate) fn new(config: RingConfig) -> Option<Self> {
         let pages = PageTable::new(&config)?;
         let eager_drop = config.eager_drop && (config.layout.needs_drop() || config.weights);
         let first = || AtomicU64::new(config.first_offset);
         let end = if config.first_offset == UNLIMITED { 0 } else { config.first_offset };
-        Ok(Self {
+        Some(Self {
             tail: CachePadded::new(AtomicU64::new(end)),
             limit: CachePadded::new(ClaimLimit::new()),
             pages,
@@ -144,6 +145,12 @@ impl Ring {
 
     pub(crate) fn capacity(&self) -> u64 {
         self.capacity
+    }
+
+    /// Returns a counter that changes whenever a push fails because it cannot allocate a page. It
+    /// keeps that rare case out of the result that every publish has to check.
+    pub(crate) fn failed_allocations(&self) -> usize {
+        self.pages.failed_allocations()
     }
 
     /// Raises the end of a ring that stores no records to at least `end`, unless it is sealed.
@@ -190,8 +197,8 @@ impl Ring {
     }
 
     /// Claims up to `max` offsets on one page and publishes that many of `values`, which must have
-    /// at least `max` of them. Returns the first offset, or `None` at the claim limit.
-    /// `max` must not be zero.
+    /// at least `max` of them. Returns the first offset, or `None` at the claim limit or after
+    /// a [failed allocation](Self::failed_allocations). `max` must not be zero.
     ///
     /// # Panics
     ///
@@ -211,7 +218,7 @@ impl Ring {
             let tail = self.tail.load(Acquire);
             let available = self.limit.available(tail)?;
             let Some(page) = self.pages.find(tail) else {
-                self.pages.install(tail);
+                self.pages.install(tail)?;
                 continue;
             };
             let count = if max == 1 { 1 } else { max.min(available).min(page.remaining(tail)) };
@@ -437,7 +444,8 @@ impl<T: 'static> SingleWriter<T> {
         Self { ring, barrier, tail, page, page_end: 0, prepared_end: 0, payload: PhantomData }
     }
 
-    /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit.
+    /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit or
+    /// more memory.
     #[inline(always)]
     fn prepare_page(&mut self) -> Option<()> {
         if self.tail < self.page_end { Some(()) } else { self.advance_page() }
@@ -450,7 +458,7 @@ impl<T: 'static> SingleWriter<T> {
         // this, or this thread sees that the limit is invalid. Pairs with `synchronized_tail`.
         self.barrier.light();
         self.ring.limit.available(self.tail)?;
-        pages.install(self.tail);
+        pages.install(self.tail)?;
         self.page = pages.find(self.tail).expect("only this writer replaces pages").into();
         self.page_end = pages.base_of(self.tail) + pages.page_len();
         Some(())

@@ -101,6 +101,14 @@ impl SlotLayout {
     }
 }
 
+/// Allocates one word for each of `len` slots. Returns `None` if there is not enough memory.
+pub(super) fn zeroed_words(len: usize) -> Option<Box<[AtomicU64]>> {
+    let mut words = Vec::new();
+    words.try_reserve_exact(len).ok()?;
+    words.resize_with(len, || AtomicU64::new(0));
+    Some(words.into())
+}
+
 pub(super) struct Page {
     /// The offset of the first slot, or [`UNUSED`].
     pub(super) base: AtomicU64,
@@ -121,24 +129,27 @@ unsafe impl Send for Page {}
 unsafe impl Sync for Page {}
 
 impl Page {
-    pub(super) fn new(layout: SlotLayout, len: usize, timestamps: bool) -> Self {
+    /// Allocates a page of `len` slots. Returns `None` if there is not enough memory.
+    pub(super) fn new(layout: SlotLayout, len: usize, timestamps: bool) -> Option<Self> {
+        let timestamps = zeroed_words(if timestamps { len } else { 0 })?;
+
         let page_layout = layout.page_layout(len);
         // SAFETY: The size is not zero, because every slot contains a sequence word.
-        let slots = NonNull::new(unsafe { alloc::alloc(page_layout) })
-            .unwrap_or_else(|| alloc::handle_alloc_error(page_layout));
+        let slots = NonNull::new(unsafe { alloc::alloc(page_layout) })?;
         for index in 0..len {
             // SAFETY: The slot is inside the allocation, and `repr(C)` puts its header first.
             unsafe { slots.add(index * layout.size()).cast().write(SlotHeader::default()) };
         }
-        Self {
+
+        Some(Self {
             base: AtomicU64::new(UNUSED),
             slots,
             len,
             layout,
-            timestamps: (0..if timestamps { len } else { 0 }).map(|_| AtomicU64::new(0)).collect(),
+            timestamps,
             weights: Box::default(),
             pins: CachePadded::default(),
-        }
+        })
     }
 
     pub(super) fn has_layout(&self, layout: &SlotLayout) -> bool {

@@ -22,17 +22,18 @@
 //! out ABA on the entry. It also means that the replaced page never gets its successor's base,
 //! which lets [`PageTable::find`] trust the base of a page without pinning it.
 
-use std::collections::TryReserveError;
 use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::ptr::{self, NonNull};
+// This atomic orders nothing, so loom does not model it.
+use std::sync::atomic::AtomicUsize;
 
-use super::page::{Page, SlotLayout, UNUSED};
+use super::page::{Page, SlotLayout, UNUSED, zeroed_words};
 use super::{RingConfig, weights};
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::atomic::{AtomicPtr, AtomicU64};
-use crate::sync::{CachePadded, preemption_point};
+use crate::sync::{CachePadded, preemption_point, try_box};
 
 /// A multi-producer ring allocates its pages on demand, so small ones keep a quiet topic small.
 const MAX_PAGE_SLOTS: usize = 256;
@@ -55,6 +56,8 @@ pub(super) struct PageTable {
     /// The weight of the retained records and the reservations, if the ring has weights.
     bytes: Option<Box<CachePadded<AtomicU64>>>,
     spares: Spares,
+    /// The number of times that a page could not be allocated. It wraps.
+    failed_allocations: AtomicUsize,
 }
 
 /// The reason why a page could not be pinned.
@@ -64,17 +67,36 @@ pub(super) enum Missing {
     Replaced,
 }
 
+/// Returns the number of slots on each page, and the number of entries in the table.
+fn dimensions(layout: &SlotLayout, capacity: usize, single_producer: bool) -> (usize, usize) {
+    let max_slots = if single_producer { MAX_SINGLE_PRODUCER_PAGE_SLOTS } else { MAX_PAGE_SLOTS };
+    let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, max_slots);
+    let slots = 1 << capacity.next_power_of_two().min(max_slots).ilog2();
+
+    (slots, capacity.div_ceil(slots) + 1)
+}
+
+/// Returns a lower bound of the bytes that creating a ring allocates.
+pub(crate) fn initial_bytes(layout: &SlotLayout, capacity: usize, single_producer: bool) -> usize {
+    let (slots, entries) = dimensions(layout, capacity, single_producer);
+
+    let mut bytes_per_entry = size_of::<*mut Page>();
+    if single_producer {
+        bytes_per_entry += size_of::<Page>() + slots * layout.size();
+    }
+    entries.saturating_mul(bytes_per_entry)
+}
+
 impl PageTable {
-    pub(super) fn new(config: &RingConfig) -> Result<Self, TryReserveError> {
+    /// Returns `None` if there is not enough memory.
+    pub(super) fn new(config: &RingConfig) -> Option<Self> {
         let RingConfig { layout, capacity, first_offset, timestamps, eager_drop, .. } = *config;
         let single_producer = config.single_producer.is_some();
-        let max_slots =
-            if single_producer { MAX_SINGLE_PRODUCER_PAGE_SLOTS } else { MAX_PAGE_SLOTS };
-        let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, max_slots);
-        let shift = capacity.next_power_of_two().min(max_slots).ilog2();
-        let len = capacity.div_ceil(1 << shift) + 1;
+        let (slots, len) = dimensions(&layout, capacity, single_producer);
+        let shift = slots.ilog2();
+
         let mut entries = Vec::new();
-        entries.try_reserve_exact(len)?;
+        entries.try_reserve_exact(len).ok()?;
         entries.resize_with(len, || AtomicPtr::new(ptr::null_mut()));
         let table = Self {
             entries: entries.into(),
@@ -86,19 +108,28 @@ impl PageTable {
             eager_drop,
             bytes: config.weights.then(Box::default),
             spares: Spares::new(),
+            failed_allocations: AtomicUsize::new(0),
         };
+
         let first_base = table.base_of(first_offset);
         if first_base < first_offset {
-            table.install(first_base);
+            table.install(first_base)?;
             let page = table.find(first_base).expect("no other thread has the table");
             (first_base..first_offset).for_each(|offset| page.publish_empty(offset));
         }
+
         if single_producer {
             // Such a producer often has real-time needs, so its first lap must not allocate.
-            (0..len as u64).for_each(|number| table.install(first_base + (number << shift)));
-            table.spares.put(table.allocate());
+            for number in 0..len as u64 {
+                table.install(first_base + (number << shift))?;
+            }
+            table.spares.put(table.allocate()?);
         }
-        Ok(table)
+        Some(table)
+    }
+
+    pub(super) fn failed_allocations(&self) -> usize {
+        self.failed_allocations.load(Relaxed)
     }
 
     #[inline(always)]
@@ -174,16 +205,18 @@ impl PageTable {
         page.is_some_and(|page| page.base.load(Relaxed) < self.base_of(offset))
     }
 
-    /// Installs the page of `offset`, unless another producer has done so.
+    /// Installs the page of `offset`, unless another producer has done so. Returns `None` if there
+    /// is not enough memory.
     ///
     /// The tail must have reached that page. This may allocate or run destructors, and either may
     /// publish, so the caller must load the tail again afterwards.
     #[cold]
-    pub(super) fn install(&self, offset: u64) {
+    #[must_use]
+    pub(super) fn install(&self, offset: u64) -> Option<()> {
         let (entry, base) = (self.entry(offset), self.base_of(offset));
         let old = self.pin_entry(entry);
         if old.as_ref().is_some_and(|old| old.base.load(Relaxed) >= base) {
-            return;
+            return Some(());
         }
         preemption_point();
         if let Some((bytes, old)) = self.bytes().zip(old.as_ref()) {
@@ -198,7 +231,10 @@ impl PageTable {
             // SAFETY: This thread owns a reusable spare page (ring invariant 3).
             unsafe { page.get().drop_values() };
         }
-        let new = new.unwrap_or_else(|| self.allocate());
+        let Some(new) = new.or_else(|| self.allocate()) else {
+            self.failed_allocations.fetch_add(1, Relaxed);
+            return None;
+        };
         new.get().weights.iter().for_each(|word| word.store(0, Relaxed));
         new.get().base.store(base, Relaxed);
         preemption_point();
@@ -213,14 +249,18 @@ impl PageTable {
                 self.spares.put(new);
             }
         }
+        Some(())
     }
 
-    fn allocate(&self) -> SparePage {
-        let mut page = Page::new(self.layout, 1 << self.shift, self.timestamps);
+    fn allocate(&self) -> Option<SparePage> {
+        let len = 1 << self.shift;
+        let mut page = Page::new(self.layout, len, self.timestamps)?;
         if self.bytes.is_some() {
-            page.weights = (0..self.page_len()).map(|_| AtomicU64::new(0)).collect();
+            page.weights = zeroed_words(len)?;
         }
-        SparePage(NonNull::from(Box::leak(Box::new(page))))
+
+        let page = try_box(|| page)?;
+        Some(SparePage(NonNull::from(Box::leak(page))))
     }
 
     /// Returns `true` if no other thread can still access the values of a spare page.

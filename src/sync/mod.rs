@@ -4,6 +4,7 @@
 //! `--cfg ringlog_loom` replaces them with loom's, so the loom models run the real code.
 
 mod barrier;
+mod boxed;
 mod futex;
 pub(crate) mod prefetch;
 mod queue;
@@ -12,6 +13,7 @@ mod snapshot;
 pub(crate) mod unwind;
 
 pub(crate) use barrier::AsymmetricBarrier;
+pub(crate) use boxed::try_box;
 pub(crate) use crossbeam_utils::CachePadded;
 pub(crate) use futex::Futex;
 #[cfg(ringlog_loom)]

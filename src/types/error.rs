@@ -274,6 +274,12 @@ pub enum PublishError<T> {
         /// The value that was not published.
         value: T,
     },
+    /// The allocator could not supply the memory in which to store the record. A later publish may
+    /// succeed; see [`TopicConfig::capacity`](crate::TopicConfig::capacity).
+    OutOfMemory {
+        /// The value that was not published.
+        value: T,
+    },
     /// Only the topic's [`Producer`](crate::Producer) can publish to it.
     SingleProducer {
         /// The value that was not published.
@@ -336,6 +342,7 @@ impl<T> PublishError<T> {
                 (DelayQueueFull { value, topic, capacity }, old)
             }
             Spawn { value: old } => (Spawn { value }, old),
+            OutOfMemory { value: old } => (OutOfMemory { value }, old),
             Closed { value: old } => (Closed { value }, old),
             Cancelled { value: old } => (Cancelled { value }, old),
             PartitionNotFound { value: old, partition } => {
@@ -392,6 +399,9 @@ impl<T> fmt::Display for PublishError<T> {
             }
             Self::Spawn { .. } => {
                 f.write_str("publish failed: the thread for delayed records could not be started")
+            }
+            Self::OutOfMemory { .. } => {
+                f.write_str("publish failed: there is not enough memory to store the record")
             }
             Self::Closed { .. } => f.write_str(
                 "publish failed: the broker is closed or dropped, or the topic is deleted",

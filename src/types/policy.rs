@@ -131,7 +131,8 @@ pub enum Overflow {
     ///
     /// If the group falls a whole partition behind, a publisher clones the records that it still
     /// needs before overwriting them, so the payload must be `Clone`. A record is counted as
-    /// dropped if its `clone` panics, or keeps publishing records that need further clones. A
+    /// dropped if there is no memory for the clone, or if its `clone` panics or keeps publishing
+    /// records that need further clones. A
     /// publisher does wait if such a record is still being written by another publisher.
     ///
     /// With [`max_age`](crate::TopicConfig::max_age), the choice of records is approximate: if
