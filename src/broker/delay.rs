@@ -256,7 +256,7 @@ fn append(
 ) -> Result<(), Sleep> {
     let (timestamp, weight) = (log.before_append(), record.weight());
     let mut push = || record.push(log, timestamp);
-    let mut check = |synchronize| log.try_append(&mut push, weight, synchronize);
+    let mut check = |synchronize| log.retry_append(&mut push, weight, synchronize);
     let result = check(false).or_else(|_| log.check_commits(registration, waker, check))?;
     match result {
         Ok(_) => Ok(()),

@@ -247,7 +247,7 @@ fn poll_capacity(
         });
     }
     if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
-        let check = |synchronize| log.try_append(push, weight, synchronize);
+        let check = |synchronize| log.retry_append(push, weight, synchronize);
         let checked = log.check_commits(&mut waiting.registration, Some(waker), check);
         let waited = ready!(waiting.wait.poll(waker, checked));
         result = waited.unwrap_or_else(|interrupted| Err(interrupted.into()));

@@ -2,12 +2,14 @@
 
 use std::sync::mpsc;
 use std::task::Waker;
+use std::time::Duration;
 
 use super::Broker;
 use super::config::{GroupConfig, MemberConfig, TopicConfig};
 use super::topic::Topic;
 use crate::executor::Step;
 use crate::sync::LOCKS_TAKEN;
+use crate::time::ManualClock;
 use crate::types::policy::RetentionPolicy;
 
 const CAPACITY: usize = 300;
@@ -63,6 +65,22 @@ fn healthy_publish_and_delivery_take_no_lock() {
 }
 
 #[test]
+fn try_publish_to_a_full_partition_with_expired_records_takes_no_lock() {
+    let clock = ManualClock::new();
+    let broker = Broker::with_config(super::BrokerConfig::new().clock(clock.clone()));
+    let max_age = Duration::from_secs(1);
+    let topic = broker.create_topic("t", TopicConfig::new().capacity(1).max_age(max_age)).unwrap();
+    topic.group("idle", GroupConfig::latest()).unwrap();
+    topic.publish(0).unwrap();
+    clock.advance(2 * max_age);
+
+    let before = LOCKS_TAKEN.get();
+    assert!(topic.try_publish(1).is_ok());
+    assert!(topic.try_publish(2).is_err());
+    assert_eq!(LOCKS_TAKEN.get(), before);
+}
+
+#[test]
 fn join_or_seek_in_progress_protects_only_the_records_from_its_target() {
     let broker = Broker::new();
     let accepts = |retention, target: fn(u64, u64) -> u64| {
@@ -86,7 +104,7 @@ fn withheld_ranges_do_not_grow_with_a_durable_log() {
     use crate::testing::{SimulatedDisk, Simulator};
     use crate::types::failure::Failure;
 
-    let (storage, age) = (SimulatedDisk::new(1).storage(), std::time::Duration::from_secs(1));
+    let (storage, age) = (SimulatedDisk::new(1).storage(), Duration::from_secs(1));
     let simulator = Simulator::open(1, storage, super::BrokerConfig::new()).unwrap();
     let config = TopicConfig::<u64>::new().durable().capacity(4).max_age(age);
     let topic = simulator.broker().create_topic("t", config).unwrap();

@@ -21,10 +21,24 @@ use crate::wait::CancellationToken;
 
 /// A named log of records of type `T`, divided into partitions.
 ///
-/// Any number of threads can publish through clones of a topic or through a shared reference. While
-/// a partition has capacity, a publish takes no lock and waits for no other thread. The exceptions
-/// are a delayed publish, and a publish that reaches the own capacity of a group that
-/// [filters](crate::GroupConfig::filter) or conflates.
+/// Any number of threads can publish through clones of a topic or through a shared reference.
+///
+/// # Progress
+///
+/// [`try_publish`](Self::try_publish) takes no lock and waits for no other thread, not even for a
+/// suspended one. Neither does any other immediate publish, unless its partition is full and it has
+/// to wait for capacity. This also holds for durable topics, [`Output`] and [`Producer`], on every
+/// target that has 64-bit atomics. There are two exceptions:
+///
+/// - **User code.** A publish can call the key function, the partitioner, the weigher, the clock,
+///   the destructors of old values, the wakers of consumers and the global allocator.
+/// - **The limit of a group that filters or keeps copies.** A publisher that reaches the own
+///   capacity of a group that [filters](crate::GroupConfig::filter) or conflates runs the filter
+///   for it. One that is about to overwrite records that a group
+///   [keeps](crate::Overflow::DropNewest) clones them. Both can take that group's locks. If another
+///   publisher is still writing a record that they need, the partition is full until it finishes.
+///
+/// A [delayed](Self::publish_after) publish locks the topic's delay queue.
 ///
 /// # Examples
 ///
@@ -374,7 +388,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 }
 
-/// These methods need the `async` feature. They never block the thread.
+/// These methods need the `async` feature. They do not block the thread to wait for capacity.
 #[cfg(feature = "async")]
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Publishes a record as [`publish`](Self::publish) does, but suspends the task while the
@@ -556,12 +570,12 @@ impl<T: Send + Sync + 'static> Output<T> {
         self.0.publish_batch(values)
     }
 
-    /// Publishes a record after a delay, without waiting; see [`Topic::publish_after`].
+    /// Publishes a record after a delay, without waiting for capacity; see [`Topic::publish_after`].
     pub fn publish_after(&self, value: T, delay: Duration) -> Result<(), PublishError<T>> {
         self.0.publish_after(value, delay)
     }
 
-    /// Publishes a record at a time, without waiting; see [`Topic::publish_at`].
+    /// Publishes a record at a time, without waiting for capacity; see [`Topic::publish_at`].
     pub fn publish_at(&self, value: T, time: Timestamp) -> Result<(), PublishError<T>> {
         self.0.publish_at(value, time)
     }
@@ -759,7 +773,7 @@ impl<T: Send + Sync + 'static> Producer<T> {
     }
 }
 
-/// These methods need the `async` feature. They never block the thread.
+/// These methods need the `async` feature. They do not block the thread to wait for capacity.
 ///
 /// Tasks go to sleep often, so create a single-producer topic for async consumers
 /// [without `membarrier`](crate::TopicConfig::without_membarrier).

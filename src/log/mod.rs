@@ -213,7 +213,7 @@ impl Log {
         })
     }
 
-    /// Sets the function with which a publisher makes the groups skip their expired records.
+    /// Sets the function with which a waiting publisher makes the groups skip their expired records.
     pub(crate) fn set_trim_groups(&self, trim: impl Fn() + Send + Sync + 'static) {
         self.trim_groups.get_or_init(|| Box::new(trim));
     }
@@ -341,10 +341,12 @@ impl Log {
         if let Some(wait) = (result == Err(AppendError::Full)).then(wait).flatten() {
             self.count_blocked();
             let mut check = |synchronize| {
-                self.try_append(push, weight, synchronize).or_else(|sleep| match check_deadlock() {
-                    Deadlock::No => Err(sleep),
-                    Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
-                    Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
+                self.retry_append(push, weight, synchronize).or_else(|sleep| {
+                    match check_deadlock() {
+                        Deadlock::No => Err(sleep),
+                        Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
+                        Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
+                    }
                 })
             };
             let mut registration = None;
@@ -374,7 +376,38 @@ impl Log {
         self.ring.refresh_limit(|end| self.claim_limit(end, false, &mut None));
     }
 
-    /// Returns the result of an append, or how to sleep if the log is full.
+    /// Does what [`try_append`](Self::try_append) does, for a caller that is waiting for capacity.
+    /// Such a caller may take the groups' locks, so it also makes them skip their expired records.
+    pub(crate) fn retry_append(
+        &self,
+        push: &mut dyn FnMut() -> Option<u64>,
+        weight: Option<u64>,
+        synchronize: bool,
+    ) -> Result<Result<u64, AppendError>, Sleep> {
+        let result = self.try_append(push, weight, synchronize);
+        if result.is_err() && self.skip_expired() {
+            return self.try_append(push, weight, synchronize);
+        }
+        result
+    }
+
+    /// Makes the groups skip their expired records. Returns `false` if no group has any.
+    ///
+    /// An expired record uses no capacity. But until its group skips it, that group cannot commit
+    /// the later records that it has settled, and those do.
+    fn skip_expired(&self) -> bool {
+        let Some(trim_groups) = self.trim_groups.get() else { return false };
+        let Some(last_removed) = self.ring.retention_start().checked_sub(1) else { return false };
+        if self.min_committed(last_removed).is_none_or(|committed| committed > last_removed) {
+            return false;
+        }
+
+        trim_groups();
+        true
+    }
+
+    /// Returns the result of an append, or how to sleep if the log is full. This takes a lock only
+    /// at the limit of a group that filters or keeps copies.
     pub(crate) fn try_append(
         &self,
         push: &mut dyn FnMut() -> Option<u64>,
@@ -384,23 +417,7 @@ impl Log {
         if self.is_too_large(weight) {
             return Ok(Err(AppendError::TooLarge));
         }
-        self.append_within_limits(push, weight, synchronize).or_else(|sleep| {
-            // Until a group skips an expired record, that record keeps its place in the group's
-            // queue, and keeps the group from committing the later records that it has settled.
-            let trim_groups = self.trim_groups.get().ok_or(sleep)?;
-            let last_removed = self.ring.retention_start().checked_sub(1).ok_or(sleep)?;
-            self.min_committed(last_removed).filter(|&first| first <= last_removed).ok_or(sleep)?;
-            trim_groups();
-            self.append_within_limits(push, weight, synchronize)
-        })
-    }
 
-    fn append_within_limits(
-        &self,
-        push: &mut dyn FnMut() -> Option<u64>,
-        weight: Option<u64>,
-        synchronize: bool,
-    ) -> Result<Result<u64, AppendError>, Sleep> {
         loop {
             let mut to_advance = None;
             match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_advance))

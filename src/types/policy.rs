@@ -120,20 +120,21 @@ pub enum Overflow {
     /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block). The topic
     /// must not [drop its oldest records](crate::TopicConfig::drop_oldest).
     Block(usize),
-    /// The oldest waiting record is dropped, and publishers never wait for this group. A record
-    /// that waits for a retry or for its key is also dropped if the topic overwrites it.
+    /// The oldest waiting record is dropped, so publishers do not wait for this group to receive
+    /// records. A record that waits for a retry or for its key is also dropped if the topic
+    /// overwrites it.
     ///
     /// If the group filters or conflates, publishers instead clone its records, as they do for
     /// [`DropNewest`](Self::DropNewest). Such a group cannot seek, and its topic must not have a
     /// byte limit.
     DropOldest(usize),
-    /// The new record is dropped, and publishers never wait for this group.
+    /// The new record is dropped, so publishers do not wait for this group to receive records.
     ///
     /// If the group falls a whole partition behind, a publisher clones the records that it still
     /// needs before overwriting them, so the payload must be `Clone`. A record is counted as
     /// dropped if there is no memory for the clone, or if its `clone` panics or keeps publishing
-    /// records that need further clones. A
-    /// publisher does wait if such a record is still being written by another publisher.
+    /// records that need further clones. Cloning is one of the cases in which a publish
+    /// [can be held up](crate::Topic#progress).
     ///
     /// With [`max_age`](crate::TopicConfig::max_age), the choice of records is approximate: if
     /// queued records expire while the group is not in use, their places go to the next ones in
