@@ -7,8 +7,9 @@ use std::thread;
 use std::time::Duration;
 
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
+use ringlog::durable::StorageConfig;
 use ringlog::executor::Pool;
-use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::testing::Simulator;
 use ringlog::{Broker, Consumer, Error, Failure, GroupConfig, Overflow, Topic, TopicConfig};
 
 type Payload = Box<u8>;
@@ -16,6 +17,17 @@ type TestResult = Result<(), Error>;
 
 fn config(capacity: usize) -> TopicConfig<Payload> {
     TopicConfig::new().capacity(capacity)
+}
+
+/// Miri needs minutes to create a redb database.
+#[cfg(miri)]
+fn storage() -> StorageConfig {
+    ringlog::durable::MemoryStore::default().config()
+}
+
+#[cfg(not(miri))]
+fn storage() -> StorageConfig {
+    ringlog::testing::SimulatedDisk::new(0).storage()
 }
 
 fn publish(topic: &Topic<Payload>, values: impl IntoIterator<Item = u8>) -> TestResult {
@@ -134,8 +146,7 @@ fn delayed_record_is_published_or_taken() -> TestResult {
 
 #[test]
 fn receipt_rejects_a_record_that_was_read_from_disk() -> TestResult {
-    let disk = SimulatedDisk::new(0);
-    let simulator = Simulator::open(0, disk.storage(), BrokerConfig::new())?;
+    let simulator = Simulator::open(0, storage(), BrokerConfig::new())?;
     let topic = simulator.broker().create_topic("t", config(1).durable())?;
     publish(&topic, 0..3)?;
     topic.flush()?;

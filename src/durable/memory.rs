@@ -1,4 +1,4 @@
-//! A [`Store`] in memory, for the loom models.
+//! A [`Store`] in memory, for the loom models and for Miri.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

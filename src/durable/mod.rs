@@ -83,7 +83,7 @@
 
 mod format;
 mod group;
-#[cfg(ringlog_loom)]
+#[cfg(any(ringlog_loom, miri))]
 mod memory;
 mod partition;
 #[cfg(not(ringlog_loom))]
@@ -97,7 +97,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use crate::codec::{Codec, CodecError, Postcard, RawBytes};
-#[cfg(ringlog_loom)]
+#[cfg(any(ringlog_loom, miri))]
 pub use memory::MemoryStore;
 pub(crate) use storage::{Storage, StoredTopic, Ticket, TopicHost};
 pub(crate) use writer::is_writer_thread;
