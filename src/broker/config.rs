@@ -253,12 +253,14 @@ pub struct TopicConfig<T> {
 
 impl<T> TopicConfig<T> {
     /// Returns the default settings: one partition of 8,192 records, where a publish waits for up
-    /// to one second when it is full.
+    /// to 30 seconds when it is full.
     pub fn new() -> Self {
         let log = LogConfig {
             capacity: 8192,
             max_bytes: None,
-            when_full: WhenFull::Block(Duration::from_secs(1)),
+            // This must far exceed the stalls that the other defaults allow: 1.5 seconds of retries
+            // for one record, and a session timeout of 10 seconds on a remote topic.
+            when_full: WhenFull::Block(Duration::from_secs(30)),
             retention: RetentionPolicy::default(),
             max_age: None,
             timestamps: false,
@@ -995,8 +997,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// Sets how failed records are retried. The default is 5 attempts with an exponential backoff
     /// from 100 ms.
     ///
-    /// A record that waits for a retry holds its slot, by default for up to 1.5 seconds. If the
-    /// partition can fill in that time, give publishers a longer [wait](TopicConfig::block).
+    /// A record that waits for a retry holds its slot, by default for up to 1.5 seconds. With a
+    /// backoff that approaches the topic's [wait](TopicConfig::block), lengthen that wait too.
     pub fn retry(mut self, retry: RetryPolicy) -> Self {
         Arc::make_mut(&mut self.settings.window).retry = retry;
         self

@@ -30,7 +30,7 @@ pub mod handbook {
     /// Returns a topic with a capacity of 1,024, timestamps, [`Crc32`] routing and
     /// [`RetentionPolicy::Backlog`]. A publish waits for up to one second.
     pub fn topic<T>() -> TopicConfig<T> {
-        let config = TopicConfig::new().capacity(1024).timestamps();
+        let config = TopicConfig::new().capacity(1024).block(Duration::from_secs(1)).timestamps();
         config.partitioner(Crc32::new()).retention(RetentionPolicy::Backlog)
     }
 

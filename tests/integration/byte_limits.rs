@@ -143,7 +143,7 @@ fn full_error_names_the_limit_that_ran_out_and_its_group() -> TestResult {
     topic.group("queue", GroupConfig::latest().overflow(Overflow::Block(1)))?;
 
     let error = topic.publish(5).unwrap_err();
-    let expected = "t/0 is full (limit 10 bytes) after 1s because of group `slow`";
+    let expected = "t/0 is full (limit 10 bytes) after 30s because of group `slow`";
     assert!(error.to_string().starts_with(expected), "{error}");
     assert!(matches!(
         error,
