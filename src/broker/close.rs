@@ -278,7 +278,9 @@ pub(super) async fn close(
         if group.storage_error(partition).is_some() {
             return true;
         } else if readers.is_empty() && wait_for_consumers {
-            return !group.membership.members().iter().any(is_settling);
+            let holders: Vec<_> = group.cursor(partition).inspect(|w| w.holders().collect());
+            let members = group.membership.members();
+            return !members.iter().any(|m| is_settling(m) && holders.contains(&m.id));
         }
         readers.iter().any(|reader| is_caller(&reader.member))
             || readers.iter().all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)

@@ -23,6 +23,7 @@ use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::{Order, StartAt, WhenFull};
+use crate::types::refusal::Backpressure;
 use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 use crate::wait::{Parker, Wait};
 
@@ -497,7 +498,11 @@ impl<T: Send + Sync + 'static> Group<T> {
         });
         let cycle =
             || Error::OutputCycle { from: from.topic.name.to_string(), to: topic.name().into() };
-        Ok(Output::new(topic.clone(), stage.ok_or_else(cycle)?))
+        let stage = stage.ok_or_else(cycle)?;
+
+        // An output waits without a time limit, so no failure would show this dependency.
+        self.inner.await_topic(&Backpressure::new(to), None);
+        Ok(Output::new(topic.clone(), stage))
     }
 
     /// Moves the group in one partition, and returns the offset at which it continues.
@@ -644,7 +649,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// number of calls that succeeded. Other groups see nothing.
     ///
     /// A dead letter is removed if the call succeeds. It is queued again, with the new error, if
-    /// the call fails or panics. Dead letters without a payload stay in the queue.
+    /// the call fails or panics, and unchanged if it [cannot publish](Failure). Dead letters
+    /// without a payload stay in the queue.
     /// [`Record::attempt`] continues from the attempts that have already failed.
     ///
     /// # Examples

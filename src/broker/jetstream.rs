@@ -37,6 +37,7 @@ use crate::types::dead_letter::DeadLetter;
 use crate::types::error::{Error, PublishError};
 use crate::types::failure::Failure;
 use crate::types::policy::{StartAt, WhenFull};
+use crate::types::refusal::Backpressure;
 use crate::types::stats::{Diagnosis, GroupStats, PartitionStatus};
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{CancellationToken, Interrupted, Sleep};
@@ -370,6 +371,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
                     capacity: max_bytes.unwrap_or(outbox.capacity as u64),
                     timeout,
                     gating_group: None,
+                    source: Backpressure::UNKNOWN_TOPIC,
                 })
             }
             _ => {

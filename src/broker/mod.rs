@@ -129,7 +129,7 @@ impl Broker {
         let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
         let runtime =
             Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
-        let (closing, stages) = (CancellationToken::new(), OutputGraph::default());
+        let (closing, stages) = (runtime.closing.clone(), OutputGraph::default());
         Self(Arc::new(Inner {
             context: Arc::new(Context {
                 runtime,

@@ -21,6 +21,7 @@ use crate::types::Position;
 use crate::types::error::PublishError;
 use crate::types::partitioner::{Partitioner, RecordKey, xxh3_partition};
 use crate::types::policy::WhenFull;
+use crate::types::refusal::Backpressure;
 use crate::wait::{CancellationToken, Wait};
 
 thread_local! {
@@ -488,6 +489,7 @@ impl Publisher {
                     timeout: self.max_wait(log, timeout),
                     reason: gating.as_ref().map(|group| group.status),
                     gating_group: gating.and_then(|group| group.name),
+                    source: Backpressure::new(&self.state),
                 }
             }
             PublishErrorKind::TooLarge => {
@@ -503,7 +505,8 @@ impl Publisher {
             }
             PublishErrorKind::DelayQueueFull => {
                 let (topic, capacity) = (self.state.topic.name.clone(), self.state.delay_capacity);
-                PublishError::DelayQueueFull { value: (), topic, capacity: capacity as u64 }
+                let source = Backpressure::new(&self.state);
+                PublishError::DelayQueueFull { value: (), topic, capacity: capacity as u64, source }
             }
             PublishErrorKind::OutOfMemory => PublishError::OutOfMemory { value: () },
             PublishErrorKind::Spawn => PublishError::Spawn { value: () },

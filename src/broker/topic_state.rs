@@ -13,6 +13,7 @@ pub(super) use crate::durable::StoredTopic;
 use crate::group::{Group, GroupList, GroupSettings, RestoredGroup, TopicLogs};
 use crate::sync::Mutex;
 use crate::types::error::Error;
+use crate::types::refusal::Backpressure;
 use crate::types::stats::{PartitionStats, TopicStats};
 
 /// Without the `durable` feature, no topic is stored.
@@ -293,6 +294,10 @@ impl TopicState {
 }
 
 impl GroupList for TopicState {
+    fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<Group>> {
+        topic.topic::<Self>().map_or_else(Vec::new, |state| state.groups())
+    }
+
     fn delete_group(&self, group: &Arc<Group>) {
         let removed = self.groups.lock().remove(group);
         removed.iter().rev().for_each(|group| group.delete());

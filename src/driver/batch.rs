@@ -14,6 +14,8 @@ use crate::cursor::{Cursor, FastBatch};
 use crate::group::{Action, Group};
 use crate::log::Log;
 use crate::ring::Records;
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::error::SettleError;
 use crate::types::failure::Failure;
@@ -324,7 +326,19 @@ impl<'a, T: 'static> Batch<'a, T> {
         if result.is_ok() && self.try_ack(offset..end) {
             return Ok(());
         }
-        self.settle_locked(offset..end, result.into()).map(drop)
+        let action = result.map_or_else(|failure| self.action_for(failure), |()| Action::Ack);
+        self.settle_locked(offset..end, action).map(drop)
+    }
+
+    /// Blames the shutdown for any failure of a batch handler whose publish it has interrupted.
+    #[cold]
+    fn action_for(&self, failure: Failure) -> Action {
+        if !self.source.worker.member.interrupted.load(Relaxed) {
+            return Action::Fail(failure);
+        }
+
+        unwind::drop_contained(failure);
+        Action::Fail(Failure::closed())
     }
 
     /// Fails all records that are not settled yet. Each uses an attempt and is retried as the

@@ -54,6 +54,12 @@ impl<'a> Redrive<'a> {
             self.dead_letter = None;
             return true;
         };
+        if failure.refusal().is_some() {
+            // The record is not to blame, so its dead letter keeps its attempts and its error.
+            crate::sync::unwind::drop_contained(failure);
+            return false;
+        }
+
         let (kind, error) = failure.into_parts();
         (details.kind, details.error) = (kind, error.into());
         details.attempts = details.attempts.saturating_add(1);

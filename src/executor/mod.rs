@@ -61,7 +61,7 @@ use crate::sync::yield_now;
 use crate::time::Clock;
 use crate::trace::TIMER_THREAD;
 use crate::types::error::Error;
-use crate::wait::{Parker, Wait, WaitStrategy};
+use crate::wait::{CancellationToken, Parker, Wait, WaitStrategy};
 use timer::Timer;
 
 /// Runs tasks.
@@ -241,6 +241,8 @@ pub(crate) struct Runtime {
     /// The seed for retry jitter.
     pub(crate) seed: u64,
     pub(crate) timer: Timer,
+    /// Cancelled when the broker begins to close.
+    pub(crate) closing: CancellationToken,
 }
 
 impl Runtime {
@@ -252,7 +254,8 @@ impl Runtime {
         seed: u64,
     ) -> Self {
         let timer = Timer::new(clock.clone());
-        Self { clock, executor, system_executor, strategy, seed, timer }
+        let closing = CancellationToken::new();
+        Self { clock, executor, system_executor, strategy, seed, timer, closing }
     }
 
     /// Returns the settings for a wait with the broker's clock and strategy.

@@ -3,6 +3,7 @@
 //! This layer runs window operations and then carries out their effects, with no lock held. It does
 //! not know the payload type.
 
+mod blocked;
 mod copies;
 mod dead_letters;
 mod history;
@@ -36,8 +37,9 @@ use crate::time::Timestamp;
 use crate::trace;
 use crate::types::dead_letter::{AnyDeadLetter, Details};
 use crate::types::error::{Error, SettleError};
-use crate::types::failure::{Disposition, Failure};
+use crate::types::failure::Failure;
 use crate::types::policy::{Assignor, Overflow, StartAt};
+use crate::types::refusal::Backpressure;
 use crate::types::stats::{
     Counters, DeliveryState, Diagnosis, GroupPartitionStats, GroupStats, PartitionStatus,
 };
@@ -48,6 +50,7 @@ use crate::wait::{CancellationToken, Sleep};
 use crate::window::{
     DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig, Withheld,
 };
+use blocked::AwaitedTopic;
 use copies::Copies;
 use dead_letters::DeadLetterQueue;
 use history::{History, Loaded};
@@ -61,6 +64,9 @@ pub(crate) type HashKeys = dyn Fn(&Reader, &mut KeyHashes) + Send + Sync;
 pub(crate) trait GroupList: Send + Sync {
     /// Deletes a group, unless it is already deleted.
     fn delete_group(&self, group: &Arc<Group>);
+
+    /// Returns the groups of any topic that has applied backpressure, if that topic is local.
+    fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<Group>>;
 }
 
 /// The state with which a group of a durable topic resumes.
@@ -271,6 +277,7 @@ pub(crate) struct Group {
     paused: AtomicBool,
     /// The number of calls to [`save_offsets`](Self::save_offsets) that have started.
     saves: Mutex<u64>,
+    awaited_topics: Mutex<Vec<AwaitedTopic>>,
 }
 
 impl Group {
@@ -333,6 +340,7 @@ impl Group {
             deleted: CancellationToken::new(),
             paused: AtomicBool::new(false),
             saves: Mutex::default(),
+            awaited_topics: Mutex::default(),
             name,
             topic,
             settings,
@@ -576,18 +584,23 @@ impl Group {
         action: Action,
         reader: Option<&Reader>,
     ) -> Result<Settled, SettleErrorKind> {
+        let mut member_to_stop = None;
         let outcome = match &action {
             Action::Ack => Outcome::Ack,
             Action::Release => Outcome::Release,
             Action::Extend(by) => Outcome::Extend(*by),
-            Action::Fail(failure) => match failure.disposition() {
-                Disposition::Retry => Outcome::Nack(None),
-                Disposition::RetryAfter(delay) => Outcome::Nack(Some(delay)),
-                Disposition::Reject => Outcome::Reject,
-            },
+            Action::Fail(failure) => {
+                let last = Position { partition, offset: offsets.end - 1 };
+                let (outcome, member) = self.outcome_of(failure, id, last);
+                member_to_stop = member;
+                outcome
+            }
         };
         let (moment, first) = (self.membership.moment(partition), offsets.start);
         let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
+        if let Some(member) = member_to_stop {
+            self.stop_member(&member);
+        }
         if matches!(action, Action::Release | Action::Fail(_)) && self.is_lossy() {
             // A record that has left the log can be skipped now that it is no longer in flight.
             self.log(partition).wake_commit_waiters();
@@ -596,11 +609,11 @@ impl Group {
             (Action::Fail(failure), Ok(settled)) if !settled.exhausted.is_empty() => {
                 self.dead_letter(partition, &settled.exhausted, failure, moment.now, reader);
             }
-            (Action::Fail(failure), Ok(_)) => {
+            (Action::Fail(failure), Ok(_)) if matches!(outcome, Outcome::Nack(_)) => {
                 trace::retry(self.membership.origin(partition), first, &failure);
                 unwind::drop_contained(failure);
             }
-            (Action::Fail(failure), Err(_)) => unwind::drop_contained(failure),
+            (Action::Fail(failure), _) => unwind::drop_contained(failure),
             (Action::Ack | Action::Release | Action::Extend(_), _) => {}
         }
         result

@@ -596,6 +596,26 @@ impl Log {
         self.limit_of(sequence) <= end
     }
 
+    /// Returns `false` if the group whose committed offset is `sequence` is certainly not what
+    /// keeps the log full.
+    pub(crate) fn may_wait_for(&self, sequence: &GatingSequence) -> bool {
+        if self.is_limited_by(sequence) {
+            return true;
+        }
+
+        // Whether the next record fits depends on its weight.
+        if self.config.max_bytes.is_some() && sequence.retains_bytes() {
+            return true;
+        }
+
+        // A full queue may be the group's own, or that of a stage which waits for the group.
+        let lowest_queue_limit = self.gating.min(|other| match other.role {
+            GatingRole::Queue(_) => Some(self.limit_of(other)),
+            _ => None,
+        });
+        lowest_queue_limit.is_some_and(|limit| limit <= self.ring.end())
+    }
+
     fn limit_of(&self, sequence: &GatingSequence) -> u64 {
         sequence.offset().max(self.retention_start()) + sequence.capacity
     }

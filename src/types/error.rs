@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{error, fmt, io};
 
+use super::refusal::{self, Backpressure};
 use super::stats::PartitionStatus;
 use super::storage::{StorageError, StorageErrorKind};
 
@@ -138,7 +139,14 @@ impl fmt::Display for Error {
     }
 }
 
-impl error::Error for Error {}
+impl error::Error for Error {
+    fn source(&self) -> Option<&(dyn error::Error + 'static)> {
+        match self {
+            Self::Publish(error) => error.source(),
+            _ => None,
+        }
+    }
+}
 
 impl<T> From<PublishError<T>> for Error {
     fn from(error: PublishError<T>) -> Self {
@@ -213,6 +221,8 @@ pub enum PublishError<T> {
         /// The group that is furthest behind, or `None` if the topic has no groups or is waiting
         /// for its storage.
         gating_group: Option<Arc<str>>,
+        #[doc(hidden)]
+        source: Backpressure,
     },
     /// The record alone exceeds the topic's [byte limit](crate::TopicConfig::max_bytes) or the size
     /// limit of its NATS server, or the weigher panicked.
@@ -268,6 +278,8 @@ pub enum PublishError<T> {
         topic: Arc<str>,
         /// The topic's [`delay_capacity`](crate::TopicConfig::delay_capacity).
         capacity: u64,
+        #[doc(hidden)]
+        source: Backpressure,
     },
     /// The thread that publishes the topic's delayed records could not be started.
     Spawn {
@@ -319,6 +331,7 @@ impl<T> PublishError<T> {
                 timeout,
                 gating_group,
                 reason,
+                source,
             } => (
                 Full {
                     value,
@@ -329,6 +342,7 @@ impl<T> PublishError<T> {
                     timeout,
                     gating_group,
                     reason,
+                    source,
                 },
                 old,
             ),
@@ -338,8 +352,8 @@ impl<T> PublishError<T> {
             WouldDeadlock { value: old, topic, partition, group } => {
                 (WouldDeadlock { value, topic, partition, group }, old)
             }
-            DelayQueueFull { value: old, topic, capacity } => {
-                (DelayQueueFull { value, topic, capacity }, old)
+            DelayQueueFull { value: old, topic, capacity, source } => {
+                (DelayQueueFull { value, topic, capacity, source }, old)
             }
             Spawn { value: old } => (Spawn { value }, old),
             OutOfMemory { value: old } => (OutOfMemory { value }, old),
@@ -428,7 +442,18 @@ impl<T> fmt::Debug for PublishError<T> {
     }
 }
 
-impl<T> error::Error for PublishError<T> {}
+impl<T> error::Error for PublishError<T> {
+    fn source(&self) -> Option<&(dyn error::Error + 'static)> {
+        static CANCELLED: Backpressure = Backpressure::UNKNOWN_TOPIC;
+
+        match self {
+            Self::Full { source, .. } | Self::DelayQueueFull { source, .. } => Some(source),
+            Self::Cancelled { .. } => Some(&CANCELLED),
+            Self::Closed { .. } => Some(&refusal::Closed),
+            _ => None,
+        }
+    }
+}
 
 /// An error from receiving with a [`Consumer`](crate::Consumer).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

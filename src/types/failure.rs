@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::refusal::{self, Refusal};
 use crate::sync::unwind;
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -22,6 +23,22 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// includes error types, strings and `anyhow::Error`. Because of that conversion, `Failure` cannot
 /// implement [`Error`] itself. To use a function that returns `anyhow::Result` as a handler, wrap
 /// it: `|record| Ok(process(&record)?)`.
+///
+/// # Backpressure and shutdown
+///
+/// A record is not to blame if its handler cannot publish. These
+/// [`PublishError`](crate::PublishError)s therefore use no attempt, unless the failure is a
+/// rejection:
+///
+/// | Error | Result |
+/// |---|---|
+/// | `Full`, `DelayQueueFull`, `Cancelled` | The record is delivered again, alone, after 100 ms or the given delay. |
+/// | `Closed`, while the broker closes or the member stops | The record is released, and the member stops. |
+///
+/// The error is also recognized as the [`source`](Error::source) of another, but not after a
+/// conversion to a string. Backpressure does use an attempt if the full topic is itself waiting for
+/// the record's group, directly or through other groups, because only a dead letter can then free
+/// capacity. The same applies to `WouldDeadlock`.
 ///
 /// # Examples
 ///
@@ -45,6 +62,8 @@ pub struct Failure(Box<Inner>);
 // The fields are boxed so that a handler returns its `Result<(), Failure>` in one register.
 struct Inner {
     disposition: Disposition,
+    /// Present if the failure comes from a publish that a topic has refused.
+    refusal: Option<Refusal>,
     kind: &'static str,
     error: BoxError,
 }
@@ -68,7 +87,8 @@ impl Failure {
 
     /// Creates a failure that retries the record after `delay` instead of the policy's delay.
     ///
-    /// The failure uses an attempt. If that was the last one, the record is dead-lettered.
+    /// The failure uses an attempt, as any other [does](Self#backpressure-and-shutdown). If that
+    /// was the last one, the record is dead-lettered.
     ///
     /// # Examples
     ///
@@ -86,7 +106,13 @@ impl Failure {
     /// Creates a retryable failure that the library detected, such as an expired lease.
     #[cold]
     pub(crate) fn internal(kind: &'static str, message: &str) -> Failure {
-        Self(Box::new(Inner { disposition: Disposition::Retry, kind, error: message.into() }))
+        let disposition = Disposition::Retry;
+        Self(Box::new(Inner { disposition, refusal: None, kind, error: message.into() }))
+    }
+
+    /// Creates the failure of a handler whose publish has been refused because of a shutdown.
+    pub(crate) fn closed() -> Failure {
+        Self::from(refusal::Closed)
     }
 
     pub(crate) fn lease_expired() -> Failure {
@@ -104,6 +130,10 @@ impl Failure {
         self.0.disposition
     }
 
+    pub(crate) fn refusal(&self) -> Option<&Refusal> {
+        self.0.refusal.as_ref()
+    }
+
     /// Returns the kind, which is the short name of the error's type, and the error.
     pub(crate) fn into_parts(self) -> (&'static str, Arc<dyn Error + Send + Sync>) {
         (self.0.kind, self.0.error.into())
@@ -111,7 +141,14 @@ impl Failure {
 
     #[cold]
     fn new<E: Into<BoxError>>(disposition: Disposition, error: E) -> Self {
-        Self(Box::new(Inner { disposition, kind: kind_of(type_name::<E>()), error: error.into() }))
+        let kind = kind_of(type_name::<E>());
+        let error: BoxError = error.into();
+        let refusal = match disposition {
+            Disposition::Retry | Disposition::RetryAfter(_) => Refusal::find(&*error),
+            Disposition::Reject => None,
+        };
+
+        Self(Box::new(Inner { disposition, refusal, kind, error }))
     }
 }
 
@@ -124,7 +161,7 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
 
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Inner { disposition, kind, error } = &*self.0;
+        let Inner { disposition, kind, error, .. } = &*self.0;
         f.debug_struct("Failure")
             .field("disposition", disposition)
             .field("kind", kind)

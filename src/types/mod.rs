@@ -6,6 +6,7 @@ pub(crate) mod failure;
 pub mod message;
 pub(crate) mod partitioner;
 pub(crate) mod policy;
+pub(crate) mod refusal;
 pub(crate) mod retry;
 pub mod stats;
 pub(crate) mod storage;

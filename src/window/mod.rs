@@ -184,6 +184,8 @@ pub(crate) enum Outcome {
     Reject,
     /// Returns the records without using an attempt.
     Release,
+    /// Retries after this delay without using an attempt.
+    Defer(Duration),
     /// Moves the deadline to at least this long from now.
     Extend(Duration),
 }
@@ -724,7 +726,8 @@ impl Window {
                 State::Pending => true,
                 _ => false,
             };
-            let is_alone = isolates_failures && span.attempts > 0;
+            // A deferred batch might never succeed, if its output exceeds the capacity of a topic.
+            let is_alone = (isolates_failures && span.attempts > 0) || span.was_deferred;
             match &mut run {
                 Some(run) if is_ready && !is_alone => run.end = span.offsets.end,
                 Some(_) => return false,
@@ -838,6 +841,10 @@ impl Window {
                     State::Done
                 }
                 Outcome::Release => State::Pending,
+                Outcome::Defer(delay) => {
+                    span.was_deferred = true;
+                    State::Retry(now.saturating_add(delay))
+                }
                 Outcome::Extend(by) => {
                     let deadline = delivery.deadline.max(now.saturating_add(by));
                     State::InFlight(InFlight { deadline, ..delivery })
@@ -856,7 +863,7 @@ impl Window {
             };
         }
         match outcome {
-            Outcome::Nack(_) | Outcome::Release => {
+            Outcome::Nack(_) | Outcome::Defer(_) | Outcome::Release => {
                 if self.is_partition_order() {
                     self.release_where(|offset, _| offset > first);
                 }
@@ -1186,6 +1193,11 @@ impl Window {
         };
         (self.is_partition_order() && self.commit_waits_for(member))
             || (self.free_capacity() == 0 && self.spans.iter().all(|s| waits_for_member(s.state)))
+    }
+
+    /// Returns the member that has the records of a delivery, unless it has been settled or fenced.
+    pub(crate) fn holder_of(&self, id: DeliveryId) -> Option<MemberId> {
+        self.spans.in_flight().find(|(_, delivery)| delivery.id == id).map(|(_, d)| d.member)
     }
 
     /// Returns the member of each span in flight.

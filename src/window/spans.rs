@@ -48,16 +48,27 @@ pub(super) struct Span {
     pub(super) offsets: Range<u64>,
     /// The number of attempts that have failed.
     pub(super) attempts: u32,
+    /// Whether a delivery has ended with [`Outcome::Defer`](super::Outcome::Defer).
+    pub(super) was_deferred: bool,
     pub(super) state: State,
 }
 
 impl Span {
+    fn new(offsets: Range<u64>, state: State) -> Self {
+        Self { offsets, attempts: 0, was_deferred: false, state }
+    }
+
     pub(super) fn len(&self) -> u64 {
         self.offsets.end - self.offsets.start
     }
 
     fn can_merge_with(&self, other: &Self) -> bool {
-        self.state == other.state && (self.state == State::Done || self.attempts == other.attempts)
+        if self.state != other.state {
+            return false;
+        }
+
+        self.state == State::Done
+            || (self.attempts == other.attempts && self.was_deferred == other.was_deferred)
     }
 }
 
@@ -126,7 +137,7 @@ impl Spans {
             if self.spans.capacity() == 0 {
                 self.spans.reserve_exact(1);
             }
-            self.spans.push(Span { offsets: next..end, attempts: 0, state });
+            self.spans.push(Span::new(next..end, state));
         }
         end.saturating_sub(next)
     }
@@ -149,7 +160,7 @@ impl Spans {
             None => self.committed += 1,
             Some(lower) if lower.state == State::Done => lower.offsets.end += 1,
             Some(_) => {
-                let done = Span { offsets: offset..offset + 1, attempts: 0, state: State::Done };
+                let done = Span::new(offset..offset + 1, State::Done);
                 self.spans.insert(index, done);
             }
         }

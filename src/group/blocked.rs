@@ -1,0 +1,127 @@
+//! What happens to the records of a group whose handlers cannot publish.
+//!
+//! A record that meets backpressure is *deferred*: it is delivered again after a delay, and uses no
+//! attempt. That could last forever if the full topic is waiting for the record's own group. Each
+//! group therefore lists the topics that it waits for, and a group that finds itself by following
+//! those lists treats the backpressure as an ordinary failure. A group extends its list before it
+//! searches, so the last one to join a cycle finds it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{Group, Member};
+use crate::types::Position;
+use crate::types::failure::{Disposition, Failure};
+use crate::types::refusal::{Backpressure, Refusal};
+use crate::window::{DeliveryId, Outcome};
+
+/// The delay of a deferred record whose failure has none.
+const DEFAULT_DELAY: Duration = Duration::from_millis(100);
+
+/// The shortest delay of a deferred record. Without one, its member would spin.
+const MIN_DELAY: Duration = Duration::from_millis(1);
+
+/// A topic that can keep a group from committing.
+pub(super) struct AwaitedTopic {
+    topic: Backpressure,
+    /// The group waits until it has committed this record. It is `None` for an output.
+    record: Option<Position>,
+}
+
+impl Group {
+    /// Decides what a failure does to a delivery whose last record is at `last`. Also returns the
+    /// delivery's member if that must stop.
+    pub(super) fn outcome_of(
+        &self,
+        failure: &Failure,
+        id: DeliveryId,
+        last: Position,
+    ) -> (Outcome, Option<Arc<Member>>) {
+        let delay = match failure.disposition() {
+            Disposition::Retry => None,
+            Disposition::RetryAfter(delay) => Some(delay),
+            Disposition::Reject => return (Outcome::Reject, None),
+        };
+
+        match failure.refusal() {
+            Some(Refusal::Backpressure(topic)) => {
+                self.await_topic(topic, Some(last));
+                if !self.is_awaited_by(topic) {
+                    return (Outcome::Defer(delay.unwrap_or(DEFAULT_DELAY).max(MIN_DELAY)), None);
+                }
+            }
+            Some(Refusal::Closed) => {
+                // No later record could be published either, so the member must not continue.
+                if let Some(member) = self.holder_in_shutdown(last.partition, id) {
+                    return (Outcome::Release, Some(member));
+                }
+            }
+            None => {}
+        }
+
+        (Outcome::Nack(delay), None)
+    }
+
+    /// Returns the member of a delivery, if that member is stopping or its broker is closing.
+    fn holder_in_shutdown(&self, partition: u32, id: DeliveryId) -> Option<Arc<Member>> {
+        let holder = self.cursor(partition).inspect(|window| window.holder_of(id))?;
+        let member = self.membership.members().into_iter().find(|member| member.id == holder)?;
+
+        let is_shutdown = self.runtime().closing.is_cancelled() || member.stopping.is_cancelled();
+        is_shutdown.then_some(member)
+    }
+
+    /// Notes that the group cannot commit `record` until `topic` has capacity. Without a record,
+    /// that applies to all records.
+    pub(crate) fn await_topic(&self, topic: &Backpressure, record: Option<Position>) {
+        let mut awaited = self.awaited_topics.lock();
+        awaited.retain(|entry| self.is_still_awaited(entry));
+
+        // One entry for each topic and partition is enough, because a group commits in order.
+        let partition = record.map(|record| record.partition);
+        for entry in awaited.iter_mut() {
+            if entry.topic.is_same_topic(topic) && entry.record.map(|r| r.partition) == partition {
+                entry.record = entry.record.max(record);
+                return;
+            }
+        }
+        awaited.push(AwaitedTopic { topic: topic.clone(), record });
+    }
+
+    fn is_still_awaited(&self, entry: &AwaitedTopic) -> bool {
+        entry.record.is_none_or(|record| self.committed(record.partition) <= record.offset)
+    }
+
+    /// Returns `true` if `topic` may stay full until this group commits.
+    fn is_awaited_by(&self, topic: &Backpressure) -> bool {
+        if !self.may_block_publishers() {
+            return false;
+        }
+        let Some(list) = self.list.upgrade() else { return false };
+
+        let mut visited: Vec<Backpressure> = Vec::new();
+        let mut frontier = vec![topic.clone()];
+        while let Some(topic) = frontier.pop() {
+            if visited.iter().any(|other| other.is_same_topic(&topic)) {
+                continue;
+            }
+
+            for group in list.groups_of(&topic) {
+                if std::ptr::eq(&*group, self) {
+                    return true;
+                }
+                if group.may_block_publishers() {
+                    let awaited = group.awaited_topics.lock();
+                    let current = awaited.iter().filter(|entry| group.is_still_awaited(entry));
+                    frontier.extend(current.map(|entry| entry.topic.clone()));
+                }
+            }
+            visited.push(topic);
+        }
+        false
+    }
+
+    fn may_block_publishers(&self) -> bool {
+        self.partitions().any(|p| self.log(p).may_wait_for(self.cursor(p).sequence()))
+    }
+}

@@ -1,0 +1,92 @@
+//! The publish errors for which a handler's record is not to blame.
+//!
+//! A [`PublishError`](crate::PublishError) is generic, so a `dyn Error` cannot be downcast to it
+//! without knowing the payload type. These errors therefore have a `source` of a known type, which
+//! is also found after the handler has wrapped them in errors of its own.
+
+use std::any::Any;
+use std::error::Error;
+use std::sync::{Arc, Weak};
+use std::{fmt, iter};
+
+/// The number of sources that are searched. A faulty error type could be its own source.
+const MAX_SOURCES: usize = 64;
+
+/// The reason why a topic has refused a record that is valid.
+#[derive(Clone, Debug)]
+pub(crate) enum Refusal {
+    Backpressure(Backpressure),
+    Closed,
+}
+
+impl Refusal {
+    /// Searches `error` and its sources. This runs user code.
+    pub(crate) fn find(error: &(dyn Error + 'static)) -> Option<Self> {
+        for error in iter::successors(Some(error), |&error| error.source()).take(MAX_SOURCES) {
+            if let Some(backpressure) = error.downcast_ref::<Backpressure>() {
+                return Some(Self::Backpressure(backpressure.clone()));
+            }
+            if error.is::<Closed>() {
+                return Some(Self::Closed);
+            }
+        }
+        None
+    }
+}
+
+/// The source of an error that can go away when a topic's groups advance.
+#[derive(Clone, Debug)]
+#[allow(unreachable_pub, reason = "it is the type of a hidden field of `PublishError`")]
+pub struct Backpressure {
+    /// The state of the topic, if it is local and known. Its type belongs to a higher layer.
+    topic: Option<Weak<dyn Any + Send + Sync>>,
+}
+
+impl Backpressure {
+    pub(crate) const UNKNOWN_TOPIC: Self = Self { topic: None };
+
+    pub(crate) fn new<S: Any + Send + Sync>(topic: &Arc<S>) -> Self {
+        let topic: Weak<S> = Arc::downgrade(topic);
+        Self { topic: Some(topic) }
+    }
+
+    pub(crate) fn topic<S: Any + Send + Sync>(&self) -> Option<Arc<S>> {
+        self.topic.as_ref()?.upgrade()?.downcast().ok()
+    }
+
+    pub(crate) fn is_same_topic(&self, other: &Self) -> bool {
+        match (&self.topic, &other.topic) {
+            (Some(own), Some(other)) => own.ptr_eq(other),
+            (own, other) => own.is_none() && other.is_none(),
+        }
+    }
+}
+
+// Publish errors are compared by their visible fields.
+impl PartialEq for Backpressure {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Backpressure {}
+
+impl fmt::Display for Backpressure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the topic is applying backpressure")
+    }
+}
+
+impl Error for Backpressure {}
+
+/// The source of [`PublishError::Closed`](crate::PublishError::Closed).
+#[derive(Debug)]
+pub(crate) struct Closed;
+
+impl fmt::Display for Closed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the topic no longer accepts records")
+    }
+}
+
+impl Error for Closed {}
