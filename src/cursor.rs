@@ -523,6 +523,17 @@ impl Cursor {
         (result, self.finish(&mut state, committed))
     }
 
+    /// Returns `false` if `member` has no record in flight. Publishers call this, so it does not
+    /// wait for the lock, and returns `true` if that is taken.
+    pub(crate) fn may_have_in_flight(&self, member: MemberId) -> bool {
+        let Some(state) = self.state.try_lock() else { return true };
+        match state.fast_path {
+            // Relaxed: the result matters only to the thread or the task that sets `busy`.
+            Some((_, holder)) => holder == member && self.sequence.word.load(Relaxed) & BUSY != 0,
+            None => state.window.holders().any(|holder| holder == member),
+        }
+    }
+
     /// Reads the up-to-date window without revoking the fast path.
     pub(crate) fn inspect<R>(&self, read: impl FnOnce(&Window) -> R) -> R {
         let state = self.state.lock();

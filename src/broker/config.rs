@@ -1012,6 +1012,12 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// per-record handler cannot extend its lease, so choose one that is longer than the slowest
     /// call. `Consumer::run` drops a call whose lease has expired.
     ///
+    /// A lease cannot expire while the handler waits for capacity in a publish, and is renewed when
+    /// that wait ends. For a pull consumer, this applies to publishes on the thread that receives,
+    /// async publishes on the task that does, and all publishes through an
+    /// [`Output`](crate::Output). The lease keeps running if the full topic is itself waiting for
+    /// the group.
+    ///
     /// In shared and key order each batch has its own deadline. In partition order an expiry also
     /// moves the member's partitions to other members until it asks for records again, and a
     /// partition has one deadline, which each successful receive renews. A consumer that keeps

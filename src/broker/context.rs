@@ -3,7 +3,9 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
+use crate::driver::caller::Consumers;
 use crate::executor::Runtime;
+use crate::group::Group;
 use crate::sync::Mutex;
 use crate::types::error::Error;
 use crate::types::message::IdGenerator;
@@ -15,6 +17,7 @@ pub(super) struct Context {
     /// Cancelled when the broker begins to close.
     pub(super) closing: CancellationToken,
     pub(super) stages: OutputGraph,
+    pub(super) consumers: Consumers,
     /// Set if the broker was opened on a directory.
     #[cfg(feature = "durable")]
     pub(super) storage: std::sync::OnceLock<Arc<crate::durable::Storage>>,
@@ -34,6 +37,7 @@ pub(super) struct OutputStage {
     pub(super) to: u64,
     /// Whether the second topic makes publishers wait when it is full.
     pub(super) blocks: bool,
+    pub(super) group: Weak<Group>,
     pub(super) group_deleted: CancellationToken,
 }
 

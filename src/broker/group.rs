@@ -423,6 +423,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         let workers =
             self.inner.membership.join(config.name.clone(), kind, config.partitions.clone());
         let workers = workers.map_err(|error| self.topic.explain_closed(error))?;
+        if self.inner.settings.window.lease.is_some() {
+            self.topic.context.consumers.add(&workers);
+        }
         // An `unsubscribe` may be waiting for a partition that has now moved to the new member.
         self.inner.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
         Ok(workers.into_iter().map(|worker| Fetcher::new(self.inner.clone(), worker)).collect())
@@ -494,6 +497,7 @@ impl<T: Send + Sync + 'static> Group<T> {
             to: to.topic.log_id,
             blocks: to.topic.logs[0].config().when_full != WhenFull::DropOldest
                 && !self.inner.settings.window.drops_records(),
+            group: Arc::downgrade(&self.inner),
             group_deleted: self.inner.deleted.clone(),
         });
         let cycle =

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
@@ -10,14 +11,15 @@ use super::close::{Mode, Waits, complete};
 use super::config::{GroupConfig, MemberConfig, TopicConfig};
 use super::context::Context;
 use super::group::{Group, Subscription};
-use super::publish::{Publisher, Router, is_in_handler};
+use super::publish::{Publisher, Router, is_processing};
 use super::topic::{Output, Topic};
 use super::topic_state::TopicState;
 use super::{Broker, Entry, Registry};
 use crate::codec::AnyCodec;
 use crate::driver::batch::Batch;
+use crate::driver::caller;
 use crate::driver::consumer::Consumer;
-use crate::driver::push::{self, current_member};
+use crate::driver::push::{self, current_member, running_worker};
 use crate::driver::record::Record;
 use crate::driver::redrive::{call_async, record_of};
 use crate::driver::stream::OwnedRecord;
@@ -337,8 +339,11 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         timeout: Duration,
     ) -> Result<Confirmation, PublishError<()>> {
         let TopicInner { context, outbox, log, .. } = &*self.0;
-        let in_handler = || is_in_handler(&context.runtime);
-        if context.closing.is_cancelled() && !in_handler() {
+        // The waker identifies the task of an async consumer.
+        let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+        let waker = (mode != Mode::Block).then_some(&waker);
+        if context.closing.is_cancelled() && !is_processing(context, waker) {
+            caller::note_refusal(&context.runtime);
             return Err(PublishError::Closed { value: () });
         }
         let mut pushed = outbox.try_push(record, &mut None, None);
@@ -347,11 +352,17 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         }
         let member = current_member(&context.runtime);
         let (timeout, closing) = match log.when_full {
-            WhenFull::Block(limit) if !in_handler() => (timeout.min(limit), Some(&context.closing)),
+            WhenFull::Block(limit) if !is_processing(context, waker) => {
+                (timeout.min(limit), Some(&context.closing))
+            }
             _ => (timeout, None),
         };
         let can_wait = || context.connection.get().is_some_and(Connection::prepare_to_block);
         let timeout = if mode == Mode::Block && !can_wait() { Duration::ZERO } else { timeout };
+        let _leases = (!timeout.is_zero()).then(|| {
+            let topic = Backpressure::UNKNOWN_TOPIC;
+            context.consumers.suspend_leases(running_worker(), waker, None, &topic)
+        });
         let tokens = [None, closing, member.as_ref().map(|member| &member.stopping)];
         let (waits, mut registration) = (Waits::new(&context.runtime, mode, timeout), None);
         let waited = waits.cancelled_by(tokens).until(|waker| {
@@ -375,6 +386,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
                 })
             }
             _ => {
+                if context.closing.is_cancelled() {
+                    caller::note_refusal(&context.runtime);
+                }
                 member.inspect(|member| member.interrupted.store(true, Relaxed));
                 Err(PublishError::Closed { value: () })
             }

@@ -136,6 +136,7 @@ impl Broker {
                 ids,
                 closing,
                 stages,
+                consumers: Default::default(),
                 #[cfg(feature = "durable")]
                 storage: OnceLock::new(),
                 #[cfg(feature = "jetstream")]
@@ -473,7 +474,9 @@ impl Broker {
     /// Stops accepting records, delivers those already accepted, and stops all push members.
     ///
     /// 1. Publishes fail with `Closed`, except from a push handler, a handler of `Consumer::run` or
-    ///    a dead-letter hook, or through an [`Output`](crate::Output).
+    ///    a dead-letter hook, or through an [`Output`](crate::Output). A pull consumer can publish
+    ///    while it has records in flight: on the thread that receives them, or with an async call
+    ///    on the task that does.
     /// 2. The call waits until the members have settled all records of their partitions, for at
     ///    most `timeout` on the broker's clock.
     /// 3. All publishes fail, push members stop, and offsets are saved. Offset stores get at least
@@ -606,6 +609,13 @@ impl Inner {
     fn begin_close(&self) -> bool {
         let is_first =
             !self.topics.update(|old| (Registry { closed: true, ..old.clone() }, old.closed));
+        // This precedes the cancellation, so that no publish of a consumer is refused in between.
+        if !self.context.closing.is_cancelled() {
+            let groups = self.topics().into_iter().flat_map(|topic| topic.groups());
+            let without_lease = groups.filter(|group| group.settings.window.lease.is_none());
+            let workers: Vec<_> = without_lease.flat_map(|g| g.membership.workers()).collect();
+            self.context.consumers.add(&workers);
+        }
         self.context.closing.cancel();
         if is_first {
             trace::closing();
@@ -621,6 +631,7 @@ impl Inner {
     ) -> CloseReport {
         let waits = Waits::new(&self.context.runtime, mode, timeout);
         let report = close::close(&self.context, &self.topics(), waits, wait_for_consumers).await;
+        self.context.consumers.clear();
         self.report.get_or_init(|| report.clone());
         self.stopped.cancel();
         trace::closed(&report);

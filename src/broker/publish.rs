@@ -3,14 +3,16 @@
 use std::any::Any;
 use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
-use super::context::OutputStage;
+use super::context::{Context, OutputStage};
 use super::topic_state::TopicState;
 use crate::cursor::KeyHashes;
-use crate::driver::push::{current_member, current_worker};
+use crate::driver::caller;
+use crate::driver::push::{current_member, current_worker, running_worker};
 use crate::executor::Runtime;
-use crate::group::{Group, HashKeys, Member};
+use crate::group::{Group, HashKeys, Member, SuspendedLeases};
 use crate::log::{AppendError, Deadlock, Log};
 use crate::ring::{Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
@@ -39,6 +41,13 @@ pub(super) fn run_hook(hook: impl FnOnce()) {
 /// Returns `true` if this thread is running a dead-letter hook, or a handler of this broker.
 pub(super) fn is_in_handler(runtime: &Arc<Runtime>) -> bool {
     IN_HOOK.get() || current_member(runtime).is_some()
+}
+
+/// Returns `true` if the caller is processing a record, and may therefore publish while the broker
+/// drains. `waker` is present if the publish is async.
+pub(super) fn is_processing(context: &Context, waker: Option<&Waker>) -> bool {
+    is_in_handler(&context.runtime)
+        || (context.closing.is_cancelled() && context.consumers.caller_has_records(waker))
 }
 
 /// Extracts a value's key and passes it to [`partition_of`].
@@ -312,7 +321,7 @@ impl Publisher {
     ) -> Result<(), PublishError<T>> {
         let weight = self.weigh(&value);
         let mut value = Some(value);
-        let result = self.open_log(false, partition).and_then(|log| {
+        let result = self.open_log(false, partition, None).and_then(|log| {
             if log.is_too_large(weight) {
                 return Err(PublishErrorKind::TooLarge);
             } else if log.external().is_some() {
@@ -342,7 +351,7 @@ impl Publisher {
         timeout: Duration,
         mut push: impl FnMut(&Log, Option<Timestamp>) -> Option<u64>,
     ) -> Result<u64, PublishErrorKind> {
-        let log = self.open_log(is_single_writer, partition)?;
+        let log = self.open_log(is_single_writer, partition, None)?;
         let timestamp = log.before_append();
         let pushed = if weight.is_none() { push(log, timestamp) } else { None };
         let offset = match pushed {
@@ -354,26 +363,46 @@ impl Publisher {
         Ok(offset)
     }
 
-    /// Returns a partition's log if the caller may publish to it.
+    /// Returns a partition's log if the caller may publish to it. `waker` is present if the publish
+    /// is async.
     #[inline(always)]
     pub(super) fn open_log(
         &self,
         is_single_writer: bool,
         partition: u32,
+        waker: Option<&Waker>,
     ) -> Result<&Log, PublishErrorKind> {
         let log = self.logs.get(partition as usize).ok_or(PublishErrorKind::PartitionNotFound)?;
         if !is_single_writer && self.single_producer {
             return Err(PublishErrorKind::SingleProducer);
         }
-        if self.closing.is_cancelled() && !self.may_publish_while_closing() {
+        if self.closing.is_cancelled() && !self.may_publish_while_closing(waker) {
             return Err(PublishErrorKind::Closed);
         }
         Ok(log)
     }
 
     #[cold]
-    fn may_publish_while_closing(&self) -> bool {
-        self.stage.is_some() || is_in_handler(&self.state.context.runtime)
+    fn may_publish_while_closing(&self, waker: Option<&Waker>) -> bool {
+        self.stage.is_some() || is_processing(&self.state.context, waker)
+    }
+
+    /// Returns `true` if the start of a close has ended the wait of a pull consumer, which must
+    /// continue to wait. Until then, the broker does not look for consumers that have no lease.
+    pub(super) fn must_wait_again(&self, error: AppendError, waker: Option<&Waker>) -> bool {
+        let is_cancelled = self.token.as_ref().is_some_and(CancellationToken::is_cancelled);
+        error == AppendError::Cancelled
+            && !is_cancelled
+            && self.stage.is_none()
+            && !is_in_handler(&self.state.context.runtime)
+            && self.may_publish_while_closing(waker)
+    }
+
+    /// Suspends the leases of the records that the caller is processing, for a wait for capacity.
+    pub(super) fn suspend_leases(&self, waker: Option<&Waker>) -> SuspendedLeases {
+        let output = self.stage.as_ref().and_then(|stage| stage.group.upgrade());
+        let topic = Backpressure::new(&self.state);
+        self.state.context.consumers.suspend_leases(running_worker(), waker, output, &topic)
     }
 
     /// Returns how long a call with this timeout may wait for capacity.
@@ -394,11 +423,12 @@ impl Publisher {
         log: &Log,
         timeout: Duration,
         member: Option<&'a Member>,
+        waker: Option<&Waker>,
     ) -> Option<Wait<'a>> {
         let max_wait = Some(self.max_wait(log, timeout)).filter(|wait| !wait.is_zero())?;
         let stop = match &self.stage {
             Some(stage) => Some(&stage.group_deleted),
-            None => (!self.may_publish_while_closing()).then_some(&self.closing),
+            None => (!self.may_publish_while_closing(waker)).then_some(&self.closing),
         };
         let tokens = [self.token.as_ref(), stop, member.map(|member| &member.stopping)];
         Some(Wait { tokens, ..self.state.context.runtime.wait(max_wait) })
@@ -422,7 +452,13 @@ impl Publisher {
         let (log, runtime) = (&self.logs[partition as usize], &self.state.context.runtime);
         let worker = current_worker(runtime);
         let member = worker.as_ref().map(|worker| &*worker.member);
-        let wait = || self.wait(log, timeout, member).inspect(|_| self.trace_blocked(partition));
+        let (leases, deadline) = (OnceCell::new(), OnceCell::new());
+        let wait = || {
+            let wait = self.wait(log, timeout, member, None)?;
+            self.trace_blocked(partition);
+            leases.get_or_init(|| self.suspend_leases(None));
+            Some(Wait { deadline: *deadline.get_or_init(|| wait.deadline), ..wait })
+        };
         // The calling handler's group, if it reads this topic. It is looked up only for a wait.
         let (own_group, downstream) = (OnceCell::new(), OnceCell::new());
         let check_deadlock = || {
@@ -433,7 +469,10 @@ impl Publisher {
             let downstream = downstream.get_or_init(|| self.state.downstream_of(group));
             group.check_deadlock(partition, worker, weight, downstream)
         };
-        let result = log.append_slow(push, weight, wait, check_deadlock);
+        let mut result = log.append_slow(push, weight, wait, check_deadlock);
+        if result.is_err_and(|error| self.must_wait_again(error, None)) {
+            result = log.append_slow(push, weight, wait, check_deadlock);
+        }
         if let Some((group, worker)) = own_group.into_inner().flatten().zip(worker.as_ref()) {
             group.membership.clear_blocked(worker);
         }
@@ -513,7 +552,12 @@ impl Publisher {
             PublishErrorKind::DelayNotDurable => PublishError::DelayNotDurable { value: () },
             PublishErrorKind::Closed => match self.logs[0].storage_failure() {
                 Some(error) => PublishError::Storage { value: (), error: error.clone() },
-                None => PublishError::Closed { value: () },
+                None => {
+                    if self.closing.is_cancelled() {
+                        caller::note_refusal(&self.state.context.runtime);
+                    }
+                    PublishError::Closed { value: () }
+                }
             },
             PublishErrorKind::Cancelled => PublishError::Cancelled { value: () },
             PublishErrorKind::PartitionNotFound => {

@@ -12,6 +12,7 @@ use std::time::Duration;
 use super::publish::{PublishErrorKind, Publisher, Router};
 use crate::driver::push::current_member;
 use crate::executor::TaskWait;
+use crate::group::SuspendedLeases;
 use crate::log::{AppendError, Log};
 use crate::ring::{SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
@@ -162,6 +163,7 @@ struct Waiting {
     wait: TaskWait,
     registration: Option<Registration>,
     timestamp: Option<Timestamp>,
+    _leases: SuspendedLeases,
 }
 
 impl<T: 'static> Append<'_, T> {
@@ -175,7 +177,7 @@ impl<T: 'static> Append<'_, T> {
     ) -> Poll<Result<u64, PublishErrorKind>> {
         let Self { publisher, writers, partition, weight, waiting, has_yielded } = self;
         let earlier = waiting.take();
-        let log = publisher.open_log(writers.is_some(), *partition)?;
+        let log = publisher.open_log(writers.is_some(), *partition, Some(waker))?;
 
         // A future that has waited for capacity has yielded too.
         *has_yielded |= earlier.is_some();
@@ -240,10 +242,15 @@ fn poll_capacity(
     let member = current_member(runtime);
     let mut result = log.try_append(push, weight, false).unwrap_or(Err(AppendError::Full));
     if result == Err(AppendError::Full) && waiting.is_none() {
-        *waiting = publisher.wait(log, Duration::MAX, member.as_deref()).map(|wait| {
+        *waiting = publisher.wait(log, Duration::MAX, member.as_deref(), Some(waker)).map(|wait| {
             log.count_blocked();
             publisher.trace_blocked(partition);
-            Box::new(Waiting { wait: TaskWait::new(runtime, wait), registration: None, timestamp })
+            Box::new(Waiting {
+                wait: TaskWait::new(runtime, wait),
+                registration: None,
+                timestamp,
+                _leases: publisher.suspend_leases(Some(waker)),
+            })
         });
     }
     if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
@@ -251,6 +258,12 @@ fn poll_capacity(
         let checked = log.check_commits(&mut waiting.registration, Some(waker), check);
         let waited = ready!(waiting.wait.poll(waker, checked));
         result = waited.unwrap_or_else(|interrupted| Err(interrupted.into()));
+
+        if result.is_err_and(|error| publisher.must_wait_again(error, Some(waker))) {
+            waiting.wait.set_tokens([publisher.token.as_ref(), None, None]);
+            waker.wake_by_ref();
+            return Poll::Pending;
+        }
     }
     *waiting = None;
     Poll::Ready(result.map_err(|error| {

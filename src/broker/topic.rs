@@ -38,7 +38,8 @@ use crate::wait::CancellationToken;
 ///   [keeps](crate::Overflow::DropNewest) clones them. Both can take that group's locks. If another
 ///   publisher is still writing a record that they need, the partition is full until it finishes.
 ///
-/// A [delayed](Self::publish_after) publish locks the topic's delay queue.
+/// A [delayed](Self::publish_after) publish locks the topic's delay queue. While the broker
+/// closes, the publish of a pull consumer takes its group's lock if that is free.
 ///
 /// # Examples
 ///
@@ -507,7 +508,7 @@ impl<T> fmt::Debug for Topic<T> {
 /// ways:
 ///
 /// - It waits for capacity without the topic's time limit, so backpressure does not use up a
-///   record's attempts. A lease keeps running, though. The wait ends with
+///   record's attempts or its [lease](crate::GroupConfig::lease). The wait ends with
 ///   [`PublishError::Closed`] if the group is deleted, the calling push member is stopped, or the
 ///   broker finishes closing.
 /// - It keeps working while the broker drains, so a graceful close delivers every record to the end

@@ -32,6 +32,10 @@ impl From<Result<(), Failure>> for Action {
 /// one by one with [`settle`](Self::settle), or later and on any thread after
 /// [`detach`](Self::detach). **Dropping a batch nacks the records that are not settled.**
 ///
+/// A drop uses an attempt, so pass the error of a failed publish to `nack` instead, which
+/// [uses none](Failure#backpressure-and-shutdown). Neither does a drop after a close has refused a
+/// publish of the same thread.
+///
 /// Every method that settles records fails with [`SettleError::Fenced`] if the group has taken them
 /// back, for example because their lease expired. They stay readable until the batch is dropped.
 ///
@@ -555,11 +559,17 @@ impl Receipt {
         &self.presence.group
     }
 
-    /// Returns the end of the lease, which is in the past if the receipt is fenced.
+    #[cfg(feature = "async")]
+    pub(super) fn id(&self) -> crate::window::DeliveryId {
+        self.delivery.id
+    }
+
+    /// Returns the earliest end of the lease, which is in the past if the receipt is fenced.
     #[cfg(feature = "async")]
     pub(super) fn deadline(&self) -> crate::time::Timestamp {
         let cursor = self.group().cursor(self.delivery.partition);
-        cursor.inspect(|window| window.deadline_of(self.delivery.id)).unwrap_or_default()
+        let now = self.group().runtime().clock.now();
+        cursor.inspect(|window| window.deadline_of(self.delivery.id, now)).unwrap_or_default()
     }
 
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {

@@ -328,6 +328,11 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             waker.wake_by_ref();
             return Poll::Pending;
         }
+        let fetch = |fetcher: &mut Fetcher, waker| {
+            let result = fetch(fetcher, waker);
+            super::caller::note_async_receive(fetcher.worker());
+            result
+        };
         let result = match fetch(&mut self.fetcher, waker) {
             Err(NoRecords::Empty(sleep)) => {
                 let token = self.token.as_ref();

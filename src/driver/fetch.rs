@@ -10,6 +10,7 @@
 use std::sync::Arc;
 use std::task::Waker;
 
+use super::caller;
 use super::in_flight::InFlightBatch;
 use super::presence::Presence;
 use super::priorities::FairQueue;
@@ -82,6 +83,7 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     pub(crate) fn new(group: Arc<Group>, worker: Arc<Worker>) -> Self {
+        worker.group.get_or_init(|| Arc::downgrade(&group));
         let (partitions, prefetch) = (Vec::new(), Some(u64::MAX));
         Self {
             partitions,
@@ -521,6 +523,9 @@ impl PartitionReader {
     fn acquire_locked(&mut self, max: u64, mut start: LogStart) -> Result<(), NoRecords> {
         let max = max.min(self.max_batch);
         (self.awaiting, self.awaiting_loss, self.member.unreadable) = (None, None, u64::MAX);
+        if self.worker.member.kind == MemberKind::Pull {
+            caller::note_receive(&self.worker);
+        }
         self.log.check_session();
         let unexamined = self.group.examine(self.partition, &mut self.reader);
         let reason = loop {

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 // them.
 use portable_atomic::{AtomicBool, AtomicU64};
 
+use super::caller;
 use crate::group::{Action, Group};
 use crate::ring::Reader;
 use crate::sync::unwind;
@@ -115,8 +116,12 @@ impl InFlightBatch {
 
     #[cold]
     fn nack_unsettled(&self, group: &Group, reader: Option<&Reader>) {
-        let failure =
-            Failure::internal("Unsettled", "the record was dropped without being settled");
+        // A consumer that returns the error of a publish with `?` drops its records.
+        let failure = if caller::was_refused(group.runtime()) {
+            Failure::closed()
+        } else {
+            Failure::internal("Unsettled", "the record was dropped without being settled")
+        };
         let _ = self.settle_rest(group, reader, Action::Fail(failure));
     }
 }

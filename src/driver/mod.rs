@@ -5,6 +5,7 @@
 //! are a consumer that waits with a waker, and they detach a batch of one record for each delivery.
 
 pub(crate) mod batch;
+pub(crate) mod caller;
 pub(crate) mod consumer;
 mod fetch;
 mod in_flight;

@@ -35,11 +35,16 @@ fn replace_current(worker: Option<Arc<Worker>>) -> Option<Arc<Worker>> {
     ManuallyDrop::into_inner(CURRENT.with(|current| current.replace(ManuallyDrop::new(worker))))
 }
 
-/// Returns the worker of this broker whose handler is running on the calling thread, if any.
-pub(crate) fn current_worker(runtime: &Arc<Runtime>) -> Option<Arc<Worker>> {
+/// Returns the worker of any broker whose handler is running on the calling thread, if any.
+pub(crate) fn running_worker() -> Option<Arc<Worker>> {
     let worker = replace_current(None);
     replace_current(worker.clone());
-    worker.filter(|worker| Arc::ptr_eq(&worker.member.runtime, runtime))
+    worker
+}
+
+/// Returns the worker of this broker whose handler is running on the calling thread, if any.
+pub(crate) fn current_worker(runtime: &Arc<Runtime>) -> Option<Arc<Worker>> {
+    running_worker().filter(|worker| Arc::ptr_eq(&worker.member.runtime, runtime))
 }
 
 /// Returns the member of the [current worker](current_worker).

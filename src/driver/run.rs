@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::batch::Receipt;
+use super::caller;
 use super::consumer::Consumer;
 use super::push::{self, Scope, action_for};
 use super::stream::{Delivery, OwnedRecord};
@@ -169,10 +170,22 @@ impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
         let this = self.get_mut();
         let (future, receipt) = this.running.as_mut().expect("the call has not completed");
         let runtime = receipt.group().runtime();
-        let is_overdue = this.deadline != Timestamp::MAX && runtime.clock.now() >= this.deadline;
-        let progress = match is_overdue {
-            true => Poll::Ready(Err(Failure::lease_expired())),
-            false => this.span.in_scope(|| push::poll_call(future.as_mut(), cx)),
+
+        let mut is_overdue = false;
+        if this.deadline != Timestamp::MAX {
+            let now = runtime.clock.now();
+            if now >= this.deadline {
+                // A wait for capacity may have suspended or renewed the lease.
+                this.deadline = receipt.deadline();
+                is_overdue = now >= this.deadline;
+            }
+        }
+
+        let progress = if is_overdue {
+            Poll::Ready(Err(Failure::lease_expired()))
+        } else {
+            let poll = || push::poll_call(future.as_mut(), cx);
+            this.span.in_scope(|| caller::in_call(receipt.partition(), receipt.id(), poll))
         };
         let Poll::Ready(result) = progress else {
             runtime.set_alarm(&mut this.alarm, Sleep::until(this.deadline), cx.waker());

@@ -5,15 +5,17 @@
 //! group therefore lists the topics that it waits for, and a group that finds itself by following
 //! those lists treats the backpressure as an ordinary failure. A group extends its list before it
 //! searches, so the last one to join a cycle finds it.
+//!
+//! While a handler waits in a publish, its leases are suspended, unless that too would be a cycle.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Group, Member};
+use super::{Group, Member, Worker};
 use crate::types::Position;
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Refusal};
-use crate::window::{DeliveryId, Outcome};
+use crate::window::{DeliveryId, Outcome, Window};
 
 /// The delay of a deferred record whose failure has none.
 const DEFAULT_DELAY: Duration = Duration::from_millis(100);
@@ -123,5 +125,82 @@ impl Group {
 
     fn may_block_publishers(&self) -> bool {
         self.partitions().any(|p| self.log(p).may_wait_for(self.cursor(p).sequence()))
+    }
+}
+
+/// The deliveries of a group that are waiting for a publish.
+#[derive(Clone, Copy)]
+pub(crate) enum Deliveries<'a> {
+    /// One delivery of a partition.
+    One(u32, DeliveryId),
+    Of(&'a Worker),
+    All,
+}
+
+impl Deliveries<'_> {
+    /// Returns those in flight in a partition of `group`, each with the last offset of a span.
+    fn find(self, group: &Group, partition: u32) -> Vec<(DeliveryId, u64)> {
+        let is_covered = match self {
+            Self::One(own, _) => own == partition,
+            Self::Of(worker) => worker.covers(partition),
+            Self::All => true,
+        };
+        if !is_covered {
+            return Vec::new();
+        }
+
+        let is_included = |id, member| match self {
+            Self::One(_, own) => id == own,
+            Self::Of(worker) => member == worker.member.id,
+            Self::All => true,
+        };
+        group.cursor(partition).inspect(|window: &Window| {
+            let included = window.deliveries().filter(|&(id, member, _)| is_included(id, member));
+            included.map(|(id, _, last)| (id, last)).collect()
+        })
+    }
+}
+
+/// Leases that cannot expire. Dropping this renews them.
+#[derive(Default)]
+pub(crate) struct SuspendedLeases(Vec<(Arc<Group>, u32, Vec<DeliveryId>)>);
+
+impl SuspendedLeases {
+    /// Suspends the leases of deliveries that wait for capacity in `topic`.
+    pub(crate) fn add(
+        &mut self,
+        group: &Arc<Group>,
+        deliveries: Deliveries<'_>,
+        topic: &Backpressure,
+    ) {
+        if group.settings.window.lease.is_none() {
+            return;
+        }
+
+        for partition in group.partitions() {
+            let found = deliveries.find(group, partition);
+            let Some(&(_, offset)) = found.last() else { continue };
+
+            // In a cycle, an expiry may be the only way to free the capacity.
+            group.await_topic(topic, Some(Position { partition, offset }));
+            if group.is_awaited_by(topic) {
+                return;
+            }
+
+            let mut ids: Vec<_> = found.into_iter().map(|(id, _)| id).collect();
+            ids.sort_unstable();
+            let moment = group.membership.moment(partition);
+            group.update(partition, |window| window.suspend_leases(&ids, moment));
+            self.0.push((group.clone(), partition, ids));
+        }
+    }
+}
+
+impl Drop for SuspendedLeases {
+    fn drop(&mut self) {
+        for (group, partition, ids) in &self.0 {
+            let now = group.runtime().clock.now();
+            group.update(*partition, |window| window.resume_leases(ids, now));
+        }
     }
 }

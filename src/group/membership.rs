@@ -15,7 +15,7 @@
 
 use std::mem;
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
@@ -81,6 +81,11 @@ pub(crate) struct Worker {
     /// the lock.
     blocked_on: AtomicUsize,
     waker: ArcCell<Option<Waker>>,
+    /// The worker's group. It is set before the worker first acquires records.
+    pub(crate) group: OnceLock<Weak<super::Group>>,
+    /// The id of the thread that receives the worker's records, or zero if a task does. It is a
+    /// hint that synchronizes nothing, so loom need not see it.
+    pub(crate) thread: std::sync::atomic::AtomicUsize,
 }
 
 impl Worker {
@@ -110,6 +115,11 @@ impl Worker {
     /// Returns a number that is equal for workers that the same task or `Select` waits for.
     fn waiter_id(&self) -> Option<usize> {
         self.waker.read(|waker| waker.as_ref().map(|waker| waker.data().addr()))
+    }
+
+    /// Returns `true` if the worker is known to run on the task of `waker`.
+    pub(crate) fn is_woken_by(&self, waker: &Waker) -> bool {
+        self.waker.read(|own| own.as_ref().is_some_and(|own| own.will_wake(waker)))
     }
 
     fn notify(self: &Arc<Self>) {
@@ -521,6 +531,8 @@ impl Membership {
                     poll_deadline,
                     blocked_on,
                     waker,
+                    group: OnceLock::new(),
+                    thread: Default::default(),
                 })
             };
             let workers: Vec<_> = partitions.into_iter().map(new_worker).collect();
@@ -649,6 +661,10 @@ impl Membership {
 
     pub(crate) fn members(&self) -> Vec<Arc<Member>> {
         self.state.lock().members.iter().map(|(member, _)| member.clone()).collect()
+    }
+
+    pub(crate) fn workers(&self) -> Vec<Arc<Worker>> {
+        self.state.lock().workers().cloned().collect()
     }
 
     pub(super) fn stats(&self) -> Vec<MemberStats> {

@@ -18,6 +18,7 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 
+pub(crate) use blocked::{Deliveries, SuspendedLeases};
 pub(crate) use copies::CopyRecords;
 #[cfg(feature = "durable")]
 pub(crate) use dead_letters::DeadLetterIds;

@@ -38,6 +38,7 @@ mod spans;
 mod tests;
 mod withheld;
 
+use std::collections::BTreeMap;
 use std::mem;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
@@ -60,7 +61,7 @@ pub(crate) use withheld::Withheld;
 const MIN_KEYS: u64 = 32;
 
 /// The fencing token of one delivery.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DeliveryId(u64);
 
 #[derive(Clone, Copy, Debug)]
@@ -293,6 +294,8 @@ pub(crate) struct Window {
     deleted: bool,
     /// Whether an `acquire` has been refused for a reason that an ack could remove.
     awaiting_ack: bool,
+    /// The deliveries whose leases cannot expire, each with its number of suspensions.
+    suspended: BTreeMap<DeliveryId, u32>,
     counters: Counters,
     notifications: Notifications,
 }
@@ -314,6 +317,7 @@ impl Window {
             final_end: None,
             deleted: false,
             awaiting_ack: false,
+            suspended: BTreeMap::new(),
             counters: Counters::default(),
             notifications: Notifications::default(),
             config,
@@ -918,7 +922,8 @@ impl Window {
     /// this exhausts.
     pub(crate) fn expire(&mut self, moment: Moment) {
         loop {
-            let overdue = self.spans.in_flight().find(|(_, d)| d.is_overdue(moment.now));
+            let has_expired = |d: &InFlight| d.is_overdue(moment.now) && !self.is_suspended(d.id);
+            let overdue = self.spans.in_flight().find(|(_, delivery)| has_expired(delivery));
             let Some((first, InFlight { id, member, .. })) = overdue else { return };
             self.notifications.expired.push_with(|| {
                 let own = self.spans.in_flight().filter(|(_, delivery)| delivery.id == id);
@@ -940,14 +945,60 @@ impl Window {
 
     /// Returns the earliest deadline of a delivery, or `Timestamp::MAX`.
     pub(crate) fn next_deadline(&self) -> Timestamp {
-        let deadlines = self.spans.in_flight().map(|(_, delivery)| delivery.deadline);
+        let running = self.spans.in_flight().filter(|(_, d)| !self.is_suspended(d.id));
+        let deadlines = running.map(|(_, delivery)| delivery.deadline);
         self.config.lease.and_then(|_| deadlines.min()).unwrap_or(Timestamp::MAX)
     }
 
-    /// Returns the deadline of a delivery, unless that has been settled or fenced.
+    /// Returns the earliest time at which the lease of a delivery can expire, unless the delivery
+    /// has been settled or fenced.
     #[cfg(feature = "async")]
-    pub(crate) fn deadline_of(&self, id: DeliveryId) -> Option<Timestamp> {
-        self.spans.in_flight().find(|(_, delivery)| delivery.id == id).map(|(_, d)| d.deadline)
+    pub(crate) fn deadline_of(&self, id: DeliveryId, now: Timestamp) -> Option<Timestamp> {
+        let (_, delivery) = self.spans.in_flight().find(|(_, delivery)| delivery.id == id)?;
+        if self.is_suspended(id) {
+            return Some(delivery.deadline.max(self.deadline(now)));
+        }
+        Some(delivery.deadline)
+    }
+
+    fn is_suspended(&self, id: DeliveryId) -> bool {
+        self.suspended.contains_key(&id)
+    }
+
+    /// Keeps the leases of `ids` from expiring until they are [resumed](Self::resume_leases). It is
+    /// too late for a lease whose deadline has passed.
+    pub(crate) fn suspend_leases(&mut self, ids: &[DeliveryId], moment: Moment) {
+        self.expire(moment);
+        for &id in ids {
+            *self.suspended.entry(id).or_default() += 1;
+        }
+    }
+
+    /// Ends one suspension of each of `ids`, which must be sorted, and renews their leases.
+    pub(crate) fn resume_leases(&mut self, ids: &[DeliveryId], now: Timestamp) {
+        debug_assert!(ids.is_sorted());
+        for id in ids {
+            let count = self.suspended.get_mut(id).expect("the lease is suspended");
+            *count -= 1;
+            if *count == 0 {
+                self.suspended.remove(id);
+            }
+        }
+
+        let renewed = self.deadline(now);
+        for span in self.spans.iter_mut() {
+            if let State::InFlight(delivery) = &mut span.state {
+                if ids.binary_search(&delivery.id).is_ok() {
+                    delivery.deadline = delivery.deadline.max(renewed);
+                }
+            }
+        }
+        self.extend_common_deadline(now);
+    }
+
+    /// Returns the id, the member and the last offset of each span in flight.
+    pub(crate) fn deliveries(&self) -> impl Iterator<Item = (DeliveryId, MemberId, u64)> {
+        self.spans.in_flight().map(|(span, delivery)| (delivery.id, delivery.member, span.end - 1))
     }
 
     /// Gives the partition to `member`. The previous member can still settle what it has.

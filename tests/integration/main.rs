@@ -1,7 +1,10 @@
 //! Tests of the public API, organized by topic.
 
+#![allow(clippy::result_large_err, reason = "a failed publish returns its value")]
+
 mod affinity;
 mod asynchronous;
+mod backpressure;
 mod byte_limits;
 mod close;
 mod collected_records;

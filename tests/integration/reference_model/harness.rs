@@ -325,7 +325,12 @@ macro_rules! settle {
             Settle::Ack => $take.ack(),
             Settle::Nack(fault) => $take.nack(failure(fault)),
             Settle::Release => $take.release(),
-            Settle::Drop => Ok(drop($take)),
+            // A thread whose publish a close has refused would release the records instead.
+            Settle::Drop => {
+                let unsettled = $take;
+                std::thread::scope(|scope| scope.spawn(|| drop(unsettled)).join().unwrap());
+                Ok(())
+            }
             Settle::Extend(by) => $slot.extend(ms(by)),
             Settle::AckThrough(index) => $slot.ack_through(first + index),
             Settle::One(index, fault) => $slot.settle(first + index, outcome(fault)),

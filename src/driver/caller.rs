@@ -1,0 +1,169 @@
+//! Finds the records that the caller of a publish is processing.
+//!
+//! Such a caller may publish while the broker drains, and keeps its leases while it waits for
+//! capacity. The library calls push handlers and the handlers of `run`, so it knows them. A pull
+//! consumer is recognized by the thread that receives its records, or by the waker of its task.
+//!
+//! The thread is noted only by a receive that takes the window's lock, which keeps the fast path
+//! free of it. A consumer's first receive takes that lock, and so does the first after a failure.
+
+use std::cell::Cell;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::task::Waker;
+
+#[cfg(ringlog_loom)]
+use loom::thread_local;
+
+use crate::executor::Runtime;
+use crate::group::{Deliveries, Group, MemberKind, SuspendedLeases, Worker};
+use crate::sync::ArcCell;
+use crate::types::refusal::Backpressure;
+use crate::window::DeliveryId;
+
+/// The id that no thread has.
+const NO_THREAD: usize = 0;
+
+struct ThreadState {
+    /// It is assigned when the thread first receives records.
+    id: Cell<usize>,
+    /// The address of the runtime whose close has refused a publish since the last receive.
+    refused_by: Cell<Option<usize>>,
+    /// The partition and the delivery whose handler `run` is polling.
+    call: Cell<Option<(u32, DeliveryId)>>,
+}
+
+thread_local! {
+    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
+    static THREAD: ThreadState = ThreadState {
+        id: Cell::new(NO_THREAD),
+        refused_by: Cell::new(None),
+        call: Cell::new(None),
+    };
+}
+
+/// Notes that this thread is receiving records for a pull consumer.
+pub(super) fn note_receive(worker: &Worker) {
+    static NEXT_ID: AtomicUsize = AtomicUsize::new(NO_THREAD + 1);
+
+    THREAD.with(|thread| {
+        if thread.id.get() == NO_THREAD {
+            thread.id.set(NEXT_ID.fetch_add(1, Relaxed));
+        }
+        thread.refused_by.set(None);
+        worker.thread.store(thread.id.get(), Relaxed);
+    });
+}
+
+/// Notes that a task has received for `worker`. Its thread also runs unrelated tasks.
+#[cfg(feature = "async")]
+#[inline]
+pub(super) fn note_async_receive(worker: &Worker) {
+    worker.thread.store(NO_THREAD, Relaxed);
+}
+
+/// Notes that a publish of this thread has failed because the broker is closing.
+pub(crate) fn note_refusal(runtime: &Arc<Runtime>) {
+    THREAD.with(|thread| thread.refused_by.set(Some(Arc::as_ptr(runtime).addr())));
+}
+
+/// Returns `true` if the broker's close has refused a publish since this thread last received.
+pub(super) fn was_refused(runtime: &Arc<Runtime>) -> bool {
+    THREAD.with(|thread| thread.refused_by.get() == Some(Arc::as_ptr(runtime).addr()))
+}
+
+/// Calls `poll`, which polls the handler of one delivery of `run` and must not unwind.
+#[cfg(feature = "async")]
+pub(super) fn in_call<R>(partition: u32, id: DeliveryId, poll: impl FnOnce() -> R) -> R {
+    let outer = THREAD.with(|thread| thread.call.replace(Some((partition, id))));
+    let result = poll();
+    THREAD.with(|thread| thread.call.set(outer));
+    result
+}
+
+fn group_of(worker: &Worker) -> Option<Arc<Group>> {
+    worker.group.get()?.upgrade()
+}
+
+/// The pull consumers that a publish must recognize: those that have a lease, and all of them once
+/// the broker is closing.
+#[derive(Default)]
+pub(crate) struct Consumers(ArcCell<Vec<Weak<Worker>>>);
+
+impl Consumers {
+    /// Adds those of `workers` that are pull consumers.
+    pub(crate) fn add(&self, workers: &[Arc<Worker>]) {
+        let consumers = workers.iter().filter(|worker| worker.member.kind == MemberKind::Pull);
+        let added: Vec<_> = consumers.map(Arc::downgrade).collect();
+        if added.is_empty() {
+            return;
+        }
+
+        self.0.update(|old| {
+            let live = old.iter().filter(|worker| worker.strong_count() > 0);
+            (live.chain(&added).cloned().collect(), ())
+        });
+    }
+
+    /// Removes all consumers, because the broker has closed.
+    pub(crate) fn clear(&self) {
+        self.0.update(|_| (Vec::new(), ()));
+    }
+
+    /// Returns the consumers that receive on this thread, or on the task of `waker`.
+    fn of_caller(&self, waker: Option<&Waker>) -> Vec<Arc<Worker>> {
+        let thread = THREAD.with(|thread| thread.id.get());
+        if thread == NO_THREAD && waker.is_none() {
+            return Vec::new();
+        }
+
+        let is_caller = |worker: &Arc<Worker>| match worker.thread.load(Relaxed) {
+            NO_THREAD => waker.is_some_and(|waker| worker.is_woken_by(waker)),
+            receiver => receiver == thread,
+        };
+        self.0.read(|workers| workers.iter().filter_map(Weak::upgrade).filter(is_caller).collect())
+    }
+
+    /// Returns `true` if the caller is a consumer that has records in flight.
+    pub(crate) fn caller_has_records(&self, waker: Option<&Waker>) -> bool {
+        self.of_caller(waker).iter().any(|worker| {
+            let Some(group) = group_of(worker) else { return false };
+            group.partitions().any(|p| group.cursor(p).may_have_in_flight(worker.member.id))
+        })
+    }
+
+    /// Suspends the leases of a caller that is about to wait for capacity in `topic`.
+    ///
+    /// `handler` is the worker whose handler is running, `waker` is present if the wait is async,
+    /// and `output` is the group whose output the caller is using.
+    pub(crate) fn suspend_leases(
+        &self,
+        handler: Option<Arc<Worker>>,
+        waker: Option<&Waker>,
+        output: Option<Arc<Group>>,
+        topic: &Backpressure,
+    ) -> SuspendedLeases {
+        // A blocking wait stops every call of `run`, and an async one stops only its own.
+        let call = waker.and_then(|_| THREAD.with(|thread| thread.call.get()));
+        let workers = handler.map_or_else(|| self.of_caller(waker), |worker| vec![worker]);
+
+        let mut leases = SuspendedLeases::default();
+        let mut unattributed_output = output;
+        for worker in &workers {
+            let Some(group) = group_of(worker) else { continue };
+            let deliveries = match call {
+                Some((partition, id)) => Deliveries::One(partition, id),
+                None => Deliveries::Of(worker),
+            };
+            leases.add(&group, deliveries, topic);
+            unattributed_output.take_if(|output| Arc::ptr_eq(output, &group));
+        }
+
+        // The record has been passed to another thread or task, so it could be any of the group's.
+        if let Some(group) = unattributed_output {
+            leases.add(&group, Deliveries::All, topic);
+        }
+        leases
+    }
+}

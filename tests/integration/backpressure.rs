@@ -1,0 +1,575 @@
+//! A handler that cannot publish, because of backpressure or a shutdown, uses no attempt.
+
+use std::future::pending;
+use std::{io, thread};
+
+use futures::StreamExt;
+use futures::executor::LocalPool;
+use futures::task::LocalSpawnExt;
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, handbook};
+use ringlog::executor::Pool;
+use ringlog::stats::BrokerState;
+use ringlog::testing::{RecordingHandler, Simulator};
+use ringlog::time::ManualClock;
+use ringlog::{
+    Broker, CancellationToken, Error, Failure, Group, GroupConfig, Order, PublishError,
+    RetryPolicy, Topic, TopicConfig,
+};
+
+use crate::support::{
+    TestResult, WATCHDOG, consume, each_driver, each_driver_and_order, millis, secs, wait_until,
+};
+
+/// The value that fills a topic of `full_topic`.
+const FILLER: u64 = 999;
+
+/// Returns the settings of a group that dead-letters a record at its first failure.
+fn strict() -> GroupConfig<u64> {
+    GroupConfig::earliest().retry(RetryPolicy::immediate(1))
+}
+
+/// Creates a topic that has room for one record, and fills it.
+fn full_topic(broker: &Broker, name: &str) -> Result<Topic<u64>, Error> {
+    let config = TopicConfig::new().capacity(1).delay_capacity(1);
+    let topic = broker.create_topic(name, config.retention(RetentionPolicy::Backlog))?;
+    topic.publish(FILLER)?;
+    Ok(topic)
+}
+
+/// Creates a full topic whose only group takes 20 seconds for each record.
+fn slow_topic(broker: &Broker) -> Result<(Topic<u64>, Group<u64>), Error> {
+    let topic = full_topic(broker, "slow")?;
+    let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(20)));
+    let sink = topic.group("sink", config)?;
+    sink.subscribe("m", |record| if record.attempt() == 1 { Err("busy".into()) } else { Ok(()) })?;
+    Ok((topic, sink))
+}
+
+/// Creates a topic with `count` records, and returns its only group.
+fn source(broker: &Broker, config: GroupConfig<u64>, count: u64) -> Result<Group<u64>, Error> {
+    let topic = broker.create_topic("source", TopicConfig::new())?;
+    topic.publish_batch(&mut (0..count).collect())?;
+    topic.group("forward", config)
+}
+
+/// Checks that `acked` records are acknowledged, and that no record has used an attempt.
+#[track_caller]
+fn assert_no_attempt_used(group: &Group<u64>, acked: u64) {
+    let counters = group.stats().counters;
+    assert_eq!((counters.acked, counters.retried, counters.dead_lettered), (acked, 0, 0));
+}
+
+#[test]
+fn error_from_a_full_topic_uses_no_attempt() {
+    type Forward = fn(&Topic<u64>, u64) -> Result<(), Failure>;
+    let ways: [Forward; 5] = [
+        |target, value| Ok(target.try_publish(value).map(drop)?),
+        |target, value| Ok(target.try_publish(value).map(drop).map_err(Error::from)?),
+        |target, value| Ok(target.try_publish(value).map(drop).map_err(io::Error::other)?),
+        |target, value| {
+            let result = target.try_publish(value).map(drop);
+            result.map_err(|error| Failure::retry_after(millis(50), error))
+        },
+        |target, value| {
+            let token = CancellationToken::new();
+            token.cancel();
+            Ok(target.clone().with_cancellation(token).publish(value).map(drop)?)
+        },
+    ];
+
+    each_driver_and_order(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let target = full_topic(f.simulator.broker(), "target")?;
+        let group = f.group(&topic, "forward", strict())?;
+        let output = target.clone();
+        let member = f.join_with(&group, "m", move |r| ways[*r as usize](&output, *r));
+
+        f.publish(&topic, 0..5);
+        for _ in 0..5 {
+            f.run();
+            f.simulator.advance(millis(100));
+        }
+        assert_no_attempt_used(&group, 0);
+        // The handler is called again after a delay, and not in a loop.
+        assert!(member.calls().len() <= 40, "{:?}", member.calls());
+
+        let mut sink = target.consumer(GroupConfig::earliest())?;
+        let mut received = Vec::new();
+        for _ in 0..10 {
+            received.extend(consume(&mut sink));
+            f.simulator.advance(millis(100));
+            f.run();
+        }
+        received.sort_unstable();
+        assert_eq!(received, [0, 1, 2, 3, 4, FILLER]);
+        assert_no_attempt_used(&group, 5);
+        assert!(member.calls().iter().all(|&(_, attempt)| attempt == 1));
+        Ok(())
+    });
+}
+
+#[test]
+fn error_from_a_full_delay_queue_uses_no_attempt() -> TestResult {
+    let simulator = Simulator::new(0);
+    let target = simulator.broker().create_topic("later", TopicConfig::new().delay_capacity(1))?;
+    let group = source(simulator.broker(), strict(), 3)?;
+    group.subscribe("m", move |record| Ok(target.publish_after(*record, secs(5))?))?;
+
+    simulator.advance(secs(20));
+    assert_no_attempt_used(&group, 3);
+    Ok(())
+}
+
+#[test]
+fn other_failure_uses_an_attempt_while_a_topic_is_full() {
+    each_driver(|f| {
+        let topic = f.topic(TopicConfig::new());
+        let full = full_topic(f.simulator.broker(), "full")?;
+        let deleted = full_topic(f.simulator.broker(), "deleted")?;
+        f.simulator.broker().delete_topic("deleted")?;
+        let group = f.group(&topic, "forward", strict())?;
+        f.join_with(&group, "m", move |record| {
+            let error = full.try_publish(*record).unwrap_err();
+            match *record {
+                0 => Err("the record is malformed".into()),
+                1 => Err(Failure::reject(error)),
+                _ => Ok(deleted.publish(*record).map(drop)?),
+            }
+        });
+
+        f.publish(&topic, 0..3);
+        f.run();
+        assert_eq!(group.dead_letters().len(), 3);
+        Ok(())
+    });
+}
+
+#[test]
+fn batch_that_exceeds_the_capacity_of_its_target_is_forwarded() -> TestResult {
+    let simulator = Simulator::new(0);
+    let target = simulator.broker().create_topic("target", TopicConfig::new().capacity(2))?;
+    target.subscribe(|_| Ok(()))?;
+    let group = source(simulator.broker(), strict(), 10)?;
+    group.subscribe_batch("m", move |batch| {
+        for record in batch {
+            target.try_publish(*record)?;
+        }
+        Ok(())
+    })?;
+
+    simulator.advance(secs(5));
+    assert_no_attempt_used(&group, 10);
+    Ok(())
+}
+
+#[test]
+fn cycle_of_full_topics_ends_with_a_dead_letter() -> TestResult {
+    for length in 1..=3 {
+        let simulator = Simulator::new(0);
+        let mut topics = Vec::new();
+        for index in 0..length {
+            topics.push(full_topic(simulator.broker(), &index.to_string())?);
+        }
+
+        let mut groups = Vec::new();
+        for (index, topic) in topics.iter().enumerate() {
+            let next = topics[(index + 1) % length].clone();
+            let group = topic.group("forward", strict())?;
+            group.subscribe("m", move |record| match *record {
+                FILLER => Ok(next.try_publish(0).map(drop)?),
+                _ => Ok(()),
+            })?;
+            groups.push(group);
+        }
+
+        simulator.broker().drain(secs(5))?;
+        assert_eq!(groups.iter().map(|group| group.dead_letters().len()).sum::<usize>(), 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn own_topic_that_another_group_has_filled_uses_no_attempt() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(2))?;
+    let mut slow = topic.consumer(GroupConfig::earliest())?;
+    topic.publish_batch(&mut vec![0, 1])?;
+    let group = topic.group("forward", strict())?;
+    let output = topic.clone();
+    group.subscribe("m", move |record| match *record {
+        1 => Ok(output.try_publish(2).map(drop)?),
+        _ => Ok(()),
+    })?;
+
+    simulator.advance(secs(1));
+    consume(&mut slow);
+    simulator.advance(secs(1));
+    assert_no_attempt_used(&group, 3);
+    Ok(())
+}
+
+#[test]
+fn pool_at_its_thread_limit_uses_no_attempt() -> TestResult {
+    const STAGES: usize = 30;
+    let clock = ManualClock::new();
+    let config = BrokerConfig::new().clock(clock.clone()).executor(Pool::with_max_threads(2, 4)?);
+    let broker = Broker::with_config(config);
+    let input = broker.create_topic("input", TopicConfig::new())?;
+    let target = full_topic(&broker, "target")?;
+
+    let mut groups = Vec::new();
+    for index in 0..STAGES {
+        let group = input.group(&index.to_string(), strict())?;
+        let output = group.output(&target)?;
+        group.subscribe("m", move |record| Ok(output.publish(*record).map(drop)?))?;
+        groups.push(group);
+    }
+    input.publish(0)?;
+    wait_until(|| target.stats().partitions[0].rejected >= STAGES as u64 - 3);
+
+    let mut sink = target.consumer(GroupConfig::earliest())?;
+    wait_until(|| {
+        consume(&mut sink);
+        clock.advance(millis(100));
+        groups.iter().all(|group| group.lag() == 0)
+    });
+    for group in &groups {
+        assert_no_attempt_used(group, 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn redrive_into_a_full_topic_leaves_the_dead_letter_unchanged() -> TestResult {
+    let broker = Broker::new();
+    let target = full_topic(&broker, "target")?;
+    let group = source(&broker, strict(), 1)?;
+    group.consumer("m")?.recv(1)?.nack("malformed")?;
+
+    assert_eq!(group.redrive(|record| Ok(target.try_publish(*record).map(drop)?)), 0);
+    let dead_letter = &group.dead_letters()[0];
+    assert_eq!((dead_letter.attempts(), dead_letter.kind()), (1, "Error"));
+    Ok(())
+}
+
+#[test]
+fn default_publish_outwaits_the_default_retries() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
+    let subscription = topic.subscribe(|record| match (*record, record.attempt()) {
+        (0, ..=4) => Err("failed".into()),
+        _ => Ok(()),
+    })?;
+
+    topic.publish_batch(&mut (0..10_000).collect())?;
+    assert!(simulator.broker().close().is_drained());
+    assert_eq!(subscription.stats().counters.acked, 10_000);
+    Ok(())
+}
+
+#[test]
+fn default_and_handbook_topics_have_their_own_waits() -> TestResult {
+    for (config, expected) in [(TopicConfig::new(), secs(30)), (handbook::topic(), secs(1))] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", config.capacity(1))?;
+        topic.group("idle", strict())?;
+        topic.publish(0)?;
+
+        let result = topic.publish(1);
+        assert!(matches!(result, Err(PublishError::Full { timeout, .. }) if timeout == expected));
+    }
+    Ok(())
+}
+
+mod leases {
+    use super::*;
+
+    #[test]
+    fn lease_outlasts_a_blocked_output() {
+        each_driver_and_order(|f| {
+            let topic = f.topic(TopicConfig::new());
+            let (target, _) = slow_topic(f.simulator.broker())?;
+            let group = f.group(&topic, "forward", strict().lease(secs(1)))?;
+            let output = group.output(&target)?;
+            topic.publish_batch(&mut vec![0, 1, 2])?;
+
+            f.join_with(&group, "m", move |record| Ok(output.publish(*record).map(drop)?));
+            f.run();
+            assert_no_attempt_used(&group, 3);
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn lease_of_prefetched_records_outlasts_a_blocked_publish() -> TestResult {
+        let simulator = Simulator::new(0);
+        let (target, _) = slow_topic(simulator.broker())?;
+        let group = source(simulator.broker(), strict().lease(secs(1)), 3)?;
+        let member = MemberConfig::new("m").prefetch(3);
+        group.subscribe(member, move |record| Ok(target.publish(*record).map(drop)?))?;
+
+        simulator.run_until_idle();
+        assert_no_attempt_used(&group, 3);
+        Ok(())
+    }
+
+    #[test]
+    fn lease_is_renewed_after_a_blocked_publish_and_then_expires() -> TestResult {
+        let simulator = Simulator::new(0);
+        let (target, _) = slow_topic(simulator.broker())?;
+        let config = GroupConfig::earliest().lease(secs(1));
+        let group = source(simulator.broker(), config, 1)?;
+        let mut consumer = group.consumer("m")?;
+        let _batch = consumer.recv(1)?;
+
+        target.publish(0)?;
+        simulator.advance(millis(999));
+        assert_eq!(group.stats().counters.retried, 0);
+        simulator.advance(millis(1));
+        assert_eq!(group.stats().counters.retried, 1);
+        Ok(())
+    }
+
+    #[test]
+    fn lease_expires_if_its_record_has_filled_the_awaited_topic() -> TestResult {
+        let simulator = Simulator::new(0);
+        let topic = full_topic(simulator.broker(), "t")?;
+        let config = GroupConfig::earliest().order(Order::Shared).lease(secs(1));
+        let group = topic.group("g", config)?;
+        let mut consumer = group.consumer("blocked")?;
+        let _batch = consumer.recv(1)?;
+        group.subscribe("healthy", |_| Ok(()))?;
+
+        topic.publish(0)?;
+        assert_eq!(group.stats().counters.retried, 1);
+        Ok(())
+    }
+
+    /// Runs a task for 100 seconds of simulated time.
+    fn simulate(simulator: &Simulator, task: impl Future<Output = ()> + 'static) {
+        let mut pool = LocalPool::new();
+        pool.spawner().spawn_local(task).unwrap();
+        for _ in 0..200 {
+            pool.run_until_stalled();
+            simulator.advance(millis(500));
+        }
+    }
+
+    #[test]
+    fn lease_of_a_task_outlasts_a_pending_publish() -> TestResult {
+        let simulator = Simulator::new(0);
+        let (target, _) = slow_topic(simulator.broker())?;
+        let group = source(simulator.broker(), strict().lease(secs(1)), 3)?;
+        let mut deliveries = group.consumer("m")?.into_stream();
+
+        simulate(&simulator, async move {
+            while let Some(delivery) = deliveries.next().await {
+                target.publish_async(**delivery).await.unwrap();
+                delivery.ack().unwrap();
+            }
+        });
+        assert_no_attempt_used(&group, 3);
+        Ok(())
+    }
+
+    #[test]
+    fn leases_of_a_concurrent_stream_outlast_a_pending_output() -> TestResult {
+        let simulator = Simulator::new(0);
+        let (target, _) = slow_topic(simulator.broker())?;
+        let group = source(simulator.broker(), strict().order(Order::Shared).lease(secs(1)), 3)?;
+        let output = group.output(&target)?;
+        let deliveries = group.consumer("m")?.into_stream();
+
+        simulate(&simulator, async move {
+            let forward = async |delivery: ringlog::Delivery<u64>| {
+                output.publish_async(**delivery).await.unwrap();
+                delivery.ack().unwrap();
+            };
+            deliveries.for_each_concurrent(3, forward).await;
+        });
+        assert_no_attempt_used(&group, 3);
+        Ok(())
+    }
+
+    #[test]
+    fn run_drops_a_hung_call_and_keeps_one_that_waits_to_publish() -> TestResult {
+        let simulator = Simulator::new(0);
+        let (target, _) = slow_topic(simulator.broker())?;
+        let group = source(simulator.broker(), strict().order(Order::Shared).lease(secs(1)), 2)?;
+        let start = simulator.now();
+
+        let run = group.consumer("m")?.run(2, move |record| {
+            let target = target.clone();
+            async move {
+                if *record == 0 {
+                    pending::<()>().await;
+                }
+                Ok(target.publish_async(*record).await.map(drop)?)
+            }
+        });
+        simulate(&simulator, async { run.await.unwrap() });
+
+        assert_eq!(group.stats().counters.acked, 1);
+        let dead_letters = group.dead_letters();
+        assert_eq!(dead_letters.len(), 1);
+        assert_eq!(dead_letters[0].failed_at(), start.saturating_add(secs(1)));
+        Ok(())
+    }
+}
+
+mod shutdown {
+    use super::*;
+
+    /// Creates a topic, and records what is published to it.
+    fn recorded_topic(broker: &Broker) -> Result<(Topic<u64>, RecordingHandler<u64>), Error> {
+        let topic = broker.create_topic("target", TopicConfig::new())?;
+        let recorder = RecordingHandler::new();
+        topic.subscribe(recorder.handler())?;
+        Ok((topic, recorder))
+    }
+
+    /// Calls `during` once the broker is draining, and returns whether it has drained.
+    fn close_during(broker: &Broker, during: impl FnOnce()) -> bool {
+        thread::scope(|scope| {
+            let close = scope.spawn(|| broker.close_timeout(WATCHDOG));
+            wait_until(|| broker.state() != BrokerState::Running);
+            during();
+            close.join().unwrap().is_drained()
+        })
+    }
+
+    #[test]
+    fn pull_consumer_forwards_its_records_during_a_close() -> TestResult {
+        let broker = Broker::new();
+        let (target, recorder) = recorded_topic(&broker)?;
+        let group = source(&broker, strict(), 100)?;
+        let mut consumer = group.consumer("m")?;
+        consumer.recv(1)?.release()?;
+
+        let is_drained = close_during(&broker, || {
+            // The thread may publish only while it has records.
+            assert!(matches!(target.publish(0), Err(PublishError::Closed { .. })));
+            while let Ok(batch) = consumer.recv(7) {
+                if batch.iter().all(|record| target.publish(*record).is_ok()) {
+                    batch.ack().unwrap();
+                }
+            }
+        });
+        assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
+        assert!(is_drained);
+        Ok(())
+    }
+
+    #[test]
+    fn task_forwards_its_records_during_a_close() -> TestResult {
+        let broker = Broker::new();
+        let (target, recorder) = recorded_topic(&broker)?;
+        let mut consumer = source(&broker, strict(), 100)?.consumer("m")?;
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+
+        let task = runtime.spawn(async move {
+            while let Ok(batch) = consumer.recv_async(1).await {
+                // Another task of this thread may not publish.
+                let other = target.clone();
+                let refused = tokio::spawn(async move { other.publish_async(FILLER).await });
+                assert!(refused.await.unwrap().is_err());
+
+                if target.publish_async(batch.offsets().start).await.is_ok() {
+                    batch.ack().unwrap();
+                }
+            }
+        });
+        let is_drained = close_during(&broker, || runtime.block_on(task).unwrap());
+        assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
+        assert!(is_drained);
+        Ok(())
+    }
+
+    #[test]
+    fn blocked_publish_of_a_pull_consumer_continues_during_a_close() -> TestResult {
+        let broker = Broker::with_config(BrokerConfig::new().clock(ManualClock::new()));
+        let target = full_topic(&broker, "target")?;
+        let mut sink = target.consumer(GroupConfig::earliest())?;
+        let group = source(&broker, strict(), 1)?;
+        let mut consumer = group.consumer("m")?;
+
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let batch = consumer.recv(1).unwrap();
+                batch.settle(0, target.publish(0).map(drop).map_err(Failure::from)).unwrap();
+            });
+            wait_until(|| target.stats().partitions[0].blocked == 1);
+            close_during(&broker, || {
+                // The consumer either fails or begins another wait.
+                wait_until(|| group.lag() == 0 || target.stats().partitions[0].blocked == 2);
+                while let Ok(batch) = sink.recv(1) {
+                    batch.ack().unwrap();
+                }
+            });
+        });
+        assert_no_attempt_used(&group, 1);
+        Ok(())
+    }
+
+    #[test]
+    fn close_ends_if_a_consumer_cannot_forward_its_records() -> TestResult {
+        for drops_receipt in [false, true] {
+            let broker = Broker::new();
+            let (target, _) = recorded_topic(&broker)?;
+            let group = source(&broker, strict(), 3)?;
+            let mut consumer = group.consumer("m")?;
+
+            let is_drained = close_during(&broker, || {
+                while let Ok(batch) = consumer.recv(1) {
+                    let receipt = batch.detach();
+                    let target = target.clone();
+                    let worker = thread::spawn(move || {
+                        let error = target.publish(0).unwrap_err();
+                        if !drops_receipt {
+                            receipt.nack(error).unwrap();
+                        }
+                    });
+                    worker.join().unwrap();
+                }
+            });
+            assert!(!is_drained);
+            assert_no_attempt_used(&group, 0);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn publish_after_a_close_uses_no_attempt() -> TestResult {
+        let broker = Broker::new();
+        let (target, _) = recorded_topic(&broker)?;
+        let group = source(&broker, strict(), 3)?;
+        let mut consumer = group.consumer("m")?;
+        broker.close_timeout(secs(0));
+
+        while let Ok(batch) = consumer.recv(1) {
+            batch.nack(target.publish(0).unwrap_err())?;
+        }
+        assert_no_attempt_used(&group, 0);
+        Ok(())
+    }
+
+    #[test]
+    fn stopping_a_batch_handler_that_settles_each_record_uses_no_attempt() -> TestResult {
+        let broker = Broker::new();
+        let target = full_topic(&broker, "target")?;
+        let group = source(&broker, strict(), 3)?;
+        let output = group.output(&target)?;
+        let subscription = group.subscribe_batch("m", move |batch| {
+            for record in batch {
+                let result = output.publish(*record).map(drop);
+                batch.settle(record.offset(), result.map_err(|error| error.to_string().into()))?;
+            }
+            Ok(())
+        })?;
+
+        wait_until(|| target.stats().partitions[0].blocked == 1);
+        subscription.stop();
+        assert_no_attempt_used(&group, 0);
+        Ok(())
+    }
+}
