@@ -294,6 +294,11 @@ pub(super) async fn close(
     #[cfg(feature = "jetstream")]
     let obstacles = if has_drained { Vec::new() } else { context.remote_errors() };
 
+    // From now on, an ephemeral group that has unsettled records outlives its members.
+    for group in groups.iter().filter(|group| group.settings.ephemeral) {
+        group.membership.end_drain();
+    }
+
     // A publish that began before the broker was closing can still succeed until its topic is
     // sealed. Seal upstream topics first, so that stages can forward such a record.
     while !topics.is_empty() {

@@ -988,7 +988,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         }))
     }
 
-    /// Makes the group [delete](crate::Group::delete) itself when its last member leaves.
+    /// Makes the group [delete](crate::Group::delete) itself when its last member leaves, unless a
+    /// close has left it with [unacknowledged records](crate::Group::for_each_unacked).
     pub fn ephemeral(mut self) -> Self {
         self.settings.ephemeral = true;
         self

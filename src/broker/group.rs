@@ -16,6 +16,7 @@ use crate::driver::consumer::Consumer;
 use crate::driver::push::{self, Handler, PerBatch, PerRecord, PushJob, current_member};
 use crate::driver::record::Record;
 use crate::driver::redrive::Redrive;
+use crate::driver::unacked;
 use crate::executor::Task;
 use crate::group::{self, GroupList, Member, MemberKind};
 use crate::types::Position;
@@ -618,6 +619,57 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Resumes delivery after [`pause`](Self::pause).
     pub fn resume(&self) {
         self.inner.set_paused(false);
+    }
+
+    /// Calls `visit` for each record that the group has not settled, including those in flight, by
+    /// partition and offset. This changes nothing and needs no member, so it shows what a close has
+    /// left behind.
+    ///
+    /// A close keeps an [ephemeral](GroupConfig::ephemeral) group that has such records. For a
+    /// [`Topic::subscribe`], pass [`Subscription::name`] to [`Topic::find_group`].
+    ///
+    /// While the broker runs, records that are published or settled during the call may or may not
+    /// be visited. The call runs the group's filter, and on a durable topic it can read from disk.
+    /// [`Record::attempt`] is the current or the next attempt, and [`Record::gap`] is zero.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Closed`] if the group is deleted. Returns [`Error::Storage`], after
+    /// visiting the records in memory, if others cannot be read from disk. A close releases the
+    /// directory, so open it again to read those.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// workers.consumer("worker")?.recv(1)?.ack()?;
+    /// broker.close();
+    ///
+    /// let mut unprocessed = Vec::new();
+    /// workers.for_each_unacked(|job| unprocessed.push(*job))?;
+    /// assert_eq!(unprocessed, [2, 3]);
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[doc(alias = "peek", alias = "browse")]
+    pub fn for_each_unacked(&self, mut visit: impl FnMut(Record<'_, T>)) -> Result<(), Error> {
+        let mut result = Ok(());
+        for partition in self.inner.partitions() {
+            // A deleted group retains no records, so any of them may be missing.
+            if self.inner.deleted.is_cancelled() {
+                break;
+            }
+            let visited = unacked::visit_partition(&self.inner, partition, &mut visit);
+            result = result.and(visited);
+        }
+
+        if self.inner.deleted.is_cancelled() {
+            return Err(Error::Closed);
+        }
+        Ok(result?)
     }
 
     /// Returns a copy of the dead-letter queue, oldest first.

@@ -18,5 +18,6 @@ pub(crate) mod redrive;
 mod run;
 #[cfg(feature = "async")]
 pub(crate) mod stream;
+pub(crate) mod unacked;
 
 pub(crate) use fetch::Fetcher;

@@ -189,6 +189,8 @@ struct State {
     /// Set when a call that adds a member has succeeded. A push member joins before its tasks are
     /// started, and leaves again if that fails.
     has_had_member: bool,
+    /// Set when a close is about to seal the topics, which can make members stop.
+    has_drain_ended: bool,
 }
 
 impl State {
@@ -282,6 +284,7 @@ impl Membership {
             closed: false,
             deleted: false,
             has_had_member: false,
+            has_drain_ended: false,
         };
         let state = Mutex::new(state);
         let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
@@ -609,6 +612,14 @@ impl Membership {
         // Reading a waker can drop an earlier one, so it needs the lock to be released.
         let consumers = Vec::from_iter(self.state.lock().consumers().cloned());
         consumers.iter().filter_map(|worker| worker.waiter_id()).collect()
+    }
+
+    pub(crate) fn end_drain(&self) {
+        self.state.lock().has_drain_ended = true;
+    }
+
+    pub(super) fn has_drain_ended(&self) -> bool {
+        self.state.lock().has_drain_ended
     }
 
     /// Refuses new members, and tells the consumers that their assignment is final. If the group is

@@ -926,7 +926,7 @@ impl Group {
 
     /// Deletes an ephemeral group whose last member has left.
     fn delete_if_unused(self: &Arc<Self>) {
-        if self.settings.ephemeral && self.membership.close_if_empty(None) {
+        if self.settings.ephemeral && self.membership.close_if_empty(None) && !self.is_kept() {
             self.list.upgrade().inspect(|list| list.delete_group(self));
         }
     }
@@ -935,6 +935,12 @@ impl Group {
     /// has not returned keeps it from being deleted.
     pub(crate) fn has_ended(&self) -> bool {
         self.settings.ephemeral && self.membership.has_ended()
+    }
+
+    /// Returns `true` if a close has left records behind, which must stay readable.
+    fn is_kept(&self) -> bool {
+        self.membership.has_drain_ended()
+            && self.partitions().any(|partition| self.partition_stats(partition).unacked > 0)
     }
 
     /// Tells the members that the partitions end permanently at these offsets.

@@ -1093,6 +1093,11 @@ impl Window {
         unsettled.map(|span| span.offsets.clone()).chain(queued).chain([new]).collect()
     }
 
+    /// Returns the number of failed attempts of a record that is not settled.
+    pub(crate) fn failed_attempts(&self, offset: u64) -> u32 {
+        self.spans.span_of(offset).map_or(0, |span| span.attempts)
+    }
+
     /// Returns the offset from which publishers may fill the group's own capacity.
     pub(crate) fn queue_start(&self) -> u64 {
         self.queue.as_ref().map_or(self.spans.next(), |queue| queue.end() - queue.len())

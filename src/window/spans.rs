@@ -124,9 +124,12 @@ impl Spans {
         self.spans.partition_point(|span| span.offsets.end <= offset)
     }
 
+    pub(super) fn span_of(&self, offset: u64) -> Option<&Span> {
+        self.spans.get(self.index_of(offset)).filter(|span| span.offsets.contains(&offset))
+    }
+
     pub(super) fn state_of(&self, offset: u64) -> Option<State> {
-        let span = self.spans.get(self.index_of(offset))?;
-        span.offsets.contains(&offset).then_some(span.state)
+        self.span_of(offset).map(|span| span.state)
     }
 
     /// Adds the offsets from `next` to `end`, if there are any, and returns their number.

@@ -51,6 +51,7 @@ mod support;
 mod tasks;
 mod test_handlers;
 mod threads;
+mod unacked;
 mod user_code;
 mod wakeups;
 mod wildcards;

@@ -1,0 +1,111 @@
+//! Reading the records that a group has not settled, without delivering them.
+
+use std::sync::Arc;
+
+use super::record::Record;
+use crate::cursor::UpstreamState;
+use crate::group::Group;
+use crate::ring::Reader;
+use crate::types::Position;
+use crate::types::storage::StorageError;
+use crate::window::{Verdict, Window};
+
+/// Calls `visit` for each unsettled record of a partition. If some cannot be read from storage, it
+/// continues with those in memory, and then returns the error.
+pub(crate) fn visit_partition<T: 'static>(
+    group: &Group,
+    partition: u32,
+    visit: &mut impl FnMut(Record<'_, T>),
+) -> Result<(), StorageError> {
+    let log = group.log(partition);
+    let mut end = group.partition_stats(partition).end;
+    if let Some(external) = log.external().filter(|_| log.is_remote()) {
+        end = end.min(external.high_watermark.offset());
+    }
+    let window = group.cursor(partition).inspect(Window::clone);
+
+    let mut borrow = Borrow { group, partition, reader: Reader::new(log.ring().clone()) };
+    let mut result = Ok(());
+    let mut next = 0;
+    for offsets in window.needed_records(end) {
+        next = next.max(offsets.start);
+        while next < offsets.end.min(end) {
+            let offset = next;
+            next += 1;
+
+            match borrow.fetch(offset) {
+                Ok(true) => {}
+                Ok(false) => continue,
+                Err(error) => {
+                    result = result.and(Err(error));
+                    next = next.max(log.ring().start(log.ring().end()));
+                    continue;
+                }
+            }
+            if offset >= window.accepted_end() && borrow.would_be_skipped(offset) {
+                continue;
+            }
+
+            let records = borrow.reader.records::<T>().expect("the record is borrowed");
+            let (value, timestamp) = records.get(offset).expect("the record is borrowed");
+            visit(Record {
+                value,
+                topic: &group.topic.name,
+                position: Position { partition, offset },
+                attempt: window.failed_attempts(offset).saturating_add(1),
+                gap: 0,
+                timestamp,
+            });
+        }
+    }
+    result
+}
+
+/// A reader that borrows one record at a time.
+struct Borrow<'a> {
+    group: &'a Group,
+    partition: u32,
+    reader: Reader,
+}
+
+impl Borrow<'_> {
+    /// Borrows a record. Returns `false` if it has been removed, or is still being published.
+    fn fetch(&mut self, offset: u64) -> Result<bool, StorageError> {
+        if let Some(count) = self.reader.fetch_with_copies(offset, 1) {
+            return Ok(count > 0);
+        }
+
+        let log = self.group.log(self.partition);
+        match log.external() {
+            // This bypasses the group's history, in which a failed read would stop delivery.
+            Some(external) if offset >= log.bounds().0.offset => {
+                self.reader.set_copies(external.source.read(offset)?.map(Arc::new));
+            }
+            Some(_) => return Ok(false),
+            None => _ = self.group.load_copy(self.partition, offset, &mut self.reader),
+        }
+        Ok(self.reader.fetch_with_copies(offset, 1) == Some(1))
+    }
+
+    /// Returns `true` if the group will pass over the borrowed record when it gets that far.
+    fn would_be_skipped(&self, offset: u64) -> bool {
+        let upstream = self.group.cursor(self.partition).upstream_state(offset);
+        if matches!(upstream, UpstreamState::Withheld(_)) {
+            return true;
+        }
+
+        let Some(select) = &self.group.settings.select else { return false };
+        let mut verdicts = Vec::new();
+        select(&self.reader, &mut verdicts);
+        matches!(verdicts[..], [Verdict::Filtered])
+    }
+}
+
+impl Drop for Borrow<'_> {
+    fn drop(&mut self) {
+        // The borrow may have kept records alive that a member has acknowledged in the meantime.
+        if self.reader.release() {
+            self.group.log(self.partition).reclaim();
+        }
+    }
+}
