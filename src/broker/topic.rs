@@ -110,10 +110,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// Returns [`PublishError::Full`] if the partition stays full, [`PublishError::OutOfMemory`] if
     /// it cannot grow to its capacity, and [`PublishError::Closed`] if the broker is closing or the
-    /// topic is deleted. The other [`PublishError`]s arise only with a
-    /// cancellation token, a custom partitioner, priorities, a byte limit, a durable or
-    /// single-producer topic, or when a handler publishes to its own topic. Every error contains
-    /// the value.
+    /// topic is deleted. The other [`PublishError`]s arise only with a cancellation token, a custom
+    /// partitioner, priorities, a byte limit, a durable or single-producer topic, or when a handler
+    /// publishes to its own topic. Every error contains the value.
     ///
     /// # Panics
     ///
@@ -571,7 +570,8 @@ impl<T: Send + Sync + 'static> Output<T> {
         self.0.publish_batch(values)
     }
 
-    /// Publishes a record after a delay, without waiting for capacity; see [`Topic::publish_after`].
+    /// Publishes a record after a delay, without waiting for capacity; see
+    /// [`Topic::publish_after`].
     pub fn publish_after(&self, value: T, delay: Duration) -> Result<(), PublishError<T>> {
         self.0.publish_after(value, delay)
     }

@@ -213,7 +213,8 @@ impl Log {
         })
     }
 
-    /// Sets the function with which a waiting publisher makes the groups skip their expired records.
+    /// Sets the function with which a waiting publisher makes the groups skip their expired
+    /// records.
     pub(crate) fn set_trim_groups(&self, trim: impl Fn() + Send + Sync + 'static) {
         self.trim_groups.get_or_init(|| Box::new(trim));
     }

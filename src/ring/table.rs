@@ -306,8 +306,8 @@ impl Drop for PageTable {
 
 /// A page that is not reused until this guard is dropped.
 ///
-/// It stores a pointer, because a [`Reader`](super::Reader) keeps a guard beside the `Arc` that owns
-/// the page. A reference would have to stay valid throughout any call that takes the reader by
+/// It stores a pointer, because a [`Reader`](super::Reader) keeps a guard beside the `Arc` that
+/// owns the page. A reference would have to stay valid throughout any call that takes the reader by
 /// value, even if that call drops the reader and so frees the page.
 pub(super) struct PinnedPage<'a> {
     page: NonNull<Page>,
