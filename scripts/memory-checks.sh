@@ -1,0 +1,64 @@
+# shellcheck shell=bash
+# The tools that check the unsafe code. .ci/run runs each briefly, and scripts/extended at length.
+# Source scripts/steps.sh first.
+
+require_miri() {
+    require_toolchain nightly miri rust-src
+    install_or_skip "Miri's standard library" cargo +nightly miri setup
+}
+
+# Usage: miri CARGO_ARGUMENT...
+# Runs tests of the ringlog-tests package under Miri. Call `require_miri` first.
+miri() {
+    # The timer thread and arc-swap's thread-local state outlive a test, which Miri would report as
+    # leaks. AddressSanitizer checks for leaks instead.
+    MIRIFLAGS="-Zmiri-ignore-leaks -Zmiri-disable-isolation" RINGLOG_STRESS=2 RUST_BACKTRACE=0 \
+        with_timeout 1800 cargo +nightly miri test --locked --package ringlog-tests "$@"
+}
+
+# Usage: sanitize address|thread CARGO_ARGUMENT...
+# Runs tests of the ringlog-tests package under a sanitizer. The stable toolchain ships the
+# sanitizers' runtimes, and RUSTC_BOOTSTRAP unlocks the flags that enable them. For `thread`, call
+# `require_rust_source` first.
+sanitize() {
+    local sanitizer=$1 options=(--target x86_64-unknown-linux-gnu)
+    shift
+    require_linux_x86_64
+
+    # Unless the standard library is instrumented too, its locks look like data races.
+    if [ "$sanitizer" = thread ]; then
+        options+=(-Zbuild-std)
+    fi
+
+    RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=$sanitizer \
+        TSAN_OPTIONS="halt_on_error=1 suppressions='$PWD/scripts/tsan-suppressions.txt'" \
+        with_timeout 1800 cargo test --locked --package ringlog-tests "${options[@]}" \
+        --target-dir target/sanitizers "$@"
+}
+
+# Adds the source of the standard library to the default toolchain, from rustup or conda-forge.
+require_rust_source() {
+    local source version
+    source=$(rustc --print sysroot)/lib/rustlib/src
+    if [ -d "$source/rust/library" ] || with_timeout 300 rustup component add rust-src; then
+        return
+    fi
+
+    version=$(rustc --version | cut -d ' ' -f 2)
+    install_or_skip "the source of the standard library" micromamba create --yes --quiet \
+        --prefix "$scratch/rust-src" --channel conda-forge "rust-src=$version"
+    mkdir -p "$source"
+    cp -R "$scratch/rust-src/lib/rustlib/src/rust" "$source"
+}
+
+# Usage: fuzz SECONDS [CARGO_FUZZ_OPTION...]
+# Runs the reference model under libFuzzer.
+fuzz() {
+    command -v c++ >/dev/null || skip "libFuzzer needs a C++ compiler"
+    command -v cargo-fuzz >/dev/null || install_or_skip cargo-fuzz cargo install cargo-fuzz --locked
+    install_or_skip "the fuzzer's dependencies" cargo fetch --manifest-path fuzz/Cargo.toml
+
+    cargo fuzz run --sanitizer none --codegen-units 16 "${@:2}" reference_model -- \
+        -max_total_time="$1" -len_control=0 -timeout=60 \
+        -verbosity=0 -print_funcs=0 -print_final_stats=1
+}
