@@ -36,7 +36,10 @@ struct Groups {
     by_name: BTreeMap<Arc<str>, Arc<Group>>,
     /// The groups that have upstream groups.
     stages: Vec<Arc<Group>>,
+    /// The removed groups whose deletion has not finished, each before its upstream groups.
+    deleting: Vec<Arc<Group>>,
     /// The deleted groups whose state may still be on disk. A new group must not resume from it.
+    #[cfg(feature = "durable")]
     erasing: Vec<Arc<Group>>,
     sealed: bool,
 }
@@ -62,7 +65,8 @@ impl Groups {
         Ok(new.clone())
     }
 
-    /// Removes a group and everything downstream of it, and returns them.
+    /// Removes a group and everything downstream of it, and returns them. The caller must pass them
+    /// to [`TopicState::finish_deletions`].
     fn remove(&mut self, group: &Arc<Group>) -> Vec<Arc<Group>> {
         if !self.contains(group) {
             return Vec::new();
@@ -76,8 +80,28 @@ impl Groups {
                 removed.extend(self.by_name.remove(&stage.name));
             }
         }
+
+        self.deleting.extend(removed.iter().rev().cloned());
         removed
     }
+
+    /// Returns those of `group` and the groups downstream of it that must still be erased.
+    #[cfg(feature = "durable")]
+    fn erasing_from(&self, group: &Arc<Group>) -> Vec<Arc<Group>> {
+        let mut found = Vec::new();
+        // A stage is added after its upstream groups, so one pass finds all of them.
+        for other in &self.erasing {
+            let is_downstream = other.settings.upstream.iter().any(|up| includes(&found, up));
+            if is_downstream || Arc::ptr_eq(other, group) {
+                found.push(other.clone());
+            }
+        }
+        found
+    }
+}
+
+fn includes(groups: &[Arc<Group>], group: &Arc<Group>) -> bool {
+    groups.iter().any(|other| Arc::ptr_eq(other, group))
 }
 
 pub(super) fn unknown_upstream(name: &str) -> Error {
@@ -207,14 +231,36 @@ impl TopicState {
     pub(super) fn erase_group(&self, group: &Arc<Group>) -> Result<(), Error> {
         let mut groups = self.groups.lock();
         let removed = groups.remove(group);
-        groups.erasing.extend(removed.iter().cloned());
-        drop(groups);
-        removed.iter().rev().for_each(|group| group.delete());
+        // If another call has removed the group, this one must wait for the disk all the same.
         #[cfg(feature = "durable")]
-        self.erase_stored_groups(&removed)?;
-        let is_removed = |group: &Arc<Group>| removed.iter().any(|own| Arc::ptr_eq(own, group));
-        self.groups.lock().erasing.retain(|group| !is_removed(group));
+        let erasing = {
+            groups.erasing.extend(removed.iter().cloned());
+            groups.erasing_from(group)
+        };
+        drop(groups);
+
+        self.finish_deletions(&removed);
+
+        #[cfg(feature = "durable")]
+        {
+            let erased = self.erase_stored_groups(&erasing);
+            // After a failure the groups stay in the list, so that a later call fails too.
+            if !matches!(erased, Err(Error::Storage(_))) {
+                self.groups.lock().erasing.retain(|group| !includes(&erasing, group));
+            }
+            erased?;
+        }
         Ok(())
+    }
+
+    /// Deletes the groups that the caller has `removed`, and those that other calls are deleting.
+    /// None of them delivers records or applies backpressure afterwards.
+    fn finish_deletions(&self, removed: &[Arc<Group>]) {
+        removed.iter().rev().for_each(|group| group.delete());
+
+        let deleting = self.groups.lock().deleting.clone();
+        deleting.iter().for_each(|group| group.finish_delete());
+        self.groups.lock().deleting.retain(|group| !includes(&deleting, group));
     }
 
     /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
@@ -249,6 +295,9 @@ impl TopicState {
     pub(super) fn delete(&self) {
         self.seal();
         self.groups().iter().for_each(|group| self.delete_group(group));
+
+        // The list above omits the groups that other calls have begun to delete.
+        self.finish_deletions(&[]);
     }
 
     /// Returns `true` if the topic is sealed although the broker is not closing.
@@ -300,6 +349,6 @@ impl GroupList for TopicState {
 
     fn delete_group(&self, group: &Arc<Group>) {
         let removed = self.groups.lock().remove(group);
-        removed.iter().rev().for_each(|group| group.delete());
+        self.finish_deletions(&removed);
     }
 }

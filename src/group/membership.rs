@@ -626,8 +626,12 @@ impl Membership {
     /// `deleted`, it also tells the push members.
     pub(super) fn close(self: &Arc<Self>, deleted: bool) {
         self.rebalance(|state, changed| {
+            if state.deleted {
+                return;
+            }
+
             state.closed = true;
-            state.deleted |= deleted;
+            state.deleted = deleted;
             changed.extend(state.workers().cloned());
         });
     }

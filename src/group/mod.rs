@@ -63,7 +63,7 @@ pub(crate) type HashKeys = dyn Fn(&Reader, &mut KeyHashes) + Send + Sync;
 
 /// The topic's list of groups, from which an ephemeral group removes itself.
 pub(crate) trait GroupList: Send + Sync {
-    /// Deletes a group, unless it is already deleted.
+    /// Deletes a group. It is gone when this returns, even if another call began to delete it.
     fn delete_group(&self, group: &Arc<Group>);
 
     /// Returns the groups of any topic that has applied backpressure, if that topic is local.
@@ -276,6 +276,9 @@ pub(crate) struct Group {
     partitions: Box<[GroupPartition]>,
     list: Weak<dyn GroupList>,
     paused: AtomicBool,
+    /// Whether a deletion has fenced the windows and removed the gating sequences. It is locked
+    /// before a window.
+    is_detached: Mutex<bool>,
     /// The number of calls to [`save_offsets`](Self::save_offsets) that have started.
     saves: Mutex<u64>,
     awaited_topics: Mutex<Vec<AwaitedTopic>>,
@@ -340,6 +343,7 @@ impl Group {
             ),
             deleted: CancellationToken::new(),
             paused: AtomicBool::new(false),
+            is_detached: Mutex::new(false),
             saves: Mutex::default(),
             awaited_topics: Mutex::default(),
             name,
@@ -953,19 +957,54 @@ impl Group {
         self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
     }
 
-    /// Fences all deliveries, stops the members and removes the gating sequences. Call it once.
+    /// Fences all deliveries, stops the members and removes the gating sequences.
     pub(crate) fn delete(&self) {
-        for (partition, state) in (0..).zip(&self.partitions) {
-            let end = self.trim(partition);
-            self.update(partition, |window| window.delete(end));
-            let keys = iter::once(state.committed_key).chain(state.overflow_key);
-            self.log(partition).remove_group(keys);
+        // The final stats must not count lost records as unacknowledged.
+        for partition in self.partitions() {
+            self.trim(partition);
+        }
+        self.finish_delete();
+    }
+
+    /// Completes a deletion, which another call may have begun and may still be running.
+    ///
+    /// That call may be blocked in user code, or may have made this one from there. So this does
+    /// the remaining steps instead of waiting. Each step runs user code only the first time, which
+    /// bounds the recursion.
+    pub(crate) fn finish_delete(&self) {
+        let effects = self.detach_from_logs();
+        if !self.deleted.is_cancelled() {
+            self.deleted.cancel();
+        }
+        self.membership.close(true);
+
+        // Only the call that has detached the group has effects, and frees its records.
+        for ((partition, state), effects) in (0..).zip(&self.partitions).zip(effects) {
+            self.apply(partition, effects);
+            self.log(partition).reclaim();
+            self.log(partition).wake_commit_waiters();
             state.copies.iter().for_each(|copies| copies.clear());
             state.history.iter().for_each(|history| history.clear());
         }
-        self.deleted.cancel();
-        self.membership.close(true);
-        self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
+    }
+
+    /// Fences all deliveries and removes the gating sequences, without running user code. Returns
+    /// the effects for each partition, or nothing if an earlier call has done this.
+    fn detach_from_logs(&self) -> Vec<Effects> {
+        let mut is_detached = self.is_detached.lock();
+        if std::mem::replace(&mut *is_detached, true) {
+            return Vec::new();
+        }
+
+        let mut all_effects = Vec::new();
+        for (state, log) in self.partitions.iter().zip(self.topic.logs.iter()) {
+            let end = log.ring().end();
+            let ((), effects) = state.cursor.update(|window| window.delete(end));
+            all_effects.push(effects);
+
+            log.remove_group(iter::once(state.committed_key).chain(state.overflow_key));
+        }
+        all_effects
     }
 
     /// Writes the committed offsets to the group's store, if it has one.

@@ -844,9 +844,10 @@ impl Log {
         key
     }
 
-    /// Removes the gating sequences of a group.
+    /// Removes the gating sequences of a group. This runs no user code, so the caller must then
+    /// call [`reclaim`](Self::reclaim) and wake the commit waiters.
     pub(crate) fn remove_group(&self, keys: impl Iterator<Item = usize>) {
-        self.count_dropped(self.bounds().0.offset);
+        self.count_dropped(self.start(self.ring.end()));
         let consumed = self.min_committed(self.counters.consumed_end.load(Relaxed)).unwrap_or(0);
         self.counters.consumed_end.fetch_max(consumed, Relaxed);
         keys.for_each(|key| self.gating.remove(key));
@@ -854,8 +855,6 @@ impl Log {
             // The group may have allowed more claims than the backlog does.
             self.ring.invalidate_limit();
         }
-        self.reclaim();
-        self.wake_commit_waiters();
     }
 
     /// Makes all later appends fail, and returns the final end of the log.
