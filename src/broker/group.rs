@@ -960,7 +960,8 @@ impl Subscription {
     }
 
     /// Waits until the records published to the member's partitions so far are settled, and then
-    /// [stops](Self::stop) it. Called from the member's own handler, it only stops it.
+    /// [stops](Self::stop) it. It does not wait for a partition that moves to another member. A
+    /// later call concerns the same records as the first.
     ///
     /// The last member of an [ephemeral](crate::GroupConfig::ephemeral) group receives no records
     /// that are published during the wait.
@@ -970,28 +971,72 @@ impl Subscription {
     /// Returns [`Error::TimedOut`] if that takes longer than `timeout`, and [`Error::Storage`] if a
     /// failure of a durable topic's storage prevents it. The member stops anyway, after its current
     /// call.
+    ///
+    /// Returns [`Error::Incomplete`] if records remain because the group is deleted, the broker has
+    /// closed or the member has been stopped. So does a call from the member's own handler, which
+    /// cannot wait for its own record; use [`stop`](Self::stop) there.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
-        let (group, wait) = (&self.group, self.group.runtime().wait(timeout));
+        let group = &self.group;
+        let wait = group.runtime().wait(timeout);
+
+        let mut in_time = true;
+        let mut failure = None;
+        let mut unfinished = Vec::new();
+        for (partition, &end) in (0..).zip(self.backlog_ends()) {
+            if in_time && !self.is_current() {
+                let give_up =
+                    || !self.reads(partition) || group.blocking_storage_error(partition).is_some();
+                let has_committed = group.has_committed(partition, end, give_up);
+                in_time = wait.block_on(&mut Parker::default(), has_committed).is_ok();
+            }
+
+            if group.committed(partition) < end && self.is_responsible_for(partition) {
+                failure = failure.or_else(|| group.blocking_storage_error(partition));
+                unfinished.push((partition, end));
+            }
+        }
+
+        let is_stopped = self.stop_and_wait(wait);
+        if let Some(error) = failure {
+            return Err(error.into());
+        }
+        if !in_time {
+            return Err(Error::TimedOut);
+        }
+
+        // Count only now, because the handler's last call may have settled these records.
+        let mut unacked = 0;
+        for (partition, end) in unfinished {
+            let stats = group.partition_stats(partition);
+            unacked += stats.unacked.min(end.saturating_sub(stats.committed));
+        }
+        Error::require_settled(unacked)?;
+
+        if is_stopped { Ok(()) } else { Err(Error::TimedOut) }
+    }
+
+    /// Returns the end of the records that `unsubscribe` waits for in each partition.
+    fn backlog_ends(&self) -> &[u64] {
+        let group = &self.group;
         let ends: Vec<_> = group.topic.logs.iter().map(|log| log.ring().end()).collect();
         group.seal_for_last_member(&self.member, &ends);
+
         // The group may have accepted later records before it was sealed.
-        let ends: Vec<_> = group.partitions().map(|p| group.partition_stats(p).end).collect();
-        let mut failure = None;
-        let drained = self.is_current()
-            || (0..).zip(ends).all(|(partition, end)| {
-                let readers = || group.membership.readers(partition);
-                let moved = || readers().iter().all(|reader| reader.member.id != self.member.id);
-                let give_up = || moved() || group.blocking_storage_error(partition).is_some();
-                let has_committed = group.has_committed(partition, end, give_up);
-                let is_done = wait.block_on(&mut Parker::default(), has_committed).is_ok();
-                if group.committed(partition) < end && !moved() {
-                    failure = failure.take().or(group.blocking_storage_error(partition));
-                }
-                is_done
-            });
-        let is_stopped = self.stop_and_wait(wait);
-        failure.map_or(Ok(()), Err)?;
-        if is_stopped && drained { Ok(()) } else { Err(Error::TimedOut) }
+        let ends = group.partitions().map(|p| group.partition_stats(p).end).collect();
+        self.member.unsubscribe_ends.get_or_init(|| ends)
+    }
+
+    fn reads(&self, partition: u32) -> bool {
+        let readers = self.group.membership.readers(partition);
+        readers.iter().any(|reader| reader.member.id == self.member.id)
+    }
+
+    /// Returns `true` if the member has a partition, or has lost it only because it was stopped or
+    /// its group was deleted.
+    fn is_responsible_for(&self, partition: u32) -> bool {
+        // The last partitions are set before the member loses them, so they are read second.
+        self.reads(partition)
+            || self.member.last_partitions().is_some_and(|last| last.contains(&partition))
     }
 
     /// Stops the member, and blocks until its current handler call has returned and the handler is

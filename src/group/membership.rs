@@ -59,11 +59,28 @@ pub(crate) struct Member {
     pub(crate) runtime: Arc<Runtime>,
     /// Cancelled when the member must acquire no more records.
     pub(crate) stopping: CancellationToken,
+    /// The partitions that the member had when it was stopped or its group was deleted. It is set
+    /// before the member loses them for that reason.
+    last_partitions: OnceLock<Box<[u32]>>,
+    /// The end of the records that the member's first `unsubscribe` waits for, by partition.
+    pub(crate) unsubscribe_ends: OnceLock<Box<[u64]>>,
     /// Cancelled when the member's last worker has left.
     pub(crate) finished: CancellationToken,
     /// Set when a handler's publish has failed because the member or the broker is stopping. The
     /// record is not to blame for the failure that follows, so it is released.
     pub(crate) interrupted: AtomicBool,
+}
+
+impl Member {
+    /// Returns `true` unless the member has asked for other partitions.
+    pub(crate) fn may_read(&self, partition: u32) -> bool {
+        self.fixed.as_ref().is_none_or(|fixed| fixed.binary_search(&partition).is_ok())
+    }
+
+    /// Returns the partitions that the member had when it was stopped or its group was deleted.
+    pub(crate) fn last_partitions(&self) -> Option<&[u32]> {
+        self.last_partitions.get().map(|partitions| &**partitions)
+    }
 }
 
 /// A consumer or a task that acquires records for a member.
@@ -100,9 +117,8 @@ impl Worker {
 
     /// Returns `true` if the worker reads `partition` in shared or key order.
     fn shares(&self, partition: u32) -> bool {
-        let Member { fixed, stopping, .. } = &*self.member;
-        let is_wanted = fixed.as_ref().is_none_or(|fixed| fixed.binary_search(&partition).is_ok());
-        is_wanted && self.covers(partition) && !stopping.is_cancelled()
+        let member = &self.member;
+        member.may_read(partition) && self.covers(partition) && !member.stopping.is_cancelled()
     }
 
     /// Sets the waker to which wake-ups are forwarded. The caller must then check for work.
@@ -321,6 +337,12 @@ impl Membership {
         }
     }
 
+    /// Returns the partitions that any of a member's workers may acquire from.
+    fn partitions_of(&self, state: &State, workers: &[Arc<Worker>]) -> Vec<u32> {
+        let is_read = |&p: &u32| workers.iter().any(|worker| self.reads(state, worker, p));
+        self.partitions().filter(is_read).collect()
+    }
+
     fn readers_in(&self, state: &State, partition: u32) -> Vec<Arc<Worker>> {
         match self.assignor {
             Some(_) => state.owners[partition as usize].iter().cloned().collect(),
@@ -516,6 +538,8 @@ impl Membership {
                 fixed,
                 runtime: self.runtime.clone(),
                 stopping: CancellationToken::new(),
+                last_partitions: OnceLock::new(),
+                unsubscribe_ends: OnceLock::new(),
                 finished: CancellationToken::new(),
                 interrupted: AtomicBool::new(false),
             });
@@ -559,6 +583,13 @@ impl Membership {
 
     /// Takes a member's partitions away and tells its workers to finish.
     pub(super) fn stop(self: &Arc<Self>, member: &Member) {
+        if member.last_partitions().is_none() {
+            let state = self.state.lock();
+            if let Some((_, workers)) = state.members.iter().find(|(m, _)| m.id == member.id) {
+                member.last_partitions.get_or_init(|| self.partitions_of(&state, workers).into());
+            }
+        }
+
         member.stopping.cancel();
         self.rebalance(|state, changed| {
             changed.extend(state.workers().filter(|w| w.member.id == member.id).cloned());
@@ -632,6 +663,14 @@ impl Membership {
 
             state.closed = true;
             state.deleted = deleted;
+            if deleted {
+                // Partitions still move between the members while those leave.
+                for (member, workers) in &state.members {
+                    member
+                        .last_partitions
+                        .get_or_init(|| self.partitions_of(state, workers).into());
+                }
+            }
             changed.extend(state.workers().cloned());
         });
     }
@@ -686,10 +725,7 @@ impl Membership {
         let state = self.state.lock();
         let stats = state.members.iter().map(|(member, workers)| MemberStats {
             name: member.name.clone(),
-            partitions: self
-                .partitions()
-                .filter(|&p| workers.iter().any(|worker| self.reads(&state, worker, p)))
-                .collect(),
+            partitions: self.partitions_of(&state, workers),
             stalled: workers.iter().any(|worker| worker.stalled.load(Relaxed)),
         });
         stats.collect()

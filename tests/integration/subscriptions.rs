@@ -115,7 +115,11 @@ fn handler_can_end_its_own_subscription() {
         let shared = (own.clone(), results.clone());
         let subscription = topic.subscribe_with_config(config, move |_| {
             let result = shared.0.get().unwrap().unsubscribe(secs(60));
-            shared.1.lock().unwrap().push(result.is_ok());
+            shared
+                .1
+                .lock()
+                .unwrap()
+                .push(matches!(result, Err(ringlog::Error::Incomplete { unacked: 3 })));
             Ok(())
         })?;
         own.set(subscription.clone()).unwrap();

@@ -478,7 +478,7 @@ fn destructor_of_a_handler_can_drain_close_or_drop_the_broker() {
 fn handler_can_stop_itself() {
     assert_eq!(acked_after_handler_calls(|_, _, own| own.stop()), [1, 3]);
     assert_eq!(
-        acked_after_handler_calls(|_, _, own| own.unsubscribe(Duration::MAX).unwrap()),
+        acked_after_handler_calls(|_, _, own| _ = own.unsubscribe(Duration::MAX).unwrap_err()),
         [1, 3]
     );
 }
