@@ -63,6 +63,10 @@ impl<'a> Waits<'a> {
         Self { runtime, mode, wait: runtime.wait(timeout) }
     }
 
+    pub(super) fn has_expired(self) -> bool {
+        self.wait.clock.now() >= self.wait.deadline
+    }
+
     /// Extends the deadline if less than `time` is left.
     pub(super) fn for_at_least(mut self, time: Duration) -> Self {
         self.wait.deadline = self.wait.deadline.max(self.runtime.wait(time).deadline);
@@ -164,7 +168,7 @@ pub(super) async fn drain(
         if published() == before {
             return true;
         }
-        if waits.wait.clock.now() >= waits.wait.deadline {
+        if waits.has_expired() {
             return false;
         }
         // Publishers on other threads can keep this loop running although it never has to wait.

@@ -6,6 +6,7 @@ mod close_async;
 pub(crate) mod config;
 mod context;
 mod delay;
+mod drain;
 #[cfg(feature = "durable")]
 mod durable;
 pub(crate) mod group;
@@ -32,13 +33,12 @@ use rpds::RedBlackTreeMapSync;
 
 use crate::driver::push::current_member;
 use crate::executor::Runtime;
-use crate::group::{Group, TopicLogs};
+use crate::group::TopicLogs;
 use crate::log::{Log, LogConfig, check_memory};
 use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
 use crate::wait::CancellationToken;
@@ -431,7 +431,9 @@ impl Broker {
     /// # Errors
     ///
     /// Returns [`Error::TimedOut`] if `timeout` passes first, and [`Error::Storage`] if a failure of
-    /// storage has stopped a group.
+    /// storage has stopped a group. Returns [`Error::Incomplete`] if records can no longer be
+    /// settled, because their group or topic is deleted during the call or the broker has closed.
+    /// Returns [`Error::Closed`] if the broker has closed before it could check its remote topics.
     ///
     /// # Examples
     ///
@@ -448,21 +450,6 @@ impl Broker {
     /// ```
     pub fn drain(&self, timeout: Duration) -> Result<(), Error> {
         complete(self.drain_in(Mode::Block, timeout))
-    }
-
-    async fn drain_in(&self, mode: Mode, timeout: Duration) -> Result<(), Error> {
-        let runtime = &self.0.context.runtime;
-        let timeout = if current_member(runtime).is_some() { Duration::ZERO } else { timeout };
-        let waits = Waits::new(runtime, mode, timeout);
-        let skip = |group: &Group, partition| group.blocking_storage_error(partition).is_some();
-        let topics = self.0.topics();
-        let in_time = close::drain(&self.0.context, &topics, waits, Extent::All, skip).await;
-
-        let groups: Vec<_> = topics.iter().flat_map(|topic| topic.groups()).collect();
-        if let Some(error) = close::storage_errors(&groups).into_iter().next() {
-            return Err(error.into());
-        }
-        if in_time { Ok(()) } else { Err(Error::TimedOut) }
     }
 
     /// Closes the broker, blocking for up to the [configured timeout](BrokerConfig::close_timeout)

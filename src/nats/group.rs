@@ -20,7 +20,7 @@ use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::types::Extent;
 use crate::types::policy::StartAt;
-use crate::types::storage::StorageError;
+use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The owner and the committed offset of one partition of a remote group, as the server has them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -222,8 +222,10 @@ impl Coordinator {
     pub(super) async fn synchronize(&self, extent: Extent) -> Result<(), StorageError> {
         let group = &self.shared.group;
         if group.deleted.is_cancelled() {
-            return Ok(());
+            // The process has left the group, and no longer knows what the others have committed.
+            return Err(StorageError::new(StorageErrorKind::Closed, "the broker has closed"));
         }
+
         self.heartbeat().await?;
         self.reconcile(true).await?;
         if let Extent::All = extent {

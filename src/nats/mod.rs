@@ -240,8 +240,11 @@ impl Connection {
         let guard = OnDrop(move || ended.cancel());
         AbortOnDrop(self.runtime.spawn(async move {
             let _guard = guard;
-            // This fails only after a close, which has reported the unconfirmed records.
-            let _ = flush.await;
+            // This fails only after a close, which has left records unconfirmed.
+            if flush.await.is_err() {
+                return;
+            }
+
             let synchronize = async |group: &Arc<Coordinator>| loop {
                 use StorageErrorKind::{Closed, Corrupt, SettingsMismatch};
                 match group.synchronize(extent).await.map_err(|error| error.kind()) {

@@ -84,7 +84,10 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
 
         let mut full = FullTopic::new(config.clone())?;
         let broker = full.broker.clone();
-        assert!(full.wake(move || broker.drain(HOUR).is_ok(), event), "{name}");
+        match full.wake(move || broker.drain(HOUR), event) {
+            Err(Error::Incomplete { unacked: 1 }) => assert!(name.starts_with("delete"), "{name}"),
+            result => assert!(result.is_ok() && !name.starts_with("delete"), "{name}: {result:?}"),
+        }
 
         let mut full = FullTopic::new(config)?;
         let broker = full.broker.clone();

@@ -114,23 +114,29 @@ fn publisher_and_consumer_alternate() {
     });
 }
 
-fn wait_against_group_deletion(wait: fn(&Fixture)) {
-    check(3, [1], move || {
+#[test]
+fn publisher_against_group_deletion() {
+    check(3, [1], || {
         let fixture = Fixture::new(capacity(1));
         let group = fixture.group("group");
         fixture.publish(0);
-        race(|| wait(&fixture), || group.delete().unwrap()).1.unacked
+        race(|| publish(&fixture), || group.delete().unwrap()).1.unacked
     });
 }
 
-#[test]
-fn publisher_against_group_deletion() {
-    wait_against_group_deletion(publish);
-}
-
+/// The drain succeeds only if the group is gone before it begins.
 #[test]
 fn drain_against_group_deletion() {
-    wait_against_group_deletion(drain);
+    check(3, [0, 1], || {
+        let fixture = Fixture::new(capacity(1));
+        let group = fixture.group("group");
+        fixture.publish(0);
+
+        match race(|| fixture.broker.drain(Duration::MAX), || group.delete().unwrap()).0 {
+            Err(ringlog::Error::Incomplete { unacked }) => unacked,
+            result => result.map(|()| 0).unwrap(),
+        }
+    });
 }
 
 #[test]

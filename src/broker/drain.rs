@@ -1,0 +1,123 @@
+//! Draining a broker, and deciding whether that has succeeded.
+//!
+//! The wait for a group also ends when the group can no longer advance. A drain therefore checks
+//! afterwards what is left.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::Broker;
+use super::close::{self, Mode, Waits};
+use super::topic_state::TopicState;
+use crate::driver::push::current_member;
+use crate::group::Group;
+use crate::types::Extent;
+use crate::types::error::Error;
+
+impl Broker {
+    pub(super) async fn drain_in(&self, mode: Mode, timeout: Duration) -> Result<(), Error> {
+        let context = &self.0.context;
+        let runtime = &context.runtime;
+        let timeout = if current_member(runtime).is_some() { Duration::ZERO } else { timeout };
+        let waits = Waits::new(runtime, mode, timeout);
+        let is_stuck = |group: &Group, partition| self.is_stuck(group, partition);
+
+        let mut seen = Seen::default();
+        seen.add(&self.0.topics());
+        loop {
+            let topics = seen.topics.clone();
+            let is_done = close::drain(context, &topics, waits, Extent::All, is_stuck).await;
+
+            // A handler may have created a topic or a group meanwhile, or moved a group back.
+            let has_grown = seen.add(&self.0.topics());
+            if let Some(error) = close::storage_errors(&seen.groups).into_iter().next() {
+                return Err(error.into());
+            }
+            if !is_done {
+                return Err(self.explain_unfinished_wait(waits));
+            }
+
+            if !has_grown && !seen.groups.iter().any(|group| self.is_behind(group)) {
+                return Error::require_settled(self.count_left_over(&seen));
+            }
+            if waits.has_expired() {
+                return Err(Error::TimedOut);
+            }
+        }
+    }
+
+    /// Returns `true` if waiting for a partition of a group is pointless.
+    fn is_stuck(&self, group: &Group, partition: u32) -> bool {
+        group.blocking_storage_error(partition).is_some() || self.is_abandoned(group, partition)
+    }
+
+    /// Returns `true` if a deletion or a close has ended delivery in a partition of a group.
+    fn is_abandoned(&self, group: &Group, partition: u32) -> bool {
+        let is_closing = self.0.context.closing.is_cancelled();
+        group.deleted.is_cancelled() || (is_closing && group.is_abandoned(partition))
+    }
+
+    /// Returns `true` if a group of a local topic has records that it can still settle.
+    fn is_behind(&self, group: &Group) -> bool {
+        group.partitions().any(|partition| {
+            let log = group.log(partition);
+            let has_records = !log.is_remote() && group.committed(partition) < log.ring().end();
+            has_records && !self.is_stuck(group, partition)
+        })
+    }
+
+    /// Returns the number of records that the drain has stopped waiting for.
+    fn count_left_over(&self, seen: &Seen) -> u64 {
+        let mut count = 0;
+        for topic in seen.topics.iter().filter(|topic| topic.topic.logs[0].ring().is_sealed()) {
+            count += topic.delayed();
+        }
+        for group in &seen.groups {
+            for partition in group.partitions().filter(|&p| self.is_abandoned(group, p)) {
+                count += group.partition_stats(partition).unacked;
+            }
+        }
+        count
+    }
+
+    /// Returns the reason why a wait has failed. Only the wait for a server can end early.
+    fn explain_unfinished_wait(&self, waits: Waits<'_>) -> Error {
+        if waits.has_expired() {
+            return Error::TimedOut;
+        }
+
+        #[cfg(feature = "jetstream")]
+        if let Some(error) = self.0.context.remote_errors().into_iter().next() {
+            return error.into();
+        }
+        self.0.context.check_running().err().unwrap_or(Error::TimedOut)
+    }
+}
+
+/// The topics and groups that a drain has found, including those that have been deleted since.
+#[derive(Default)]
+struct Seen {
+    topics: Vec<Arc<TopicState>>,
+    groups: Vec<Arc<Group>>,
+    /// The addresses of both, which are not reused while the lists keep them alive.
+    addresses: HashSet<usize>,
+}
+
+impl Seen {
+    /// Adds topics and their groups. Returns `true` if any of the topics is new.
+    fn add(&mut self, topics: &[Arc<TopicState>]) -> bool {
+        let known = self.topics.len();
+        for topic in topics {
+            if self.addresses.insert(Arc::as_ptr(topic).addr()) {
+                self.topics.push(topic.clone());
+            }
+            for group in topic.groups() {
+                if self.addresses.insert(Arc::as_ptr(&group).addr()) {
+                    self.groups.push(group);
+                }
+            }
+        }
+        self.topics.len() > known
+    }
+}
