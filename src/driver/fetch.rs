@@ -22,6 +22,8 @@ use crate::ring::Reader;
 use crate::time::{Clock, Timestamp};
 use crate::trace;
 use crate::types::LogStart;
+#[cfg(feature = "async")]
+use crate::types::error::Error;
 use crate::types::error::RecvError;
 use crate::types::failure::Failure;
 use crate::types::storage::StorageErrorKind;
@@ -71,6 +73,9 @@ pub(crate) struct Fetcher {
     /// Whether the worker stays in the group, after this is dropped, until its receipts are gone.
     pub(super) keeps_receipts: bool,
     presence: Arc<Presence>,
+    /// Whether the worker ends at a failure of storage, and must therefore not be told of one while
+    /// it may get records from another partition.
+    pub(super) ends_at_failure: bool,
     /// The most records to acquire at once, or `None` to choose by the number of partitions.
     pub(super) prefetch: Option<u64>,
     /// The waker that the worker forwards to.
@@ -95,6 +100,7 @@ impl Fetcher {
             settles_while_waiting: worker.member.kind != MemberKind::Pull,
             keeps_receipts: false,
             presence: Presence::new(group.clone(), worker.clone()),
+            ends_at_failure: false,
             prefetch,
             waker: None,
             scheduler: None,
@@ -247,11 +253,27 @@ impl Fetcher {
                 Ok(()) => return Ok(index),
             }
         }
+
+        if let Some(kind) = failure.filter(|_| self.must_report_failure()) {
+            return Err(NoRecords::Storage(kind));
+        }
+
+        let is_finished = is_closed || (self.may_collect && self.mark_collected());
         Err(match failure {
-            Some(kind) => NoRecords::Storage(kind),
-            None if is_closed || (self.may_collect && self.mark_collected()) => self.close(),
-            None => NoRecords::Empty(Sleep::until(until)),
+            None if is_finished => self.close(),
+            Some(kind) if is_finished => NoRecords::Storage(kind),
+            _ => NoRecords::Empty(Sleep::until(until)),
         })
+    }
+
+    /// Returns `true` if a failure of storage in one of the worker's partitions ends its wait.
+    ///
+    /// A worker that ended would pass that partition to the next member, which would end too. So
+    /// this considers every partition that the member could be assigned.
+    #[cold]
+    fn must_report_failure(&self) -> bool {
+        let mut partitions = self.group.partitions().filter(|&p| self.member().may_read(p));
+        !self.ends_at_failure || partitions.all(|p| self.group.storage_error(p).is_some())
     }
 
     /// Tells the group that the caller wants more records before it settles those that it has.
@@ -259,7 +281,10 @@ impl Fetcher {
     #[cold]
     fn mark_collected(&self) -> bool {
         let has_records = self.group.mark_collected(self.worker.member.id);
-        let has_ended = |reader: &PartitionReader| self.group.has_delivered_all(reader.partition);
+        let has_ended = |reader: &PartitionReader| {
+            self.group.has_delivered_all(reader.partition)
+                || self.group.storage_error(reader.partition).is_some()
+        };
 
         has_records && self.is_final && self.partitions.iter().all(has_ended)
     }
@@ -326,11 +351,36 @@ impl Fetcher {
         })
     }
 
-    /// Returns the failure of storage that has stopped one of the worker's partitions.
+    /// Returns an error if the worker's last fetch, which failed with `end`, has left records in
+    /// its partitions that it was not asked to leave.
     #[cfg(feature = "async")]
-    pub(super) fn storage_error(&self) -> Option<crate::types::storage::StorageError> {
-        let mut partitions = self.partitions.iter().map(|reader| reader.partition);
-        partitions.find_map(|partition| self.group.blocking_storage_error(partition))
+    pub(super) fn outcome(&self, end: RecvError) -> Result<(), Error> {
+        let group = &self.group;
+        let member = self.member();
+        let partitions = match member.last_partitions() {
+            Some(last) => last.to_vec(),
+            None => self.partitions.iter().map(|reader| reader.partition).collect(),
+        };
+
+        let mut unacked = 0;
+        for partition in partitions {
+            if let Some(error) = group.blocking_storage_error(partition) {
+                return Err(error.into());
+            }
+
+            let is_cut_short = member.stopping.is_cancelled()
+                || group.cursor(partition).inspect(|window| window.is_deleted())
+                || group.has_abandoned_upstream(partition);
+            if is_cut_short {
+                unacked += group.partition_stats(partition).unacked;
+            }
+        }
+
+        // A seek or a deletion may have cleared the failure since the fetch.
+        if let RecvError::Storage(_) = end {
+            return Err(end.into());
+        }
+        Error::require_settled(unacked)
     }
 
     #[inline(never)]

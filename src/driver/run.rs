@@ -62,7 +62,13 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Storage`] if a failure of storage has stopped one of its partitions.
+    /// Returns [`Error::Storage`] if a failure of storage has stopped one of its partitions. The
+    /// other partitions continue, so `run` returns the error only when it ends for one of the
+    /// reasons above, or when every partition that it could be assigned has stopped. Until then,
+    /// [`Group::diagnose`](crate::Group::diagnose) has the error, and a seek can repair it.
+    ///
+    /// Returns [`Error::Incomplete`] if records of its partitions remain because the group is
+    /// deleted or the broker has finished closing.
     ///
     /// # Cancel safety
     ///
@@ -98,9 +104,12 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         let (group, worker) = (self.fetcher.group.clone(), self.fetcher.worker().clone());
         let (mut scope, window) = (Some(worker.clone()), &group.settings.window);
         let mut is_busy = vec![false; group.partitions().len()];
-        let (mut calls, mut has_ended) = (FuturesUnordered::<Call<Fut>>::new(), false);
+        let mut calls = FuturesUnordered::<Call<Fut>>::new();
+        let mut end = None;
+        self.fetcher.ends_at_failure = true;
         let on_failure = |failure| action_for(failure, &group, &worker.member);
-        poll_fn(|cx| {
+
+        let end = poll_fn(|cx| {
             let _scope = Scope::enter(&mut scope);
             loop {
                 while let Poll::Ready(Some((receipt, result, is_overdue))) =
@@ -117,13 +126,20 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
                     }
                     is_busy[receipt.partition() as usize] = false;
                 }
-                if has_ended || calls.len() >= concurrency.max(1) {
-                    return if calls.is_empty() { Poll::Ready(()) } else { Poll::Pending };
+
+                match end {
+                    Some(end) if calls.is_empty() => return Poll::Ready(end),
+                    None if calls.len() < concurrency.max(1) => {}
+                    _ => return Poll::Pending,
                 }
+
                 let next = ready!(self.poll_delivery(cx.waker(), |p| is_busy[p as usize]));
-                let Some(Delivery { record, receipt }) = next else {
-                    has_ended = true;
-                    continue;
+                let Delivery { record, receipt } = match next {
+                    Ok(delivery) => delivery,
+                    Err(error) => {
+                        end = Some(error);
+                        continue;
+                    }
                 };
                 let deadline = window.lease.map_or(Timestamp::MAX, |_| receipt.deadline());
                 let span =
@@ -140,7 +156,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         })
         .await;
 
-        self.fetcher.storage_error().map_or(Ok(()), |error| Err(error.into()))
+        self.fetcher.outcome(end)
     }
 }
 

@@ -16,7 +16,7 @@ use super::push;
 use super::record::Record;
 use crate::time::Timestamp;
 use crate::types::Position;
-use crate::types::error::SettleError;
+use crate::types::error::{Error, RecvError, SettleError};
 use crate::types::failure::Failure;
 
 impl<T: Clone + Send + Sync + 'static> Consumer<T> {
@@ -29,8 +29,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// own record. To process records concurrently and keep their order, use [`run`](Self::run).
     ///
     /// The stream ends when the consumer is [closed](crate::RecvError::Closed) or its token is
-    /// cancelled, even if records are available. It also ends at a
-    /// [failure of storage](crate::RecvError::Storage). It yields to other tasks as
+    /// cancelled, even if records are available. It treats a failure of storage as `run` does, and
+    /// [`Deliveries::error`] tells whether it has ended normally. It yields to other tasks as
     /// [`recv_async`](Self::recv_async) does. If `T::clone` panics, the stream nacks
     /// that record and continues.
     ///
@@ -71,19 +71,19 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     pub fn into_stream(mut self) -> Deliveries<T> {
         // `for_each_concurrent` drops a stream while its last items are being processed.
         self.fetcher.keeps_receipts = true;
-        Deliveries(Some(self))
+        self.fetcher.ends_at_failure = true;
+        Deliveries { consumer: Some(self), error: None }
     }
 
-    /// Acquires and clones one record of a partition for which `is_busy` returns `false`. Returns
-    /// `None` if the consumer is closed or cancelled.
+    /// Acquires and clones one record of a partition for which `is_busy` returns `false`.
     pub(super) fn poll_delivery(
         &mut self,
         waker: &Waker,
         is_busy: impl Fn(u32) -> bool,
-    ) -> Poll<Option<Delivery<T>>> {
+    ) -> Poll<Result<Delivery<T>, RecvError>> {
         while !self.is_cancelled() {
             let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch_one(waker, &is_busy);
-            let Ok(index) = ready!(self.poll_fetch(waker, fetch)) else { break };
+            let index = ready!(self.poll_fetch(waker, fetch))?;
             let topic = self.fetcher.group.topic.name.clone();
             let batch = Batch::<T>::new(&mut self.fetcher.partitions[index]);
             let Record { value, position, attempt, gap, timestamp, .. } =
@@ -91,27 +91,57 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
             match push::call(|| Ok(value.clone())) {
                 Ok(value) => {
                     let record = OwnedRecord { value, topic, position, attempt, gap, timestamp };
-                    return Poll::Ready(Some(Delivery { record, receipt: batch.detach() }));
+                    return Poll::Ready(Ok(Delivery { record, receipt: batch.detach() }));
                 }
                 Err(failure) => _ = batch.nack(failure),
             }
         }
-        Poll::Ready(None)
+        Poll::Ready(Err(RecvError::Cancelled))
     }
 }
 
 /// The stream of [`Consumer::into_stream`].
 #[must_use = "streams do nothing unless they are polled"]
-pub struct Deliveries<T>(Option<Consumer<T>>);
+pub struct Deliveries<T> {
+    consumer: Option<Consumer<T>>,
+    error: Option<Error>,
+}
 
 impl<T> Deliveries<T> {
+    /// Returns the error with which the stream has ended, if any. The errors are those of
+    /// [`Consumer::run`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// use futures::StreamExt;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// let mut deliveries = workers.consumer("worker")?.into_stream();
+    /// jobs.publish_async(7).await?;
+    /// workers.delete()?;
+    ///
+    /// assert!(deliveries.next().await.is_none());
+    /// assert!(matches!(deliveries.error(), Some(Error::Incomplete { unacked: 1 })));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn error(&self) -> Option<&Error> {
+        self.error.as_ref()
+    }
+
     /// Makes a close end the stream only when its deliveries are settled, so that it also yields
     /// the retries of the last ones.
     ///
     /// This suits `for_each_concurrent`, as in the example of [`Consumer::into_stream`]. An adapter
     /// that holds deliveries until the stream ends, such as `chunks`, would make the close time out.
     pub fn until_settled(mut self) -> Self {
-        if let Some(consumer) = &mut self.0 {
+        if let Some(consumer) = &mut self.consumer {
             consumer.fetcher.settle_while_waiting();
         }
         self
@@ -122,25 +152,28 @@ impl<T: Clone + Send + Sync + 'static> Stream for Deliveries<T> {
     type Item = Delivery<T>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Delivery<T>>> {
-        let Some(consumer) = &mut self.0 else { return Poll::Ready(None) };
+        let Some(consumer) = &mut self.consumer else { return Poll::Ready(None) };
 
-        let next = ready!(consumer.poll_delivery(cx.waker(), |_| false));
-        if next.is_none() {
-            self.0 = None;
+        match ready!(consumer.poll_delivery(cx.waker(), |_| false)) {
+            Ok(delivery) => Poll::Ready(Some(delivery)),
+            Err(end) => {
+                self.error = consumer.fetcher.outcome(end).err();
+                self.consumer = None;
+                Poll::Ready(None)
+            }
         }
-        Poll::Ready(next)
     }
 }
 
 impl<T: Clone + Send + Sync + 'static> FusedStream for Deliveries<T> {
     fn is_terminated(&self) -> bool {
-        self.0.is_none()
+        self.consumer.is_none()
     }
 }
 
 impl<T> fmt::Debug for Deliveries<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Deliveries").field(&self.0).finish()
+        f.debug_tuple("Deliveries").field(&self.consumer).finish()
     }
 }
 

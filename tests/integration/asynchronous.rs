@@ -931,11 +931,12 @@ mod stages {
         let (consumer, output) = (group.consumer("m")?, group.output(&to)?);
         from.publish_batch(&mut vec![1, 2, 3])?;
         broker.close_timeout_async(Duration::ZERO).await;
-        finish(consumer.run(1, |record| {
+        let result = finish(consumer.run(1, |record| {
             output.try_publish(*record).unwrap();
             future::ok(())
         }))
-        .await?;
+        .await;
+        assert!(matches!(result, Err(ringlog::Error::Incomplete { unacked: 3 })), "{result:?}");
         assert_eq!((dead_letters(&group), group.lag()), (vec![], 3));
         Ok(())
     }
