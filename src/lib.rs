@@ -111,7 +111,7 @@
 //! | `ringlog::publish` | `DEBUG` | A blocking or async publish begins to wait for capacity. | `topic`, `partition`, and the gating `group` and its `reason`, if any |
 //! | `ringlog::storage` | `ERROR` | The storage of durable topics has failed, a group cannot read a stored record, or a request to a NATS server has begun to fail. | `error` |
 //! | `ringlog::close` | `INFO` | The broker begins to close, and when it has closed cleanly. | |
-//! | `ringlog::close` | `WARN` | The broker has closed with unfinished work. | the counts `unacked`, `running_members` and `store_errors` |
+//! | `ringlog::close` | `WARN` | The broker has closed with unfinished work. | the counts `unacked`, `delayed`, `running_members` and `store_errors` |
 //!
 //! To run each call of a push handler, or of a handler of `Consumer::run`, in a span named
 //! `delivery`, enable the target `ringlog::delivery` at the level `TRACE`. The span has the fields

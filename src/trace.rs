@@ -190,12 +190,20 @@ pub(crate) fn closing() {
 #[inline]
 pub(crate) fn closed(report: &CloseReport) {
     #[cfg(feature = "tracing")]
-    emit(|| match (report.unacked(), report.running_members.len(), report.store_errors.len()) {
-        (0, 0, 0) => info!(target: "ringlog::close", "broker closed"),
-        (unacked, running_members, store_errors) => warn!(
+    emit(|| {
+        if report.is_drained() && report.running_members.is_empty() {
+            info!(target: "ringlog::close", "broker closed");
+            return;
+        }
+
+        warn!(
             target: "ringlog::close",
-            unacked, running_members, store_errors, "broker closed with unfinished work"
-        ),
+            unacked = report.unacked(),
+            delayed = report.delayed.iter().map(|(_, count)| count).sum::<u64>(),
+            running_members = report.running_members.len(),
+            store_errors = report.store_errors.len(),
+            "broker closed with unfinished work"
+        );
     });
 }
 

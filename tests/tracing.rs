@@ -376,8 +376,21 @@ fn every_kind_of_close_is_reported_once() -> TestResult {
     let _consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     topic.publish_batch(&mut vec![1, 2])?;
     assert!(poll(pin!(broker.close_timeout_async(WATCHDOG))).is_pending());
-    let warning =
-        "WARN broker closed with unfinished work: unacked=2 running_members=0 store_errors=0";
+    let warning = "WARN broker closed with unfinished work: unacked=2 delayed=0 running_members=0 \
+                   store_errors=0";
+    capture.expect(&["INFO broker closing:", warning]);
+    Ok(())
+}
+
+#[test]
+fn close_with_a_delayed_record_is_a_warning() -> TestResult {
+    let capture = Capture::new("ringlog::close");
+    let broker = Broker::new();
+    topic(&broker, TopicConfig::new()).publish_after(1, WATCHDOG)?;
+
+    broker.close();
+    let warning = "WARN broker closed with unfinished work: unacked=0 delayed=1 running_members=0 \
+                   store_errors=0";
     capture.expect(&["INFO broker closing:", warning]);
     Ok(())
 }

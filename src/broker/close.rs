@@ -353,6 +353,7 @@ pub(super) async fn close(
         groups: groups.iter().map(|g| g.stats()).collect(),
         running_members,
         store_errors,
+        in_progress: false,
     }
 }
 

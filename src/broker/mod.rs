@@ -480,7 +480,7 @@ impl Broker {
     /// due, and reports the others without waiting for them.
     ///
     /// A later call waits up to `timeout` for the first one and returns its report. If the first
-    /// call has not finished by then, the report contains only the current stats.
+    /// call has not finished by then, the report is [in progress](CloseReport::in_progress).
     ///
     /// # Examples
     ///
@@ -512,7 +512,12 @@ impl Broker {
         self.0.report.get().cloned().unwrap_or_else(|| {
             let groups = self.stats().topics.into_iter().flat_map(|topic| topic.groups);
             let delayed = close::count_delayed(&self.0.topics());
-            CloseReport { groups: groups.collect(), delayed, ..CloseReport::default() }
+            CloseReport {
+                groups: groups.collect(),
+                delayed,
+                in_progress: true,
+                ..CloseReport::default()
+            }
         })
     }
 

@@ -407,6 +407,9 @@ pub struct CloseReport {
     /// The errors from offset stores and from the storage of durable and remote topics.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize_messages"))]
     pub store_errors: Vec<Error>,
+    /// Whether an earlier call is still closing the broker. The report then has only the current
+    /// stats, and offsets and records may not be stored yet.
+    pub in_progress: bool,
 }
 
 #[cfg(feature = "serde")]
@@ -421,10 +424,10 @@ impl CloseReport {
     }
 
     /// Returns `true` if every group, with or without members, has settled all of its records,
-    /// no delayed record is left, and no storage of a durable or remote topic has failed.
-    /// Dead-lettered records count as settled.
+    /// no delayed record is left, no offset store or storage has failed, and the close has
+    /// finished. Dead-lettered records count as settled.
     pub fn is_drained(&self) -> bool {
-        let is_stored = !self.store_errors.iter().any(|error| matches!(error, Error::Storage(_)));
+        let is_stored = self.store_errors.is_empty() && !self.in_progress;
         self.unacked() == 0 && self.delayed.is_empty() && is_stored
     }
 }
@@ -433,7 +436,8 @@ impl fmt::Display for CloseReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unacked = self.unacked();
         let plural = if unacked == 1 { "" } else { "s" };
-        write!(f, "closed with {unacked} unacknowledged record{plural}")?;
+        let state = if self.in_progress { "still closing" } else { "closed" };
+        write!(f, "{state} with {unacked} unacknowledged record{plural}")?;
         if !self.store_errors.is_empty() {
             f.write_str(" and errors")?;
         }
