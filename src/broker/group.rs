@@ -776,16 +776,29 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Writes the committed offsets to the group's
-    /// [offset store](crate::GroupConfig::offset_store). It does nothing if there is none, except
-    /// on a durable topic, where it also blocks until the topic's own storage has the offsets.
+    /// [offset store](crate::GroupConfig::offset_store). On a durable topic, it also blocks until
+    /// the topic's own storage has them.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] at the first write that fails, or [`Error::Storage`].
+    /// Returns [`Error::Store`] at the first write that fails, or [`Error::Storage`]. If the group
+    /// has no offset store, this returns [`Error::InvalidConfig`] unless its topic stores it, and
+    /// [`Error::Closed`] if it is deleted.
     pub fn save_offsets(&self) -> Result<(), Error> {
-        self.inner.save_offsets()?;
+        let group = &self.inner;
+        if group.settings.store.is_none() {
+            let is_stored = group.topic.is_durable() && group.settings.is_stored();
+            let reason = "the group has none, and no durable topic stores its offsets";
+            Error::require(is_stored, "offset_store", reason)?;
+
+            if group.deleted.is_cancelled() {
+                return Err(Error::Closed);
+            }
+        }
+
+        group.save_offsets()?;
         #[cfg(feature = "durable")]
-        if self.inner.topic.is_durable() {
+        if group.topic.is_durable() {
             super::close::complete(self.topic.flush(super::close::Mode::Block))?;
         }
         Ok(())
