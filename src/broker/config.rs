@@ -18,7 +18,7 @@ use crate::sync::unwind::{self, ContainedArc};
 use crate::time::{Clock, SystemClock};
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
-use crate::types::message::{IdGenerator, Message, SequentialIds};
+use crate::types::message::{IdGenerator, Message};
 use crate::types::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::types::policy::{Assignor, Order, Overflow, RetentionPolicy, StartAt, WhenFull};
 use crate::types::retry::RetryPolicy;
@@ -75,7 +75,8 @@ pub struct BrokerConfig {
     pub(crate) system_executor: Arc<dyn Executor>,
     /// The seed for retry jitter and log ids, or `None` for a random one.
     pub(crate) seed: Option<u64>,
-    pub(super) ids: Arc<dyn IdGenerator>,
+    /// `None` gives each broker its own default generator.
+    pub(crate) ids: Option<Arc<dyn IdGenerator>>,
     pub(super) strategy: WaitStrategy,
     pub(super) close_timeout: Duration,
     pub(super) auto_create: Option<TopicConfig<()>>,
@@ -89,7 +90,7 @@ impl BrokerConfig {
             executor: Arc::new(Threads),
             system_executor: Arc::new(Threads),
             seed: None,
-            ids: Arc::new(SequentialIds::new()),
+            ids: None,
             strategy: WaitStrategy::default(),
             close_timeout: Duration::from_secs(2),
             auto_create: None,
@@ -143,9 +144,13 @@ impl BrokerConfig {
         Self { system_executor: Arc::new(clock.clone()), ..self.clock(clock) }
     }
 
-    /// Sets the source of message ids and subscription names. The default is [`SequentialIds`].
+    /// Sets the source of message ids and subscription names.
+    ///
+    /// By default, a message's id is 128 random bits that each broker chooses, followed by a
+    /// counter, and subscriptions are called `s1`, `s2` and so on. The presets and the simulator use
+    /// [`SequentialIds`](crate::message::SequentialIds) instead.
     pub fn ids(self, ids: impl IdGenerator) -> Self {
-        Self { ids: Arc::new(ids), ..self }
+        Self { ids: Some(Arc::new(ids)), ..self }
     }
 
     /// Sets how publishers, drains and members wait. The default is

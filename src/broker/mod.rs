@@ -40,6 +40,7 @@ use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::error::Error;
+use crate::types::message::DefaultIds;
 use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
 use crate::wait::CancellationToken;
 use close::{Mode, Waits, complete};
@@ -129,6 +130,7 @@ impl Broker {
         let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
         let runtime =
             Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
+        let ids = ids.unwrap_or_else(|| Arc::new(DefaultIds::new([random_seed(), random_seed()])));
         let (closing, stages) = (runtime.closing.clone(), OutputGraph::default());
         Self(Arc::new(Inner {
             context: Arc::new(Context {

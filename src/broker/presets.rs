@@ -10,7 +10,7 @@
 /// use ringlog::Broker;
 /// use ringlog::config::handbook;
 ///
-/// let broker = Broker::new();
+/// let broker = Broker::with_config(handbook::broker());
 /// let orders = broker.create_topic("orders", handbook::topic().partitions(2).message_key())?;
 /// let position = orders.publish(orders.message("created").with_key("alice"))?;
 /// assert_eq!(position.partition, 1);
@@ -22,10 +22,16 @@
 pub mod handbook {
     use std::time::Duration;
 
-    use crate::broker::config::{GroupConfig, TopicConfig};
+    use crate::broker::config::{BrokerConfig, GroupConfig, TopicConfig};
+    use crate::types::message::SequentialIds;
     use crate::types::partitioner::Crc32;
     use crate::types::policy::RetentionPolicy;
     use crate::types::retry::RetryPolicy;
+
+    /// Returns a broker with [`SequentialIds`].
+    pub fn broker() -> BrokerConfig {
+        BrokerConfig::new().ids(SequentialIds::new())
+    }
 
     /// Returns a topic with a capacity of 1,024, timestamps, [`Crc32`] routing and
     /// [`RetentionPolicy::Backlog`]. A publish waits for up to one second.
@@ -50,7 +56,7 @@ pub mod handbook {
 /// use ringlog::Broker;
 /// use ringlog::config::lease;
 ///
-/// let broker = Broker::new();
+/// let broker = Broker::with_config(lease::broker());
 /// let orders = broker.create_topic("orders", lease::topic(1, 10))?;
 /// let mut billing = orders.group("billing", lease::group())?.consumer("worker")?;
 /// orders.publish("o-1")?;
@@ -63,10 +69,16 @@ pub mod handbook {
 pub mod lease {
     use std::time::Duration;
 
-    use crate::broker::config::{GroupConfig, TopicConfig};
+    use crate::broker::config::{BrokerConfig, GroupConfig, TopicConfig};
+    use crate::types::message::SequentialIds;
     use crate::types::partitioner::JavaString;
     use crate::types::policy::{RetentionPolicy, StartAt};
     use crate::types::retry::RetryPolicy;
+
+    /// Returns a broker with [`SequentialIds`].
+    pub fn broker() -> BrokerConfig {
+        BrokerConfig::new().ids(SequentialIds::new())
+    }
 
     /// Returns a topic with [`JavaString`] routing and [`RetentionPolicy::Unacked`]. Only the
     /// caller's timeout limits how long a publish waits.
@@ -109,13 +121,17 @@ pub mod mailbox {
     use std::time::Duration;
 
     use crate::broker::config::{BrokerConfig, GroupConfig, TopicConfig};
+    use crate::types::message::SequentialIds;
     use crate::types::policy::{Overflow, RetentionPolicy};
     use crate::types::retry::RetryPolicy;
 
-    /// Returns a broker that creates each [`topic`] on first use, and whose close waits without a
-    /// time limit.
+    /// Returns a broker with [`SequentialIds`] that creates each [`topic`] on first use, and whose
+    /// close waits without a time limit.
     pub fn broker() -> BrokerConfig {
-        BrokerConfig::new().auto_create(topic()).close_timeout(Duration::MAX)
+        BrokerConfig::new()
+            .ids(SequentialIds::new())
+            .auto_create(topic())
+            .close_timeout(Duration::MAX)
     }
 
     /// Returns a topic with one partition of 8,192 records and [`RetentionPolicy::Unacked`]. Only

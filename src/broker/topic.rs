@@ -15,7 +15,7 @@ use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetter;
 use crate::types::error::{Error, PublishError};
-use crate::types::message::Message;
+use crate::types::message::{MESSAGE_PREFIX, Message};
 use crate::types::stats::TopicStats;
 use crate::wait::CancellationToken;
 
@@ -483,7 +483,7 @@ impl<P: Send + Sync + 'static> Topic<Message<P>> {
     /// Creates a message for this topic, with the broker's next id and the current time.
     pub fn message(&self, payload: P) -> Message<P> {
         let TopicState { context, topic, .. } = &**self.state();
-        let (id, now) = (context.ids.next_id("m"), context.runtime.clock.now());
+        let (id, now) = (context.ids.next_id(MESSAGE_PREFIX), context.runtime.clock.now());
         Message::new(id, topic.name.clone(), payload, now)
     }
 }

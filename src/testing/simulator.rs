@@ -12,6 +12,7 @@ use crate::broker::config::BrokerConfig;
 use crate::executor::{Executor, Step, Task};
 use crate::sync::Mutex;
 use crate::time::{Clock, ManualClock, Timestamp};
+use crate::types::message::SequentialIds;
 
 const MAX_STEPS: u32 = 250_000;
 
@@ -172,6 +173,7 @@ impl Scheduler {
         let state =
             State { tasks: Vec::new(), rng: fastrand::Rng::with_seed(seed), stopped: false };
         let scheduler = Self { clock: ManualClock::new(), state: Arc::new(Mutex::new(state)) };
+        config.ids.get_or_insert_with(|| Arc::new(SequentialIds::new()));
         config.clock = Arc::new(scheduler.clone());
         config.executor = Arc::new(scheduler.clone());
         config.system_executor = config.executor.clone();

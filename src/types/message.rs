@@ -60,7 +60,8 @@ impl<P> Message<P> {
         self
     }
 
-    /// Returns the id that the broker's [`IdGenerator`] assigned.
+    /// Returns the id that the broker's [`IdGenerator`] assigned. By default it is unique across
+    /// brokers, processes and restarts.
     pub fn id(&self) -> &str {
         &self.id
     }
@@ -112,7 +113,7 @@ impl<P: fmt::Display> fmt::Display for Message<P> {
     }
 }
 
-/// A source of ids. The default is [`SequentialIds`].
+/// A source of ids; see [`BrokerConfig::ids`](crate::config::BrokerConfig::ids).
 pub trait IdGenerator: Send + Sync + 'static {
     /// Returns an id that this generator has not returned before.
     ///
@@ -122,6 +123,8 @@ pub trait IdGenerator: Send + Sync + 'static {
 }
 
 /// An [`IdGenerator`] that appends a counter to the prefix. Each prefix counts from 1.
+///
+/// The ids repeat in every run of a program, so do not store them to detect duplicates.
 ///
 /// # Examples
 ///
@@ -141,21 +144,49 @@ impl SequentialIds {
     pub fn new() -> Self {
         Self::default()
     }
+
+    fn next_number(&self, prefix: &str) -> u64 {
+        let mut counters = self.counters.lock();
+
+        // The `entry` API would allocate a key on every call.
+        if let Some(counter) = counters.get_mut(prefix) {
+            *counter += 1;
+            return *counter;
+        }
+        counters.insert(prefix.to_owned(), 1);
+        1
+    }
 }
 
 impl IdGenerator for SequentialIds {
     fn next_id(&self, prefix: &str) -> String {
-        let mut counters = self.counters.lock();
-        // The `entry` API would allocate a key on every call.
-        let number = if let Some(counter) = counters.get_mut(prefix) {
-            *counter += 1;
-            *counter
+        format!("{prefix}{}", self.next_number(prefix))
+    }
+}
+
+/// The prefix with which a broker asks for the id of a message.
+pub(crate) const MESSAGE_PREFIX: &str = "m";
+
+/// The default generator. Only message ids get a random prefix, because only they leave the broker.
+pub(crate) struct DefaultIds {
+    random: u128,
+    counters: SequentialIds,
+}
+
+impl DefaultIds {
+    pub(crate) fn new(random: [u64; 2]) -> Self {
+        let random = (u128::from(random[0]) << 64) | u128::from(random[1]);
+        Self { random, counters: SequentialIds::new() }
+    }
+}
+
+impl IdGenerator for DefaultIds {
+    fn next_id(&self, prefix: &str) -> String {
+        if prefix == MESSAGE_PREFIX {
+            format!("{:032x}-{}", self.random, self.counters.next_number(prefix))
         } else {
-            counters.insert(prefix.to_owned(), 1);
-            1
-        };
-        drop(counters);
-        format!("{prefix}{number}")
+            self.counters.next_id(prefix)
+        }
     }
 }
 
