@@ -88,7 +88,7 @@ impl<K: Hash + Eq> Deduplicator<K> {
         Self { capacity, hasher: RandomState::new(), history: Arc::new(Mutex::new(history)) }
     }
 
-    /// Calls `operation` and returns its value, or returns `None` if it has already succeeded for
+    /// Calls `operation` and returns `true`, or returns `false` if it has already succeeded for
     /// `key`.
     ///
     /// This never waits for another operation. It holds no lock while it calls `operation`, or
@@ -114,19 +114,67 @@ impl<K: Hash + Eq> Deduplicator<K> {
     /// use ringlog::dedup::Deduplicator;
     ///
     /// let deduplicator = Deduplicator::new(100);
-    /// assert!(deduplicator.run::<()>("order-7", || Err("timeout".into())).is_err());
-    /// assert_eq!(deduplicator.run("order-7", || Ok("shipped")).unwrap(), Some("shipped"));
-    /// assert_eq!(deduplicator.run("order-7", || Ok("shipped")).unwrap(), None);
+    /// assert!(deduplicator.run("order-7", || Err("timeout".into())).is_err());
+    /// assert!(deduplicator.run("order-7", || Ok(println!("shipped"))).unwrap());
+    /// assert!(!deduplicator.run("order-7", || Ok(println!("shipped"))).unwrap());
     /// ```
-    pub fn run<R>(
+    ///
+    /// The operation cannot return a value, because that could be a future whose work has yet to
+    /// happen. Use [`run_async`](Self::run_async) for async work.
+    ///
+    /// ```compile_fail,E0308
+    /// # let deduplicator = ringlog::dedup::Deduplicator::new(100);
+    /// deduplicator.run("order-7", || Ok(async { println!("shipped") }));
+    /// ```
+    pub fn run(
         &self,
         key: K,
-        operation: impl FnOnce() -> Result<R, Failure>,
-    ) -> Result<Option<R>, Failure> {
-        let Some(attempt) = self.begin(key)? else { return Ok(None) };
-        let value = operation()?;
+        operation: impl FnOnce() -> Result<(), Failure>,
+    ) -> Result<bool, Failure> {
+        let Some(attempt) = self.begin(key)? else { return Ok(false) };
+
+        operation()?;
         attempt.complete();
-        Ok(Some(value))
+        Ok(true)
+    }
+
+    /// Does what [`run`](Self::run) does with an async operation. The key is in progress until the
+    /// operation's future completes, and is remembered only if that returns `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// See [`run`](Self::run).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the key is not remembered, so a retry runs again.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::dedup::Deduplicator;
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() {
+    /// let deduplicator = Deduplicator::new(100);
+    /// assert!(deduplicator.run_async("order-7", async || Err("timeout".into())).await.is_err());
+    /// assert!(deduplicator.run_async("order-7", async || Ok(())).await.unwrap());
+    /// assert!(!deduplicator.run_async("order-7", async || Ok(())).await.unwrap());
+    /// # }
+    /// ```
+    pub async fn run_async<Fut>(
+        &self,
+        key: K,
+        operation: impl FnOnce() -> Fut,
+    ) -> Result<bool, Failure>
+    where
+        Fut: Future<Output = Result<(), Failure>>,
+    {
+        let Some(attempt) = self.begin(key)? else { return Ok(false) };
+
+        operation().await?;
+        attempt.complete();
+        Ok(true)
     }
 
     /// Adds an entry for `key`, or returns `None` if it has a completed one.

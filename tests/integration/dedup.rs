@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::sync::{Barrier, mpsc};
 use std::thread;
 
+use futures::FutureExt;
 use ringlog::dedup::Deduplicator;
 use ringlog::testing::Simulator;
 use ringlog::{GroupConfig, RetryPolicy, StartAt, TopicConfig};
@@ -15,7 +16,7 @@ use crate::support::{TestResult, each_driver, millis, secs};
 
 /// Returns whether the operation ran.
 fn runs<K: Hash + Eq>(deduplicator: &Deduplicator<K>, key: K) -> bool {
-    deduplicator.run(key, || Ok(())).unwrap().is_some()
+    deduplicator.run(key, || Ok(())).unwrap()
 }
 
 // A-E2
@@ -66,7 +67,7 @@ fn redelivery_during_a_fenced_attempt_waits_for_its_outcome() -> TestResult {
         let clone = deduplicator.clone();
         group.subscribe("standby", move |record| {
             let result = clone.run(*record, || Ok(()));
-            sender.send(result.as_ref().map(Option::is_some).map_err(ToString::to_string))?;
+            sender.send(result.as_ref().copied().map_err(ToString::to_string))?;
             result.map(drop)
         })?;
 
@@ -94,7 +95,7 @@ fn redelivery_during_a_fenced_attempt_waits_for_its_outcome() -> TestResult {
 #[test]
 fn panicking_operation_is_not_remembered() {
     let deduplicator = Deduplicator::new(1);
-    let run = || deduplicator.run::<()>(1, || panic!("injected"));
+    let run = || deduplicator.run(1, || panic!("injected"));
     assert!(catch_unwind(AssertUnwindSafe(run)).is_err());
     assert_eq!([1, 1].map(|key| runs(&deduplicator, key)), [true, false]);
 }
@@ -109,7 +110,7 @@ fn only_the_most_recently_completed_keys_are_kept() {
         let result = deduplicator.run(in_progress.clone(), || {
             assert!(keys.iter().all(|key| runs(&deduplicator, key.clone())));
             // Eviction does not remove a key that is in progress.
-            deduplicator.run(in_progress.clone(), || Ok(()))
+            deduplicator.run(in_progress.clone(), || Ok(())).map(drop)
         });
         assert!(result.is_err());
         assert_eq!(Rc::strong_count(&in_progress), 1);
@@ -155,14 +156,14 @@ fn key_methods_may_reenter_the_deduplicator() {
         CollidingKey(n, || {
             if IS_ARMED.replace(false) {
                 // This would deadlock if the lock were held.
-                let nested = DEDUPLICATOR.with(|d| d.run::<()>(key(99), || Err("nested".into())));
+                let nested = DEDUPLICATOR.with(|d| d.run(key(99), || Err("nested".into())));
                 assert_eq!(nested.unwrap_err().to_string(), "nested");
                 IS_ARMED.set(true);
             }
         })
     }
     DEDUPLICATOR.with(|deduplicator| {
-        assert!(deduplicator.run::<()>(key(1), || Err("failed".into())).is_err());
+        assert!(deduplicator.run(key(1), || Err("failed".into())).is_err());
         let results = [1, 2, 1, 3, 2, 1].map(|n| runs(deduplicator, key(n)));
         assert_eq!(results, [true, true, false, true, false, true]);
     });
@@ -181,10 +182,28 @@ fn concurrent_threads_run_each_key_once() {
             scope.spawn(|| {
                 barrier.wait();
                 for (n, count) in counts.iter().enumerate() {
-                    while deduplicator.run(key(n), || Ok(count.fetch_add(1, SeqCst))).is_err() {}
+                    while deduplicator.run(key(n), || Ok(_ = count.fetch_add(1, SeqCst))).is_err() {
+                    }
                 }
             });
         }
     });
     assert!(counts.iter().all(|count| count.load(SeqCst) == 1), "{counts:?}");
+}
+
+#[test]
+fn async_operation_is_remembered_only_when_it_has_succeeded() {
+    let deduplicator = Deduplicator::new(1);
+
+    // The `boxed` call also checks that the future is `Send`.
+    let mut pending = deduplicator.run_async(7, std::future::pending).boxed();
+    assert!(pending.as_mut().now_or_never().is_none());
+    assert!(deduplicator.run(7, || Ok(())).is_err(), "the key is in progress");
+    drop(pending);
+
+    let failed = deduplicator.run_async(7, async || Err("unavailable".into()));
+    assert_eq!(failed.now_or_never().unwrap().unwrap_err().to_string(), "unavailable");
+
+    let runs = || deduplicator.run_async(7, async || Ok(())).now_or_never().unwrap().unwrap();
+    assert_eq!([runs(), runs()], [true, false]);
 }
