@@ -200,7 +200,12 @@ fn read(file: Option<&Path>) -> Result<Vec<Departure>> {
     let mut input = input::open(file)?;
     let mut flights = FlightReader::new(input.reader()?.0, "tailnum")?;
     let next = || flights.next_departure(|error| eprintln!("cluster: {error:#}")).transpose();
-    std::iter::from_fn(next).collect()
+    let departures = std::iter::from_fn(next).collect::<Result<Vec<_>>>()?;
+
+    // The totals are checked against these rows, so the check could not notice missing ones.
+    ensure!(flights.stats().malformed == 0, "the file has malformed rows");
+    ensure!(!departures.is_empty(), "the file has no rows");
+    Ok(departures)
 }
 
 /// A worker process, which is killed when this handle is dropped.

@@ -74,6 +74,10 @@ impl<R: Read> FlightReader<R> {
     pub fn new(reader: R, key_column: &str) -> Result<Self> {
         let mut lines = Lines::new(reader);
         ensure!(lines.advance()?, "the file is empty");
+
+        // The whole of such a file would pass for a header, and its rows would go unnoticed.
+        ensure!(!lines.current().contains(&b'\r'), "lines must end with LF or CRLF, not CR");
+
         let header = lines.parse().context("invalid header")?;
         let columns = Columns::find(header, key_column)?;
         Ok(Self { lines, columns, stats: InputStats::default() })
@@ -259,9 +263,13 @@ impl<R: Read> Lines<R> {
         Ok(true)
     }
 
+    fn current(&self) -> &[u8] {
+        self.parser.get_ref().get_ref()
+    }
+
     /// Splits the current line into fields.
     fn parse(&mut self) -> Result<&StringRecord> {
-        let line = self.parser.get_ref().get_ref();
+        let line = self.current();
         ensure!(line.len() <= MAX_LINE_LEN, "the line is longer than {MAX_LINE_LEN} bytes");
         let quotes = line.iter().filter(|&&byte| byte == b'"').count();
         ensure!(quotes % 2 == 0, "the line has an unmatched quote");

@@ -153,8 +153,10 @@ fn process(args: &Args, stdout: &mut dyn Write, stderr: &mut dyn Write) -> Resul
     drop(progress);
 
     let stats = flights.stats();
-    if stats.rows == 0 && stats.malformed > 0 {
-        return Err(anyhow::anyhow!("every row is malformed").context(cannot_read()));
+    if stats.rows == 0 {
+        let reason =
+            if stats.malformed > 0 { "every row is malformed" } else { "the file has no rows" };
+        return Err(anyhow::anyhow!(reason).context(cannot_read()));
     }
     let report = if args.quiet {
         vec![report::one_line(stats, &summary)]

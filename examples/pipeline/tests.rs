@@ -195,6 +195,8 @@ fn unusable_input_fails_with_one_message() {
     corrupt[position] = b'X';
     for (content, expected) in [
         (Vec::new(), "the file is empty"),
+        (HEADER.into(), "the file has no rows"),
+        (format!("{},x\r{ROW}", HEADER.trim()).into(), "lines must end with LF or CRLF, not CR"),
         (b"a,b\n1,2\n".to_vec(), "the header has no column `dep_time`"),
         (b"\xff\xfe\n".to_vec(), "invalid header: field 1 is not UTF-8"),
         (b"\x1f\x8b\x08".to_vec(), "gzip is not supported"),

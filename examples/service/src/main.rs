@@ -114,12 +114,22 @@ async fn main() -> Result<ExitCode> {
         () = stop_signal() => app.broker.close_async().await,
     };
     println!("{report}");
-    workers.shutdown().await;
+    let mut is_success = report.is_drained();
+    workers.abort_all();
+    while let Some(result) = workers.join_next().await {
+        let error = match result {
+            Ok(Err(error)) => error.to_string(),
+            Err(error) if error.is_panic() => error.to_string(),
+            _ => continue,
+        };
+        eprintln!("A worker has failed: {error}");
+        is_success = false;
+    }
 
     // Let the current requests finish, but do not wait for a stalled client.
     drop(stop_server);
     _ = tokio::time::timeout(Duration::from_secs(5), server).await;
-    Ok(if report.is_drained() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 type WorkerResult = Result<(), ringlog::Error>;
