@@ -14,12 +14,15 @@
 //! while it waits. If the weight does not fit, it removes the oldest records that no gating
 //! sequence retains. A thread that refunds weight then wakes the waiting publishers.
 //!
-//! A removal must not pass the target of a concurrent join or seek:
+//! # Removing records during a join or a seek
 //!
-//! 1. The publisher raises `removing_end`, executes a fence, and scans the gating sequences again.
+//! A removal for the byte limit or for `Unacked` retention must not pass the target of a concurrent
+//! join or seek:
+//!
+//! 1. The remover raises `removing_end`, executes a fence, and scans the gating sequences again.
 //! 2. The join or seek adds a gating sequence, executes a fence, and loads `removing_end`.
 //!
-//! Either the publisher sees the sequence and keeps the record, or the join or seek sees
+//! Either the remover sees the sequence and keeps the record, or the join or seek sees
 //! `removing_end` and starts after the record.
 
 mod external;
@@ -154,7 +157,7 @@ struct LogCounters {
     consumed_end: AtomicU64,
     /// The end of the last record that was removed by age.
     expired_end: AtomicU64,
-    /// The end of the last record that a publisher has begun to remove for the byte limit.
+    /// The end of the last record that a thread has begun to remove, other than by age.
     removing_end: AtomicU64,
     dropped: AtomicU64,
     expired: AtomicU64,
@@ -678,22 +681,38 @@ impl Log {
         // Of two threads that each publish, commit, remove a group or end a borrow and then call
         // this method, at least one sees what the other has done.
         fence(SeqCst);
-        // Read the end first. A group that the scan misses starts at or after this end.
+        // Read the end first. A group that joins at the end and that the scan misses starts at or
+        // after it.
         let end = self.ring.end();
         // On a single-producer ring, this pairs with the barrier in `Ring::synchronized_tail`.
         fence(SeqCst);
         let start = self.ring.start(end);
+        let mut oldest = self.first_uncommitted(start, end);
+        self.record_backlog(end.saturating_sub(oldest));
+
+        if oldest > start {
+            // The scan may have missed a join or a seek whose target is one of these records.
+            self.counters.removing_end.fetch_max(oldest, Relaxed);
+            // Pairs with the fence in `with_retained`; see the module's documentation.
+            fence(SeqCst);
+            oldest = oldest.min(self.first_uncommitted(start, end));
+        }
+
+        self.ring.advance_retention_start(oldest);
+        if self.ring.drop_removed_records() {
+            self.wake_commit_waiters();
+        }
+    }
+
+    /// Returns the oldest offset from `start` on that a group, a join or a seek needs, or `end` if
+    /// there is none of them.
+    fn first_uncommitted(&self, start: u64, end: u64) -> u64 {
         let oldest = self.gating.min_or_floor(start, &self.commit_scan, |sequence| {
             let retains =
                 matches!(sequence.role, GatingRole::Committed { .. } | GatingRole::Target);
             retains.then(|| sequence.offset())
         });
-        let oldest = oldest.unwrap_or(end).max(start);
-        self.record_backlog(end.saturating_sub(oldest));
-        self.ring.advance_retention_start(oldest);
-        if self.ring.drop_removed_records() {
-            self.wake_commit_waiters();
-        }
+        oldest.unwrap_or(end).max(start)
     }
 
     fn record_backlog(&self, backlog: u64) {
@@ -818,13 +837,18 @@ impl Log {
         let key = self.gating.insert(&sequence);
         let mut end = self.ring.invalidate_limit();
         let mut start = self.start(end);
-        self.count_dropped(start);
-        if self.config.max_bytes.is_some() && self.external.is_none() {
-            // Pairs with the fence in `try_remove`; see the module's documentation.
+
+        let removes_early =
+            self.config.max_bytes.is_some() || self.config.retention == RetentionPolicy::Unacked;
+        if removes_early && self.external.is_none() {
+            // Pairs with the fences in `try_remove` and `reclaim_committed`; see the module's
+            // documentation.
             fence(SeqCst);
             start = start.max(self.counters.removing_end.load(Relaxed));
             end = end.max(start);
         }
+        self.count_dropped(start);
+
         let result = f(target(start, end), (start, end));
         self.gating.remove(key);
         self.reclaim();

@@ -176,3 +176,39 @@ fn join_against_single_producer_and_another_reclaimer() {
         (start, consume_all(&mut group.consumer("first").unwrap()))
     });
 }
+
+/// A group that starts at the earliest record either receives it or starts after it.
+fn earliest_join_against_publish(producers: Producers) {
+    check(2, [(0, vec![0]), (1, vec![])], move || {
+        let fixture = Fixture::with_producers(producers, eager(1));
+        let (_, group) = race(|| fixture.publish(0), || fixture.group("group"));
+
+        let start = group.stats().partitions[0].start;
+        (start, consume_all(&mut group.consumer("first").unwrap()))
+    });
+}
+
+#[test]
+fn earliest_join_against_multi_producer() {
+    earliest_join_against_publish(Producers::Multi);
+}
+
+#[test]
+fn earliest_join_against_single_producer() {
+    earliest_join_against_publish(Producers::Single);
+}
+
+/// A seek that returns offset 0 must keep that record, although the last other group acks it.
+#[test]
+fn backward_seek_against_ack() {
+    check(2, [(0, vec![0]), (1, vec![])], || {
+        let fixture = Fixture::new(eager(1));
+        let (_other, mut other) = fixture.consumer("other");
+        fixture.publish(0);
+        let group = fixture.topic.group("group", start_at(StartAt::Latest)).unwrap();
+        let batch = other.try_recv(1).unwrap();
+
+        let (_, offset) = race(|| consume(batch), || group.seek(0, StartAt::Earliest).unwrap());
+        (offset, consume_all(&mut group.consumer("first").unwrap()))
+    });
+}
