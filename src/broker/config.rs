@@ -147,8 +147,8 @@ impl BrokerConfig {
     /// Sets the source of message ids and subscription names.
     ///
     /// By default, a message's id is 128 random bits that each broker chooses, followed by a
-    /// counter, and subscriptions are called `s1`, `s2` and so on. The presets and the simulator use
-    /// [`SequentialIds`](crate::message::SequentialIds) instead.
+    /// counter, and subscriptions are called `s1`, `s2` and so on. The presets and the simulator
+    /// use [`SequentialIds`](crate::message::SequentialIds) instead.
     pub fn ids(self, ids: impl IdGenerator) -> Self {
         Self { ids: Some(Arc::new(ids)), ..self }
     }

@@ -74,8 +74,8 @@
 //! - **Reading.** If a stored record cannot be read or decoded, the group stops at that record, in
 //!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record.
 //!
-//! In both cases a consumer gets [`RecvError::Storage`](crate::RecvError::Storage), and other members
-//! continue with their other partitions.
+//! In both cases a consumer gets [`RecvError::Storage`](crate::RecvError::Storage), and other
+//! members continue with their other partitions.
 //! [`Broker::storage_errors`](crate::Broker::storage_errors),
 //! [`Group::diagnose`](crate::Group::diagnose) and
 //! [`CloseReport::store_errors`](crate::CloseReport::store_errors) have the error, and a drain
