@@ -11,7 +11,9 @@ use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of, run_h
 #[cfg(feature = "durable")]
 use crate::codec::{self, AnyCodec, Codec, Postcard};
 use crate::executor::{Executor, Threads};
-use crate::group::{AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, GroupSettings};
+use crate::group::{
+    AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, Group, GroupSettings,
+};
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
 use crate::sync::unwind::{self, ContainedArc};
@@ -33,7 +35,7 @@ pub(super) fn validate_name(field: &'static str, name: &str) -> Result<(), Error
 }
 
 /// Checks that a topic can hold a group's queue and the records that a member has prefetched.
-pub(super) fn validate_capacity(
+fn validate_capacity(
     overflow: Option<Overflow>,
     prefetch: usize,
     log: &LogConfig,
@@ -160,8 +162,8 @@ impl BrokerConfig {
     }
 
     /// Makes [`Broker::topic`](crate::Broker::topic) create a missing topic with these settings.
-    /// Such a topic has no key function, and the settings must not be durable or have priorities
-    /// or a byte limit.
+    /// They must suit every payload type, so creating a topic fails if they are durable or have a
+    /// key function, priorities or a byte limit.
     ///
     /// # Examples
     ///
@@ -549,9 +551,10 @@ impl<T> TopicConfig<T> {
         Error::require(self.log.max_age != Some(Duration::ZERO), "max_age", "must not be zero")
     }
 
-    /// Returns these settings for another payload type, without the key function.
+    /// Returns these settings for another payload type.
     pub(super) fn for_auto_create<U>(&self) -> Result<TopicConfig<U>, Error> {
         let reason = "is not supported with `auto_create`";
+        Error::require(self.key.is_none(), "key", reason)?;
         Error::require(self.priorities.is_none(), "priorities", reason)?;
         Error::require(self.weigher.is_none(), "max_bytes", reason)?;
         #[cfg(feature = "durable")]
@@ -731,6 +734,8 @@ pub struct GroupConfig<T> {
     pub(super) settings: GroupSettings,
     pub(super) after: Vec<String>,
     filters: Vec<ContainedArc<Filter<T>>>,
+    /// Whether the user has chosen the capacity for dead letters, which a remote topic must know.
+    pub(super) has_dead_letter_capacity: bool,
 }
 
 type Filter<T> = dyn Fn(&T) -> bool + Send + Sync;
@@ -793,7 +798,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         let settings = GroupSettings {
             start,
             window: Arc::new(window),
-            assignor: Assignor::default(),
+            assignor: None,
             dead_letters,
             store: None,
             prefetch: None,
@@ -805,7 +810,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             select: None,
             upstream: Box::default(),
         };
-        Self { settings, after: Vec::new(), filters: Vec::new() }
+        Self { settings, after: Vec::new(), filters: Vec::new(), has_dead_letter_capacity: false }
     }
 
     /// Sets where the group starts.
@@ -1048,9 +1053,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     }
 
     /// Sets how partitions are divided among the members in partition order. The default is
-    /// [`Assignor::RoundRobin`].
+    /// [`Assignor::RoundRobin`]. The other orders assign no partitions, and reject this setting.
     pub fn assignor(mut self, assignor: Assignor) -> Self {
-        self.settings.assignor = assignor;
+        self.settings.assignor = Some(assignor);
         self
     }
 
@@ -1061,6 +1066,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// capacity. They stay until they are taken or redriven.
     pub fn dead_letter_capacity(mut self, capacity: usize) -> Self {
         self.settings.dead_letters.capacity = capacity;
+        self.has_dead_letter_capacity = true;
         self
     }
 
@@ -1143,6 +1149,11 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         let reason =
             "`max_bytes` excludes `DropNewest`, and `DropOldest` with a filter or conflation";
         Error::require(log.max_bytes.is_none() || !window.keeps_copies(), "overflow", reason)?;
+
+        let reason = "only a group in partition order assigns partitions";
+        let has_assignor = self.settings.assignor.is_some();
+        Error::require(window.is_partition_order() || !has_assignor, "assignor", reason)?;
+
         window.retry.validate().map_err(|(field, reason)| Error::invalid(field, reason))?;
         Error::require(window.lease != Some(Duration::ZERO), "lease", "must not be zero")?;
         Error::require(window.max_in_flight > 0, "max_in_flight", "must be at least 1")
@@ -1152,7 +1163,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 impl<T> Clone for GroupConfig<T> {
     fn clone(&self) -> Self {
         let (settings, after) = (self.settings.clone(), self.after.clone());
-        Self { settings, after, filters: self.filters.clone() }
+        Self { settings, after, filters: self.filters.clone(), ..*self }
     }
 }
 
@@ -1210,17 +1221,27 @@ impl MemberConfig {
     }
 
     /// Sets where a push member runs. The default is the [broker's
-    /// executor](BrokerConfig::executor), which is normally [`Threads`]. Consumers ignore this.
+    /// executor](BrokerConfig::executor), which is normally [`Threads`]. A consumer runs where it
+    /// is called, and rejects this setting.
     pub fn executor(self, executor: impl Executor) -> Self {
         Self { executor: Some(Arc::new(executor)), ..self }
     }
 
     /// Sets how the member waits for records. The default is the broker's strategy.
+    ///
+    /// A strategy that is set here also applies to a [`Select`](crate::select::Select) over the
+    /// consumer. If it never parks, an async receive yields to the executor between its checks
+    /// instead of sleeping. A member on a [`Pool`](crate::executor::Pool) has no thread to spin on,
+    /// and rejects every strategy but [`WaitStrategy::Park`].
     pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {
         Self { strategy: Some(strategy), ..self }
     }
 
-    /// Sets how many records a push member acquires at once, at least 1. Consumers ignore this.
+    /// Sets the most records that a push member acquires at once.
+    ///
+    /// It must be at least 1, and at most the group's [`max_in_flight`](GroupConfig::max_in_flight)
+    /// and the length of the topic's [pages](crate::Consumer::recv). A consumer passes a limit to
+    /// each receive instead, and rejects this setting.
     ///
     /// For a per-record handler the default is 1 in a group with a lease, an overflow policy, or
     /// shared or key order, and on a topic that has a byte limit and drops records. Otherwise it is
@@ -1238,6 +1259,46 @@ impl MemberConfig {
         let has_partitions = self.partitions.as_ref().is_none_or(|fixed| !fixed.is_empty());
         Error::require(has_partitions, "partitions", "must not be empty")?;
         Error::require(self.prefetch != Some(0), "prefetch", "must be at least 1")
+    }
+
+    /// Checks that a consumer can apply the settings.
+    pub(super) fn validate_for_consumer(&self) -> Result<(), Error> {
+        let reason = "a consumer passes a limit to each receive instead";
+        Error::require(self.prefetch.is_none(), "prefetch", reason)?;
+
+        let reason = "a consumer runs on the thread or the task that calls it";
+        Error::require(self.executor.is_none(), "executor", reason)
+    }
+
+    /// Checks that a push member of `group` can apply the settings when it runs on `executor`.
+    pub(super) fn validate_for_push(
+        &self,
+        group: &Group,
+        executor: &dyn Executor,
+    ) -> Result<(), Error> {
+        let window = &group.settings.window;
+        let log = group.log(0);
+
+        if let Some(prefetch) = self.prefetch.or(group.settings.prefetch) {
+            validate_capacity(window.overflow, prefetch, log.config())?;
+        }
+
+        if let Some(prefetch) = self.prefetch {
+            let limits = [
+                (window.max_in_flight, "the group's `max_in_flight`"),
+                (log.ring().page_len(), "the length of the topic's pages"),
+            ];
+            for (limit, name) in limits {
+                let reason = format!("{prefetch} exceeds {name}, which is {limit}");
+                Error::require(prefetch as u64 <= limit, "prefetch", &reason)?;
+            }
+        }
+
+        if let Some(strategy) = self.strategy {
+            let reason = format!("the member's executor does not support `{strategy:?}`");
+            Error::require(executor.supports_wait_strategy(strategy), "wait_strategy", &reason)?;
+        }
+        Ok(())
     }
 }
 

@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config::{GroupConfig, MemberConfig, validate_capacity, validate_name};
+use super::config::{GroupConfig, MemberConfig, validate_name};
 use super::context::OutputStage;
 use super::topic::{Output, Topic};
 use super::topic_state::{TopicState, unknown_upstream};
@@ -396,7 +396,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// # Errors
     ///
-    /// See [`subscribe`](Self::subscribe).
+    /// See [`subscribe`](Self::subscribe). A [prefetch](MemberConfig::prefetch) or an
+    /// [executor](MemberConfig::executor) is a bad setting for a consumer.
     ///
     /// # Examples
     ///
@@ -412,10 +413,12 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// ```
     pub fn consumer(&self, member: impl Into<MemberConfig>) -> Result<Consumer<T>, Error> {
         let config = member.into();
+        config.validate_for_consumer()?;
+
         let fetcher = self.join(&config, MemberKind::Pull)?.remove(0);
         self.inner.confirm_join();
 
-        Ok(Consumer::new(fetcher, config.strategy.unwrap_or(self.inner.runtime().strategy)))
+        Ok(Consumer::new(fetcher, config.strategy))
     }
 
     fn join(&self, config: &MemberConfig, kind: MemberKind) -> Result<Vec<Fetcher>, Error> {
@@ -450,9 +453,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         mut new_handler: impl FnMut(Option<u32>) -> H,
     ) -> Result<Subscription, Error> {
         let (group, runtime) = (&self.inner, self.inner.runtime());
-        if let Some(prefetch) = config.prefetch {
-            validate_capacity(group.settings.window.overflow, prefetch, group.log(0).config())?;
-        }
+        let executor = config.executor.as_ref().unwrap_or(&runtime.executor);
+        config.validate_for_push(group, &**executor)?;
+
         let fetchers = self.join(&config, kind)?;
         let member = fetchers[0].member().clone();
         for fetcher in fetchers {
@@ -465,7 +468,6 @@ impl<T: Send + Sync + 'static> Group<T> {
                 strategy: config.strategy.unwrap_or(runtime.strategy),
                 job: Box::new(PushJob::new(fetcher, new_handler(partition), config.prefetch)),
             };
-            let executor = config.executor.as_ref().unwrap_or(&runtime.executor);
             executor.spawn(task).map_err(|error| Error::Spawn(error.into()))?;
         }
 

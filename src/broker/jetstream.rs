@@ -436,9 +436,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// # Errors
     ///
     /// Returns [`Error::InvalidConfig`] if the name is not 1 to 128 ASCII letters,
-    /// digits, `-` and `_`, or if `config` is ephemeral or has an overflow policy, an offset store
-    /// or upstream groups. Returns [`Error::Storage`] if the server is unavailable, and otherwise
-    /// fails as [`Topic::group`] does.
+    /// digits, `-` and `_`, or if `config` is ephemeral or has an overflow policy, an offset store,
+    /// upstream groups or a dead-letter capacity other than 0. Returns [`Error::Storage`] if the
+    /// server is unavailable, and otherwise fails as [`Topic::group`] does.
     pub async fn group(&self, name: &str, config: GroupConfig<T>) -> Result<RemoteGroup<T>, Error> {
         let TopicInner { context, registry, outbox, codec, groups, .. } = &*self.0;
         validate_remote_name("group name", name)?;
@@ -446,9 +446,17 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         reject_if(config.settings.window.overflow.is_some(), "overflow")?;
         reject_if(config.settings.store.is_some(), "offset_store")?;
         reject_if(config.settings.ephemeral, "ephemeral")?;
-        // The local queue holds only the dead letters that are on their way to the server.
+
+        // The server keeps every dead letter that it receives, and the local queue holds only those
+        // that are on their way there. A group can therefore keep all of them or none.
+        let keeps_none = config.settings.dead_letters.capacity == 0;
+        let reason = "a remote group keeps all of its dead letters, or none with a capacity of 0";
+        let is_supported = keeps_none || !config.has_dead_letter_capacity;
+        Error::require(is_supported, "dead_letter_capacity", reason)?;
+        let local_capacity = if keeps_none { 0 } else { usize::MAX };
+
         let start = config.settings.start;
-        let config = config.start(StartAt::Earliest).dead_letter_capacity(usize::MAX);
+        let config = config.start(StartAt::Earliest).dead_letter_capacity(local_capacity);
 
         let mut groups = groups.lock().await;
         if let Some(existing) = groups.get(name) {
@@ -690,7 +698,7 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     }
 
     /// Returns the dead letters of all processes, oldest first. The server keeps them until they
-    /// are removed, whatever the group's `dead_letter_capacity` is.
+    /// are removed.
     ///
     /// An error keeps its kind and the first 1,024 characters of its message, but not its type. A
     /// payload that does not fit in one message beside them is omitted. This makes one request for

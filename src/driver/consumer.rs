@@ -45,7 +45,10 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Wait, WaitStrategy};
 /// ```
 pub struct Consumer<T> {
     pub(super) fetcher: Fetcher,
+    /// How a blocking receive waits.
     strategy: WaitStrategy,
+    /// The member's own strategy, which also applies to a `Select` and to async receives.
+    own_strategy: Option<WaitStrategy>,
     parker: Parker,
     token: Option<CancellationToken>,
     /// Ends the sleep of a caller that waits with its own waker.
@@ -60,10 +63,12 @@ pub struct Consumer<T> {
 }
 
 impl<T: Send + Sync + 'static> Consumer<T> {
-    pub(crate) fn new(fetcher: Fetcher, strategy: WaitStrategy) -> Self {
+    pub(crate) fn new(fetcher: Fetcher, own_strategy: Option<WaitStrategy>) -> Self {
+        let strategy = own_strategy.unwrap_or(fetcher.group.runtime().strategy);
         Self {
             fetcher,
             strategy,
+            own_strategy,
             parker: Parker::default(),
             token: None,
             alarm: Alarm::default(),
@@ -93,14 +98,16 @@ impl<T: Send + Sync + 'static> Consumer<T> {
 
     /// Blocks until records are available, and returns from 1 to `max` of them.
     ///
-    /// A `max` of 0 is treated as 1. A batch comes from one partition, and successive calls take
-    /// the consumer's partitions in turn, or by [weight](crate::TopicConfig::priorities). A batch
-    /// can be shorter than what is available, because it ends at a page boundary; a page has at
-    /// most 256 records, or 1,024 on a single-producer topic.
+    /// A batch comes from one partition, and successive calls take the consumer's partitions in
+    /// turn, or by [weight](crate::TopicConfig::priorities). A batch can be shorter than what is
+    /// available, because it ends at a page boundary. A page has 256 records, or 1,024 on a
+    /// single-producer topic. It has fewer if those would exceed 64 KiB, or the topic's capacity
+    /// rounded up to a power of two.
     ///
     /// # Errors
     ///
-    /// Returns [`RecvError::Closed`], [`RecvError::Cancelled`] or [`RecvError::Storage`].
+    /// Returns [`RecvError::Closed`], [`RecvError::Cancelled`] or [`RecvError::Storage`], and
+    /// [`RecvError::ZeroMax`] if `max` is 0.
     ///
     /// # Examples
     ///
@@ -127,7 +134,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`RecvError::Empty`], [`RecvError::Closed`] or [`RecvError::Storage`].
+    /// Returns [`RecvError::Empty`], [`RecvError::Closed`] or [`RecvError::Storage`], and
+    /// [`RecvError::ZeroMax`] if `max` is 0.
     ///
     /// # Examples
     ///
@@ -144,7 +152,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// ```
     #[inline(always)]
     pub fn try_recv(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
-        match self.fetcher.fetch(max.max(1) as u64, None) {
+        match self.fetcher.fetch(check_max(max)?, None) {
             Ok(index) => Ok(Batch::new(&mut self.fetcher.partitions[index])),
             Err(reason) => Err(reason.into()),
         }
@@ -175,7 +183,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         max: usize,
         timeout: Duration,
     ) -> Result<Batch<'_, T>, RecvError> {
-        let max = max.max(1) as u64;
+        let max = check_max(max)?;
         if self.fetcher.trails_publisher(max) {
             self.strategy.let_publisher_advance();
         }
@@ -227,6 +235,14 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         Poll::Pending
     }
 
+    pub(crate) fn own_strategy(&self) -> Option<WaitStrategy> {
+        self.own_strategy
+    }
+
+    pub(crate) fn token(&self) -> Option<&CancellationToken> {
+        self.token.as_ref()
+    }
+
     pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
         &self.fetcher.group.runtime().clock
     }
@@ -259,8 +275,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     }
 }
 
-/// These methods need the `async` feature. They never block the thread, and ignore the member's
-/// [`WaitStrategy`].
+/// These methods need the `async` feature. They never block the thread.
 #[cfg(feature = "async")]
 impl<T: Send + Sync + 'static> Consumer<T> {
     /// The number of receives after which a task that has not had to wait yields.
@@ -275,7 +290,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`RecvError::Closed`], [`RecvError::Cancelled`] or [`RecvError::Storage`].
+    /// Returns [`RecvError::Closed`], [`RecvError::Cancelled`] or [`RecvError::Storage`], and
+    /// [`RecvError::ZeroMax`] if `max` is 0.
     ///
     /// # Cancel safety
     ///
@@ -307,7 +323,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # }
     /// ```
     pub async fn recv_async(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
-        let max = max.max(1) as u64;
+        let max = check_max(max)?;
         if self.receives > 0 && self.fetcher.trails_publisher(max) {
             // Otherwise the publisher would have to wake this task for every few records.
             self.receives = Self::RECEIVES_PER_TURN;
@@ -338,6 +354,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
                 let token = self.token.as_ref();
                 if !token.is_some_and(|token| token.check(&mut self.registration, Some(waker))) {
                     self.fetcher.group.runtime().set_alarm(&mut self.alarm, sleep, waker);
+                    // A task cannot spin without blocking its thread, so it asks for another poll.
+                    if self.own_strategy.is_some_and(WaitStrategy::never_parks) {
+                        waker.wake_by_ref();
+                    }
                     return Poll::Pending;
                 }
                 // A record that was published before the cancellation may have missed the fetch.
@@ -352,6 +372,12 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     pub(super) fn is_cancelled(&self) -> bool {
         self.token.as_ref().is_some_and(CancellationToken::is_cancelled)
     }
+}
+
+/// Checks the `max` of a receive. A batch is never empty, so no batch could satisfy a `max` of 0.
+#[inline]
+fn check_max(max: usize) -> Result<u64, RecvError> {
+    if max == 0 { Err(RecvError::ZeroMax) } else { Ok(max as u64) }
 }
 
 impl<T> fmt::Debug for Consumer<T> {

@@ -76,6 +76,15 @@ pub trait Executor: Send + Sync + 'static {
     ///
     /// The caller that subscribed receives an error as [`Error::Spawn`].
     fn spawn(&self, task: Task) -> io::Result<()>;
+
+    /// Returns `false` if this executor cannot make an idle task wait as `strategy` says. A member
+    /// that [asks for it](crate::config::MemberConfig::wait_strategy) is then rejected.
+    ///
+    /// The default returns `true`, because [`Task::run`] applies every strategy.
+    fn supports_wait_strategy(&self, strategy: WaitStrategy) -> bool {
+        let _ = strategy;
+        true
+    }
 }
 
 impl<E: Executor + ?Sized> Executor for Arc<E> {

@@ -37,6 +37,7 @@ use crate::sync::atomic::AtomicUsize;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use crate::sync::{BlockingQueue, Condvar, Mutex, Node, RaceDetector, unwind};
 use crate::types::error::Error;
+use crate::wait::WaitStrategy;
 use crate::wait::hook::{self, BlockingHook};
 
 /// The size of the largest payload type for which a pool thread has enough stack.
@@ -52,7 +53,7 @@ const POLLS_PER_TURN: u32 = 2;
 ///
 /// Members take turns in the order in which they were woken. A task never runs on two threads at
 /// once, so its handler sees records in the same order as on a thread of its own. An idle member
-/// uses no CPU time, and its [`WaitStrategy`](crate::config::WaitStrategy) has no effect.
+/// uses no CPU time, whatever the broker's [`WaitStrategy`] is.
 ///
 /// While another member waits, a turn has at most two batches. A per-record handler also gives back
 /// the rest of its batch after about half a millisecond on the broker's clock, so a slow one makes
@@ -174,6 +175,10 @@ impl Executor for Pool {
         job.set_scheduler(scheduler);
         scheduler.add_idle_task(job).wake();
         Ok(())
+    }
+
+    fn supports_wait_strategy(&self, strategy: WaitStrategy) -> bool {
+        strategy == WaitStrategy::Park
     }
 }
 

@@ -82,7 +82,8 @@ pub(crate) struct RestoredGroup {
 pub(crate) struct GroupSettings {
     pub(crate) start: StartAt,
     pub(crate) window: Arc<WindowConfig>,
-    pub(crate) assignor: Assignor,
+    /// `None` for the default.
+    pub(crate) assignor: Option<Assignor>,
     pub(crate) dead_letters: DeadLetterConfig,
     pub(crate) store: Option<ContainedArc<dyn OffsetStore>>,
     /// The prefetch of push members that set none. Only presets set it.
@@ -126,7 +127,10 @@ impl GroupSettings {
             ("lease", own.lease == other.lease),
             ("retry", own.retry == other.retry),
             ("max_in_flight", own.max_in_flight == other.max_in_flight),
-            ("assignor", self.assignor == requested.assignor),
+            (
+                "assignor",
+                self.assignor.unwrap_or_default() == requested.assignor.unwrap_or_default(),
+            ),
             ("dead_letter_capacity", self.dead_letters.capacity == requested.dead_letters.capacity),
             ("ephemeral", self.is_stored() == requested.is_stored()),
             ("after", self.runs_after_all_of(requested) && requested.runs_after_all_of(self)),
@@ -319,7 +323,8 @@ impl Group {
             .map(|(log, target)| GroupPartition::new(&name, &settings, log, target))
             .collect();
         let cursors = partitions.iter().map(|partition| partition.cursor.clone()).collect();
-        let assignor = settings.window.is_partition_order().then_some(settings.assignor);
+        let assignor = settings.assignor.unwrap_or_default();
+        let assignor = settings.window.is_partition_order().then_some(assignor);
         let lease = settings.window.lease;
         let leased_logs = topic.logs.iter().filter(|_| lease.is_some());
         let waiters = leased_logs.map(|log| log.commit_waiters().clone()).collect();

@@ -30,8 +30,10 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrat
 /// Ready consumers are returned in turn, so a busy one cannot starve the others. For that, reuse
 /// one `Select` and pass the consumers in the same order. Closed consumers are skipped.
 ///
-/// A blocked `Select` parks its thread at once. It ignores the wait strategies and cancellation
-/// tokens of the consumers.
+/// A blocked `Select` parks its thread at once, unless consumers have a
+/// [wait strategy](crate::config::MemberConfig::wait_strategy) of their own. It then uses the one
+/// with the lowest latency. It does not wait once the [token](Consumer::with_cancellation) of any
+/// consumer is cancelled.
 ///
 /// # Examples
 ///
@@ -120,15 +122,30 @@ impl Select {
         timeout: Duration,
     ) -> Result<usize, RecvError> {
         let clock = consumers.first().ok_or(RecvError::Closed)?.clock();
-        let wait = Wait::new(&*clock, WaitStrategy::Park, timeout);
+        let strategies = consumers.iter().filter_map(|consumer| consumer.own_strategy());
+        let strategy = strategies.fold(WaitStrategy::Park, WaitStrategy::faster);
+        let wait = Wait::new(&*clock, strategy, timeout);
         let wait = Wait { tokens: [self.token.as_ref(), None, None], ..wait };
+
+        let tokens = consumers.iter().filter_map(|consumer| consumer.token().cloned());
+        let mut tokens: Vec<_> = tokens.map(|token| (token, None)).collect();
+
         let waker = self.parker.waker().clone();
         let mut poll = || match poll_in_turn(consumers, &mut self.next, &waker) {
             // Each consumer's own broker wakes the waker when a backoff or a lease ends.
             Err(RecvError::Empty) => Err(Sleep::UNTIL_WOKEN),
             result => Ok(result),
         };
-        match wait.block_on(&mut self.parker, |_| poll()) {
+        let poll_unless_cancelled = |_: Option<&Waker>| {
+            for (token, registration) in &mut tokens {
+                if token.check(registration, Some(&waker)) {
+                    return Ok(poll().unwrap_or(Err(RecvError::Cancelled)));
+                }
+            }
+            poll()
+        };
+
+        match wait.block_on(&mut self.parker, poll_unless_cancelled) {
             Ok(result) => result,
             Err(Interrupted::TimedOut) => Err(RecvError::TimedOut),
             // A record can have been published after the last check and before the cancellation.
@@ -184,11 +201,13 @@ pub trait Selectable: sealed::Sealed {}
 impl<T: Send + Sync + 'static> Selectable for Consumer<T> {}
 
 mod sealed {
-    use super::{Arc, Clock, Consumer, Poll, Waker};
+    use super::{Arc, CancellationToken, Clock, Consumer, Poll, WaitStrategy, Waker};
 
     pub trait Sealed {
         fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool>;
         fn clock(&self) -> Arc<dyn Clock>;
+        fn own_strategy(&self) -> Option<WaitStrategy>;
+        fn token(&self) -> Option<&CancellationToken>;
     }
 
     impl<T: Send + Sync + 'static> Sealed for Consumer<T> {
@@ -198,6 +217,14 @@ mod sealed {
 
         fn clock(&self) -> Arc<dyn Clock> {
             Consumer::clock(self).clone()
+        }
+
+        fn own_strategy(&self) -> Option<WaitStrategy> {
+            Consumer::own_strategy(self)
+        }
+
+        fn token(&self) -> Option<&CancellationToken> {
+            Consumer::token(self)
         }
     }
 }

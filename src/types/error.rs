@@ -476,6 +476,8 @@ pub enum RecvError {
     /// No other partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has
     /// the details. The kind is `Closed` if the broker has closed and the record is only on disk.
     Storage(StorageErrorKind),
+    /// The call asked for at most 0 records, but a batch is never empty.
+    ZeroMax,
 }
 
 impl fmt::Display for RecvError {
@@ -484,6 +486,7 @@ impl fmt::Display for RecvError {
             Self::Empty => "no record is available",
             Self::TimedOut => "timed out waiting for a record",
             Self::Cancelled => "the receive was cancelled",
+            Self::ZeroMax => "a receive must ask for at least one record",
             Self::Closed => "the broker is closed or the group is deleted",
             Self::Storage(kind) => {
                 return write!(f, "receive failed: {kind}; see `Group::diagnose`");

@@ -48,6 +48,18 @@ impl WaitStrategy {
     /// The number of later pauses, which are yields, before `Adaptive` parks.
     const YIELDS: u32 = 8;
 
+    /// Returns `true` if a thread keeps checking for as long as it waits.
+    #[cfg(feature = "async")]
+    pub(crate) fn never_parks(self) -> bool {
+        !self.parks_after(u32::MAX)
+    }
+
+    /// Returns the one of two strategies that notices a change sooner.
+    pub(crate) fn faster(self, other: Self) -> Self {
+        let by_latency = [Self::BusySpin, Self::Yield, Self::Adaptive];
+        by_latency.into_iter().find(|&next| next == self || next == other).unwrap_or(Self::Park)
+    }
+
     /// Returns `true` if a thread should park after this many pauses.
     fn parks_after(self, pauses: u32) -> bool {
         match self {

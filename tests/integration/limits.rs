@@ -12,7 +12,7 @@ use ringlog::time::Timestamp;
 use ringlog::{Broker, Error, Failure, GroupConfig, RecvError, RetryPolicy, StartAt, TopicConfig};
 
 use crate::fixtures::{LiveCounts, with_watchdog};
-use crate::support::{TestResult, WATCHDOG};
+use crate::support::{TestResult, WATCHDOG, invalid_field};
 
 /// Sends 40 clones of `value` through a small ring, and checks each one's address and contents.
 fn round_trip<T: Clone + Debug + PartialEq + Send + Sync + 'static>(value: T) -> TestResult {
@@ -147,11 +147,12 @@ fn huge_counts_and_offsets_are_clamped() -> TestResult {
     assert!(matches!(group.seek(u32::MAX, StartAt::Latest), Err(Error::PartitionNotFound(_))));
 
     let mut consumer = group.consumer("pull")?;
-    let receipt = consumer.recv(0)?.detach();
+    let receipt = consumer.recv(1)?.detach();
     assert_eq!((receipt.offsets(), consumer.recv(usize::MAX)?.detach().offsets()), (0..1, 1..3));
     drop(consumer);
     let member = MemberConfig::new("push").prefetch(usize::MAX);
-    group.subscribe(member, |_| Err(Failure::reject("failed")))?;
+    assert_eq!(invalid_field(group.subscribe(member, |_| Ok(()))), "prefetch");
+    group.subscribe("push", |_| Err(Failure::reject("failed")))?;
     assert!(simulator.broker().close().is_drained());
     assert_eq!(group.dead_letters().len(), 3);
     Ok(())

@@ -44,6 +44,7 @@ mod routing;
 mod seek;
 mod select;
 mod serialization;
+mod settings;
 mod stage_graphs;
 mod stages;
 mod stress;

@@ -209,7 +209,7 @@ fn failure_or_panic_delays_only_the_records_that_are_ordered_after_it() {
         let topic = f.topic(TopicConfig::new());
         let group = f.group(&topic, "g", retrying())?;
         // The prefetch puts other records into the failing record's batch.
-        let config = MemberConfig::new("m").prefetch(4);
+        let config = f.prefetching("m", 4);
         let member = match f.driver {
             Driver::Push | Driver::Run => f.join_with(&group, config, panics_once),
             _ => f.join_with(&group, config, zero_fails_once),
@@ -305,7 +305,7 @@ fn each_key_stays_in_order_while_records_fail_and_members_change() {
         let (sender, calls) = mpsc::channel();
         let join = |name: u64| {
             let sender = sender.clone();
-            f.join_with(&group, MemberConfig::new(name.to_string()).prefetch(3), move |record| {
+            f.join_with(&group, f.prefetching(name.to_string(), 3), move |record| {
                 sender.send((*record, record.attempt()))?;
                 result(*record, record.attempt())
             })

@@ -2,7 +2,7 @@
 
 use std::task::Poll;
 
-use ringlog::config::{BrokerConfig, MemberConfig, RoundRobin};
+use ringlog::config::{BrokerConfig, RoundRobin};
 use ringlog::testing::Simulator;
 use ringlog::{Broker, Consumer, Error, GroupConfig, Order, PublishError, TopicConfig};
 
@@ -31,7 +31,7 @@ fn every_driver_shares_records_by_weight() {
         let topic = fixture.topic(levels(&[6, 3, 1]));
         let group = fixture.group(&topic, "g", GroupConfig::earliest())?;
         fixture.publish(&topic, (2000..2300).chain(1000..1300).chain(0..300));
-        let member = fixture.join(&group, MemberConfig::new("m").prefetch(4));
+        let member = fixture.join(&group, fixture.prefetching("m", 4));
         fixture.run();
 
         let values = member.values();

@@ -273,6 +273,18 @@ impl Fixture {
         topic.group(name, config.order(self.order))
     }
 
+    /// Returns the settings of a member that prefetches up to `prefetch` records, as far as this
+    /// case's driver and capacity allow that.
+    pub(crate) fn prefetching(&self, name: impl Into<String>, prefetch: usize) -> MemberConfig {
+        let member = MemberConfig::new(name);
+        match self.driver {
+            Driver::Push | Driver::PushBatch | Driver::PushPerPartition => {
+                member.prefetch(prefetch.min(self.capacity.next_power_of_two() as usize))
+            }
+            _ => member,
+        }
+    }
+
     /// Adds a member that acknowledges every record.
     pub(crate) fn join(&self, group: &Group<u64>, member: impl Into<MemberConfig>) -> Member {
         self.join_with(group, member, |_| Ok(()))

@@ -281,9 +281,13 @@ fn unsupported_settings_are_rejected() {
             (GroupConfig::earliest().overflow(Overflow::DropOldest(1)), "overflow"),
             (GroupConfig::earliest().offset_store(MemoryOffsetStore::new()), "offset_store"),
             (GroupConfig::earliest().ephemeral(), "ephemeral"),
+            (GroupConfig::earliest().dead_letter_capacity(1024), "dead_letter_capacity"),
         ] {
             assert_invalid(topic.group("h", config).await, field);
         }
+        assert_invalid(topic.group("g", GroupConfig::earliest().filter(|_| true)).await, "filter");
+        assert_eq!(topic.find_group("g").await?.name(), "g");
+        assert!(matches!(topic.find_group("h").await, Err(Error::GroupNotFound(_))));
         assert_invalid(group.consumer(MemberConfig::new("m").partitions([0])), "partitions");
         Ok(())
     });

@@ -277,8 +277,10 @@ fn group_config(spec: GroupSpec) -> GroupConfig<Payload> {
         .order(spec.order)
         .retry(retry)
         .max_in_flight(spec.max_in_flight)
-        .assignor(spec.assignor)
         .dead_letter_capacity(spec.dead_letter_capacity);
+    if spec.order == Order::Partition {
+        config = config.assignor(spec.assignor);
+    }
     if let Some(lease) = spec.lease {
         config = config.lease(ms(lease));
     }
@@ -628,7 +630,7 @@ impl Harness {
         if let Some(partition) = spec.fixed_partition {
             config = config.partitions([partition as u32]);
         }
-        if let Some(prefetch) = spec.prefetch {
+        if let Some(prefetch) = spec.prefetch.filter(|_| spec.driver.is_push()) {
             config = config.prefetch(prefetch);
         }
         // The model does not know which other partitions a task has tried before a handler starts.

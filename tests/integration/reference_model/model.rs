@@ -711,9 +711,10 @@ impl Model {
         let is_taken =
             fixed.is_some() && group.members.iter().any(|m| m.spec.fixed_partition == fixed);
         let prefetch = spec.prefetch.filter(|_| spec.driver.is_push()).unwrap_or(1);
-        if group.spec.policy.is_some()
-            && (group.spec.capacity + prefetch) as u64 > self.spec.capacity
-        {
+        let exceeds_capacity = group.spec.policy.is_some()
+            && (group.spec.capacity + prefetch) as u64 > self.spec.capacity;
+        let page_len = self.spec.capacity.next_power_of_two() as usize;
+        if exceeds_capacity || prefetch > page_len.min(group.spec.max_in_flight) {
             Err(Refusal::Invalid)
         } else if self.closed {
             Err(Refusal::Closed)

@@ -514,7 +514,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         }
         60..=129 => Operation::Receive {
             member: index(u)?,
-            max: *u.choose(&[0, 1, 2, 3, 4, 4, 6, usize::MAX])?,
+            max: *u.choose(&[1, 1, 2, 3, 4, 4, 6, usize::MAX])?,
             then: match u.int_in_range(0..=5)? {
                 0 | 1 => None,
                 2 => Some(Settle::Ack),

@@ -1,0 +1,153 @@
+//! On each path, a setting is either applied or rejected.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+use ringlog::config::{Assignor, BrokerConfig, MemberConfig, WaitStrategy, lease};
+use ringlog::executor::{Pool, Threads};
+use ringlog::select::Select;
+use ringlog::testing::Simulator;
+use ringlog::{Broker, CancellationToken, GroupConfig, Order, Overflow, RecvError, TopicConfig};
+
+use crate::support::*;
+
+#[test]
+fn prefetch_is_reached_or_rejected() -> TestResult {
+    // The topic's capacity, the group's `max_in_flight`, and the largest prefetch.
+    for (capacity, max_in_flight, largest) in [(8192, 1024, 256), (8192, 10, 10), (4, 1024, 4)] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(capacity))?;
+        let group = topic.group("g", GroupConfig::latest().max_in_flight(max_in_flight))?;
+
+        let too_large = || MemberConfig::new("m").prefetch(largest + 1);
+        let results = [
+            group.subscribe(too_large(), |_| Ok(())),
+            group.subscribe_batch(too_large(), |_| Ok(())),
+            group.subscribe_with(too_large(), |_| |_| Ok(())),
+        ];
+        assert_eq!(results.map(invalid_field), ["prefetch"; 3]);
+
+        let (sender, sizes) = std::sync::mpsc::channel();
+        let member = MemberConfig::new("m").prefetch(largest);
+        group.subscribe_batch(member, move |batch| Ok(sender.send(batch.len())?))?;
+        topic.publish_batch(&mut vec![0; capacity])?;
+        simulator.run_until_idle();
+        assert_eq!(sizes.try_recv(), Ok(largest));
+    }
+    Ok(())
+}
+
+#[test]
+fn prefetch_of_a_preset_must_fit_beside_the_overflow_limit() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", lease::topic::<u64>(1, 16))?;
+    let group = topic.group("g", lease::group().overflow(Overflow::Block(8)))?;
+
+    assert_eq!(invalid_field(group.subscribe("m", |_| Ok(()))), "overflow");
+    Ok(())
+}
+
+#[test]
+fn consumer_rejects_the_settings_of_push_members() -> TestResult {
+    let broker = Broker::new();
+    let group = keyed_topic(&broker).group("g", GroupConfig::latest())?;
+    let member = || MemberConfig::new("m");
+
+    assert_eq!(invalid_field(group.consumer(member().prefetch(4))), "prefetch");
+    assert_eq!(invalid_field(group.consumer(member().executor(Threads))), "executor");
+    assert!(group.stats().members.is_empty());
+    Ok(())
+}
+
+#[test]
+fn pool_rejects_a_member_that_asks_to_spin() -> TestResult {
+    let pool = Pool::new(1)?;
+    let broker = Broker::with_config(BrokerConfig::new().executor(pool.clone()));
+    let group = keyed_topic(&broker).group("g", GroupConfig::latest())?;
+
+    for strategy in [WaitStrategy::BusySpin, WaitStrategy::Yield, WaitStrategy::Adaptive] {
+        let member = MemberConfig::new("m").wait_strategy(strategy);
+        for member in [member.clone(), member.executor(pool.clone())] {
+            assert_eq!(invalid_field(group.subscribe(member, |_| Ok(()))), "wait_strategy");
+        }
+    }
+
+    group.subscribe(MemberConfig::new("m").wait_strategy(WaitStrategy::Park), |_| Ok(()))?;
+    Ok(())
+}
+
+#[test]
+fn assignor_is_rejected_unless_partitions_are_assigned() {
+    let broker = Broker::new();
+    let topic = keyed_topic(&broker);
+
+    for order in [Order::Shared, Order::Key] {
+        for assignor in [Assignor::RoundRobin, Assignor::Range] {
+            let config = GroupConfig::latest().assignor(assignor).order(order);
+            assert_eq!(invalid_field(topic.group("g", config)), "assignor");
+        }
+    }
+}
+
+#[test]
+fn auto_create_rejects_a_key_function() {
+    let keyed = TopicConfig::new().key_with(|()| 0_u8);
+    let broker = Broker::with_config(BrokerConfig::new().auto_create(keyed));
+
+    assert_eq!(invalid_field(broker.topic::<u64>("t")), "key");
+}
+
+// B-5
+#[test]
+fn receive_of_zero_records_fails_and_acquires_nothing() -> TestResult {
+    let broker = Broker::new();
+    let topic = keyed_topic(&broker);
+    let mut consumer = topic.consumer(GroupConfig::latest())?;
+    topic.publish(7)?;
+
+    let errors = [
+        consumer.try_recv(0).err(),
+        consumer.recv(0).err(),
+        consumer.recv_timeout(0, WATCHDOG).err(),
+        futures::executor::block_on(consumer.recv_async(0)).err(),
+    ];
+    assert_eq!(errors, [Some(RecvError::ZeroMax); 4]);
+
+    assert_eq!(consume(&mut consumer), [7]);
+    Ok(())
+}
+
+#[test]
+fn token_of_a_consumer_ends_the_wait_of_a_select() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let token = CancellationToken::new();
+    let mut plain = topic.consumer(GroupConfig::latest())?;
+    let mut cancellable = topic.consumer(GroupConfig::latest())?.with_cancellation(token.clone());
+    let mut select = Select::new();
+    token.cancel();
+
+    let result = select.ready_timeout(&mut [&mut plain, &mut cancellable], secs(1));
+    assert_eq!(result, Err(RecvError::Cancelled));
+
+    topic.publish(7)?;
+    assert_eq!(select.ready(&mut [&mut plain, &mut cancellable]), Ok(0));
+    Ok(())
+}
+
+#[test]
+fn async_receive_keeps_checking_if_its_member_never_parks() -> TestResult {
+    for (strategy, keeps_checking) in [(WaitStrategy::Yield, true), (WaitStrategy::Park, false)] {
+        let broker = Broker::new();
+        let group = keyed_topic(&broker).group("g", GroupConfig::latest())?;
+        let mut consumer = group.consumer(MemberConfig::new("m").wait_strategy(strategy))?;
+        let wakes = Arc::new(CountingWaker::default());
+        let waker = Waker::from(wakes.clone());
+
+        let receive = pin!(consumer.recv_async(1));
+        assert!(receive.poll(&mut Context::from_waker(&waker)).is_pending());
+        assert_eq!(wakes.take(), keeps_checking);
+    }
+    Ok(())
+}
