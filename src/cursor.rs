@@ -146,6 +146,8 @@ pub(crate) struct MemberState {
 pub(crate) struct KeyHashes {
     pub(crate) first_offset: u64,
     pub(crate) hashes: Vec<u64>,
+    /// The message with which the key function has panicked for the record after those.
+    pub(crate) failure: Option<Arc<str>>,
 }
 
 impl MemberState {
@@ -250,8 +252,13 @@ impl Available for Source<'_> {
     }
 
     fn key_hash(&self, offset: u64) -> Option<u64> {
-        let KeyHashes { first_offset, hashes } = self.keys?;
+        let KeyHashes { first_offset, hashes, .. } = self.keys?;
         hashes.get(usize::try_from(offset.checked_sub(*first_offset)?).ok()?).copied()
+    }
+
+    fn key_failure(&self, offset: u64) -> Option<Arc<str>> {
+        let KeyHashes { first_offset, hashes, failure } = self.keys?;
+        failure.clone().filter(|_| offset == first_offset + hashes.len() as u64)
     }
 }
 

@@ -12,11 +12,11 @@ use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of, run_h
 use crate::codec::{self, AnyCodec, Codec, Postcard};
 use crate::executor::{Executor, Threads};
 use crate::group::{
-    AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, Group, GroupSettings,
+    AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, Group, GroupSettings, catch_message,
 };
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
-use crate::sync::unwind::{self, ContainedArc};
+use crate::sync::unwind::ContainedArc;
 use crate::time::{Clock, SystemClock};
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
@@ -411,7 +411,9 @@ impl<T> TopicConfig<T> {
     /// Records of a topic without a key function, and those whose key is `None`, go where the
     /// partitioner chooses, which by default is each partition in turn. Publishers to a local topic
     /// do not call the function if it has one partition. Groups in [key order](Order::Key) and
-    /// groups that [conflate](GroupConfig::conflate) call it again.
+    /// groups that [conflate](GroupConfig::conflate) call it again. If it panics in key order, the
+    /// record becomes a dead letter at once, because a retry could not keep its place. In
+    /// conflation, a panic has the same effect as one in a [filter](GroupConfig::filter).
     pub fn key<K: RecordKey + ?Sized>(
         self,
         key: impl Fn(&T) -> &K + Send + Sync + 'static,
@@ -891,8 +893,11 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     ///
     /// Members call the filter when they ask for records, and a record counts as unacknowledged
     /// until then. The filter can be called more than once for a record, so it should be a pure
-    /// function. If it panics, the record is delivered. The same happens if filters that publish
-    /// cause filter calls to nest three deep. A batch ends at a filtered record.
+    /// function. A batch ends at a filtered record.
+    ///
+    /// If the filter panics, the record fails as if its handler had panicked: it uses an attempt,
+    /// and each retry calls the filter again. The same happens if filters that publish cause filter
+    /// calls to nest three deep. No handler receives a record that the filter has not accepted.
     ///
     /// A filtered record uses none of the group's [own capacity](Self::overflow) and evicts
     /// nothing, so publishers also call the filter when they reach that limit. Once a blocking
@@ -993,7 +998,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         Some(Arc::new(move |reader: &Reader, verdicts: &mut Vec<Verdict>| {
             let records = reader.records::<T>().expect("the caller has fetched records");
             for (value, _) in records.offsets().filter_map(|offset| records.get(offset)) {
-                verdicts.push(unwind::contain(|| verdict(value)).unwrap_or(Verdict::Accept));
+                verdicts.push(catch_message(|| verdict(value)).unwrap_or_else(Verdict::Failed));
             }
         }))
     }

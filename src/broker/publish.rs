@@ -12,7 +12,7 @@ use crate::cursor::KeyHashes;
 use crate::driver::caller;
 use crate::driver::push::{current_member, current_worker, running_worker};
 use crate::executor::Runtime;
-use crate::group::{Group, HashKeys, Member, SuspendedLeases};
+use crate::group::{Group, HashKeys, Member, SuspendedLeases, catch_message};
 use crate::log::{AppendError, Deadlock, Log};
 use crate::ring::{Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
@@ -130,17 +130,18 @@ impl<T: 'static> Router<T> {
         Some(Arc::new(move |reader: &Reader, keys: &mut KeyHashes| {
             let records = reader.records::<T>().expect("the window has fetched records");
             let key = &*key;
-            let hash = |offset| {
-                let (value, _) = records.get(offset).expect("the record is borrowed");
-                // A record without a key gets a hash that no other record has.
-                let hash = || key(value, None, u32::MAX).map_or((1 << 32) + offset, u64::from);
-                // All records whose key function panics share one key, which keeps them in order.
-                unwind::contain(hash).unwrap_or(0)
-            };
-            let offsets = records.offsets();
-            keys.first_offset = offsets.start;
+            keys.first_offset = records.offsets().start;
             keys.hashes.clear();
-            keys.hashes.extend(offsets.map(hash));
+
+            let result = catch_message(|| {
+                for offset in records.offsets() {
+                    let (value, _) = records.get(offset).expect("the record is borrowed");
+                    // A record without a key gets a hash that no other record has.
+                    let hash = key(value, None, u32::MAX).map_or((1 << 32) + offset, u64::from);
+                    keys.hashes.push(hash);
+                }
+            });
+            keys.failure = result.err();
         }))
     }
 }

@@ -21,18 +21,22 @@ use crate::log::Log;
 use crate::ring::Reader;
 use crate::time::{Clock, Timestamp};
 use crate::trace;
-use crate::types::LogStart;
 #[cfg(feature = "async")]
 use crate::types::error::Error;
 use crate::types::error::RecvError;
 use crate::types::failure::Failure;
 use crate::types::storage::StorageErrorKind;
+use crate::types::{LogStart, Position};
 use crate::wait::{Registration, Sleep};
-use crate::window::Acquired;
+use crate::window::{Acquired, Check};
 
 /// The default prefetch of a per-record handler that has several partitions. It bounds the number
 /// of calls for which one partition waits behind another.
 const FAIR_PREFETCH: u64 = 8;
+
+/// The retries of failing filters after which an acquire returns, if none has settled a record.
+/// Under a policy without a backoff or a limit, it would otherwise never return.
+const MAX_FAILED_CHECKS: u32 = 32;
 
 /// The reason why a fetch returned no records.
 #[derive(Clone, Copy, PartialEq)]
@@ -578,6 +582,7 @@ impl PartitionReader {
         }
         self.log.check_session();
         let unexamined = self.group.examine(self.partition, &mut self.reader);
+        let mut failed_checks = 0;
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);
             let (acquired, effects) =
@@ -601,6 +606,17 @@ impl PartitionReader {
                 Some(Acquired::Exhausted(record)) => {
                     let failure = Failure::lease_expired();
                     self.group.dead_letter(self.partition, &[record], failure, moment.now, None);
+                }
+                Some(Acquired::Unchecked { id, offset, check }) => {
+                    let is_retry = check == Check::Repeat;
+                    let position = Position { partition: self.partition, offset };
+                    let has_failed = self.group.check_record(position, id, check, &self.reader);
+
+                    failed_checks =
+                        if has_failed { failed_checks + u32::from(is_retry) } else { 0 };
+                    if failed_checks == MAX_FAILED_CHECKS {
+                        break NoRecords::Empty(Sleep::until(moment.now));
+                    }
                 }
                 Some(Acquired::NeedsKeys) => {
                     let hash_keys = self.group.settings.hash_keys.as_ref();

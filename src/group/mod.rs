@@ -24,7 +24,7 @@ pub(crate) use copies::CopyRecords;
 pub(crate) use dead_letters::DeadLetterIds;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use membership::{Member, MemberKind, Worker};
-pub(crate) use selector::{AnyFilter, ComputeVerdicts};
+pub(crate) use selector::{AnyFilter, ComputeVerdicts, catch_message};
 
 use crate::cursor::{Cursor, Effects, KeyHashes, UpstreamState};
 use crate::executor::Runtime;
@@ -49,7 +49,8 @@ use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
 use crate::wait::{CancellationToken, Sleep};
 use crate::window::{
-    DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Window, WindowConfig, Withheld,
+    Check, DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Verdict, Window, WindowConfig,
+    Withheld,
 };
 use blocked::AwaitedTopic;
 use copies::Copies;
@@ -435,6 +436,37 @@ impl Group {
         let selector = self.partitions[partition as usize].selector.as_ref()?;
         let apply = |effects| self.apply(partition, effects);
         Some(selector.examine(reader, self.trim(partition), apply)).filter(|&end| end != u64::MAX)
+    }
+
+    /// Carries out the check of a record whose filter or key function has failed, and ends its
+    /// delivery. `reader` borrows the record. Returns `true` if it has failed and will be retried.
+    #[cold]
+    pub(crate) fn check_record(
+        &self,
+        Position { partition, offset }: Position,
+        id: DeliveryId,
+        check: Check,
+        reader: &Reader,
+    ) -> bool {
+        let failure = match check {
+            Check::Fail(message) => Failure::panicked(&message),
+            Check::Reject(message) => Failure::panicked(&message).into_rejection(),
+            Check::Repeat => {
+                let selector = self.partitions[partition as usize].selector.as_ref();
+                match selector.expect("the group filters or conflates").repeat_verdict(reader) {
+                    Verdict::Failed(message) => Failure::panicked(&message),
+                    verdict => {
+                        let is_accepted = verdict != Verdict::Filtered;
+                        self.update(partition, |window| window.pass_check(id, offset, is_accepted));
+                        return false;
+                    }
+                }
+            }
+        };
+
+        let action = Action::Fail(failure);
+        let settled = self.settle(partition, id, offset..offset + 1, action, Some(reader));
+        settled.is_ok_and(|settled| settled.exhausted.is_empty())
     }
 
     /// Returns `true` if the group has caught up with an upstream group that cannot advance,

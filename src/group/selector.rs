@@ -13,7 +13,9 @@
 
 use std::any::Any;
 use std::cell::Cell;
+use std::iter;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, Weak};
 
 use super::history::{History, Loaded};
@@ -21,6 +23,7 @@ use super::membership::Membership;
 use crate::cursor::{Cursor, Effects, UpstreamState};
 use crate::log::Log;
 use crate::ring::{Advance, AdvanceSequence, Reader};
+use crate::sync::unwind;
 use crate::window::{Verdict, Window};
 
 /// Applies a group's filters to a value of the topic's payload type. It can panic.
@@ -47,6 +50,16 @@ pub(super) fn limit_nesting<R>(f: impl FnOnce(bool) -> R) -> R {
     let result = f(depth < MAX_DEPTH);
     DEPTH.with(|current| current.set(depth));
     result
+}
+
+/// Calls a filter or a key function, and returns the message of its panic as an error.
+#[inline]
+pub(crate) fn catch_message<R>(f: impl FnOnce() -> R) -> Result<R, Arc<str>> {
+    catch_unwind(AssertUnwindSafe(f)).map_err(|payload| {
+        let message = unwind::panic_message(&*payload).into();
+        unwind::drop_panic(payload);
+        message
+    })
 }
 
 pub(super) struct Selector {
@@ -81,10 +94,7 @@ impl Selector {
                 UpstreamState::Processed(limit) => {
                     match reader.fetch_with_copies(first, limit.min(offsets.end) - first) {
                         Some(0) => break,
-                        Some(count) => limit_nesting(|may_run| match may_run {
-                            true => (self.select)(reader, &mut verdicts),
-                            false => verdicts.resize(count as usize, Verdict::Accept),
-                        }),
+                        Some(count) => self.compute_verdicts(reader, count, &mut verdicts),
                         None => match self.history.as_ref().map(|h| h.load(first, reader)) {
                             Some(Loaded::Copies) => continue,
                             Some(Loaded::Unavailable) => break,
@@ -108,6 +118,27 @@ impl Selector {
             apply(effects);
         }
         offsets.start
+    }
+
+    /// Appends the verdicts for the `count` records that `reader` has borrowed.
+    fn compute_verdicts(&self, reader: &Reader, count: u64, verdicts: &mut Vec<Verdict>) {
+        limit_nesting(|may_run| {
+            if may_run {
+                (self.select)(reader, verdicts);
+            } else {
+                let message = "filters that call into the broker are nested too deeply";
+                verdicts.extend(iter::repeat_n(Verdict::Failed(message.into()), count as usize));
+            }
+        });
+    }
+
+    /// Computes the verdict again for the one record that `reader` has borrowed.
+    pub(super) fn repeat_verdict(&self, reader: &Reader) -> Verdict {
+        let mut verdicts = Vec::new();
+        self.compute_verdicts(reader, 1, &mut verdicts);
+
+        debug_assert_eq!(verdicts.len(), 1);
+        verdicts.swap_remove(0)
     }
 
     /// Skips the records that the log has lost.

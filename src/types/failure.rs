@@ -123,7 +123,18 @@ impl Failure {
     ///
     /// Pass `&*payload` for a boxed payload. `&payload` also compiles, but refers to the box.
     pub(crate) fn from_panic(payload: &(dyn Any + Send)) -> Failure {
-        Self::internal("Panic", unwind::panic_message(payload))
+        Self::panicked(unwind::panic_message(payload))
+    }
+
+    /// Returns the failure of user code that has panicked with this message.
+    pub(crate) fn panicked(message: &str) -> Failure {
+        Self::internal("Panic", message)
+    }
+
+    /// Makes the record a dead letter without further attempts.
+    pub(crate) fn into_rejection(mut self) -> Failure {
+        self.0.disposition = Disposition::Reject;
+        self
     }
 
     pub(crate) fn disposition(&self) -> Disposition {

@@ -30,12 +30,15 @@
 //! 5. At most `max_in_flight` records in the window are not Done.
 //! 6. Every record that becomes Done is counted once, so the equation given for
 //!    [`Counters`] holds.
+//! 7. A record whose filter or key function has failed is in no [`Acquired::Records`] until a later
+//!    check has succeeded; see [`unchecked`].
 
 mod keys;
 mod queue;
 mod spans;
 #[cfg(test)]
 mod tests;
+mod unchecked;
 mod withheld;
 
 use std::collections::BTreeMap;
@@ -55,6 +58,8 @@ use crate::types::{LogStart, MemberId};
 use keys::Keys;
 use queue::{Gap, Queue};
 use spans::{InFlight, Spans, State};
+pub(crate) use unchecked::Check;
+use unchecked::Unchecked;
 pub(crate) use withheld::Withheld;
 
 /// The fewest key hashes to ask for at once, because the caller must lock again for each request.
@@ -103,7 +108,7 @@ impl WindowConfig {
 }
 
 /// What a group that filters or conflates does with a new record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Accept,
     /// Accepts the record in place of a waiting one with the same key digest.
@@ -111,6 +116,8 @@ pub(crate) enum Verdict {
     Filtered,
     /// An upstream group has not processed the record.
     Withheld,
+    /// The filter or the key function has panicked or could not be called, for this reason.
+    Failed(Arc<str>),
 }
 
 /// The records that the log can supply.
@@ -133,6 +140,11 @@ pub(crate) trait Available {
 
     /// Returns the key hash of a record, if the caller has computed it. Only key order calls this.
     fn key_hash(&self, offset: u64) -> Option<u64>;
+
+    /// Returns the message with which the key function has panicked for a record, if it has.
+    fn key_failure(&self, _offset: u64) -> Option<Arc<str>> {
+        None
+    }
 }
 
 /// The result of [`Window::acquire`].
@@ -146,6 +158,9 @@ pub(crate) enum Acquired {
     },
     /// The caller must compute the key hashes of the records that were fetched, and try again.
     NeedsKeys,
+    /// The caller has one record in flight that it must not pass to a handler. It must either fail
+    /// the record or call [`Window::pass_check`], and try again.
+    Unchecked { id: DeliveryId, offset: u64, check: Check },
     /// The caller asked for no records, and at least one could be delivered.
     Ready,
     /// The caller must build the dead letter of a record whose last lease expired.
@@ -278,6 +293,7 @@ pub(crate) struct Window {
     keys: Option<Box<Keys>>,
     /// Present if the group drops the newest records, filters or conflates.
     queue: Option<Box<Queue>>,
+    unchecked: Unchecked,
     withheld: Withheld,
     gap: Gap,
     /// In shared and key order, the end of the last delivery if that was a retry, and otherwise
@@ -308,6 +324,7 @@ impl Window {
             spans: Spans::new(start),
             keys: (config.order == Order::Key).then(Box::default),
             queue: has_queue.then(|| Queue::new(start).into()),
+            unchecked: Unchecked::default(),
             withheld: Withheld::new(start),
             gap: Gap::default(),
             next_retry: 0,
@@ -444,24 +461,71 @@ impl Window {
                     || ((wanted > 0 || self.config.selects) && self.final_end.is_some());
                 Acquired::Empty { awaiting: awaits_record.then_some(first), until, awaits_loss }
             }
-            Some(_) if needs_keys => Acquired::NeedsKeys,
+            Some(_) if needs_keys && available.key_failure(first).is_none() => Acquired::NeedsKeys,
             Some(_) if max == 0 => Acquired::Ready,
             Some(count) => {
-                let end = self.admit_free_keys(available, first + count);
+                let end = if needs_keys {
+                    // The record enters the window without a key, so it holds up no other record.
+                    let message = available.key_failure(first).expect("the key is not needed");
+                    self.add_unchecked(first, Check::Reject(message));
+                    first + 1
+                } else {
+                    let end = self.unchecked.end_of_delivery(first..first + count);
+                    self.admit_free_keys(available, end)
+                };
                 available.truncate(end);
-                let gap = if first >= self.gap.end { mem::take(&mut self.gap).count } else { 0 };
+
+                // An unchecked record reaches no handler, so a later record must report the gap.
+                let check = self.unchecked.next_check(first);
+                let reports_gap = first >= self.gap.end && check.is_none();
+                let gap = if reports_gap { mem::take(&mut self.gap).count } else { 0 };
+
                 let id = self.new_id();
                 let delivery = self.new_delivery(id, member, now);
                 self.deliver(first..end, delivery, failed);
                 self.next_retry =
                     if failed.is_empty() || self.is_partition_order() { 0 } else { end };
-                Acquired::Records { id, offsets: first..end, gap }
+
+                match check {
+                    Some(check) => Acquired::Unchecked { id, offset: first, check },
+                    None => Acquired::Records { id, offsets: first..end, gap },
+                }
             }
         }
     }
 
     fn new_delivery(&self, id: DeliveryId, member: MemberId, since: Timestamp) -> InFlight {
         InFlight { id, member, since, deadline: self.deadline(since), is_collected: false }
+    }
+
+    /// Keeps a record from being delivered until `check` has succeeded.
+    #[cold]
+    fn add_unchecked(&mut self, offset: u64, check: Check) {
+        let mut unchecked = mem::take(&mut self.unchecked);
+        let unsettled = self.spans.unsettled() + self.queued();
+        unchecked.prune(unsettled, |offset| self.delivery_state(offset) == DeliveryState::Acked);
+
+        unchecked.insert(offset, check);
+        self.unchecked = unchecked;
+    }
+
+    /// Ends the delivery of an unchecked record whose filter has now returned. The record is
+    /// delivered again if it `is_accepted`, and is otherwise counted as filtered.
+    pub(crate) fn pass_check(&mut self, id: DeliveryId, offset: u64, is_accepted: bool) {
+        let state = self.spans.state_of(offset);
+        if !matches!(state, Some(State::InFlight(delivery)) if delivery.id == id) {
+            // The delivery is fenced, so the record will be checked again.
+            return;
+        }
+
+        self.unchecked.remove(offset);
+        for span in self.spans.isolate(offset..offset + 1) {
+            span.state = if is_accepted { State::Pending } else { State::Done };
+        }
+        self.counters.filtered += u64::from(!is_accepted);
+
+        self.commit(offset..offset + 1);
+        self.wake();
     }
 
     /// Returns the deadline of a delivery made at `now`.
@@ -566,6 +630,10 @@ impl Window {
                 Verdict::Filtered => {
                     self.queue().pass();
                     self.counters.filtered += 1;
+                }
+                Verdict::Failed(message) => {
+                    self.add_unchecked(offset, Check::Fail(message));
+                    self.accept(offset + 1);
                 }
                 Verdict::Withheld => {
                     self.queue().pass();
@@ -1138,6 +1206,7 @@ impl Window {
         self.spans.reset(offset);
         self.queue = self.queue.as_ref().map(|_| Queue::new(offset).into());
         self.keys = self.keys.as_ref().map(|_| Box::default());
+        self.unchecked = Unchecked::default();
         (self.gap, self.next_retry) = (Gap::default(), 0);
         self.wake();
     }

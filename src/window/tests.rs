@@ -597,6 +597,7 @@ impl Checker {
             Acquired::Closed => {
                 assert!(window.deleted || window.final_end == Some(window.committed()))
             }
+            Acquired::Unchecked { .. } => unreachable!("no filter or key function fails"),
         }
     }
 

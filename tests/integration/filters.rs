@@ -124,22 +124,6 @@ fn gap_counts_dropped_records_but_not_filtered_ones() -> TestResult {
 }
 
 #[test]
-fn panicking_filter_or_key_function_delivers_the_record() {
-    each_driver(|f| {
-        let key = |value: &u64| if value % 10 == 4 { panic!("no key") } else { value % 10 };
-        let topic = f.topic(TopicConfig::new().key_with(key));
-        let filter =
-            |value: &u64| if *value == 1 { panic!("no verdict") } else { value.is_multiple_of(2) };
-        let group = f.group(&topic, "g", GroupConfig::latest().filter(filter).conflate())?;
-        f.publish(&topic, [1, 3, 4, 14, 6, 16]);
-        let member = f.join(&group, "m");
-        f.run();
-        assert_eq!(member.values(), [1, 4, 14, 16]);
-        Ok(())
-    });
-}
-
-#[test]
 fn filter_can_call_back_into_the_broker() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = by_digit(&simulator, 4)?;

@@ -382,24 +382,6 @@ fn key_order_requires_a_key_function() -> TestResult {
     topic.group("g", immediate(Order::Shared)).map(drop)
 }
 
-// A topic with one partition does not call the key function when it publishes.
-#[test]
-fn panicking_key_function_loses_no_record_and_keeps_other_keys_in_order() {
-    each_driver_with(&[Order::Key], &CAPACITIES, |f| {
-        let key = |value: &u64| if value % 10 == 9 { panic!("no key") } else { value % 10 };
-        let config = TopicConfig::new().capacity(f.capacity as usize).key_with(key);
-        let topic = f.simulator.broker().create_topic("t", config)?;
-        let group = f.group(&topic, "g", retrying())?;
-        let member = f.join_with(&group, "m", zero_fails_once);
-        f.publish(&topic, [0, 9, 10, 19, 20]);
-        f.advance(10);
-        let with_key = |key| Vec::from_iter(member.values().into_iter().filter(|v| v % 10 == key));
-        assert_eq!((with_key(0), with_key(9)), (vec![0, 0, 10, 20], vec![9, 19]));
-        assert_eq!(group.stats().counters.acked, 5);
-        Ok(())
-    });
-}
-
 #[test]
 fn key_function_that_changes_its_result_leaves_no_key_busy() {
     each_driver_with(&[Order::Key], &CAPACITIES, |f| {

@@ -1,0 +1,67 @@
+//! The records for which a filter or a key function has failed.
+//!
+//! Such a record waits in the window like any other, so that order, retries and dead letters apply
+//! to it. When its turn comes, a member acquires it alone, and carries out its [`Check`] instead of
+//! passing it to a handler. It leaves this set when a check succeeds or the record is settled.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// What a member does with an unchecked record. The strings describe the failure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Check {
+    /// Fail the record, because computing its verdict has failed. This is its first attempt.
+    Fail(Arc<str>),
+    /// Compute the verdict again.
+    Repeat,
+    /// Reject the record, because its key is unknown. Later records of that key may have overtaken
+    /// it by the time of a retry, so it must not be retried.
+    Reject(Arc<str>),
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Unchecked(BTreeMap<u64, Check>);
+
+impl Unchecked {
+    pub(super) fn insert(&mut self, offset: u64, check: Check) {
+        self.0.insert(offset, check);
+    }
+
+    pub(super) fn remove(&mut self, offset: u64) {
+        self.0.remove(&offset);
+    }
+
+    /// Returns the end of the first of `offsets` that may be delivered together.
+    #[inline]
+    pub(super) fn end_of_delivery(&self, offsets: Range<u64>) -> u64 {
+        if self.0.is_empty() {
+            return offsets.end;
+        }
+
+        match self.0.range(offsets.clone()).next() {
+            None => offsets.end,
+            Some((&offset, _)) if offset == offsets.start => offset + 1,
+            Some((&offset, _)) => offset,
+        }
+    }
+
+    /// Returns the check for this attempt of a record, or `None` if a handler may receive it.
+    #[inline]
+    pub(super) fn next_check(&mut self, offset: u64) -> Option<Check> {
+        let stored = self.0.get_mut(&offset)?;
+        let check = stored.clone();
+
+        if matches!(check, Check::Fail(_)) {
+            *stored = Check::Repeat;
+        }
+        Some(check)
+    }
+
+    /// Forgets the settled records, if they clearly outnumber the `unsettled` ones.
+    pub(super) fn prune(&mut self, unsettled: u64, is_settled: impl Fn(u64) -> bool) {
+        if self.0.len() as u64 > 2 * unsettled {
+            self.0.retain(|&offset, _| !is_settled(offset));
+        }
+    }
+}
