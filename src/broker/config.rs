@@ -493,10 +493,15 @@ impl<T> TopicConfig<T> {
     /// Removes records that are older than `max_age`, even if a group has not received them. The
     /// group counts them as expired. This turns [`timestamps`](Self::timestamps) on.
     ///
+    /// No record is older than this when a receive returns it or its handler call starts, even if
+    /// the member has prefetched it. A record that expires during its call can still be
+    /// acknowledged, and dead letters do not expire.
+    ///
     /// Age counts from the start of the publish call, including any time that it waits for
     /// capacity. The age of a [delayed](crate::Topic::publish_after) record counts from when it
-    /// enters its partition, and on a remote topic from when the server stores it. A durable topic
-    /// removes records in chunks of up to 64 KiB, when the newest record of a chunk is too old.
+    /// enters its partition, and on a remote topic from when the server stores it, so the clocks
+    /// of the server and the broker must agree. A durable topic frees disk space in chunks of up to
+    /// 64 KiB, when the newest record of a chunk is too old.
     pub fn max_age(mut self, max_age: Duration) -> Self {
         self.log.max_age = Some(max_age);
         self.timestamps()

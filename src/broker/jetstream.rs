@@ -128,7 +128,7 @@ impl Broker {
             outbox: connection.add_outbox(&streams, config.log.capacity)?,
             context: context.clone(),
             registry: Arc::downgrade(&self.0.topics),
-            log: LogConfig { max_age: None, ..config.log },
+            log: config.log,
             router: config.router(),
             groups: Default::default(),
             codec,
@@ -503,15 +503,17 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     fn new_local_topic(&self) -> Result<(Topic<T>, Vec<Arc<Buffer>>), Error> {
         let TopicInner { context, outbox, codec, log, router, .. } = &*self.0;
         let (name, mut buffers) = (outbox.streams.topic.clone(), Vec::new());
+        // The server removes the old records.
+        let log_config = LogConfig { max_age: None, ..*log };
         let new_log = |partition| {
             let (buffer, external) = Buffer::new(codec.clone(), name.clone(), partition);
             buffers.push(buffer);
             let clock = context.runtime.clock.clone();
-            Log::new(*log, SlotLayout::of::<T>(), None, clock, Some(external)).map(Arc::new)
+            Log::new(log_config, SlotLayout::of::<T>(), None, clock, Some(external)).map(Arc::new)
         };
         let logs = (0..router.partitions).map(new_log).collect::<Result<_, _>>()?;
         let (log_id, priority_weights) = (super::random_seed(), Box::default());
-        let logs = TopicLogs { name, log_id, logs, priority_weights };
+        let logs = TopicLogs { name, log_id, logs, priority_weights, max_age: log.max_age };
         let state = TopicState::new(context.clone(), logs, false, 0, None);
         Ok((Topic::new(Publisher::new(state, None), router.clone()), buffers))
     }

@@ -312,6 +312,7 @@ impl Broker {
             log_id,
             logs,
             priority_weights: weights.unwrap_or_default(),
+            max_age: config.log.max_age,
         };
         let is_single = single_producer.is_some();
         let state = TopicState::new(

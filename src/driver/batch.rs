@@ -143,12 +143,27 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// records back, or the member is stopping, this releases the rest.
     #[inline(always)]
     pub(super) fn settle_each(self, mut handler: impl FnMut(Record<'_, T>) -> Action) {
-        if self.source.reader.has_hazard() {
-            return self.settle_each_eager(&mut move |record| handler(record));
+        if self.source.needs_checked_loop {
+            return self.settle_each_checked(&mut move |record| handler(record));
         }
         self.settle_each_borrowed(handler);
         // All records are settled and there is no hazard offset, so dropping would do nothing.
         mem::forget(self);
+    }
+
+    /// On a topic with a `max_age`, this releases the prefetched records that have become too old
+    /// during earlier calls. The next acquire counts them as expired.
+    #[inline(never)]
+    fn settle_each_checked(self, handler: &mut dyn FnMut(Record<'_, T>) -> Action) {
+        if self.source.group.topic.max_age.is_none() {
+            return self.settle_each_eager(handler);
+        }
+
+        let group = self.source.group.clone();
+        self.settle_each_eager(&mut |record| {
+            let is_expired = record.timestamp.is_some_and(|t| t < group.oldest_deliverable());
+            if is_expired { Action::Release } else { handler(record) }
+        });
     }
 
     /// On a topic with a byte limit, this stops borrowing each record before it acknowledges it.

@@ -7,6 +7,7 @@
 //! records have been delivered. Its receipts can also belong to other threads, so they stay valid
 //! if it is dropped after that.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::task::Waker;
 
@@ -16,7 +17,7 @@ use super::presence::Presence;
 use super::priorities::FairQueue;
 use crate::cursor::{Cursor, MemberState, UpstreamState};
 use crate::executor::{Scheduler, Waiter};
-use crate::group::{Group, Member, MemberKind, Worker};
+use crate::group::{Action, Group, Member, MemberKind, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::time::{Clock, Timestamp};
@@ -451,6 +452,9 @@ pub(super) struct PartitionReader {
     has_bounds: bool,
     /// Whether there are neither such bounds nor a poll deadline. One flag is cheaper to test.
     is_unchecked: bool,
+    has_max_age: bool,
+    /// Whether a per-record handler needs more than a call and an ack for each record.
+    pub(super) needs_checked_loop: bool,
     max_batch: u64,
     /// The broker's clock, if the group has a lease.
     lease_clock: Option<Arc<dyn Clock>>,
@@ -471,8 +475,12 @@ impl PartitionReader {
     fn new(fetcher: &Fetcher, partition: u32) -> Self {
         let (group, worker) = (fetcher.group.clone(), &fetcher.worker);
         let (log, window) = (group.log(partition).clone(), &group.settings.window);
+        let reader = Reader::new(log.ring().clone());
+        let has_max_age = group.topic.max_age.is_some();
         Self {
-            reader: Reader::new(log.ring().clone()),
+            has_max_age,
+            needs_checked_loop: has_max_age || reader.has_hazard(),
+            reader,
             member: MemberState::new(worker.member.id),
             cursor: group.cursor(partition).clone(),
             delivery: InFlightBatch::new(partition),
@@ -524,6 +532,64 @@ impl PartitionReader {
 
     #[inline(always)]
     fn acquire(&mut self, max: u64) -> Result<(), NoRecords> {
+        if self.has_max_age { self.acquire_unexpired(max) } else { self.acquire_any(max) }
+    }
+
+    /// Acquires records that are not older than the topic's `max_age`.
+    ///
+    /// The log can still have older ones: it removes records in offset order, although a publish
+    /// that has waited is older than those that overtook it, and storage removes whole chunks.
+    #[inline(never)]
+    fn acquire_unexpired(&mut self, max: u64) -> Result<(), NoRecords> {
+        let mut log_end = None;
+
+        loop {
+            self.acquire_any(max)?;
+
+            let id = self.delivery.id;
+            let Range { start, end } = self.delivery.offsets;
+            let oldest = self.group.oldest_deliverable();
+            let is_expired = |offset| self.reader.timestamp(offset).is_some_and(|t| t < oldest);
+            let Some(first_expired) = (start..end).find(|&offset| is_expired(offset)) else {
+                return Ok(());
+            };
+
+            if first_expired > start {
+                self.truncate_delivery(first_expired);
+                return Ok(());
+            }
+
+            let expired = start..(start..end).find(|&offset| !is_expired(offset)).unwrap_or(end);
+            let moment = self.group.membership.moment(self.partition);
+            self.delivery.close();
+            self.release();
+            self.group.update(self.partition, |window| {
+                window.skip_expired(id, expired, self.member.gap, moment);
+            });
+
+            // Return at records that are newer than this call, so that a publisher whose records
+            // keep expiring cannot keep the member here.
+            if start >= *log_end.get_or_insert_with(|| self.log.ring().end()) {
+                return Err(NoRecords::Empty(Sleep::until(moment.now)));
+            }
+        }
+    }
+
+    /// Gives back the records from `end` on of the batch that has just been acquired.
+    fn truncate_delivery(&mut self, end: u64) {
+        let id = self.delivery.id;
+        let offsets = self.delivery.offsets.clone();
+
+        // If this is fenced, so is the rest of the batch, which its handler's ack will show.
+        let _ = self.group.settle(self.partition, id, end..offsets.end, Action::Release, None);
+
+        self.reader.truncate(end);
+        self.delivery.open(id, offsets.start..end);
+        self.on_fast_path = false;
+    }
+
+    #[inline(always)]
+    fn acquire_any(&mut self, max: u64) -> Result<(), NoRecords> {
         let (result, start) = match self.has_bounds {
             true => {
                 let is_lossy = self.group.is_lossy();

@@ -17,6 +17,7 @@ use std::iter;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
+use std::time::Duration;
 
 pub(crate) use blocked::{Deliveries, SuspendedLeases};
 pub(crate) use copies::CopyRecords;
@@ -254,6 +255,8 @@ pub(crate) struct TopicLogs {
     pub(crate) logs: Arc<[Arc<Log>]>,
     /// The weight of each partition, or nothing if the topic has no priorities.
     pub(crate) priority_weights: Box<[u32]>,
+    /// The age above which no record is delivered, even if its log has not removed it yet.
+    pub(crate) max_age: Option<Duration>,
 }
 
 impl TopicLogs {
@@ -267,7 +270,7 @@ pub(crate) enum Action {
     Ack,
     Fail(Failure),
     Release,
-    Extend(std::time::Duration),
+    Extend(Duration),
 }
 
 pub(crate) struct Group {
@@ -749,6 +752,14 @@ impl Group {
             }
         }
         (start, end)
+    }
+
+    /// Returns the earliest timestamp that a record may have if it is delivered now.
+    pub(crate) fn oldest_deliverable(&self) -> Timestamp {
+        match self.topic.max_age {
+            Some(max_age) => self.runtime().clock.now().saturating_sub(max_age),
+            None => Timestamp::ZERO,
+        }
     }
 
     /// Returns the end of the copies that are too old, and when the next copy will be.

@@ -1140,6 +1140,26 @@ impl Window {
         self.skip_settled();
     }
 
+    /// Takes back a delivery that has reached no handler, because its first records, `expired`, are
+    /// too old. `gap` is the gap that the delivery would have reported.
+    pub(crate) fn skip_expired(
+        &mut self,
+        id: DeliveryId,
+        expired: Range<u64>,
+        gap: u64,
+        moment: Moment,
+    ) {
+        if self.settle(id, 0..u64::MAX, Outcome::Release, moment).is_err() {
+            // The delivery is fenced, so the records will be checked again.
+            return;
+        }
+
+        self.gap.add(Gap { count: gap, end: expired.start });
+        self.counters.expired += self.discard(expired.clone());
+        self.add_withheld(expired);
+        self.skip_settled();
+    }
+
     /// Drops a record that was overwritten and has no copy, in a group that keeps copies.
     pub(crate) fn drop_record(&mut self, offset: u64) {
         if !self.deleted {

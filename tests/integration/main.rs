@@ -25,6 +25,7 @@ mod loss_prevention;
 mod lost_records;
 mod mailbox;
 mod message_ids;
+mod max_age;
 mod metrics;
 mod offset_store;
 mod orders;

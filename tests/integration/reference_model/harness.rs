@@ -857,7 +857,8 @@ impl Harness {
         };
         let is_accepted = self.model.settle(id, first, end - 1, verdict).is_ok();
         let has_more = is_accepted && !self.model.live(id).is_empty();
-        if has_more && self.model.may_deliver(group, member, partition) {
+        let may_continue = has_more && !self.model.is_too_old(partition, end);
+        if may_continue && self.model.may_deliver(group, member, partition) {
             self.running.push((id, end));
         } else {
             let _ = self.model.settle_rest(id, Verdict::Release);

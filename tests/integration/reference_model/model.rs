@@ -919,6 +919,12 @@ impl Model {
         })
     }
 
+    /// Returns whether a prefetched record has become too old for a handler.
+    pub(super) fn is_too_old(&self, partition: usize, offset: u64) -> bool {
+        let age = self.now - self.logs[partition].records[offset as usize].time;
+        self.spec.max_age.is_some_and(|max_age| age > max_age)
+    }
+
     /// Returns whether a member may start on more records of a partition.
     pub(super) fn may_deliver(&self, group: usize, member: usize, partition: usize) -> bool {
         let group = &self.groups[group];

@@ -1,0 +1,120 @@
+//! A record that is older than the topic's `max_age` reaches no handler.
+
+use std::pin::pin;
+use std::sync::mpsc;
+use std::task::{Context, Waker};
+
+use ringlog::config::{BrokerConfig, MemberConfig};
+use ringlog::executor::Step;
+use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::time::ManualClock;
+use ringlog::{Broker, GroupConfig, Overflow, TopicConfig};
+
+use crate::support::*;
+
+#[test]
+fn prefetched_records_expire_while_the_handler_is_busy() {
+    each_order(|order| {
+        for (max_bytes, prefetch) in [(false, None), (false, Some(64)), (true, Some(64))] {
+            let clock = ManualClock::new();
+            let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+            let mut config = TopicConfig::<u64>::new().key_with(|value| *value).max_age(secs(1));
+            if max_bytes {
+                config = config.max_bytes(1000, |_| 1);
+            }
+            let topic = broker.create_topic("t", config)?;
+            let group = topic.group("g", GroupConfig::latest().order(order))?;
+
+            let (executor, tasks) = mpsc::channel();
+            let mut member = MemberConfig::new("m").executor(executor);
+            if let Some(prefetch) = prefetch {
+                member = member.prefetch(prefetch);
+            }
+            let (sender, received) = mpsc::channel();
+            group.subscribe(member, move |record| {
+                clock.advance(millis(100));
+                Ok(sender.send((*record, record.gap()))?)
+            })?;
+            let mut task = tasks.recv().unwrap();
+
+            topic.publish_batch(&mut (0..50).collect())?;
+            while matches!(task.poll(None), Step::Progress) {}
+            topic.publish(50)?;
+            task.poll(None);
+
+            // A record that is exactly `max_age` old is kept.
+            let expected = (0..=10).map(|value| (value, 0)).chain([(50, 39)]);
+            assert_eq!(Vec::from_iter(received.try_iter()), Vec::from_iter(expected));
+            let counters = group.stats().counters;
+            assert_eq!((counters.expired, counters.retried), (39, 0));
+        }
+        Ok(())
+    });
+}
+
+/// The age of a record includes the time for which its publisher has waited, so a record can be
+/// older than the one before it.
+#[test]
+fn old_record_behind_a_newer_one_expires() {
+    each_driver_and_order(|f| {
+        let topic = f.topic(TopicConfig::new().max_age(secs(10)).block(secs(60)));
+        let group = f.group(&topic, "g", GroupConfig::latest())?;
+        let gate = topic.group("gate", GroupConfig::latest().overflow(Overflow::Block(1)))?;
+        let mut context = Context::from_waker(Waker::noop());
+
+        topic.publish(0)?;
+        let mut overtaken = pin!(topic.publish_async(2));
+        assert!(overtaken.as_mut().poll(&mut context).is_pending());
+
+        f.simulator.advance(secs(6));
+        gate.delete()?;
+        topic.publish(1)?;
+        assert!(overtaken.poll(&mut context).is_ready());
+        topic.publish(3)?;
+        f.simulator.advance(secs(6));
+
+        let (sender, received) = mpsc::channel();
+        f.join_with(&group, "m", move |record| Ok(sender.send((*record, record.gap()))?));
+        f.run();
+
+        assert_eq!(Vec::from_iter(received.try_iter()), [(1, 1), (3, 1)]);
+        assert_eq!((group.stats().counters.expired, group.lag()), (2, 0));
+        Ok(())
+    });
+}
+
+/// The storage removes a chunk only when its newest record is too old.
+#[test]
+fn old_records_of_a_stored_chunk_expire() {
+    each_order(|order| {
+        // With the smaller capacity, the old records are read from the disk.
+        for capacity in [4, 1000] {
+            let simulator =
+                Simulator::open(0, SimulatedDisk::new(0).storage(), BrokerConfig::new())?;
+            let config = TopicConfig::<u64>::new().durable().key_with(|value| *value);
+            let config = config.capacity(capacity).max_age(secs(10)).block(secs(60));
+            let topic = simulator.broker().create_topic("t", config)?;
+            let group = topic.group("g", GroupConfig::latest().order(order))?;
+            let gate = topic.group("gate", GroupConfig::latest().overflow(Overflow::Block(1)))?;
+            let mut context = Context::from_waker(Waker::noop());
+
+            // The blocked publish puts an old record in the same chunk as a newer one.
+            topic.publish(0)?;
+            let mut old = pin!(topic.publish_async(1));
+            assert!(old.as_mut().poll(&mut context).is_pending());
+            simulator.advance(secs(6));
+            gate.delete()?;
+            assert!(old.poll(&mut context).is_ready());
+            topic.publish(2)?;
+            topic.flush()?;
+            topic.publish_batch(&mut vec![3, 4, 5, 6])?;
+            simulator.advance(secs(6));
+
+            assert_eq!(consume(&mut group.consumer("m")?), [2, 3, 4, 5, 6]);
+            let stats = group.stats();
+            assert_eq!(stats.counters.expired, 2);
+            assert!(stats.is_consistent(), "{stats:?}");
+        }
+        Ok(())
+    });
+}
