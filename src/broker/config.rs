@@ -905,8 +905,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// calls to nest three deep. No handler receives a record that the filter has not accepted.
     ///
     /// A filtered record uses none of the group's [own capacity](Self::overflow) and evicts
-    /// nothing, so publishers also call the filter when they reach that limit. Once a blocking
-    /// group is full of matching records, every publish to the partition waits.
+    /// nothing, so publishers also call the filter when they reach that limit. A blocking group that
+    /// is full makes only the publishers of matching records wait. A [stage](Self::after) filters a
+    /// record only after its upstream groups, so every publisher waits for a full stage.
     ///
     /// # Examples
     ///

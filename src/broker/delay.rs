@@ -15,9 +15,9 @@ use std::mem;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
-use super::publish::PublishErrorKind;
+use super::publish::{MultiWriter, PendingValues, PublishErrorKind};
 use crate::executor::{Job, Runtime, Step};
-use crate::log::{AppendError, Log};
+use crate::log::{AppendError, Log, NewRecord};
 use crate::sync::{Mutex, try_box, unwind};
 use crate::time::{Clock, Timestamp};
 use crate::trace::DELAY_THREAD;
@@ -30,11 +30,13 @@ thread_local! {
 
 /// A value whose type is erased.
 trait Payload: Send {
-    /// Does what [`Ring::push`](crate::ring::Ring::push) does.
-    fn push(&mut self, log: &Log, timestamp: Option<Timestamp>) -> Option<u64>;
-
-    /// Returns the value's weight, if the topic has a byte limit.
-    fn weight(&self) -> Option<u64>;
+    /// Does what [`Log::retry_append`] does with this value.
+    fn retry_append(
+        &mut self,
+        position: (u32, &Log),
+        timestamp: Option<Timestamp>,
+        synchronize: bool,
+    ) -> Result<Result<u64, AppendError>, Sleep>;
 
     /// Returns the `Option` that contains the value.
     fn value(&mut self) -> &mut dyn Any;
@@ -45,12 +47,17 @@ trait Payload: Send {
 struct Delayed<T>(Option<T>, Option<u64>);
 
 impl<T: Send + 'static> Payload for Delayed<T> {
-    fn push(&mut self, log: &Log, timestamp: Option<Timestamp>) -> Option<u64> {
-        log.ring().push(&mut self.0, 1, timestamp)
-    }
+    fn retry_append(
+        &mut self,
+        (partition, log): (u32, &Log),
+        timestamp: Option<Timestamp>,
+        synchronize: bool,
+    ) -> Result<Result<u64, AppendError>, Sleep> {
+        let Self(value, weight) = self;
+        let mut writer = MultiWriter;
+        let mut pending = PendingValues::new(&mut writer, (partition, log), value, 1);
 
-    fn weight(&self) -> Option<u64> {
-        self.1
+        log.retry_append(&mut NewRecord::new(&mut pending, timestamp, *weight), synchronize)
     }
 
     fn value(&mut self) -> &mut dyn Any {
@@ -224,7 +231,8 @@ impl DelayQueue {
                 let mut record = state.records.remove(&key).expect("the key was just found");
                 drop(state);
                 let log = &self.logs[key.partition as usize];
-                match append(log, &mut *record, full.entry(key.partition).or_default(), waker) {
+                let registration = full.entry(key.partition).or_default();
+                match append((key.partition, log), &mut *record, registration, waker) {
                     Ok(()) => {
                         // A handler that receives the record can use its place in the queue.
                         self.state.lock().len -= 1;
@@ -249,14 +257,13 @@ impl DelayQueue {
 
 /// Appends a record, or returns how to sleep until the log may have capacity.
 fn append(
-    log: &Log,
+    (partition, log): (u32, &Log),
     record: &mut dyn Payload,
     registration: &mut Option<Registration>,
     waker: Option<&Waker>,
 ) -> Result<(), Sleep> {
-    let (timestamp, weight) = (log.before_append(), record.weight());
-    let mut push = || record.push(log, timestamp);
-    let mut check = |synchronize| log.retry_append(&mut push, weight, synchronize);
+    let timestamp = log.before_append();
+    let mut check = |synchronize| record.retry_append((partition, log), timestamp, synchronize);
     let result = check(false).or_else(|_| log.check_commits(registration, waker, check))?;
     match result {
         Ok(_) => Ok(()),

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell};
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use crate::driver::caller;
 use crate::driver::push::{current_member, current_worker, running_worker};
 use crate::executor::Runtime;
 use crate::group::{Group, HashKeys, Member, SuspendedLeases, catch_message};
-use crate::log::{AppendError, Deadlock, Log};
-use crate::ring::{Reader, ValueBatch, Values};
+use crate::log::{AppendError, Deadlock, Log, NewRecord, Pending};
+use crate::ring::{Permit, Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
@@ -170,6 +171,7 @@ pub(super) trait Writer<T> {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
+        permit: Option<&Permit>,
     ) -> Option<u64>;
 
     /// Prepares for the next push, after the consumers have been woken for this one.
@@ -189,8 +191,41 @@ impl<T: 'static> Writer<T> for MultiWriter {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
+        permit: Option<&Permit>,
     ) -> Option<u64> {
-        log.ring().push(values, max, timestamp)
+        log.ring().push(values, max, timestamp, permit)
+    }
+}
+
+/// Values of which a writer is to publish up to `max` to one partition.
+pub(super) struct PendingValues<'a, T, W: ?Sized, V> {
+    writer: &'a mut W,
+    position: (u32, &'a Log),
+    values: &'a mut V,
+    max: u64,
+    payload: PhantomData<T>,
+}
+
+impl<'a, T, W: ?Sized, V> PendingValues<'a, T, W, V> {
+    #[inline]
+    pub(super) fn new(
+        writer: &'a mut W,
+        position: (u32, &'a Log),
+        values: &'a mut V,
+        max: u64,
+    ) -> Self {
+        Self { writer, position, values, max, payload: PhantomData }
+    }
+}
+
+impl<T: 'static, W: Writer<T> + ?Sized, V: Values<T>> Pending for PendingValues<'_, T, W, V> {
+    fn value(&mut self) -> Option<&dyn Any> {
+        Some(self.values.first())
+    }
+
+    #[inline(always)]
+    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+        self.writer.push(self.position, self.values, self.max, timestamp, permit)
     }
 }
 
@@ -260,7 +295,7 @@ impl Publisher {
             self.logs.get(partition as usize).filter(|log| is_open && log.has_fast_append())
         {
             let mut pending = Some(value);
-            if let Some(offset) = writer.push((partition, log), &mut pending, 1, None) {
+            if let Some(offset) = writer.push((partition, log), &mut pending, 1, None, None) {
                 log.wake_consumers();
                 writer.prepare_next((partition, log));
                 unwind::drop_contained(pending);
@@ -281,8 +316,10 @@ impl Publisher {
     ) -> Result<Position, PublishError<T>> {
         let weight = self.weigh(&value);
         let mut value = Some(value);
-        let push = |log: &Log, time| writer.push((partition, log), &mut value, 1, time);
-        match self.append(W::SINGLE, partition, weight, timeout, push) {
+        let result = self.append(W::SINGLE, partition, weight, timeout, |log| {
+            PendingValues::new(writer, (partition, log), &mut value, 1)
+        });
+        match result {
             Ok(offset) => {
                 // The option now holds the value that the new one has displaced, if any.
                 unwind::drop_contained(value);
@@ -306,9 +343,10 @@ impl Publisher {
         while let Some((first, len)) = values.peek() {
             let weight = self.weigh(first);
             let (partition, max) = router.route_batch(first, weight.map_or(len, |_| 1));
-            let push = |log: &Log, time| writer.push((partition, log), &mut values, max, time);
-            self.append(W::SINGLE, partition, weight, Duration::MAX, push)
-                .map_err(|kind| self.error(kind, partition, weight, Duration::MAX))?;
+            let result = self.append(W::SINGLE, partition, weight, Duration::MAX, |log| {
+                PendingValues::new(&mut *writer, (partition, log), &mut values, max)
+            });
+            result.map_err(|kind| self.error(kind, partition, weight, Duration::MAX))?;
         }
         Ok(())
     }
@@ -341,23 +379,24 @@ impl Publisher {
         })
     }
 
-    /// Calls `push` until it succeeds, waiting for capacity for at most `timeout`. `weight` is the
-    /// result of [`weigh`](Self::weigh).
+    /// Pushes what `pending` returns for the partition's log until that succeeds, waiting for
+    /// capacity for at most `timeout`. `weight` is the result of [`weigh`](Self::weigh).
     #[inline(always)]
-    pub(super) fn append(
-        &self,
+    pub(super) fn append<'a, P: Pending>(
+        &'a self,
         is_single_writer: bool,
         partition: u32,
         weight: Option<u64>,
         timeout: Duration,
-        mut push: impl FnMut(&Log, Option<Timestamp>) -> Option<u64>,
+        pending: impl FnOnce(&'a Log) -> P,
     ) -> Result<u64, PublishErrorKind> {
         let log = self.open_log(is_single_writer, partition, None)?;
         let timestamp = log.before_append();
-        let pushed = if weight.is_none() { push(log, timestamp) } else { None };
+        let mut pending = pending(log);
+        let pushed = if weight.is_none() { pending.push(timestamp, None) } else { None };
         let offset = match pushed {
             Some(offset) => offset,
-            None => self.append_slow(partition, weight, timeout, &mut || push(log, timestamp))?,
+            None => self.append_slow(partition, weight, timeout, timestamp, &mut pending)?,
         };
         log.wake_consumers();
         log.reclaim();
@@ -448,7 +487,8 @@ impl Publisher {
         partition: u32,
         weight: Option<u64>,
         timeout: Duration,
-        push: &mut dyn FnMut() -> Option<u64>,
+        timestamp: Option<Timestamp>,
+        pending: &mut dyn Pending,
     ) -> Result<u64, PublishErrorKind> {
         let (log, runtime) = (&self.logs[partition as usize], &self.state.context.runtime);
         let worker = current_worker(runtime);
@@ -470,9 +510,10 @@ impl Publisher {
             let downstream = downstream.get_or_init(|| self.state.downstream_of(group));
             group.check_deadlock(partition, worker, weight, downstream)
         };
-        let mut result = log.append_slow(push, weight, wait, check_deadlock);
+        let mut record = NewRecord::new(pending, timestamp, weight);
+        let mut result = log.append_slow(&mut record, wait, check_deadlock);
         if result.is_err_and(|error| self.must_wait_again(error, None)) {
-            result = log.append_slow(push, weight, wait, check_deadlock);
+            result = log.append_slow(&mut record, wait, check_deadlock);
         }
         if let Some((group, worker)) = own_group.into_inner().flatten().zip(worker.as_ref()) {
             group.membership.clear_blocked(worker);

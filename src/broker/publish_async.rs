@@ -3,6 +3,7 @@
 //! A future claims a slot and writes its value within one poll. While it waits it holds no claim,
 //! so dropping it leaves no unpublished slot.
 
+use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -13,8 +14,8 @@ use super::publish::{PublishErrorKind, Publisher, Router};
 use crate::driver::push::current_member;
 use crate::executor::TaskWait;
 use crate::group::SuspendedLeases;
-use crate::log::{AppendError, Log};
-use crate::ring::{SingleWriter, ValueBatch, Values};
+use crate::log::{AppendError, Log, NewRecord, Pending};
+use crate::ring::{Permit, SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
@@ -196,11 +197,9 @@ impl<T: 'static> Append<'_, T> {
             }
         };
         let max = weight.map_or(max, |_| 1);
-        let mut push = || match writers {
-            Some(writers) => writers[*partition as usize].push(values, max, timestamp),
-            None => log.ring().push(values, max, timestamp),
-        };
-        let pushed = if weight.is_none() { push() } else { None };
+        let writer = writers.as_mut().map(|writers| &mut writers[*partition as usize]);
+        let mut pending = AsyncValues { writer, log, values, max };
+        let pushed = if weight.is_none() { pending.push(timestamp, None) } else { None };
         let offset = match pushed {
             Some(offset) => offset,
             None => {
@@ -212,7 +211,7 @@ impl<T: 'static> Append<'_, T> {
                     waker,
                     timestamp,
                     weight,
-                    &mut push
+                    &mut pending
                 ))?
             }
         };
@@ -236,11 +235,12 @@ fn poll_capacity(
     waker: &Waker,
     timestamp: Option<Timestamp>,
     weight: Option<u64>,
-    push: &mut dyn FnMut() -> Option<u64>,
+    pending: &mut dyn Pending,
 ) -> Poll<Result<u64, PublishErrorKind>> {
     let runtime = &publisher.state.context.runtime;
     let member = current_member(runtime);
-    let mut result = log.try_append(push, weight, false).unwrap_or(Err(AppendError::Full));
+    let mut record = NewRecord::new(pending, timestamp, weight);
+    let mut result = log.try_append(&mut record, false).unwrap_or(Err(AppendError::Full));
     if result == Err(AppendError::Full) && waiting.is_none() {
         *waiting = publisher.wait(log, Duration::MAX, member.as_deref(), Some(waker)).map(|wait| {
             log.count_blocked();
@@ -254,7 +254,7 @@ fn poll_capacity(
         });
     }
     if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
-        let check = |synchronize| log.retry_append(push, weight, synchronize);
+        let check = |synchronize| log.retry_append(&mut record, synchronize);
         let checked = log.check_commits(&mut waiting.registration, Some(waker), check);
         let waited = ready!(waiting.wait.poll(waker, checked));
         result = waited.unwrap_or_else(|interrupted| Err(interrupted.into()));
@@ -277,4 +277,27 @@ fn poll_capacity(
 fn ends_turn(log: &Log, count: u64) -> bool {
     // In a loom model, this load could hide a missing ordering.
     !cfg!(ringlog_loom) && count >= RECORDS_PER_TURN - log.ring().end() % RECORDS_PER_TURN
+}
+
+/// Values of which one poll is to publish up to `max`.
+struct AsyncValues<'a, T, V> {
+    /// Present if the topic has a single producer.
+    writer: Option<&'a mut SingleWriter<T>>,
+    log: &'a Log,
+    values: &'a mut V,
+    max: u64,
+}
+
+impl<T: 'static, V: Values<T>> Pending for AsyncValues<'_, T, V> {
+    fn value(&mut self) -> Option<&dyn Any> {
+        Some(self.values.first())
+    }
+
+    #[inline]
+    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+        match &mut self.writer {
+            Some(writer) => writer.push(self.values, self.max, timestamp, permit),
+            None => self.log.ring().push(self.values, self.max, timestamp, permit),
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! The handles that publish to a topic.
 
+use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,8 +10,9 @@ use super::publish::{MultiWriter, Publisher, Router, Writer};
 #[cfg(feature = "async")]
 use super::publish_async::{self, Publish};
 use super::topic_state::TopicState;
-use crate::log::Log;
-use crate::ring::{SingleWriter, Values};
+use crate::log::{Log, Pending};
+use crate::ring::{Permit, SingleWriter, Values};
+use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetter;
@@ -656,8 +658,9 @@ impl<T: 'static> Writer<T> for [SingleWriter<T>] {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
+        permit: Option<&Permit>,
     ) -> Option<u64> {
-        self[partition as usize].push(values, max, timestamp)
+        self[partition as usize].push(values, max, timestamp, permit)
     }
 
     #[inline(always)]
@@ -727,7 +730,8 @@ impl<T: Send + Sync + 'static> Producer<T> {
     /// value, or a default value, and must overwrite all of it.
     ///
     /// A topic with a [byte limit](crate::TopicConfig::max_bytes) keeps no old values to reuse, and
-    /// must weigh a record first. There `fill` receives a default value before any wait.
+    /// must weigh a record first. There `fill` receives a default value before any wait. The same
+    /// happens while a group with a [filter](crate::GroupConfig::filter) is full.
     ///
     /// # Errors
     ///
@@ -765,9 +769,14 @@ impl<T: Send + Sync + 'static> Producer<T> {
             fill(&mut value);
             return self.publish_to(partition, value).map_err(|error| error.replace_value(()).0);
         }
-        let (publisher, mut fill) = (&self.topic.publisher, Some(fill));
-        let push = |_: &Log, time| self.writers[partition as usize].push_in_place(&mut fill, time);
-        match publisher.append(true, partition, None, Duration::MAX, push) {
+
+        let Self { topic: Topic { publisher, .. }, writers } = self;
+        let pending = |_| InPlace {
+            writer: &mut writers[partition as usize],
+            fill: Some(fill),
+            filled: None,
+        };
+        match publisher.append(true, partition, None, Duration::MAX, pending) {
             Ok(offset) => Ok(Position { partition, offset }),
             Err(kind) => Err(publisher.error(kind, partition, None, Duration::MAX)),
         }
@@ -812,6 +821,41 @@ impl<T: Send + Sync + 'static> Producer<T> {
     ) -> Result<(), PublishError<()>> {
         let Topic { publisher, router } = &self.topic;
         publish_async::publish_batch(publisher, Some(&mut self.writers), router, values).await
+    }
+}
+
+/// A record that [`Producer::publish_in_place`] has yet to fill.
+struct InPlace<'a, T, F> {
+    writer: &'a mut SingleWriter<T>,
+    fill: Option<F>,
+    /// The value, if a filter has had to see it before it could have a slot. After the publish,
+    /// this is the value that it has displaced.
+    filled: Option<T>,
+}
+
+impl<T: Default + 'static, F: FnOnce(&mut T)> Pending for InPlace<'_, T, F> {
+    fn value(&mut self) -> Option<&dyn Any> {
+        if let Some(fill) = self.fill.take() {
+            fill(self.filled.insert(T::default()));
+        }
+
+        // There is no value if a join or a seek has interrupted a push that had filled its slot.
+        Some(self.filled.as_ref()?)
+    }
+
+    #[inline(always)]
+    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+        if self.filled.is_some() {
+            return self.writer.push(&mut self.filled, 1, timestamp, permit);
+        }
+        self.writer.push_in_place(&mut self.fill, timestamp)
+    }
+}
+
+impl<T, F> Drop for InPlace<'_, T, F> {
+    #[inline]
+    fn drop(&mut self) {
+        unwind::drop_contained(self.filled.take());
     }
 }
 

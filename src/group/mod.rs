@@ -224,7 +224,10 @@ impl GroupPartition {
                 Arc::new_cyclic(|this: &Weak<Selector>| {
                     let (cursor, membership) = (new_cursor(Some(this.clone())), OnceLock::new());
                     let (log, history) = (log.clone(), history.clone());
-                    Selector { select, cursor, log, history, partition, membership }
+                    // The filter of a stage may read what upstream handlers write to the payload.
+                    let early_filter =
+                        settings.filter.clone().filter(|_| settings.upstream.is_empty());
+                    Selector { select, early_filter, cursor, log, history, partition, membership }
                 })
             });
             let cursor = selector.as_ref().map_or_else(|| new_cursor(None), |s| s.cursor.clone());

@@ -9,7 +9,8 @@
 //!
 //! A member does this before each acquire. If the group has a capacity of its own, so does a
 //! publisher that has reached the group's limit, because filtered records use none of that
-//! capacity. It then waits for the window's lock.
+//! capacity. It then waits for the window's lock. If a blocking group is still full, the publisher
+//! applies the filter to its own record, which passes the limit if the filter rejects it.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -64,6 +65,8 @@ pub(crate) fn catch_message<R>(f: impl FnOnce() -> R) -> Result<R, Arc<str>> {
 
 pub(super) struct Selector {
     pub(super) select: Arc<ComputeVerdicts>,
+    /// The group's filter, if a publisher may apply it to a record that is not published yet.
+    pub(super) early_filter: Option<Arc<AnyFilter>>,
     pub(super) cursor: Arc<Cursor>,
     pub(super) log: Arc<Log>,
     pub(super) history: Option<Arc<History>>,
@@ -189,5 +192,16 @@ impl AdvanceSequence for Selector {
             true => Advance::Done,
             false => self.obstacle(examined_end, end),
         }
+    }
+
+    fn has_exemptions(&self) -> bool {
+        self.early_filter.is_some()
+    }
+
+    fn exempts(&self, value: &dyn Any) -> bool {
+        let Some(filter) = &self.early_filter else { return false };
+
+        // A record whose filter fails needs a place in the queue, where it is retried.
+        limit_nesting(|may_run| may_run && unwind::contain(|| filter(value)) == Some(false))
     }
 }

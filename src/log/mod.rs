@@ -26,6 +26,7 @@
 //! `removing_end` and starts after the record.
 
 mod external;
+mod new_record;
 
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
@@ -34,10 +35,11 @@ use std::time::Duration;
 pub(crate) use external::ExternalLog;
 #[cfg(feature = "durable")]
 pub(crate) use external::LogSource;
+pub(crate) use new_record::{NewRecord, Pending};
 
 use crate::ring::{
-    Advance, AdvanceSequence, Capacity, GatingRole, GatingSequence, Ring, RingConfig, ScanStart,
-    SequenceList, SlotLayout, UNLIMITED, initial_bytes,
+    Advance, AdvanceSequence, Capacity, GatingRole, GatingSequence, Permit, Ring, RingConfig,
+    ScanStart, SequenceList, SlotLayout, UNLIMITED, initial_bytes,
 };
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
@@ -328,29 +330,24 @@ impl Log {
         self.record_waiters.wake();
     }
 
-    /// Calls `push` until it succeeds, raising the claim limit as far as the gating sequences
+    /// Pushes the record until that succeeds, raising the claim limit as far as the gating sequences
     /// allow. If that is not enough and `wait` returns settings, it waits for capacity, unless
     /// that would deadlock.
-    ///
-    /// If the log has a byte limit, `push` must publish one record, whose weight is `weight`.
     #[cold]
     pub(crate) fn append_slow<'a>(
         &self,
-        push: &mut dyn FnMut() -> Option<u64>,
-        weight: Option<u64>,
+        record: &mut NewRecord<'_>,
         wait: impl FnOnce() -> Option<Wait<'a>>,
         check_deadlock: impl Fn() -> Deadlock,
     ) -> Result<u64, AppendError> {
-        let mut result = self.try_append(push, weight, false).unwrap_or(Err(AppendError::Full));
+        let mut result = self.try_append(record, false).unwrap_or(Err(AppendError::Full));
         if let Some(wait) = (result == Err(AppendError::Full)).then(wait).flatten() {
             self.count_blocked();
             let mut check = |synchronize| {
-                self.retry_append(push, weight, synchronize).or_else(|sleep| {
-                    match check_deadlock() {
-                        Deadlock::No => Err(sleep),
-                        Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
-                        Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
-                    }
+                self.retry_append(record, synchronize).or_else(|sleep| match check_deadlock() {
+                    Deadlock::No => Err(sleep),
+                    Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
+                    Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
                 })
             };
             let mut registration = None;
@@ -384,13 +381,12 @@ impl Log {
     /// Such a caller may take the groups' locks, so it also makes them skip their expired records.
     pub(crate) fn retry_append(
         &self,
-        push: &mut dyn FnMut() -> Option<u64>,
-        weight: Option<u64>,
+        record: &mut NewRecord<'_>,
         synchronize: bool,
     ) -> Result<Result<u64, AppendError>, Sleep> {
-        let result = self.try_append(push, weight, synchronize);
+        let result = self.try_append(record, synchronize);
         if result.is_err() && self.skip_expired() {
-            return self.try_append(push, weight, synchronize);
+            return self.try_append(record, synchronize);
         }
         result
     }
@@ -414,21 +410,30 @@ impl Log {
     /// at the limit of a group that filters or keeps copies.
     pub(crate) fn try_append(
         &self,
-        push: &mut dyn FnMut() -> Option<u64>,
-        weight: Option<u64>,
+        record: &mut NewRecord<'_>,
         synchronize: bool,
     ) -> Result<Result<u64, AppendError>, Sleep> {
-        if self.is_too_large(weight) {
+        if self.is_too_large(record.weight) {
             return Ok(Err(AppendError::TooLarge));
         }
 
         loop {
             let mut to_advance = None;
-            match self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_advance))
-            {
-                Capacity::Available => {
+            let capacity = if record.has_exemptions() {
+                let is_exempt = |sequence: &_| record.is_exempt_from(sequence);
+                self.ring.request_permit(|end| {
+                    self.claim_limit_except(is_exempt, end, synchronize, &mut to_advance)
+                })
+            } else {
+                self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_advance))
+            };
+
+            match capacity {
+                Capacity::Available(permit) => {
                     let failed_allocations = self.ring.failed_allocations();
-                    if let Some(offset) = self.reserve_and_push(push, weight, synchronize)? {
+                    if let Some(offset) =
+                        self.reserve_and_push(record, permit.as_ref(), synchronize)?
+                    {
                         return Ok(Ok(offset));
                     }
                     if self.ring.failed_allocations() != failed_allocations {
@@ -443,6 +448,11 @@ impl Log {
             let result = owner.upgrade().map_or(Advance::Done, |owner| owner.advance(end));
             // The owner's borrow may have kept acknowledged records alive.
             self.reclaim();
+
+            // A record that the group's filter rejects needs no place in the group's queue.
+            if !matches!(result, Advance::Done) && record.request_exemption(&owner) {
+                continue;
+            }
             match result {
                 Advance::Done => {}
                 Advance::Unpublished => return Err(Sleep { recheck: true, ..Sleep::UNTIL_WOKEN }),
@@ -456,16 +466,18 @@ impl Log {
         weight.zip(self.config.max_bytes).is_some_and(|(weight, max)| weight > max)
     }
 
-    /// Calls `push` once, unless the record does not fit within the byte limit.
+    /// Pushes the record once, unless it does not fit within the byte limit.
     fn reserve_and_push(
         &self,
-        push: &mut dyn FnMut() -> Option<u64>,
-        weight: Option<u64>,
+        record: &mut NewRecord<'_>,
+        permit: Option<&Permit>,
         synchronize: bool,
     ) -> Result<Option<u64>, Sleep> {
-        let Some((weight, max)) = weight.zip(self.config.max_bytes) else { return Ok(push()) };
+        let Some((weight, max)) = record.weight.zip(self.config.max_bytes) else {
+            return Ok(record.push(permit));
+        };
         self.reserve(weight, max, synchronize)?;
-        let offset = push();
+        let offset = record.push(permit);
         match offset {
             Some(offset) => {
                 self.ring.set_weight(offset, weight);
@@ -569,8 +581,23 @@ impl Log {
         synchronize: bool,
         to_advance: &mut Option<(Weak<dyn AdvanceSequence>, u64)>,
     ) -> u64 {
+        self.claim_limit_except(|_| false, end, synchronize, to_advance)
+    }
+
+    /// Does what [`claim_limit`](Self::claim_limit) does, without the exempt sequences.
+    fn claim_limit_except(
+        &self,
+        is_exempt: impl Fn(&GatingSequence) -> bool,
+        end: u64,
+        synchronize: bool,
+        to_advance: &mut Option<(Weak<dyn AdvanceSequence>, u64)>,
+    ) -> u64 {
         let (start, mut oldest) = (self.retention_start(), end);
         let limit = self.gating.min_or_floor(end, &self.limit_scan, |sequence| {
+            if is_exempt(sequence) {
+                return None;
+            }
+
             let mut offset = sequence.offset().max(start);
             if synchronize && offset + sequence.capacity <= end {
                 offset = sequence.synchronize().max(start);

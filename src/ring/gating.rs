@@ -14,7 +14,19 @@
 //!
 //! If the producer read the new token, its scan includes the new sequence. Otherwise its
 //! compare-and-swap fails or is overwritten. Tokens are never reused, so there is no ABA problem.
+//!
+//! # Permits
+//!
+//! A record that a group's filter rejects need not respect that group's own capacity. The result of
+//! a scan that leaves out such a sequence must not be cached, because other records would use it.
+//! The producer keeps it as a [`Permit`] instead, which is valid only while the tail and the limit
+//! word are what they were during the scan:
+//!
+//! 1. The tail has not moved, so the permit admits one record, which is the producer's own.
+//! 2. The word still holds the scan's token, so a join, a seek or a seal invalidates the permit
+//!    exactly when it would have invalidated a cached limit.
 
+use std::any::Any;
 // These atomics hold only hints that order nothing, so loom does not model them.
 use std::sync::atomic::{AtomicU8, AtomicUsize};
 use std::sync::{Arc, Weak};
@@ -56,6 +68,16 @@ pub(crate) enum GatingRole {
 pub(crate) trait AdvanceSequence: Send + Sync {
     /// Examines or copies the records below `end`, and advances the sequence as far as possible.
     fn advance(&self, end: u64) -> Advance;
+
+    /// Returns `true` if the sequence does not limit every record.
+    fn has_exemptions(&self) -> bool {
+        false
+    }
+
+    /// Returns `true` if the sequence does not limit a record with this value. This runs user code.
+    fn exempts(&self, _value: &dyn Any) -> bool {
+        false
+    }
 }
 
 /// The result of [`AdvanceSequence::advance`].
@@ -189,6 +211,12 @@ pub(super) struct ClaimLimit {
     next_token: AtomicU64,
 }
 
+/// The right to claim one offset, whatever the cached limit is; see the module's documentation.
+pub(crate) struct Permit {
+    pub(super) offset: u64,
+    pub(super) token: u64,
+}
+
 /// Tokens are negative when read as `i64`, so that they compare below every offset.
 const FIRST_TOKEN: u64 = 1 << 63;
 
@@ -202,6 +230,16 @@ impl ClaimLimit {
     pub(super) fn available(&self, tail: u64) -> Option<u64> {
         let limit = self.word.load(Relaxed);
         (limit as i64 > tail as i64).then(|| limit - tail)
+    }
+
+    /// Does what [`available`](Self::available) does, but by the permit if there is one.
+    #[inline(always)]
+    pub(super) fn available_with(&self, tail: u64, permit: Option<&Permit>) -> Option<u64> {
+        let Some(permit) = permit else { return self.available(tail) };
+
+        // Relaxed: this load takes the place of the one in `available`, and is ordered as that is.
+        let is_valid = tail == permit.offset && self.word.load(Relaxed) == permit.token;
+        is_valid.then_some(1)
     }
 
     /// Returns the token that a scan must present to [`set`](Self::set), or `None` if another

@@ -52,7 +52,7 @@ use std::sync::Arc;
 
 pub(crate) use copy::CopiedRecords;
 pub(crate) use gating::{
-    Advance, AdvanceSequence, GatingRole, GatingSequence, ScanStart, SequenceList,
+    Advance, AdvanceSequence, GatingRole, GatingSequence, Permit, ScanStart, SequenceList,
 };
 pub(crate) use page::SlotLayout;
 pub(crate) use reader::{Reader, Records};
@@ -91,8 +91,8 @@ pub(crate) struct RingConfig {
 
 /// The result of [`Ring::refresh_limit`].
 pub(crate) enum Capacity {
-    /// The caller should try to claim again.
-    Available,
+    /// The caller should try to claim again, with the permit if there is one.
+    Available(Option<Permit>),
     Full,
     Sealed,
 }
@@ -199,6 +199,7 @@ impl Ring {
     /// Claims up to `max` offsets on one page and publishes that many of `values`, which must have
     /// at least `max` of them. Returns the first offset, or `None` at the claim limit or after
     /// a [failed allocation](Self::failed_allocations). `max` must not be zero.
+    /// A `permit` replaces the claim limit.
     ///
     /// # Panics
     ///
@@ -209,6 +210,7 @@ impl Ring {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
+        permit: Option<&Permit>,
     ) -> Option<u64> {
         self.pages.layout().assert_type::<T>();
         assert!(self.single_producer.is_none(), "the ring has a single producer");
@@ -216,7 +218,7 @@ impl Ring {
             // Acquire: the page table and the claim limit are at least as recent as this tail.
             // Pairs with the claim below, `synchronized_tail` and `seal`.
             let tail = self.tail.load(Acquire);
-            let available = self.limit.available(tail)?;
+            let available = self.limit.available_with(tail, permit)?;
             let Some(page) = self.pages.find(tail) else {
                 self.pages.install(tail)?;
                 continue;
@@ -239,17 +241,35 @@ impl Ring {
     /// Recomputes the claim limit after a push has reached it. `scan` receives the end of the log
     /// and returns the limit that the gating sequences allow.
     pub(crate) fn refresh_limit(&self, scan: impl FnOnce(u64) -> u64) -> Capacity {
+        self.scan_limit(scan, |permit, limit| {
+            self.limit.set(permit.token, limit);
+            None
+        })
+    }
+
+    /// Does what [`refresh_limit`](Self::refresh_limit) does for a scan whose result holds only for
+    /// the caller's record. It returns a permit instead of raising the limit.
+    pub(crate) fn request_permit(&self, scan: impl FnOnce(u64) -> u64) -> Capacity {
+        self.scan_limit(scan, |permit, _| Some(permit))
+    }
+
+    /// Runs `scan`, and passes its result to `grant` if that allows a claim.
+    fn scan_limit(
+        &self,
+        scan: impl FnOnce(u64) -> u64,
+        grant: impl FnOnce(Permit, u64) -> Option<Permit>,
+    ) -> Capacity {
         let end = self.end();
-        let Some(token) = self.limit.begin_scan(end) else { return Capacity::Available };
+        let Some(token) = self.limit.begin_scan(end) else { return Capacity::Available(None) };
         if self.sealed.load(Relaxed) {
             return Capacity::Sealed;
         }
+
         let limit = scan(end);
         if limit <= end {
             return Capacity::Full;
         }
-        self.limit.set(token, limit);
-        Capacity::Available
+        Capacity::Available(grant(Permit { offset: end, token }, limit))
     }
 
     /// Makes producers scan the gating sequences again, and returns the end of the log.
@@ -447,17 +467,17 @@ impl<T: 'static> SingleWriter<T> {
     /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit or
     /// more memory.
     #[inline(always)]
-    fn prepare_page(&mut self) -> Option<()> {
-        if self.tail < self.page_end { Some(()) } else { self.advance_page() }
+    fn prepare_page(&mut self, permit: Option<&Permit>) -> Option<()> {
+        if self.tail < self.page_end { Some(()) } else { self.advance_page(permit) }
     }
 
     #[cold]
-    fn advance_page(&mut self) -> Option<()> {
+    fn advance_page(&mut self, permit: Option<&Permit>) -> Option<()> {
         let pages = &self.ring.pages;
         // Installing a page removes records. Either a join or a seek sees the tail that allows
         // this, or this thread sees that the limit is invalid. Pairs with `synchronized_tail`.
         self.barrier.light();
-        self.ring.limit.available(self.tail)?;
+        self.ring.limit.available_with(self.tail, permit)?;
         pages.install(self.tail)?;
         self.page = pages.find(self.tail).expect("only this writer replaces pages").into();
         self.page_end = pages.base_of(self.tail) + pages.page_len();
@@ -481,21 +501,26 @@ impl<T: 'static> SingleWriter<T> {
         if self.ring.limit.available(self.tail).is_none() {
             refresh_limit();
         }
-        let available = self.prepare_page().and_then(|()| self.ring.limit.available(self.tail));
+        let available = self.prepare_page(None).and_then(|()| self.ring.limit.available(self.tail));
         self.prepared_end = self.page_end.min(self.tail + available.unwrap_or(0));
     }
 
     /// Claims up to `max` offsets and calls `publish` with their page, the first one and the count.
     #[inline(always)]
-    fn claim(&mut self, max: u64, publish: impl FnOnce(&Page, u64, u64)) -> Option<u64> {
-        self.prepare_page()?;
+    fn claim(
+        &mut self,
+        max: u64,
+        permit: Option<&Permit>,
+        publish: impl FnOnce(&Page, u64, u64),
+    ) -> Option<u64> {
+        self.prepare_page(permit)?;
         let (ring, first) = (&*self.ring, self.tail);
         // Release: as for the last store below, because `Ring::end` may read this one instead.
         ring.tail.store(first | BUSY, Release);
         // Either the caller of `synchronized_tail` sees the flag, or this thread sees what that
         // caller has stored. Pairs with the heavy barrier there.
         self.barrier.light();
-        let Some(available) = ring.limit.available(first) else {
+        let Some(available) = ring.limit.available_with(first, permit) else {
             // Release: as above.
             ring.tail.store(first, Release);
             return None;
@@ -516,9 +541,10 @@ impl<T: 'static> SingleWriter<T> {
         values: &mut impl Values<T>,
         max: u64,
         timestamp: Option<Timestamp>,
+        permit: Option<&Permit>,
     ) -> Option<u64> {
         // SAFETY: `new` checked the type, and `claim` passes claimed offsets with their page.
-        self.claim(max, |page, first, count| unsafe {
+        self.claim(max, permit, |page, first, count| unsafe {
             write(page, first, count, values, timestamp);
         })
     }
@@ -535,7 +561,7 @@ impl<T: 'static> SingleWriter<T> {
         T: Default,
     {
         self.ring.limit.available(self.tail)?;
-        self.prepare_page()?;
+        self.prepare_page(None)?;
         // SAFETY: `new` checked the type, `prepare_page` set the pointer, and the ring keeps the
         // page alive.
         let slot = unsafe { self.page.as_ref().slots::<T>(self.tail) };
@@ -545,7 +571,7 @@ impl<T: 'static> SingleWriter<T> {
         if let Some(fill) = fill.take() {
             fill(value);
         }
-        self.claim(1, |page, offset, _| {
+        self.claim(1, None, |page, offset, _| {
             page.set_timestamps(offset, 1, timestamp);
             // SAFETY: This is the slot of the claimed offset, and it contains a value.
             unsafe { slot.publish(offset) };

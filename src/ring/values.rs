@@ -10,7 +10,6 @@ use crate::sync::unwind::drop_contained;
 /// A queue of values to publish.
 pub(crate) trait Values<T> {
     /// Returns the next value. There must be one.
-    #[cfg(feature = "async")]
     fn first(&mut self) -> &T;
 
     /// Passes the next `count` values to `store` with their indices, and keeps the displaced values
@@ -23,7 +22,6 @@ pub(crate) trait Values<T> {
 
 /// One value. After a successful publish the option holds the displaced value, if any.
 impl<T> Values<T> for Option<T> {
-    #[cfg(feature = "async")]
     fn first(&mut self) -> &T {
         self.as_ref().expect("a value is published once")
     }
@@ -76,7 +74,6 @@ impl<'a, T> ValueBatch<'a, T> {
 }
 
 impl<T> Values<T> for ValueBatch<'_, T> {
-    #[cfg(feature = "async")]
     fn first(&mut self) -> &T {
         self.peek().expect("a value is left").0
     }

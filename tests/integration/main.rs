@@ -14,6 +14,7 @@ mod delivery;
 mod diagnosis;
 mod durable;
 mod fairness;
+mod filter_capacity;
 mod filter_failures;
 mod filters;
 mod fixtures;

@@ -191,6 +191,19 @@ impl Model {
         (0..self.groups.len()).filter(is_at_limit).collect()
     }
 
+    /// Lets a record pass a capacity that is used up, if that is the own capacity of a group whose
+    /// filter rejects the record. Returns whether it is.
+    pub(super) fn exempt(&mut self, group: Option<usize>, capacity: u64, payload: usize) -> bool {
+        let Some(group) = group.map(|group| &mut self.groups[group]) else { return false };
+        let is_own = capacity < self.spec.capacity;
+
+        let is_exempt = is_own && group.spec.after == 0 && !group.spec.accepts(payload);
+        if is_exempt {
+            group.exempted.insert(payload);
+        }
+        is_exempt
+    }
+
     pub(super) fn examine_as_publisher(&mut self, partition: usize) {
         for group in self.groups_at_limit(partition) {
             self.examine(group, partition, u64::MAX);

@@ -147,6 +147,10 @@ pub(super) struct Group {
     pub(super) deleted: bool,
     pub(super) dead_letters: VecDeque<DeadLetter>,
     pub(super) evicted: u64,
+    /// The payloads that have passed the group's full capacity, because its filter rejects them.
+    pub(super) exempted: HashSet<usize>,
+    /// The payloads for which the group's filter has been called.
+    pub(super) seen_by_filter: HashSet<usize>,
     /// The owner of each partition once the broker is closed. It changes only if that owner leaves.
     final_owners: Option<Vec<Option<usize>>>,
 }
@@ -512,7 +516,8 @@ impl Model {
             return Err(Refusal::TooLarge);
         }
         self.examine_as_publisher(partition);
-        let full = self.full_capacities(partition);
+        let mut full = self.full_capacities(partition);
+        full.retain(|&(group, capacity)| !self.exempt(group, capacity, record.payload));
         if !full.is_empty() {
             for (group, _) in full.into_iter().filter(|full| full.1 < self.spec.capacity) {
                 self.groups[group.expect("a group's capacity")].events.insert(Event::Overflowed);
@@ -670,6 +675,8 @@ impl Model {
             deleted: false,
             dead_letters: VecDeque::new(),
             evicted: 0,
+            exempted: HashSet::new(),
+            seen_by_filter: HashSet::new(),
             final_owners: None,
         };
         self.groups.push(group);

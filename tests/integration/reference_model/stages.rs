@@ -49,6 +49,12 @@ impl Harness {
     }
 
     pub(super) fn replay_filter(&mut self, group: usize, payload: usize) {
+        // A publisher calls the filter to exempt a record, which examines nothing.
+        let state = &mut self.model.groups[group];
+        if state.seen_by_filter.insert(payload) && state.exempted.contains(&payload) {
+            return;
+        }
+
         for partition in 0..self.model.spec.partitions {
             let records = &self.model.logs[partition].records;
             if let Ok(offset) = records.binary_search_by_key(&payload, |record| record.payload) {

@@ -1,0 +1,63 @@
+//! A record that a publisher is trying to append.
+
+use std::any::Any;
+use std::sync::Weak;
+
+use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Permit};
+use crate::time::Timestamp;
+
+/// A publisher's values with the means to write them to one partition, without their type.
+pub(crate) trait Pending {
+    /// Returns the value that the next push publishes first, unless it is already in its slot.
+    fn value(&mut self) -> Option<&dyn Any>;
+
+    /// Does what [`Ring::push`](crate::ring::Ring::push) does.
+    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64>;
+}
+
+pub(crate) struct NewRecord<'a> {
+    pending: &'a mut dyn Pending,
+    timestamp: Option<Timestamp>,
+    /// Present if the log has a byte limit. A push must then publish only one value.
+    pub(super) weight: Option<u64>,
+    /// The owners of the gating sequences that are known not to limit this record.
+    exemptions: Vec<Weak<dyn AdvanceSequence>>,
+}
+
+impl<'a> NewRecord<'a> {
+    pub(crate) fn new(
+        pending: &'a mut dyn Pending,
+        timestamp: Option<Timestamp>,
+        weight: Option<u64>,
+    ) -> Self {
+        Self { pending, timestamp, weight, exemptions: Vec::new() }
+    }
+
+    pub(super) fn push(&mut self, permit: Option<&Permit>) -> Option<u64> {
+        self.pending.push(self.timestamp, permit)
+    }
+
+    /// Asks the owner of a gating sequence whether the record may pass that sequence, and remembers
+    /// it if so. This runs the filter of the owner's group.
+    pub(super) fn request_exemption(&mut self, owner: &Weak<dyn AdvanceSequence>) -> bool {
+        let Some(sequence_owner) = owner.upgrade().filter(|owner| owner.has_exemptions()) else {
+            return false;
+        };
+
+        let is_exempt = self.pending.value().is_some_and(|value| sequence_owner.exempts(value));
+        if is_exempt {
+            self.exemptions.push(owner.clone());
+        }
+        is_exempt
+    }
+
+    pub(super) fn has_exemptions(&self) -> bool {
+        !self.exemptions.is_empty()
+    }
+
+    /// Returns `true` if the record has been granted an exemption from `sequence`.
+    pub(super) fn is_exempt_from(&self, sequence: &GatingSequence) -> bool {
+        let GatingRole::Queue(Some(owner)) = &sequence.role else { return false };
+        self.exemptions.iter().any(|exemption| exemption.ptr_eq(owner))
+    }
+}

@@ -1,0 +1,136 @@
+//! Publishing to a blocking group that is full of records that its filter has accepted.
+
+use std::sync::Barrier;
+use std::thread;
+
+use futures::FutureExt;
+use ringlog::config::BrokerConfig;
+use ringlog::testing::{SimulatedDisk, Simulator};
+use ringlog::{Broker, Error, Group, GroupConfig, Overflow, PublishError, Topic, TopicConfig};
+
+use crate::support::*;
+
+/// Creates a group that blocks at two multiples of `divisor`.
+fn multiples_of(topic: &Topic<u64>, divisor: u64) -> Result<Group<u64>, Error> {
+    let config = GroupConfig::<u64>::latest().filter(move |value| value % divisor == 0);
+    topic.group(&divisor.to_string(), config.overflow(Overflow::Block(2)))
+}
+
+fn is_full<T, V>(result: Result<T, PublishError<V>>) -> bool {
+    matches!(result, Err(PublishError::Full { .. }))
+}
+
+// X35
+#[test]
+fn every_publish_method_passes_a_full_group_that_rejects_the_record() -> TestResult {
+    let new = TopicConfig::<u64>::new;
+
+    for config in [new(), new().max_bytes(100, |_| 1), new().max_age(secs(60))] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", config)?;
+        let source = simulator.broker().create_topic("source", new())?;
+        let output = source.group("g", GroupConfig::latest())?.output(&topic)?;
+        let group = multiples_of(&topic, 10)?;
+        topic.publish_batch(&mut vec![0, 10])?;
+
+        topic.try_publish(1)?;
+        topic.publish(2)?;
+        topic.publish_to(0, 3)?;
+        topic.publish_batch(&mut vec![4, 5])?;
+        topic.publish_async(6).now_or_never().unwrap()?;
+        topic.publish_batch_async(&mut vec![7, 8]).now_or_never().unwrap()?;
+        output.try_publish(9)?;
+        topic.publish_after(11, millis(1))?;
+        simulator.advance(millis(1));
+        assert_eq!(topic.stats().delayed, 0);
+
+        // A matching record gets no place, alone or behind a rejected one in a batch.
+        assert!(is_full(topic.try_publish(20)));
+        let mut batch = vec![12, 20, 13];
+        assert!(is_full(topic.publish_batch(&mut batch)));
+        assert_eq!(batch, [20, 13]);
+
+        assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
+        assert_eq!(group.stats().counters.filtered, 11);
+    }
+    Ok(())
+}
+
+// X35
+#[test]
+fn single_producer_passes_a_full_group_that_rejects_the_record() -> TestResult {
+    let simulator = Simulator::new(0);
+    let (topic, mut producer) =
+        simulator.broker().create_single_producer("t", TopicConfig::new())?;
+    let group = multiples_of(&topic, 10)?;
+    producer.publish_batch(&mut vec![0, 10])?;
+
+    // These records span several pages.
+    producer.publish_batch(&mut vec![1; 2500])?;
+    producer.try_publish(2)?;
+    producer.publish_async(3).now_or_never().unwrap()?;
+    producer.publish_in_place(0, |value| *value = 4)?;
+
+    assert!(is_full(producer.try_publish(20)));
+    assert!(is_full(producer.publish_in_place(0, |value| *value = 20)));
+    assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
+    assert_eq!(group.stats().counters.filtered, 2503);
+    Ok(())
+}
+
+// X35
+#[test]
+fn durable_topic_passes_a_full_group_that_rejects_the_record() -> TestResult {
+    let simulator = Simulator::open(0, SimulatedDisk::new(0).storage(), BrokerConfig::new())?;
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().durable().capacity(4))?;
+    let group = multiples_of(&topic, 10)?;
+    topic.publish_batch(&mut vec![0, 10])?;
+
+    topic.publish_batch(&mut vec![1; 20])?;
+    topic.flush()?;
+
+    assert!(is_full(topic.try_publish(20)));
+    assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
+    Ok(())
+}
+
+// X35
+#[test]
+fn record_must_pass_every_other_limit() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(4))?;
+    multiples_of(&topic, 2)?;
+    multiples_of(&topic, 3)?;
+    topic.publish_batch(&mut vec![0, 6])?;
+
+    assert!(is_full(topic.try_publish(2)));
+    assert!(is_full(topic.try_publish(3)));
+    topic.try_publish(1)?;
+    topic.try_publish(5)?;
+    assert!(is_full(topic.try_publish(7)), "the partition itself is full");
+    Ok(())
+}
+
+// X35
+#[test]
+fn matching_record_never_takes_the_place_of_a_rejected_one() -> TestResult {
+    const ROUNDS: u64 = if cfg!(miri) { 20 } else { 2000 };
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let group = multiples_of(&topic, 10)?;
+    topic.publish_batch(&mut vec![0, 10])?;
+
+    let start = Barrier::new(3);
+    let publish_all = |value| {
+        start.wait();
+        (0..ROUNDS).filter(|_| topic.try_publish(value).is_ok()).count() as u64
+    };
+    let accepted = thread::scope(|scope| {
+        let threads = [1, 2, 20].map(|value| scope.spawn(move || publish_all(value)));
+        threads.map(|thread| thread.join().unwrap())
+    });
+
+    assert_eq!(accepted, [ROUNDS, ROUNDS, 0]);
+    assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
+    Ok(())
+}
