@@ -45,12 +45,11 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     ///
     /// A seek does not interrupt calls, so in key order a replayed record can overlap with one.
     ///
-    /// A `concurrency` of 0 is treated as 1. The group's
-    /// [`max_in_flight`](crate::GroupConfig::max_in_flight) also limits the calls for each
-    /// partition, and the cost of settling a record grows with their number. All calls run on the
-    /// task that awaits this future, so add members on other tasks to use more cores. The future
-    /// yields to other tasks as [`recv_async`](Self::recv_async) does, and is `Send` if the handler
-    /// and its futures are.
+    /// The group's [`max_in_flight`](crate::GroupConfig::max_in_flight) also limits the calls for
+    /// each partition, and the cost of settling a record grows with their number. All calls run on
+    /// the task that awaits this future, so add members on other tasks to use more cores. The
+    /// future yields to other tasks as [`recv_async`](Self::recv_async) does, and is `Send` if the
+    /// handler and its futures are.
     ///
     /// A call's future cannot borrow from the handler. If the compiler reports that an "async
     /// closure does not implement `FnMut`", write a plain closure that clones what the call needs
@@ -61,6 +60,8 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// closing. It keeps its partitions until the running calls have finished, and then completes.
     ///
     /// # Errors
+    ///
+    /// Returns [`Error::InvalidConfig`] if `concurrency` is 0.
     ///
     /// Returns [`Error::Storage`] if a failure of storage has stopped one of its partitions. The
     /// other partitions continue, so `run` returns the error only when it ends for one of the
@@ -99,6 +100,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         F: FnMut(OwnedRecord<T>) -> Fut,
         Fut: Future<Output = Result<(), Failure>>,
     {
+        Error::require(concurrency > 0, "concurrency", "must be at least 1")?;
         self.fetcher.settle_while_waiting();
 
         let (group, worker) = (self.fetcher.group.clone(), self.fetcher.worker().clone());
@@ -129,7 +131,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
 
                 match end {
                     Some(end) if calls.is_empty() => return Poll::Ready(end),
-                    None if calls.len() < concurrency.max(1) => {}
+                    None if calls.len() < concurrency => {}
                     _ => return Poll::Pending,
                 }
 

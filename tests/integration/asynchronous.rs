@@ -639,7 +639,7 @@ mod run {
     async fn concurrency_is_bounded_and_keeps_the_groups_order() -> TestResult {
         // Three partitions and six keys.
         let cases = [(Order::Partition, 3), (Order::Key, 6), (Order::Shared, 60)];
-        for ((order, max_calls), limit) in cases.into_iter().flat_map(|c| [0, 2, 8].map(|n| (c, n)))
+        for ((order, max_calls), limit) in cases.into_iter().flat_map(|c| [1, 2, 8].map(|n| (c, n)))
         {
             let broker = paused_broker();
             let config = TopicConfig::<u64>::new().partitions(3).key_with(|value| value % 6);
@@ -662,7 +662,7 @@ mod run {
                 Ok(())
             });
             finish(future::join(run, broker.close_async())).await.0?;
-            assert_eq!(peak.get(), limit.clamp(1, max_calls as usize), "{order:?} with {limit}");
+            assert_eq!(peak.get(), limit.min(max_calls as usize), "{order:?} with {limit}");
             let expected =
                 (0..max_calls).map(|n| (n, Vec::from_iter((n..60).step_by(max_calls as usize))));
             assert_eq!(finished.into_inner(), expected.collect(), "{order:?} with {limit}");

@@ -119,6 +119,17 @@ fn receive_of_zero_records_fails_and_acquires_nothing() -> TestResult {
 }
 
 #[test]
+fn run_rejects_a_concurrency_of_zero() -> TestResult {
+    let broker = Broker::new();
+    let consumer = keyed_topic(&broker).consumer(GroupConfig::latest())?;
+    broker.close();
+
+    let run = consumer.run(0, async |_| Ok(()));
+    assert_eq!(invalid_field(futures::executor::block_on(run)), "concurrency");
+    Ok(())
+}
+
+#[test]
 fn token_of_a_consumer_ends_the_wait_of_a_select() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = keyed_topic(simulator.broker());
