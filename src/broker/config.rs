@@ -12,11 +12,11 @@ use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of, run_h
 use crate::codec::{self, AnyCodec, Codec, Postcard};
 use crate::executor::{Executor, Threads};
 use crate::group::{
-    AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, Group, GroupSettings, catch_message,
+    AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, Group, GroupSettings,
 };
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
-use crate::sync::unwind::ContainedArc;
+use crate::sync::unwind::{self, ContainedArc};
 use crate::time::{Clock, SystemClock};
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
@@ -1004,7 +1004,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         Some(Arc::new(move |reader: &Reader, verdicts: &mut Vec<Verdict>| {
             let records = reader.records::<T>().expect("the caller has fetched records");
             for (value, _) in records.offsets().filter_map(|offset| records.get(offset)) {
-                verdicts.push(catch_message(|| verdict(value)).unwrap_or_else(Verdict::Failed));
+                let result = unwind::contain_with_message(|| verdict(value));
+                verdicts.push(result.unwrap_or_else(|message| Verdict::Failed(message.into())));
             }
         }))
     }

@@ -13,7 +13,7 @@ use crate::cursor::KeyHashes;
 use crate::driver::caller;
 use crate::driver::push::{current_member, current_worker, running_worker};
 use crate::executor::Runtime;
-use crate::group::{Group, HashKeys, Member, SuspendedLeases, catch_message};
+use crate::group::{Group, HashKeys, Member, SuspendedLeases};
 use crate::log::{AppendError, Deadlock, Log, NewRecord, Pending};
 use crate::ring::{Permit, Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
@@ -134,7 +134,7 @@ impl<T: 'static> Router<T> {
             keys.first_offset = records.offsets().start;
             keys.hashes.clear();
 
-            let result = catch_message(|| {
+            let result = unwind::contain_with_message(|| {
                 for offset in records.offsets() {
                     let (value, _) = records.get(offset).expect("the record is borrowed");
                     // A record without a key gets a hash that no other record has.
@@ -142,7 +142,7 @@ impl<T: 'static> Router<T> {
                     keys.hashes.push(hash);
                 }
             });
-            keys.failure = result.err();
+            keys.failure = result.err().map(Arc::from);
         }))
     }
 }

@@ -25,7 +25,7 @@ pub(crate) use copies::CopyRecords;
 pub(crate) use dead_letters::DeadLetterIds;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use membership::{Member, MemberKind, Worker};
-pub(crate) use selector::{AnyFilter, ComputeVerdicts, catch_message};
+pub(crate) use selector::{AnyFilter, ComputeVerdicts};
 
 use crate::cursor::{Cursor, Effects, KeyHashes, UpstreamState};
 use crate::executor::Runtime;

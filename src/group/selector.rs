@@ -16,7 +16,6 @@ use std::any::Any;
 use std::cell::Cell;
 use std::iter;
 use std::ops::Range;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, Weak};
 
 use super::history::{History, Loaded};
@@ -51,16 +50,6 @@ pub(super) fn limit_nesting<R>(f: impl FnOnce(bool) -> R) -> R {
     let result = f(depth < MAX_DEPTH);
     DEPTH.with(|current| current.set(depth));
     result
-}
-
-/// Calls a filter or a key function, and returns the message of its panic as an error.
-#[inline]
-pub(crate) fn catch_message<R>(f: impl FnOnce() -> R) -> Result<R, Arc<str>> {
-    catch_unwind(AssertUnwindSafe(f)).map_err(|payload| {
-        let message = unwind::panic_message(&*payload).into();
-        unwind::drop_panic(payload);
-        message
-    })
 }
 
 pub(super) struct Selector {

@@ -466,7 +466,8 @@ impl Window {
             Some(count) => {
                 let end = if needs_keys {
                     // The record enters the window without a key, so it holds up no other record.
-                    let message = available.key_failure(first).expect("the key is not needed");
+                    let message =
+                        available.key_failure(first).expect("the key function has failed");
                     self.add_unchecked(first, Check::Reject(message));
                     first + 1
                 } else {
@@ -503,7 +504,7 @@ impl Window {
     fn add_unchecked(&mut self, offset: u64, check: Check) {
         let mut unchecked = mem::take(&mut self.unchecked);
         let unsettled = self.spans.unsettled() + self.queued();
-        unchecked.prune(unsettled, |offset| self.delivery_state(offset) == DeliveryState::Acked);
+        unchecked.prune(unsettled, |offset| self.is_settled(offset));
 
         unchecked.insert(offset, check);
         self.unchecked = unchecked;
