@@ -92,7 +92,7 @@ pub(crate) struct Worker {
     changed: AtomicBool,
     /// Set from a lease expiry or a missed poll deadline until the worker next asks for records. Used under the lock.
     stalled: AtomicBool,
-    /// Present for a consumer in partition order, if the group has a lease.
+    /// Present in partition order, if the group has a lease.
     pub(crate) poll_deadline: Option<Box<PollDeadline>>,
     /// The partition of its own topic on which the worker's handler waits to publish. Used under
     /// the lock.
@@ -446,6 +446,26 @@ impl Membership {
         }
     }
 
+    /// Gives the push members of a partition one lease in which to ask for records, because a seek
+    /// has ended their deliveries and the leases of those.
+    pub(super) fn start_poll_deadlines(self: &Arc<Self>, partition: u32) {
+        let Some(lease) = self.max_poll_interval else { return };
+        let time = self.runtime.clock.now().saturating_add(lease);
+
+        self.rebalance(|state, changed| {
+            for worker in state.workers() {
+                let Some(deadline) = &worker.poll_deadline else { continue };
+                if worker.member.kind != MemberKind::Pull && worker.covers(partition) {
+                    deadline.postpone(time);
+                    deadline.set_exempt(false);
+
+                    // An idle worker wakes up and asks for its assignment, which exempts it again.
+                    changed.push(worker.clone());
+                }
+            }
+        });
+    }
+
     /// Runs `wait`, which blocks until the worker has records. It has no poll deadline meanwhile.
     #[inline]
     pub(crate) fn while_blocked<R>(
@@ -547,9 +567,9 @@ impl Membership {
                 let (changed, stalled) = (AtomicBool::new(true), AtomicBool::new(false));
                 let (blocked_on, waker) = (AtomicUsize::new(NOT_BLOCKED), ArcCell::default());
                 let member = member.clone();
-                let lease = self.max_poll_interval.filter(|_| kind == MemberKind::Pull);
-                let poll_deadline =
-                    lease.map(|lease| PollDeadline::new(clock.clone(), lease).into());
+                let is_push = kind != MemberKind::Pull;
+                let new_deadline = |lease| PollDeadline::new(clock.clone(), lease, is_push).into();
+                let poll_deadline = self.max_poll_interval.map(new_deadline);
                 Arc::new(Worker {
                     member,
                     partition,
@@ -684,14 +704,22 @@ impl Membership {
             state = self.state.lock();
         }
         worker.changed.store(false, Relaxed);
+
+        let is_consumer = worker.member.kind == MemberKind::Pull;
+        if let Some(deadline) = worker.poll_deadline.as_ref().filter(|_| !is_consumer) {
+            deadline.set_exempt(true);
+        }
+
         // A task that finishes stops its whole member, whose other tasks may still have records. On
         // a sealed topic, tasks therefore run until `close` stops them.
-        let is_closed = state.deleted || (state.closed && worker.member.kind == MemberKind::Pull);
+        let is_closed = state.deleted || (state.closed && is_consumer);
         Assignment {
             partitions: self.partitions().filter(|&p| self.reads(&state, worker, p)).collect(),
             is_final: is_closed || worker.member.stopping.is_cancelled(),
             is_closing: state.closing || state.closed,
-            has_poll_deadline: worker.poll_deadline.is_some() && state.can_move_partitions(),
+            has_poll_deadline: is_consumer
+                && worker.poll_deadline.is_some()
+                && state.can_move_partitions(),
         }
     }
 

@@ -830,10 +830,13 @@ impl Group {
     }
 
     pub(crate) fn seek(&self, partition: u32, target: StartAt) -> Result<u64, Error> {
-        self.reposition(partition, target, |window, offset, _| {
+        let offset = self.reposition(partition, target, |window, offset, _| {
             window.seek(offset, false);
             Ok(offset)
-        })
+        })?;
+
+        self.membership.start_poll_deadlines(partition);
+        Ok(offset)
     }
 
     /// Fences all deliveries of a remote partition and continues at `offset`. Unless that is a
@@ -845,13 +848,16 @@ impl Group {
             true => window.seek(offset, false),
             false => window.relocate(offset),
         });
+        self.membership.start_poll_deadlines(partition);
     }
 
     pub(crate) fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
         // Later stages would receive records that the upstream groups have not processed.
         let reason = "a group that runs after other groups can only seek";
         Error::require(self.settings.upstream.is_empty(), "commit", reason)?;
-        self.reposition(partition, StartAt::Offset(new), |window, clamped, (start, end)| {
+
+        let target = StartAt::Offset(new);
+        let has_moved = self.reposition(partition, target, |window, clamped, (start, end)| {
             if window.committed() != expected {
                 return Ok(false);
             }
@@ -860,7 +866,12 @@ impl Group {
             }
             window.seek(new, true);
             Ok(true)
-        })
+        })?;
+
+        if has_moved {
+            self.membership.start_poll_deadlines(partition);
+        }
+        Ok(has_moved)
     }
 
     pub(crate) fn set_paused(&self, paused: bool) {

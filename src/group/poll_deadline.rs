@@ -7,6 +7,10 @@
 //! The deadline is one lease after the consumer last asked, or the end of a lease that it has
 //! extended. A consumer counts as asking while it blocks in a receive, and while it has left a
 //! waker that has not been woken.
+//!
+//! A push member asks whenever its handler returns, so the lease of its delivery is normally enough.
+//! A seek ends that delivery while the handler may still hang. The member therefore has a deadline
+//! from a seek until it next asks, and is exempt at all other times.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,19 +34,20 @@ pub(crate) struct PollDeadline {
     sleeps_until: AtomicU64,
     /// Whether the consumer has been woken since its last fetch began.
     is_woken: AtomicBool,
-    is_blocked: AtomicBool,
+    /// Whether there is no deadline, because the consumer is blocked or the member is a push member.
+    is_exempt: AtomicBool,
 }
 
 impl PollDeadline {
     /// Returns a deadline that has passed. The caller must [`postpone`](Self::postpone) it.
-    pub(super) fn new(clock: Arc<dyn Clock>, lease: Duration) -> Self {
+    pub(super) fn new(clock: Arc<dyn Clock>, lease: Duration, is_exempt: bool) -> Self {
         Self {
             clock,
             lease,
             deadline: AtomicU64::new(0),
             sleeps_until: AtomicU64::new(NOT_SLEEPING),
             is_woken: AtomicBool::new(false),
-            is_blocked: AtomicBool::new(false),
+            is_exempt: AtomicBool::new(is_exempt),
         }
     }
 
@@ -82,13 +87,17 @@ impl PollDeadline {
         if !is_blocked {
             self.renew();
         }
-        self.is_blocked.store(is_blocked, Relaxed);
+        self.set_exempt(is_blocked);
+    }
+
+    pub(super) fn set_exempt(&self, is_exempt: bool) {
+        self.is_exempt.store(is_exempt, Relaxed);
     }
 
     /// Returns the deadline, which a wake-up can bring forward to one lease after it. Returns
-    /// `None` while the consumer is blocked.
+    /// `None` while the worker is exempt.
     pub(super) fn get(&self) -> Option<Timestamp> {
-        if self.is_blocked.load(Relaxed) {
+        if self.is_exempt.load(Relaxed) {
             return None;
         }
 

@@ -1,9 +1,11 @@
 //! Start positions, seeks, conditional commits and offset stores.
 
+use ringlog::config::MemberConfig;
+use ringlog::executor::Threads;
 use ringlog::store::{MemoryOffsetStore, OffsetKey};
-use ringlog::testing::Simulator;
+use ringlog::testing::{BlockingHandler, RecordingHandler, Simulator};
 use ringlog::time::Timestamp;
-use ringlog::{Error, GroupConfig, SettleError, StartAt, TopicConfig};
+use ringlog::{Error, Group, GroupConfig, SettleError, StartAt, TopicConfig};
 
 use crate::support::*;
 
@@ -105,6 +107,49 @@ fn late_ack_does_not_undo_a_seek() {
         assert_eq!((consume(&mut consumer), group.stats().counters.skipped), (vec![1, 2], 1));
         Ok(())
     });
+}
+
+#[test]
+fn handler_that_hangs_through_a_seek_or_a_commit_loses_its_partition_after_a_lease() {
+    let moves: [fn(&Group<u64>) -> bool; 2] = [
+        |group| group.seek(0, StartAt::Offset(1)).is_ok(),
+        |group| group.commit(0, 0, 1).is_ok_and(|has_moved| has_moved),
+    ];
+
+    for (move_group, hangs) in moves.into_iter().flat_map(|f| [(f, true), (f, false)]) {
+        let simulator = Simulator::new(0);
+        let topic = keyed_topic(simulator.broker());
+        let group = topic.group("g", GroupConfig::earliest().lease(secs(30))).unwrap();
+
+        let stuck = BlockingHandler::new();
+        let first = MemberConfig::new("first").executor(Threads);
+        let subscription = group.subscribe(first, stuck.handler()).unwrap();
+        let second = RecordingHandler::new();
+        group.subscribe("second", second.handler()).unwrap();
+
+        topic.publish_batch(&mut vec![0, 1]).unwrap();
+        assert!(stuck.wait_for(1, WATCHDOG));
+
+        // This ends the delivery, and with it the lease that would have expired.
+        assert!(move_group(&group));
+        if !hangs {
+            stuck.release();
+            wait_until(|| group.lag() == 0);
+        }
+
+        simulator.advance(secs(29));
+        assert!(second.is_empty());
+        simulator.advance(secs(1));
+        assert_eq!(group.stats().members[0].stalled, hangs);
+        assert_eq!((second.len(), group.lag()), (usize::from(hangs), 0));
+
+        stuck.release();
+        wait_until(|| !group.stats().members[0].stalled);
+
+        // The simulator cannot wait for a real thread.
+        _ = subscription.unsubscribe(secs(0));
+        wait_until(|| group.stats().members.len() == 1);
+    }
 }
 
 // A-T18
