@@ -3,6 +3,7 @@
 //! The blocking and the async calls share these functions, which wait as their [`Mode`] says. In
 //! blocking mode they never suspend, so [`complete`] runs them without an executor.
 
+use std::cell::Cell;
 use std::collections::HashSet;
 use std::mem;
 use std::pin::pin;
@@ -385,6 +386,16 @@ async fn save_offsets(groups: &[Arc<Group>], waits: Waits<'_>) -> Vec<Error> {
     errors
 }
 
+thread_local! {
+    /// Whether this thread is calling offset stores for a close.
+    static IS_SAVING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns `true` if the caller is an offset store for which a close is waiting.
+pub(super) fn is_saving_offsets() -> bool {
+    IS_SAVING.get()
+}
+
 struct SaveOffsets {
     groups: Vec<Arc<Group>>,
     errors: Arc<Mutex<Vec<Error>>>,
@@ -393,9 +404,12 @@ struct SaveOffsets {
 
 impl Job for SaveOffsets {
     fn poll(&mut self, _: Option<&Waker>) -> Step {
+        let was_saving = IS_SAVING.replace(true);
         for error in self.groups.drain(..).filter_map(|group| group.save_offsets().err()) {
             self.errors.lock().push(error);
         }
+        IS_SAVING.set(was_saving);
+
         self.done.cancel();
         Step::Done
     }

@@ -508,8 +508,8 @@ impl Broker {
     /// Waits for the call that has begun to close the broker, and returns its report.
     async fn wait_for_report(&self, mode: Mode, timeout: Duration) -> CloseReport {
         let runtime = &self.0.context.runtime;
-        // The first call may be waiting for the handler that makes this one.
-        if current_member(runtime).is_none() {
+        // The first call may be waiting for the handler or the offset store that makes this one.
+        if current_member(runtime).is_none() && !close::is_saving_offsets() {
             Waits::new(runtime, mode, timeout).until_cancelled(&self.0.stopped).await;
         }
         self.0.report.get().cloned().unwrap_or_else(|| {

@@ -135,6 +135,27 @@ fn blocked_store_does_not_keep_close_from_returning() {
     });
 }
 
+#[test]
+fn store_that_closes_the_broker_does_not_wait_for_the_close_that_called_it() {
+    with_watchdog(WATCHDOG, || {
+        let broker = Broker::new();
+        let store = FaultyStore::default();
+        let topic = broker.create_topic("t", TopicConfig::new())?;
+        store.group(&topic, "g")?.subscribe("m", |_| Ok(()))?;
+        topic.publish(0)?;
+
+        let own = broker.clone();
+        *store.fault.lock().unwrap() = Some(Box::new(move || {
+            own.close_timeout(Duration::MAX);
+            Ok(())
+        }));
+
+        assert!(broker.close_timeout(Duration::MAX).store_errors.is_empty());
+        assert_eq!(store.offset("g"), 1);
+        Ok(())
+    });
+}
+
 //
 #[test]
 fn slow_save_does_not_replace_a_later_one() {
