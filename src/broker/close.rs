@@ -280,7 +280,8 @@ pub(super) async fn close(
     };
     let is_stuck = |group: &Group, partition| {
         let readers = group.membership.readers(partition);
-        if group.storage_error(partition).is_some() {
+        let is_in_hook = group.settings.dead_letters.partition_in_hook() == Some(partition);
+        if is_in_hook || group.storage_error(partition).is_some() {
             return true;
         } else if readers.is_empty() && wait_for_consumers {
             let holders: Vec<_> = group.cursor(partition).inspect(|w| w.holders().collect());

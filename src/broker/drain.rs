@@ -10,7 +10,6 @@ use std::time::Duration;
 use super::Broker;
 use super::close::{self, Mode, Waits};
 use super::topic_state::TopicState;
-use crate::driver::push::current_member;
 use crate::group::Group;
 use crate::types::Extent;
 use crate::types::error::Error;
@@ -19,7 +18,7 @@ impl Broker {
     pub(super) async fn drain_in(&self, mode: Mode, timeout: Duration) -> Result<(), Error> {
         let context = &self.0.context;
         let runtime = &context.runtime;
-        let timeout = if current_member(runtime).is_some() { Duration::ZERO } else { timeout };
+        let timeout = if self.is_called_for_a_record() { Duration::ZERO } else { timeout };
         let waits = Waits::new(runtime, mode, timeout);
         let is_stuck = |group: &Group, partition| self.is_stuck(group, partition);
 

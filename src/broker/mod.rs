@@ -33,7 +33,7 @@ use rpds::RedBlackTreeMapSync;
 
 use crate::driver::push::current_member;
 use crate::executor::Runtime;
-use crate::group::TopicLogs;
+use crate::group::{Group, TopicLogs};
 use crate::log::{Log, LogConfig, check_memory};
 use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
@@ -426,8 +426,8 @@ impl Broker {
     /// the meantime and [delayed](Topic::publish_after) ones.
     ///
     /// Publishers are not stopped. A group that has records and is paused or has no members keeps
-    /// this waiting. Called from a handler of this broker, it does not block, because it would wait
-    /// for that handler's own record.
+    /// this waiting. Called from a handler or a dead-letter hook of this broker, it does not block,
+    /// because it would wait for the caller's own record.
     ///
     /// The `jetstream` module describes how this call and a close treat remote topics.
     ///
@@ -505,11 +505,20 @@ impl Broker {
         }
     }
 
+    /// Returns `true` if this thread is running a handler or a dead-letter hook of this broker.
+    fn is_called_for_a_record(&self) -> bool {
+        let is_in_hook =
+            |group: Arc<Group>| group.settings.dead_letters.partition_in_hook().is_some();
+
+        current_member(&self.0.context.runtime).is_some()
+            || self.0.topics().iter().flat_map(|topic| topic.groups()).any(is_in_hook)
+    }
+
     /// Waits for the call that has begun to close the broker, and returns its report.
     async fn wait_for_report(&self, mode: Mode, timeout: Duration) -> CloseReport {
         let runtime = &self.0.context.runtime;
-        // The first call may be waiting for the handler or the offset store that makes this one.
-        if current_member(runtime).is_none() && !close::is_saving_offsets() {
+        // The first call may be waiting for the handler, hook or offset store that makes this one.
+        if !self.is_called_for_a_record() && !close::is_saving_offsets() {
             Waits::new(runtime, mode, timeout).until_cancelled(&self.0.stopped).await;
         }
         self.0.report.get().cloned().unwrap_or_else(|| {

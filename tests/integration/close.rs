@@ -182,6 +182,50 @@ fn dead_letter_hook_of_a_consumer_publishes_during_close() -> TestResult {
 }
 
 #[test]
+fn drain_or_close_in_a_dead_letter_hook_does_not_wait_for_its_record() {
+    let calls: [fn(&Broker) -> bool; 2] =
+        [|broker| broker.drain(secs(60)).is_ok(), |broker| broker.close().is_drained()];
+
+    for call in calls {
+        each_driver_and_order(|f| {
+            let topic = f.topic(TopicConfig::new());
+            let broker = f.simulator.broker().clone();
+            let (sender, results) = mpsc::channel();
+            let hook = move |_| sender.send(call(&broker)).unwrap();
+            let group = f.group(&topic, "g", GroupConfig::earliest().on_dead_letter(hook))?;
+            f.join_with(&group, "m", |_| Err(ringlog::Failure::reject("malformed")));
+
+            topic.publish(0)?;
+            f.run();
+
+            assert_eq!((results.try_recv(), f.simulator.now().as_nanos()), (Ok(false), 0));
+            assert_eq!(group.dead_letters().len(), 1);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn close_in_a_dead_letter_hook_does_not_wait_for_a_close_that_waits_for_the_hook() {
+    with_watchdog(WATCHDOG, || {
+        let broker = Broker::with_config(BrokerConfig::new().close_timeout(Duration::MAX));
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+        let own = broker.clone();
+        let config = GroupConfig::earliest().on_dead_letter(move |_| _ = own.close());
+        let mut consumer = topic.group("g", config)?.consumer("m")?;
+        topic.publish(0)?;
+
+        let own = broker.clone();
+        let first_close = std::thread::spawn(move || own.close());
+        wait_until(|| broker.state() == BrokerState::Draining);
+        consumer.recv(1)?.nack(ringlog::Failure::reject("malformed"))?;
+
+        assert!(first_close.join().unwrap().is_drained());
+        Ok(())
+    });
+}
+
+#[test]
 fn close_report_names_every_loss() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(2))?;
