@@ -14,11 +14,11 @@ mod tasks;
 
 use std::sync::LazyLock;
 
-use scenario::{Chunk, Combination, Scenario};
+use scenario::{Combination, Scenario, Setup};
 
 static COMBINATIONS: LazyLock<Vec<Combination>> = LazyLock::new(Combination::all);
 
-libfuzzer_sys::fuzz_target!(|input: (u16, [Chunk; 4], &[u8])| {
+libfuzzer_sys::fuzz_target!(|input: (u16, Setup, &[u8])| {
     let (index, setup, steps) = input;
     let combination = COMBINATIONS[usize::from(index) % COMBINATIONS.len()];
     harness::run(&Scenario::decode(combination, &setup, steps), tasks::LOCAL_POOL);

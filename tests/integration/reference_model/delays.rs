@@ -1,12 +1,15 @@
 //! Delayed publishing.
 //!
 //! The simulator decides when the topic's job runs among the members. Each report of a member
-//! therefore includes the ends of the logs, and the model checks that it allows the appends up to
-//! them. Once all tasks are idle, the model must allow no further append.
+//! or a filter therefore includes the bounds of the logs, and the model checks that it allows the
+//! appends and the removals that lead to them. Once all tasks are idle, the model must allow no
+//! further append.
+
+use std::ops::Range;
 
 use ringlog::time::Timestamp;
 
-use super::super::model::{Event, Refusal, Stored};
+use super::super::model::{Event, Refusal, Stored, weight};
 use super::super::scenario::Script;
 use super::{Harness, Payload, ms, refusal};
 
@@ -29,6 +32,8 @@ impl Harness {
         let due = self.model.now.saturating_add_signed(delay);
         let expected = if self.model.closed {
             Err(Refusal::Closed)
+        } else if self.model.spec.max_bytes.is_some_and(|max| weight(value.id) > max) {
+            Err(Refusal::TooLarge)
         } else if Some(self.delayed.len()) == self.model.spec.delay_capacity {
             Err(Refusal::Full)
         } else {
@@ -56,29 +61,80 @@ impl Harness {
         self.delayed.iter().position(|d| d.partition == partition && d.due <= self.model.now)
     }
 
-    /// Appends delayed records in the model until its logs end where the broker's did.
-    pub(super) fn replay_appends(&mut self, ends: &[u64]) {
-        for (partition, &end) in ends.iter().enumerate() {
-            while self.model.logs[partition].end() < end {
-                let index = self.next_due(partition).expect("a record was published early");
-                let Delayed { payload, key, has_waited, .. } = self.delayed.remove(index);
-                let record = Stored { payload, time: self.model.now, key };
-                self.model.publish(partition, record).expect("the log must refuse the record");
-                for group in &mut self.model.groups {
-                    group.events.insert(if has_waited { Event::DueWhileFull } else { Event::Due });
-                }
+    /// Repeats the job's work in the model until its logs have the bounds that the broker's had.
+    pub(super) fn replay_job(&mut self, bounds: &[Range<u64>]) {
+        for (partition, bounds) in bounds.iter().enumerate() {
+            while self.model.logs[partition].end() < bounds.end {
+                self.replay_append(partition);
+            }
+
+            // A record that does not fit has still removed the older ones that it could.
+            if self.replay_removals(partition, bounds.start) {
+                self.model.note(Event::DueOutOfBytes);
             }
         }
+    }
+
+    fn replay_append(&mut self, partition: usize) {
+        // A stage can have freed its capacity in a receive that returned nothing.
+        let log = &self.model.logs[partition];
+        let offsets = log.start..log.end();
+        for (group, capacity) in self.model.full_capacities(partition) {
+            let is_stage = |&group: &usize| self.model.groups[group].spec.after != 0;
+            let Some(stage) = group.filter(is_stage) else { continue };
+            for offset in offsets.clone() {
+                if !self.model.full_capacities(partition).contains(&(group, capacity)) {
+                    break;
+                }
+                self.repeat_empty_receives(stage, partition, offset + 1);
+            }
+        }
+        self.replay_removals(partition, offsets.end);
+
+        let index = self.next_due(partition).expect("a record was published early");
+        let Delayed { payload, key, has_waited, .. } = self.delayed.remove(index);
+        let record = Stored { payload, time: self.model.now, key };
+        self.model.append(partition, record).expect("the log must refuse the record");
+        self.model.forget_exemptions(payload);
+        self.model.note(if has_waited { Event::DueWhileFull } else { Event::Due });
+    }
+
+    /// Removes the records below `end` whose bytes the next due record needs, unless a group
+    /// retains them. Returns `true` if it has removed any.
+    fn replay_removals(&mut self, partition: usize, end: u64) -> bool {
+        let Some(index) = self.next_due(partition) else { return false };
+        let weight = weight(self.delayed[index].payload);
+
+        let mut has_removed = false;
+        for offset in self.model.logs[partition].start..end {
+            if !self.model.lacks_bytes(partition, weight) {
+                break;
+            }
+            for group in self.model.retainers(partition).into_iter().flatten() {
+                self.repeat_empty_receives(group, partition, offset + 1);
+            }
+
+            // Under `Unacked` retention, those receives have removed the record already.
+            let is_oldest = self.model.logs[partition].start == offset;
+            if is_oldest && self.model.retainers(partition).is_empty() {
+                self.model.remove_for_bytes(partition);
+                has_removed = true;
+            }
+        }
+        has_removed
     }
 
     /// Checks that each due record waits for capacity. The job must be idle.
     pub(super) fn check_idle_delays(&mut self) {
         for partition in (0..self.model.spec.partitions).filter(|_| !self.model.closed) {
             let Some(index) = self.next_due(partition) else { continue };
-            let record = &mut self.delayed[index];
-            let is_full = !self.model.full_capacities(partition).is_empty();
-            assert!(is_full, "{record:?} is due and fits, but was not published");
-            record.has_waited = true;
+            let delayed = &mut self.delayed[index];
+            let record =
+                Stored { payload: delayed.payload, time: self.model.now, key: delayed.key };
+
+            let has_room = self.model.has_room(partition, record);
+            assert!(!has_room, "{delayed:?} is due and fits, but was not published");
+            delayed.has_waited = true;
         }
     }
 }

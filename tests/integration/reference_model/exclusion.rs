@@ -12,7 +12,7 @@ use super::super::scenario::{GroupSpec, Policy};
 use super::{Event, Group, Model, Progress, State};
 
 /// What a group needs to know so that conflation starves no key.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Turns {
     /// The newest record of each key, and the value of `admitted` when the key began to wait.
     newest: BTreeMap<u8, (u64, usize)>,
@@ -36,7 +36,8 @@ impl GroupSpec {
     }
 
     pub(in super::super) fn upstream(self) -> impl Iterator<Item = usize> {
-        (0..8).filter(move |group| (self.after >> group) & 1 == 1)
+        let bits = (u8::BITS - self.after.leading_zeros()) as usize;
+        (0..bits).filter(move |&group| (self.after >> group) & 1 == 1)
     }
 }
 
@@ -60,7 +61,9 @@ impl Progress {
 impl Model {
     /// Records an event of any group for the tests, which read those of the first group.
     pub(in super::super) fn note(&mut self, event: Event) {
-        self.groups[0].events.insert(event);
+        if let Some(first) = self.groups.first_mut() {
+            first.events.insert(event);
+        }
     }
 
     pub(super) fn has_valid_upstream(&self, spec: GroupSpec) -> bool {
@@ -68,10 +71,18 @@ impl Model {
         spec.upstream().all(|up| self.groups.get(up).is_some_and(is_valid))
     }
 
-    /// Returns the first offset that an upstream group has not committed, or `u64::MAX`.
+    /// Returns the first offset that an upstream group has not committed or that the disk does not
+    /// have, or `u64::MAX`.
     pub(in super::super) fn upstream_limit(&self, group: usize, partition: usize) -> u64 {
         let committed = |up: usize| self.groups[up].partitions[partition].committed();
-        self.groups[group].spec.upstream().map(committed).min().unwrap_or(u64::MAX)
+        let stored_end = self.spec.is_durable.then_some(self.logs[partition].stored_end);
+        self.groups[group]
+            .spec
+            .upstream()
+            .map(committed)
+            .chain(stored_end)
+            .min()
+            .unwrap_or(u64::MAX)
     }
 
     /// Returns the end of the records that the group may deliver, or drop by its overflow policy.
@@ -115,6 +126,25 @@ impl Model {
         })
     }
 
+    /// Examines the records below `end` that a member or a publisher must examine.
+    ///
+    /// On a durable topic, that ends once the queue has as many records as the ring. The broker may
+    /// continue to the end of a page, which the calls of the filter show.
+    pub(super) fn examine_ahead(&mut self, group: usize, partition: usize, end: u64) {
+        if !self.spec.is_durable || !self.groups[group].spec.selects() {
+            return self.examine(group, partition, end);
+        }
+
+        let progress = &self.groups[group].partitions[partition];
+        for offset in progress.examined_end.max(progress.committed())..end.min(progress.end) {
+            let progress = &self.groups[group].partitions[partition];
+            if progress.queued_below(progress.examined_end) as u64 >= self.spec.capacity {
+                break;
+            }
+            self.examine(group, partition, offset + 1);
+        }
+    }
+
     /// Applies the group's filter and conflation to its new records below `end`.
     pub(in super::super) fn examine(&mut self, group: usize, partition: usize, end: u64) {
         let Group { spec, ref partitions, deleted, .. } = self.groups[group];
@@ -136,6 +166,11 @@ impl Model {
                 self.groups[group].events.insert(Event::Filtered);
             } else if let Some(key) = key {
                 self.conflate(group, partition, offset, key);
+                if spec.after != 0
+                    && self.groups[group].partitions[partition].counters.conflated > 0
+                {
+                    self.note(Event::ConflatedInStage);
+                }
             } else {
                 self.apply_overflow(group, partition);
             }
@@ -184,6 +219,11 @@ impl Model {
             match spec.policy {
                 _ if *deleted || !spec.selects() => false,
                 Some(Policy::Block) => progress.queue.len() >= spec.capacity,
+                // The disk has the records, so the group needs no copies.
+                Some(_) if self.spec.is_durable => false,
+                // A delayed record that does not fit can make copies without any sign of it. The
+                // calls of the filter then show which records a publisher has examined.
+                Some(_) if self.spec.delay_capacity.is_some() => false,
                 Some(_) => without_copy >= self.spec.capacity,
                 None => false,
             }
@@ -204,9 +244,16 @@ impl Model {
         is_exempt
     }
 
+    /// Forgets the exemptions of a payload whose calls of the filters have already been replayed.
+    pub(in super::super) fn forget_exemptions(&mut self, payload: usize) {
+        for group in &mut self.groups {
+            group.exempted.remove(&payload);
+        }
+    }
+
     pub(super) fn examine_as_publisher(&mut self, partition: usize) {
         for group in self.groups_at_limit(partition) {
-            self.examine(group, partition, u64::MAX);
+            self.examine_ahead(group, partition, u64::MAX);
             let Group { partitions, events, .. } = &mut self.groups[group];
             partitions[partition].copied_end = partitions[partition].end;
             events.insert(Event::ExaminedByPublisher);

@@ -9,13 +9,18 @@
 mod async_members;
 #[path = "delays.rs"]
 mod delays;
+#[path = "restarts.rs"]
+mod restarts;
 #[path = "routing.rs"]
 mod routing;
 #[path = "stages.rs"]
 mod stages;
+#[path = "waiters.rs"]
+mod waiters;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::mem;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -23,18 +28,21 @@ use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::stats::{GroupStats, PartitionStats};
 use ringlog::testing::Simulator;
 use ringlog::{
-    Batch, Consumer, Error, Failure, Group, GroupConfig, Order, Position, Producer, PublishError,
-    Receipt, Record, RecvError, RetryPolicy, SettleError, Subscription, Topic, TopicConfig,
+    Batch, Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Position, Producer,
+    PublishError, Receipt, Record, RecvError, RetryPolicy, SettleError, Subscription, Topic,
+    TopicConfig,
 };
 use self_cell::{MutBorrow, self_cell};
 
 use super::model::{self, BatchSize, Event, Model, Refusal, Stored, Unsettled, Verdict};
 use super::scenario::{
-    Driver, Fault, GroupSpec, MemberSpec, Operation, Scenario, Script, Settle, Step,
+    Driver, Fault, GroupSpec, MemberSpec, Operation, Scenario, Script, Settle, Step, TopicSpec,
 };
 use crate::tasks::{self, Executor, Task, Tasks};
 use async_members::{AsyncCall, Report, Suspended};
+use restarts::Storage;
 use routing::{TOPIC, Wildcard};
+use waiters::{WaitingConsumer, WaitingPublisher};
 
 /// Runs a scenario, and panics if the broker and the model disagree. Returns the events of its
 /// first group.
@@ -58,8 +66,9 @@ pub(super) fn run(scenario: &Scenario, executor: Executor) -> HashSet<Event> {
 /// The broker catches a failed assertion inside a handler, but that poisons the mutex.
 fn run_steps(harness: &Mutex<Harness>, count: usize) {
     let lock = || harness.lock().expect("an assertion has failed inside a handler");
-    let simulator = lock().simulator.clone();
     let finish_step = |skips_stats| {
+        // A restart replaces the simulator.
+        let simulator = lock().simulator.clone();
         simulator.run_until_idle();
         lock().run_tasks();
         lock().finish_step(skips_stats);
@@ -67,10 +76,21 @@ fn run_steps(harness: &Mutex<Harness>, count: usize) {
     // A handler has interrupted the previous step.
     finish_step(true);
     for _ in 0..count {
-        let Some(Step { operation, skips_stats }) = lock().steps.pop_front() else { break };
+        let Some(Step { operation, skips_stats, skips_polls }) = lock().steps.pop_front() else {
+            break;
+        };
         lock().apply(operation);
         finish_step(skips_stats);
         if lock().resume_handlers() {
+            finish_step(skips_stats);
+        }
+
+        // The limit ends the step even if the waiters keep waking each other.
+        let polls = if skips_polls { 0 } else { waiters::MAX_POLLS };
+        for turn in 0..polls {
+            if !lock().poll_woken_waiter(turn) {
+                break;
+            }
             finish_step(skips_stats);
         }
     }
@@ -146,28 +166,29 @@ impl Seen {
 struct Calls {
     list: Arc<Mutex<Vec<Call>>>,
     /// The topic, if it can have delayed records.
-    delaying: Option<Topic<Payload>>,
+    delaying: Weak<Topic<Payload>>,
     /// For a member of a stage, the index of that stage and its upstream groups.
     stage: Option<(usize, Vec<Group<Payload>>)>,
 }
 
 impl Calls {
     fn push(&self, call: Call) {
-        self.push_ends();
+        self.push_bounds();
         self.push_upstream_limits();
         self.list.lock().unwrap().push(call);
     }
 
-    fn push_ends(&self) {
-        if let Some(topic) = &self.delaying {
-            let ends = topic.stats().partitions.iter().map(|log| log.end).collect();
-            self.list.lock().unwrap().push(Call::LogEnds(ends));
+    fn push_bounds(&self) {
+        if let Some(topic) = self.delaying.upgrade() {
+            let bounds = topic.stats().partitions.iter().map(|log| log.start..log.end).collect();
+            self.list.lock().unwrap().push(Call::LogBounds(bounds));
         }
     }
 }
 
 enum Call {
-    LogEnds(Vec<u64>),
+    LogBounds(Vec<Range<u64>>),
+    Encode { payload: usize },
     UpstreamLimit { group: usize, partition: usize, end: u64 },
     Filter { group: usize, payload: usize },
     Push(PushCall),
@@ -199,6 +220,7 @@ enum Handle {
     Idle(Consumer<Payload>),
     /// A consumer with a batch, and the index of that delivery in the model.
     Busy(Borrowed, usize),
+    Waiting(WaitingConsumer),
     Push(Subscription),
     Async(Arc<Task>),
 }
@@ -220,8 +242,11 @@ struct Harness {
     groups: Vec<Group<Payload>>,
     /// The subscriptions that have created groups, by the index of the group.
     wildcards: BTreeMap<usize, Wildcard>,
-    topic: Topic<Payload>,
+    publishers: Vec<WaitingPublisher>,
+    topic: Arc<Topic<Payload>>,
     producer: Option<Producer<Payload>>,
+    /// The disk, if the topic is durable.
+    storage: Option<Storage>,
     calls: Calls,
     /// The model's delayed records, in the order of their times and then of their calls.
     delayed: Vec<delays::Delayed>,
@@ -262,6 +287,48 @@ fn follow_scripts(records: &[Record<'_, Payload>]) -> (usize, Option<Fault>) {
     let steps = records.iter().filter(|r| r.attempt() == 1).map(|r| r.script.steps).max();
     let failing = records.iter().find(|record| record.attempt() <= record.script.failures);
     (steps.unwrap_or(0), failing.map(|record| record.script.fault))
+}
+
+/// Creates the topic, and its producer if it has only one.
+fn create_topic(
+    broker: &Broker,
+    spec: TopicSpec,
+    storage: Option<&Storage>,
+) -> (Arc<Topic<Payload>>, Option<Producer<Payload>>) {
+    let mut config = TopicConfig::new()
+        .partitions(spec.partitions as u32)
+        .capacity(spec.capacity as usize)
+        .retention(spec.retention)
+        .delay_capacity(spec.delay_capacity.unwrap_or(1))
+        .timestamps()
+        .without_membarrier();
+    if spec.has_keys {
+        config = config.key_with(|payload: &Payload| payload.script.key.map(|key| [key]));
+    }
+    let max_wait = ms(spec.max_wait.unwrap_or(0));
+    config = if spec.drop_oldest { config.drop_oldest() } else { config.block(max_wait) };
+    if let Some(max_bytes) = spec.max_bytes {
+        config = config.max_bytes(max_bytes, |payload| model::weight(payload.id));
+    }
+    if let Some(max_age) = spec.max_age {
+        // The model's clock has whole milliseconds. A member in a backoff wakes when its record
+        // expires, so the broker's records must expire on a whole millisecond too.
+        config = config.max_age(ms(max_age + 1) - Duration::from_nanos(1));
+    }
+    if let Some(weights) = spec.weights {
+        let level = move |payload: &Payload| (payload.id % spec.partitions) as u32;
+        config = config.priorities(weights.into_iter().take(spec.partitions), level);
+    }
+    if let Some(storage) = storage {
+        config = config.durable_with(storage.codec());
+    }
+
+    if spec.single_producer {
+        let (topic, producer) = broker.create_single_producer(TOPIC, config).unwrap();
+        (Arc::new(topic), Some(producer))
+    } else {
+        (Arc::new(broker.create_topic(TOPIC, config).unwrap()), None)
+    }
 }
 
 fn group_config(spec: GroupSpec) -> GroupConfig<Payload> {
@@ -343,43 +410,22 @@ macro_rules! settle {
 
 impl Harness {
     fn new(scenario: &Scenario, executor: Executor, this: Weak<Mutex<Self>>) -> Self {
-        let (simulator, spec) = (Arc::new(Simulator::new(scenario.seed)), scenario.topic);
-        let mut config = TopicConfig::new()
-            .partitions(spec.partitions as u32)
-            .capacity(spec.capacity as usize)
-            .retention(spec.retention)
-            .delay_capacity(spec.delay_capacity.unwrap_or(1))
-            .timestamps()
-            .without_membarrier();
-        if spec.has_keys {
-            config = config.key_with(|payload: &Payload| payload.script.key.map(|key| [key]));
-        }
-        config = if spec.drop_oldest { config.drop_oldest() } else { config.block(Duration::ZERO) };
-        if let Some(max_bytes) = spec.max_bytes {
-            config = config.max_bytes(max_bytes, |payload| model::weight(payload.id));
-        }
-        if let Some(max_age) = spec.max_age {
-            // The model's clock has whole milliseconds. A member in a backoff wakes when its record
-            // expires, so the broker's records must expire on a whole millisecond too.
-            config = config.max_age(ms(max_age + 1) - Duration::from_nanos(1));
-        }
-        if let Some(weights) = spec.weights {
-            let level = move |payload: &Payload| (payload.id % spec.partitions) as u32;
-            config = config.priorities(weights.into_iter().take(spec.partitions), level);
-        }
+        let spec = scenario.topic;
+        let drops = Drops::default();
+        let mut calls = Calls { list: Arc::default(), delaying: Weak::new(), stage: None };
+
+        let storage = spec.is_durable.then(|| Storage::new(scenario.seed, &calls, &drops));
+        let simulator = Arc::new(match &storage {
+            Some(storage) => storage.open(),
+            None => Simulator::new(scenario.seed),
+        });
+
         let early = Wildcard::before_topic(simulator.broker(), scenario);
-        let (topic, producer) = if spec.single_producer {
-            let (topic, producer) =
-                simulator.broker().create_single_producer(TOPIC, config).unwrap();
-            (topic, Some(producer))
-        } else {
-            (simulator.broker().create_topic(TOPIC, config).unwrap(), None)
-        };
-        let calls = Calls {
-            list: Arc::default(),
-            delaying: spec.delay_capacity.map(|_| topic.clone()),
-            stage: None,
-        };
+        let (topic, producer) = create_topic(simulator.broker(), spec, storage.as_ref());
+        if spec.delay_capacity.is_some() {
+            calls.delaying = Arc::downgrade(&topic);
+        }
+
         Self {
             this,
             steps: scenario.steps.iter().copied().collect(),
@@ -389,8 +435,10 @@ impl Harness {
             receipts: Vec::new(),
             groups: Vec::new(),
             wildcards: early.map(|wildcard| (0, wildcard)).into_iter().collect(),
+            publishers: Vec::new(),
             topic,
             producer,
+            storage,
             calls,
             delayed: Vec::new(),
             running: Vec::new(),
@@ -399,7 +447,7 @@ impl Harness {
             ending: HashSet::new(),
             tasks: Tasks::new(executor, scenario.seed),
             is_async: scenario.is_async,
-            drops: Drops::default(),
+            drops,
             simulator,
         }
     }
@@ -423,7 +471,8 @@ impl Harness {
             Operation::PublishDelayed { delay, script } => self.publish_delayed(delay, script),
             Operation::TakeDelayed => self.take_delayed(),
             // These operations would wait for a handler, which is waiting for this step.
-            Operation::DeleteGroup { .. } | Operation::Close if !self.running.is_empty() => {}
+            Operation::DeleteGroup { .. } | Operation::Close | Operation::Restart { .. }
+                if !self.running.is_empty() => {}
             Operation::CreateGroup(spec) => self.create_group(spec),
             Operation::DeleteGroup { group } => {
                 let group = group.checked_rem(groups)?;
@@ -451,6 +500,8 @@ impl Harness {
                 self.receive(member, max)?;
                 self.settle_batch(member, then?);
             }
+            Operation::Wait { member, max } => self.start_receive(self.idle_consumer(member)?, max),
+            Operation::Cancel { waiter } => self.cancel_waiter(waiter),
             Operation::Settle { delivery, call } => {
                 let busy = self.select_members(|handle| matches!(handle, Handle::Busy(..)));
                 let index = delivery.checked_rem(busy.len() + self.receipts.len())?;
@@ -496,21 +547,31 @@ impl Harness {
                     self.finish_step(true);
                 }
             }
-            Operation::Close => {
-                let broker = self.simulator.broker().clone();
-                let report = match self.is_async {
-                    true => self.complete(async move { broker.close_timeout_async(ms(0)).await }),
-                    false => broker.close_timeout(ms(0)),
-                };
-                assert!(report.groups.iter().all(GroupStats::is_consistent));
-                let delayed: u64 = report.delayed.iter().map(|(_, count)| count).sum();
-                if !self.model.closed {
-                    assert_eq!(delayed, self.delayed.len() as u64);
-                }
-                self.model.close();
-            }
+            Operation::Close => self.close(),
+            Operation::Restart { closes } => self.restart(closes),
         }
         Some(())
+    }
+
+    fn close(&mut self) {
+        let broker = self.simulator.broker().clone();
+        let report = if self.is_async {
+            let close = async move { broker.close_timeout_async(ms(0)).await };
+            tasks::complete(self.tasks.executor, close, |_| {
+                assert!(self.model.spec.is_durable, "a close may wait only for the disk");
+                assert!(self.simulator.step(), "the close has not been woken");
+            })
+        } else {
+            broker.close_timeout(ms(0))
+        };
+
+        assert!(report.groups.iter().all(GroupStats::is_consistent));
+        assert!(report.store_errors.is_empty(), "{report}");
+        let delayed: u64 = report.delayed.iter().map(|(_, count)| count).sum();
+        if !self.model.closed {
+            assert_eq!(delayed, self.delayed.len() as u64);
+        }
+        self.model.close();
     }
 
     /// Runs a future that has no reason to wait as a task.
@@ -522,6 +583,14 @@ impl Harness {
         self.model.groups[group].partitions.get(partition).map_or(0, model::Progress::committed)
     }
 
+    /// Returns the partition of a value that has a key.
+    fn partition_of(&self, value: &Payload) -> usize {
+        match self.model.spec.weights {
+            Some(_) => value.id % self.model.spec.partitions,
+            None => self.topic.partition_for(value).unwrap() as usize,
+        }
+    }
+
     fn publish_in_model(&mut self, partition: usize, value: &Payload) -> Result<u64, Refusal> {
         let record = Stored { payload: value.id, time: self.model.now, key: value.script.key };
         self.model.publish(partition, record)
@@ -529,6 +598,11 @@ impl Harness {
 
     fn publish(&mut self, partition: usize, script: Script) {
         let payload = Payload::new(&self.drops, script);
+        if self.model.spec.max_wait.is_some() {
+            self.start_publish(partition, payload);
+            return;
+        }
+
         let expected = self.publish_in_model(partition, &payload);
         let (topic, mut producer, to) =
             (self.topic.clone(), self.producer.take(), partition as u32);
@@ -567,12 +641,13 @@ impl Harness {
             if index % 3 == 1 { script } else { Script { failures: 0, steps: 0, ..script } }
         };
         let mut values: Vec<_> = (0..len).map(|i| Payload::new(&self.drops, script(i))).collect();
+        if self.model.spec.max_wait.is_some() {
+            return self.publish_until_waiting(values);
+        }
+
         let mut unpublished: Vec<_> = values.iter().map(Payload::id).collect();
         let expected = values.iter().try_for_each(|value| {
-            let partition = match self.model.spec.weights {
-                Some(_) => value.id % self.model.spec.partitions,
-                None => self.topic.partition_for(value).unwrap() as usize,
-            };
+            let partition = self.partition_of(value);
             if self.model.is_publish_ambiguous(partition) {
                 return Err(None);
             }
@@ -617,7 +692,7 @@ impl Harness {
 
     fn join(&mut self, group: usize, mut spec: MemberSpec) {
         if self.model.spec.delay_capacity.is_some()
-            && self.model.groups[group].spec.has_unreported_effects()
+            && self.model.groups[group].spec.has_unreported_effects(&self.model.spec)
         {
             spec.driver = Driver::Pull;
         }
@@ -639,7 +714,9 @@ impl Harness {
         // Only the stats show a per-record handler where its batch ends.
         let settings = self.model.groups[group].spec;
         let is_size_free = settings.order == Order::Key || settings.keeps_copies();
-        let is_inspected = settings.after != 0 || (is_size_free && spec.prefetch > Some(1));
+        let is_inspected = settings.after != 0
+            || self.model.spec.is_durable
+            || (is_size_free && spec.prefetch > Some(1));
         let inspected = is_inspected.then(|| self.groups[group].clone());
         let handle = move |records: &[Record<'_, Payload>]| {
             let stats = inspected.as_ref().map(Group::stats);
@@ -707,7 +784,7 @@ impl Harness {
         let Handle::Idle(consumer) = handle else { unreachable!() };
         let borrowed = Borrowed::new(MutBorrow::new(consumer), |c| c.borrow_mut().try_recv(max));
         let actual = borrowed.with_dependent(|_, batch| batch.as_ref().map_or(0, Batch::len));
-        let expected = self.model.try_recv(group, id, BatchSize { max, actual });
+        let expected = self.receive_in_model(group, id, BatchSize { max, actual });
         borrowed.with_dependent(|_, received| {
             let gap = expected.ok().map(|delivery| self.model.deliveries[delivery].gap);
             let actual = received.as_ref().map(|batch| batch.iter().map(Seen::new).collect());
@@ -720,6 +797,20 @@ impl Harness {
         };
         self.members.insert(member, Member { group, id, handle });
         expected.ok().map(drop)
+    }
+
+    /// Repeats a receive that a pull consumer has just made.
+    fn receive_in_model(
+        &mut self,
+        group: usize,
+        member: usize,
+        size: BatchSize,
+    ) -> Result<usize, Refusal> {
+        // On a durable topic, only the calls of a filter show how far the receive has looked.
+        if self.model.spec.is_durable {
+            self.replay_calls();
+        }
+        self.model.try_recv(group, member, size)
     }
 
     /// Returns the records that iterating over a delivery's batch must yield.
@@ -807,6 +898,8 @@ impl Harness {
         self.check_idle_tasks();
         self.check_idle_members();
         self.check_idle_delays();
+        self.check_idle_writer();
+        self.check_waiters();
         if reads_stats {
             assert_eq!(self.topic.stats().delayed, self.delayed.len() as u64);
             (0..self.groups.len()).for_each(|group| self.check_group(group));
@@ -819,11 +912,12 @@ impl Harness {
 
     /// Applies the recorded starts and returns of handlers to the model.
     fn replay_calls(&mut self) {
-        self.calls.push_ends();
+        self.calls.push_bounds();
         let calls = mem::take(&mut *self.calls.list.lock().unwrap());
         for call in calls {
             match call {
-                Call::LogEnds(ends) => self.replay_appends(&ends),
+                Call::LogBounds(bounds) => self.replay_job(&bounds),
+                Call::Encode { payload } => self.model.store(payload),
                 Call::Filter { group, payload } => self.replay_filter(group, payload),
                 Call::UpstreamLimit { group, partition, end } => {
                     self.catch_up(group, partition, end)
@@ -955,8 +1049,10 @@ impl Harness {
         assert_eq!((stats.start, stats.end), (log.start, log.end()));
         assert_eq!(stats.min_committed, self.model.min_committed(partition));
         assert_eq!(stats.backlog, self.model.backlog(partition));
-        assert_eq!((stats.expired, stats.rejected, stats.blocked), (log.expired, log.rejected, 0));
-        assert!((stats.backlog..=stats.capacity).contains(&stats.peak_backlog), "{stats:?}");
+        assert_eq!(stats.expired, log.expired);
+        assert_eq!((stats.rejected, stats.blocked), (log.rejected, log.blocked));
+        let max_backlog = if self.model.spec.is_durable { log.end() } else { stats.capacity };
+        assert!((stats.backlog..=max_backlog).contains(&stats.peak_backlog), "{stats:?}");
         let dropped = log.min_dropped..=log.max_dropped;
         assert!(dropped.contains(&stats.dropped), "expected {dropped:?} dropped: {stats:?}");
 
@@ -969,8 +1065,8 @@ impl Harness {
             (has_limit || self.model.spec.retention == RetentionPolicy::Unacked) && !is_borrowed;
         let drops = self.drops.lock().unwrap().clone();
         for (offset, record) in (0..).zip(&log.records) {
-            if offset >= log.start || is_eager {
-                let expected = u32::from(offset < log.start);
+            if offset >= log.memory_start() || is_eager {
+                let expected = u32::from(offset < log.memory_start());
                 assert_eq!(drops[record.payload], expected, "drops of {partition}@{offset}");
             }
         }

@@ -1,11 +1,11 @@
 //! Compares the broker with a sequential reference model under random operations.
 //!
-//! The tests enumerate every combination of order, overflow policy, lease, driver and topic
-//! capacity. The model has no fast path, so the comparison also shows that the cursor's fast path
-//! changes no behavior. The scenarios of a combination take the async executors in turn. The fuzz
-//! target in `fuzz/` includes the submodules.
+//! The model has no fast path, so the comparison also shows that the cursor's fast path changes no
+//! behavior. The fuzz target in `fuzz/` includes the submodules.
 //!
-//! `PROPTEST_CASES` sets the total number of scenarios, and `PROPTEST_RNG_SEED` chooses others.
+//! Most tests here also check that their scenarios reach certain events. Any number of random
+//! scenarios can miss an event by chance, so those tests always use the same scenarios. Only
+//! `random_scenarios_match_model` reads `PROPTEST_RNG_SEED` and `PROPTEST_CASES`.
 
 mod harness;
 mod model;
@@ -13,35 +13,145 @@ mod scenario;
 
 use std::cell::RefCell;
 use std::collections::HashSet;
-use std::iter;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use proptest::strategy::ValueTree;
 use proptest::test_runner::{RngSeed, TestRunner, contextualize_config};
 use ringlog::{Order, StartAt};
 
 use crate::support::EXECUTORS;
 use crate::tasks::LOCAL_POOL;
-use model::Event;
-use scenario::{Combination, Driver, GroupSpec, Operation, Policy, Scenario, Step, TopicSpec};
+use model::{Event, Refusal};
+use scenario::{
+    Combination, Driver, GroupSpec, Operation, Policy, Scenario, Setup, Step, TopicSpec,
+};
 
-/// The number of scenarios after which a combination must have reached its required events.
-const MAX_SCENARIOS: usize = 500;
+/// The number of scenarios after which a test gives up on reaching its events.
+const MAX_SCENARIOS: usize = 3000;
 
-fn scenarios(combination: Combination) -> impl Strategy<Value = Scenario> {
+/// Selects scenarios by their topic and their first groups.
+type Condition = fn(&Scenario) -> bool;
+
+const DURABLE: Condition = |scenario| scenario.topic.is_durable;
+const WAITS: Condition = |scenario| scenario.topic.max_wait.is_some();
+const DELAYS: Condition = |scenario| scenario.topic.delay_capacity.is_some();
+const BYTE_LIMIT: Condition = |scenario| scenario.topic.max_bytes.is_some();
+const STAGES: Condition = |scenario| groups(scenario).any(|group| group.after != 0);
+const FILTERS: Condition = |scenario| groups(scenario).any(|group| group.selects());
+
+/// Selects the scenarios in which a handler is most likely to outlast its lease. Only with one
+/// partition do further steps run while it has its records.
+const SHORT_LEASE: Condition =
+    |scenario| scenario.topic.partitions == 1 && groups(scenario).any(|g| g.lease == Some(1));
+
+fn groups(scenario: &Scenario) -> impl Iterator<Item = GroupSpec> {
+    scenario.steps.iter().filter_map(|step| match step.operation {
+        Operation::CreateGroup(spec) => Some(spec),
+        _ => None,
+    })
+}
+
+/// Returns the valid combinations that `select` accepts.
+fn combinations(select: impl Fn(&Combination) -> bool) -> Vec<Combination> {
+    let mut all = Combination::all();
+    // An overflow policy needs a capacity below the topic's.
+    all.retain(|combination| combination.policy.is_none() || combination.capacity != Some(1));
+    all.retain(select);
+    all
+}
+
+/// Returns the scenarios that have one of the combinations and meet all conditions.
+fn scenarios(
+    combinations: &[Combination],
+    conditions: &[Condition],
+) -> impl Strategy<Value = Scenario> {
     let chunk = || any::<u128>().prop_map(u128::to_le_bytes).no_shrink();
-    ([chunk(), chunk(), chunk(), chunk()], vec(chunk(), 0..200))
-        .prop_map(move |(setup, steps)| Scenario::decode(combination, &setup, steps.as_flattened()))
+    let combination = (0..combinations.len()).prop_map(|index| combinations[index]).no_shrink();
+
+    let meets_conditions = |(combination, setup): &(Combination, Setup)| {
+        let beginning = Scenario::decode(*combination, setup, &[]);
+        conditions.iter().all(|condition| condition(&beginning))
+    };
+    let setup = [chunk(), chunk(), chunk(), chunk(), chunk()];
+    let beginning = (combination, setup).prop_filter("a condition is not met", meets_conditions);
+
+    (beginning, vec(chunk(), 0..200)).prop_map(|((combination, setup), steps)| {
+        Scenario::decode(combination, &setup, steps.as_flattened())
+    })
+}
+
+/// Runs scenarios on each async executor in turn.
+struct Runner {
+    runner: TestRunner,
+    count: usize,
+}
+
+impl Runner {
+    fn config(seed: u64) -> ProptestConfig {
+        ProptestConfig {
+            failure_persistence: None,
+            rng_seed: RngSeed::Fixed(seed),
+            max_shrink_iters: 5000,
+            max_local_rejects: u32::MAX,
+            ..ProptestConfig::default()
+        }
+    }
+
+    /// Returns a runner whose scenarios do not depend on the environment.
+    fn fixed() -> Self {
+        Self { runner: TestRunner::new(Self::config(1)), count: 0 }
+    }
+
+    /// Returns a runner whose seed and number of cases the environment can replace.
+    fn from_environment() -> Self {
+        let config = contextualize_config(ProptestConfig { cases: 200, ..Self::config(0) });
+        Self { runner: TestRunner::new(config), count: 0 }
+    }
+
+    /// Runs one scenario and returns its events. If it fails, this panics with a shorter one.
+    fn run(&mut self, combinations: &[Combination], conditions: &[Condition]) -> HashSet<Event> {
+        let executor = EXECUTORS[self.count % EXECUTORS.len()];
+        self.count += 1;
+
+        let events = RefCell::default();
+        let case = scenarios(combinations, conditions).new_tree(&mut self.runner).unwrap();
+        let result = self.runner.run_one(case, |scenario| {
+            events.replace(harness::run(&scenario, executor));
+            Ok(())
+        });
+        result.unwrap_or_else(|error| panic!("a scenario has failed on {executor:?}: {error:?}"));
+
+        events.take()
+    }
+
+    /// Runs scenarios until each of the `missing` events has occurred. Returns all their events.
+    #[track_caller]
+    fn reach(
+        &mut self,
+        combinations: &[Combination],
+        conditions: &[Condition],
+        missing: impl IntoIterator<Item = Event>,
+    ) -> HashSet<Event> {
+        let mut missing = Vec::from_iter(missing);
+        let mut reached = HashSet::new();
+
+        for _ in 0..MAX_SCENARIOS {
+            reached.extend(self.run(combinations, conditions));
+            missing.retain(|event| !reached.contains(event));
+            if missing.is_empty() {
+                return reached;
+            }
+        }
+        panic!("{missing:?} never occurred with combinations such as {:?}", combinations[0]);
+    }
 }
 
 /// Returns the events that the scenarios of each valid combination must reach.
 fn required_events(combination: Combination) -> impl Iterator<Item = Event> {
-    let Combination { order, policy, has_lease, driver, capacity } = combination;
+    let Combination { order, policy, driver, capacity, .. } = combination;
     let events = [
         (Event::Delivered(driver), true),
         (Event::Redelivered, true),
-        (Event::LeaseExpired(driver), has_lease),
         (Event::WaitedForKey, order == Order::Key && capacity != Some(1)),
         (Event::Overflowed, policy.is_some()),
     ];
@@ -69,52 +179,37 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
         (Event::Conflated, policy != Some(Policy::DropNewest)),
         (Event::ConflatedInWindow, policy != Some(Policy::DropNewest)),
         (Event::ExaminedByPublisher, policy.is_some()),
+        (Event::ConsumerWoken, true),
         (Event::Sought, policy != Some(Policy::DropNewest)),
     ];
     events.into_iter().filter_map(|(event, applies)| applies.then_some(event))
 }
 
-fn runner(cases: u32) -> TestRunner {
-    TestRunner::new(contextualize_config(ProptestConfig {
-        cases,
-        failure_persistence: None,
-        rng_seed: RngSeed::Fixed(0),
-        max_shrink_iters: 5000,
-        ..ProptestConfig::default()
-    }))
-}
-
-/// Runs each valid combination with this order until it has had its share of the scenarios and
-/// has reached its required events.
+/// Runs each valid combination with this order until it has reached its required events, and each
+/// overflow policy until it has reached the rare ones.
 fn check_combinations(order: Order) {
-    let mut runner = runner(1750);
-    let mut all = Combination::all();
-    // An overflow policy needs a capacity below the topic's.
-    all.retain(|combination| combination.policy.is_none() || combination.capacity != Some(1));
-    let share = (runner.config().cases as usize / all.len()).max(EXECUTORS.len());
-    all.retain(|combination| combination.order == order);
-    let mut reached = HashSet::new();
-    for &combination in &all {
-        let events = RefCell::new(HashSet::new());
-        for count in 0.. {
-            let missing = required_events(combination).find(|e| !events.borrow().contains(e));
-            if count >= share && missing.is_none() {
-                break;
+    let mut runner = Runner::fixed();
+
+    for policy in scenario::POLICIES {
+        let all = combinations(|other| other.order == order && other.policy == policy);
+        let mut reached = HashSet::new();
+
+        for &combination in &all {
+            let first = runner.count;
+            let mut events = runner.reach(&[combination], &[], required_events(combination));
+
+            while combination.driver.is_async() && runner.count - first < EXECUTORS.len() {
+                events.extend(runner.run(&[combination], &[]));
             }
-            assert!(count < share.max(MAX_SCENARIOS), "{combination:?} never reached {missing:?}");
-            let case = scenarios(combination).new_tree(&mut runner).unwrap();
-            let executor = EXECUTORS[count % EXECUTORS.len()];
-            let result = runner.run_one(case, |scenario| {
-                events.borrow_mut().extend(harness::run(&scenario, executor));
-                Ok(())
-            });
-            result.unwrap_or_else(|error| panic!("{combination:?} on {executor:?}: {error:?}"));
+
+            let expiry = Event::LeaseExpired(combination.driver);
+            if combination.has_lease && !events.contains(&expiry) {
+                events.extend(runner.reach(&[combination], &[SHORT_LEASE], [expiry]));
+            }
+            reached.extend(events);
         }
-        reached.extend(events.take().into_iter().map(|event| (combination.policy, event)));
-    }
-    for combination @ Combination { policy, .. } in all {
-        let missing = rare_events(combination).find(|&event| !reached.contains(&(policy, event)));
-        assert_eq!(missing, None, "an event was never reached with {policy:?}");
+
+        runner.reach(&all, &[], rare_events(all[0]).filter(|event| !reached.contains(event)));
     }
 }
 
@@ -133,29 +228,105 @@ fn key_order_matches_model() {
     check_combinations(Order::Key);
 }
 
-/// Few of the other tests' scenarios have a stage, so this test runs only scenarios that have one.
+/// The ways in which the groups of a stage graph exclude records.
+const EXCLUSIONS: [Event; 3] = [Event::Filtered, Event::ConflatedInStage, Event::Withheld];
+
 #[test]
 fn stage_graphs_match_model() {
-    let mut runner = runner(1750);
-    let mut all = Combination::all();
-    all.retain(|c| c.policy.is_none() || (c.policy == Some(Policy::Block) && c.capacity.is_none()));
-    let is_stage =
-        |step: &Step| matches!(step.operation, Operation::CreateGroup(g) if g.after != 0);
-    let events = RefCell::new(HashSet::new());
-    for count in 0..all.len().max(runner.config().cases as usize / 4) {
-        let (combination, executor) = (all[count % all.len()], EXECUTORS[count % EXECUTORS.len()]);
-        let case = iter::repeat_with(|| scenarios(combination).new_tree(&mut runner).unwrap())
-            .find(|case| case.current().steps.iter().take(6).any(is_stage));
-        let result = runner.run_one(case.unwrap(), |scenario| {
-            events.borrow_mut().extend(harness::run(&scenario, executor));
-            Ok(())
-        });
-        result.unwrap_or_else(|error| panic!("{combination:?} on {executor:?}: {error:?}"));
+    let mut runner = Runner::fixed();
+
+    for order in scenario::ORDERS {
+        for driver in scenario::DRIVERS {
+            let all = combinations(|other| other.order == order && other.driver == driver);
+            runner.reach(&all, &[STAGES], [Event::DeliveredToStage(driver), Event::Withheld]);
+        }
     }
-    let delivered = all.iter().map(|combination| Event::DeliveredToStage(combination.driver));
-    let mut required =
-        delivered.chain([Event::Withheld, Event::DeletedWithUpstream, Event::CutOff]);
-    assert_eq!(required.find(|event| !events.borrow().contains(event)), None);
+
+    let all = combinations(|_| true);
+    runner.reach(&all, &[STAGES], [Event::DeletedWithUpstream, Event::CutOff]);
+}
+
+#[test]
+fn exclusions_with_delays_and_byte_limits_match_model() {
+    let mut runner = Runner::fixed();
+    let delays = [Event::Due, Event::DueWhileFull];
+    let bytes = [Event::RemovedForBytes, Event::OutOfBytes];
+
+    for (condition, events) in [(DELAYS, delays), (BYTE_LIMIT, bytes)] {
+        for order in scenario::ORDERS {
+            let all = combinations(|combination| combination.order == order);
+            let selections = [Event::Filtered, Event::Conflated, Event::ExaminedByPublisher];
+            runner.reach(&all, &[FILTERS, condition], events.into_iter().chain(selections));
+        }
+
+        let all = combinations(|combination| combination.policy.is_none());
+        runner.reach(&all, &[STAGES, FILTERS, condition], events.into_iter().chain(EXCLUSIONS));
+    }
+
+    let all = combinations(|combination| combination.policy.is_none());
+    runner.reach(&all, &[STAGES, DELAYS, BYTE_LIMIT], [Event::Withheld, Event::DueOutOfBytes]);
+}
+
+#[test]
+fn waiting_publishers_are_woken() {
+    let mut runner = Runner::fixed();
+    let all = combinations(|_| true);
+
+    let failures = [Refusal::Full, Refusal::Closed].map(Event::PublisherFailed);
+    runner.reach(&all, &[WAITS], failures);
+
+    for condition in [STAGES, FILTERS, DELAYS, BYTE_LIMIT, DURABLE] {
+        for order in scenario::ORDERS {
+            let all = combinations(|combination| combination.order == order);
+            runner.reach(&all, &[WAITS, condition], [Event::PublisherWoken]);
+        }
+    }
+}
+
+#[test]
+fn durable_topics_match_model() {
+    let mut runner = Runner::fixed();
+    let events = [Event::ReadFromDisk, Event::Resumed, Event::DeadLetterRestored];
+
+    for order in scenario::ORDERS {
+        for policy in scenario::POLICIES {
+            let all = combinations(|other| other.order == order && other.policy == policy);
+            runner.reach(&all, &[DURABLE], events);
+        }
+    }
+
+    for driver in scenario::DRIVERS {
+        let all = combinations(|combination| combination.driver == driver);
+        runner.reach(&all, &[DURABLE], events.into_iter().chain([Event::Delivered(driver)]));
+    }
+
+    let all = combinations(|_| true);
+    runner.reach(&all, &[DURABLE, STAGES, FILTERS], events.into_iter().chain(EXCLUSIONS));
+    runner.reach(&all, &[DURABLE, BYTE_LIMIT], [Event::RemovedForBytes, Event::WaitedForStorage]);
+}
+
+#[test]
+fn random_scenarios_match_model() {
+    let mut runner = Runner::from_environment();
+    let all = combinations(|_| true);
+
+    // Without these conditions, few scenarios would combine the features.
+    let conditions: [&[Condition]; 10] = [
+        &[],
+        &[],
+        &[WAITS],
+        &[STAGES],
+        &[STAGES, DELAYS],
+        &[FILTERS, DELAYS],
+        &[FILTERS, WAITS],
+        &[FILTERS, BYTE_LIMIT],
+        &[DELAYS, BYTE_LIMIT],
+        &[DURABLE, FILTERS],
+    ];
+    let cases = runner.runner.config().cases as usize;
+    for conditions in conditions.iter().cycle().take(cases) {
+        runner.run(&all, conditions);
+    }
 }
 
 /// Creates a group with each combination, changed in each way that can make it invalid.
@@ -164,7 +335,7 @@ fn invalid_combinations_are_refused() {
     let mut problems = HashSet::new();
     for combination in Combination::all().into_iter().filter(|c| c.driver == Driver::Pull) {
         let Scenario { seed, is_async, topic, steps } =
-            Scenario::decode(combination, &[[0; 16]; 4], &[]);
+            Scenario::decode(combination, &Setup::default(), &[]);
         let Operation::CreateGroup(group) = steps[0].operation else { unreachable!() };
         let variants = [
             (topic, group),
@@ -187,7 +358,7 @@ fn invalid_combinations_are_refused() {
         for (topic, group) in variants {
             let upstream = GroupSpec { after: 0, policy: None, ..group };
             let groups = (group.after != 0).then_some(upstream).into_iter().chain([group]);
-            let step = |spec| Step { operation: Operation::CreateGroup(spec), skips_stats: false };
+            let step = |spec| Step::new(Operation::CreateGroup(spec));
             let steps = groups.map(step).collect();
             harness::run(&Scenario { seed, is_async, topic, steps }, LOCAL_POOL);
             problems.extend(group.problem(&topic));

@@ -7,6 +7,8 @@
 
 #[path = "exclusion.rs"]
 mod exclusion;
+#[path = "storage.rs"]
+mod storage;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::ops::Range;
@@ -57,6 +59,8 @@ pub(super) enum Event {
     Conflated,
     /// A newer record replaced one that waited for a retry or for its key.
     ConflatedInWindow,
+    /// A newer record replaced one in the queue or the window of some stage.
+    ConflatedInStage,
     /// A publisher applied the filter or conflation, because it had reached the group's limit.
     ExaminedByPublisher,
     /// A member of some stage received a record.
@@ -67,10 +71,25 @@ pub(super) enum Event {
     DeletedWithUpstream,
     /// A consumer of some stage ended, although the stage had unacknowledged records.
     CutOff,
+    /// A publisher that had waited for capacity was woken, and published its record.
+    PublisherWoken,
+    /// A publisher that had waited for capacity was woken, and failed.
+    PublisherFailed(Refusal),
+    /// A pull consumer that had waited for a record was woken, and received it.
+    ConsumerWoken,
+    /// A delayed record removed older ones, and still did not fit within the byte limit.
+    DueOutOfBytes,
+    /// A publisher found the ring full of records that were not stored yet.
+    WaitedForStorage,
+    /// A delivered record was no longer in memory.
+    ReadFromDisk,
+    /// After a restart, the group resumed between the start and the end of a log.
+    Resumed,
+    DeadLetterRestored,
 }
 
 /// The reason why an operation on the topic or a group fails.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Refusal {
     Full,
     TooLarge,
@@ -106,6 +125,7 @@ pub(super) struct BatchSize {
     pub(super) actual: usize,
 }
 
+#[derive(Clone)]
 pub(super) struct Model {
     pub(super) spec: TopicSpec,
     pub(super) now: u64,
@@ -116,7 +136,7 @@ pub(super) struct Model {
     pub(super) deliveries: Vec<Delivery>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Log {
     /// Every record that was ever published. Those from `start` on are retained.
     pub(super) records: Vec<Stored>,
@@ -130,14 +150,21 @@ pub(super) struct Log {
     pub(super) max_dropped: u64,
     pub(super) expired: u64,
     pub(super) rejected: u64,
+    pub(super) blocked: u64,
+    /// On a durable topic, the end of the records that are on the disk.
+    pub(super) stored_end: u64,
+    /// On a durable topic, the end of the records that are only on the disk.
+    evicted_end: u64,
 }
 
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Stored {
     pub(super) payload: usize,
     pub(super) time: u64,
     pub(super) key: Option<u8>,
 }
 
+#[derive(Clone)]
 pub(super) struct Group {
     pub(super) spec: GroupSpec,
     pub(super) events: HashSet<Event>,
@@ -146,15 +173,17 @@ pub(super) struct Group {
     pub(super) paused: bool,
     pub(super) deleted: bool,
     pub(super) dead_letters: VecDeque<DeadLetter>,
+    /// The number of dead letters from before a restart. They come first, and are never evicted.
+    restored: usize,
     pub(super) evicted: u64,
     /// The payloads that have passed the group's full capacity, because its filter rejects them.
+    /// Each is removed when the harness replays that call of the filter.
     pub(super) exempted: HashSet<usize>,
-    /// The payloads for which the group's filter has been called.
-    pub(super) seen_by_filter: HashSet<usize>,
     /// The owner of each partition once the broker is closed. It changes only if that owner leaves.
     final_owners: Option<Vec<Option<usize>>>,
 }
 
+#[derive(Clone)]
 pub(super) struct Member {
     pub(super) id: usize,
     pub(super) spec: MemberSpec,
@@ -181,7 +210,7 @@ pub(super) struct DeadLetter {
 }
 
 /// A group's unsettled records in one partition. Any other record is settled.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Progress {
     pub(super) start: u64,
     pub(super) end: u64,
@@ -226,6 +255,7 @@ enum State {
 }
 
 /// A batch, or the receipt that it has become.
+#[derive(Clone)]
 pub(super) struct Delivery {
     pub(super) group: usize,
     pub(super) member: usize,
@@ -252,9 +282,15 @@ pub(super) fn weight(payload: usize) -> u64 {
 }
 
 impl Log {
-    /// Returns the weight of the retained records.
+    /// Returns the first record that the capacity and the byte limit apply to.
+    pub(super) fn memory_start(&self) -> u64 {
+        self.start.max(self.evicted_end)
+    }
+
+    /// Returns the weight of the records in memory.
     pub(super) fn bytes(&self) -> u64 {
-        self.records[self.start as usize..].iter().map(|record| weight(record.payload)).sum()
+        let in_memory = &self.records[self.memory_start() as usize..];
+        in_memory.iter().map(|record| weight(record.payload)).sum()
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -448,6 +484,14 @@ impl Model {
         Self { spec, now: 0, closed: false, logs, groups: Vec::new(), deliveries: Vec::new() }
     }
 
+    /// Returns the partition and the offset of a payload, if it has been published.
+    pub(super) fn position_of(&self, payload: usize) -> Option<(usize, u64)> {
+        self.logs.iter().enumerate().find_map(|(partition, log)| {
+            let offset = log.records.iter().rposition(|record| record.payload == payload)?;
+            Some((partition, offset as u64))
+        })
+    }
+
     fn live_groups(&self) -> impl Iterator<Item = &Group> {
         self.groups.iter().filter(|group| !group.deleted)
     }
@@ -476,7 +520,8 @@ impl Model {
     /// Returns the number of retained records that are kept for a present or a future group.
     pub(super) fn backlog(&self, partition: usize) -> u64 {
         let log = &self.logs[partition];
-        let keeps_backlog = self.spec.retention == RetentionPolicy::Backlog;
+        let keeps_backlog =
+            self.spec.retention == RetentionPolicy::Backlog && !self.spec.is_durable;
         let without_groups = if keeps_backlog { log.consumed_end } else { log.end() };
         log.end() - self.min_committed(partition).unwrap_or(without_groups).max(log.start)
     }
@@ -484,6 +529,9 @@ impl Model {
     /// Returns each capacity that is used up and so makes a publish fail, with its group.
     pub(super) fn full_capacities(&self, partition: usize) -> Vec<(Option<usize>, u64)> {
         let TopicSpec { capacity, drop_oldest, .. } = self.spec;
+        if self.spec.is_durable {
+            return self.full_durable_capacities(partition);
+        }
         if drop_oldest || self.live_groups().next().is_none() {
             let is_full = !drop_oldest && self.backlog(partition) == capacity;
             return Vec::from_iter(is_full.then_some((None, capacity)));
@@ -504,7 +552,25 @@ impl Model {
         full
     }
 
+    /// Does what a publish does that may not wait.
     pub(super) fn publish(&mut self, partition: usize, record: Stored) -> Result<u64, Refusal> {
+        let result = self.append(partition, record);
+        if result == Err(Refusal::Full) {
+            self.logs[partition].rejected += 1;
+        }
+        result
+    }
+
+    /// Returns whether another attempt to append a record would certainly not find the log full.
+    pub(super) fn has_room(&self, partition: usize, record: Stored) -> bool {
+        if self.is_publish_ambiguous(partition) {
+            return self.closed;
+        }
+        self.clone().append(partition, record) != Err(Refusal::Full)
+    }
+
+    /// Makes one attempt to append a record.
+    pub(super) fn append(&mut self, partition: usize, record: Stored) -> Result<u64, Refusal> {
         if partition >= self.spec.partitions {
             return Err(Refusal::NoPartition);
         }
@@ -515,6 +581,7 @@ impl Model {
         if self.spec.max_bytes.is_some_and(|max| weight > max) {
             return Err(Refusal::TooLarge);
         }
+        self.forget_exemptions(record.payload);
         self.examine_as_publisher(partition);
         let mut full = self.full_capacities(partition);
         full.retain(|&(group, capacity)| !self.exempt(group, capacity, record.payload));
@@ -522,12 +589,14 @@ impl Model {
             for (group, _) in full.into_iter().filter(|full| full.1 < self.spec.capacity) {
                 self.groups[group.expect("a group's capacity")].events.insert(Event::Overflowed);
             }
-            self.logs[partition].rejected += 1;
+            if self.is_full_of_unstored(partition) {
+                self.note(Event::WaitedForStorage);
+            }
             return Err(Refusal::Full);
         }
         self.free_bytes(partition, weight)?;
         let offset = self.logs[partition].end();
-        if offset - self.logs[partition].start == self.spec.capacity {
+        if offset - self.logs[partition].memory_start() == self.spec.capacity {
             self.remove_oldest(partition);
         }
         self.logs[partition].records.push(record);
@@ -541,8 +610,13 @@ impl Model {
     }
 
     /// Returns the groups that keep publishers from removing the oldest record. `None` stands for a
-    /// future group.
+    /// future group, or for the disk.
     pub(super) fn retainers(&self, partition: usize) -> Vec<Option<usize>> {
+        if self.spec.is_durable {
+            let log = &self.logs[partition];
+            return Vec::from_iter((log.stored_end <= log.memory_start()).then_some(None));
+        }
+
         let start = self.logs[partition].start;
         let retains = |&index: &usize| {
             let Group { spec, partitions, deleted, .. } = &self.groups[index];
@@ -556,25 +630,39 @@ impl Model {
         }
     }
 
+    /// Returns whether a record of this weight would exceed the byte limit.
+    pub(super) fn lacks_bytes(&self, partition: usize, weight: u64) -> bool {
+        self.spec.max_bytes.is_some_and(|max| self.logs[partition].bytes() + weight > max)
+    }
+
     /// Removes the oldest records until a record of this weight fits.
     fn free_bytes(&mut self, partition: usize, weight: u64) -> Result<(), Refusal> {
-        while self.spec.max_bytes.is_some_and(|max| self.logs[partition].bytes() + weight > max) {
+        while self.lacks_bytes(partition, weight) {
             let retainers = self.retainers(partition);
             if !retainers.is_empty() {
                 for group in retainers.into_iter().flatten() {
                     self.groups[group].events.insert(Event::OutOfBytes);
                 }
-                self.logs[partition].rejected += 1;
                 return Err(Refusal::Full);
             }
-            self.remove_oldest(partition);
-            self.apply_retention();
-            self.groups.iter_mut().for_each(|g| _ = g.events.insert(Event::RemovedForBytes));
+            self.remove_for_bytes(partition);
         }
         Ok(())
     }
 
+    /// Removes the oldest record, which no group retains, because of the byte limit.
+    pub(super) fn remove_for_bytes(&mut self, partition: usize) {
+        self.remove_oldest(partition);
+        self.apply_retention();
+        self.note(Event::RemovedForBytes);
+    }
+
     fn remove_oldest(&mut self, partition: usize) {
+        if self.spec.is_durable {
+            self.logs[partition].evicted_end += 1;
+            return;
+        }
+
         let Log { start: offset, consumed_end, .. } = self.logs[partition];
         let is_waiting = |group: &Group| {
             !group.spec.drops() && group.partitions[partition].waiting().next() == Some(offset)
@@ -647,7 +735,10 @@ impl Model {
             StartAt::Offset(offset) => offset,
             StartAt::LastN(count) => log.end().saturating_sub(count),
             StartAt::Time(time) => {
-                log.records.iter().filter(|r| r.time * 1_000_000 < time.as_nanos()).count() as u64
+                // A publisher that has waited stores a record that is older than earlier ones.
+                let is_earlier = |record: &&Stored| record.time * 1_000_000 < time.as_nanos();
+                let retained = log.records[log.start as usize..].iter();
+                log.start + retained.take_while(is_earlier).count() as u64
             }
             _ => unreachable!("scenarios do not use {target:?}"),
         };
@@ -674,9 +765,9 @@ impl Model {
             paused: false,
             deleted: false,
             dead_letters: VecDeque::new(),
+            restored: 0,
             evicted: 0,
             exempted: HashSet::new(),
-            seen_by_filter: HashSet::new(),
             final_owners: None,
         };
         self.groups.push(group);
@@ -912,7 +1003,7 @@ impl Model {
 
     /// Returns how many records a push member acquires at once.
     pub(super) fn prefetch(&mut self, group: usize, member: usize) -> usize {
-        let is_lossy = self.spec.drop_oldest || self.spec.max_age.is_some();
+        let is_lossy = self.spec.drop_oldest || self.spec.max_age.is_some() || self.spec.is_durable;
         let group = &mut self.groups[group];
         let GroupSpec { order, policy, lease, .. } = group.spec;
         let MemberSpec { driver, prefetch, .. } = group.member(member).spec;
@@ -955,7 +1046,7 @@ impl Model {
         end: u64,
     ) -> Option<Vec<u64>> {
         if self.groups[group].reads(member, partition) {
-            self.examine(group, partition, end);
+            self.examine_ahead(group, partition, end);
         }
         let (spec, progress) = (self.groups[group].spec, &self.groups[group].partitions[partition]);
         let is_handing_over =
@@ -1017,6 +1108,8 @@ impl Model {
             (gap, progress.unreported) = (lost.len() as u64, later);
         }
         events.insert(Event::Delivered(driver));
+        let is_evicted = offsets.start < self.logs[partition].evicted_end;
+        events.extend(is_evicted.then_some(Event::ReadFromDisk));
         events.extend((attempts[0] > 1).then_some(Event::Redelivered));
         events.extend(is_shared.then_some(Event::SharedPartition));
         events.extend((gap > 0).then_some(Event::GapReported));
@@ -1086,9 +1179,11 @@ impl Model {
                 batch.push(offset);
                 // A batch ends at a page boundary. The broker is free to end it earlier in key
                 // order, which hashes keys in chunks, and among the copies of overwritten records.
-                let may_end = spec.order == Order::Key || batch[0] < log.start;
+                // Copies from the disk have pages of their own.
+                let may_end = spec.order == Order::Key || batch[0] < log.memory_start();
+                let ends_page = (offset + 1) % page_len == 0 && batch[0] >= log.evicted_end;
                 let is_full = batch.len() >= size.max || (may_end && batch.len() == size.actual);
-                if is_alone || is_full || (offset + 1) % page_len == 0 {
+                if is_alone || is_full || ends_page {
                     break;
                 }
             }
@@ -1132,8 +1227,8 @@ impl Model {
             failed_at: self.now,
             needs_payload: is_borrowed || is_kept || offset >= self.logs[partition].start,
         });
-        if group.dead_letters.len() > group.spec.dead_letter_capacity {
-            group.dead_letters.pop_front();
+        if group.dead_letters.len() - group.restored > group.spec.dead_letter_capacity {
+            group.dead_letters.remove(group.restored);
             group.evicted += 1;
         }
     }

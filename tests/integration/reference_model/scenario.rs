@@ -10,11 +10,17 @@ use ringlog::{Order, Overflow, StartAt};
 /// without changing the others.
 pub(super) type Chunk = [u8; 16];
 
-const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
+/// The bytes that decide the settings of the topic and of its first groups.
+pub(super) type Setup = [Chunk; 5];
+
+/// A time that no scenario reaches.
+const HOUR: u64 = 3_600_000;
+
+pub(super) const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
 const WEIGHTS: [[u32; 3]; 4] = [[1, 1, 1], [3, 2, 1], [1, 4, 2], [9, 1, 3]];
-const POLICIES: [Option<Policy>; 4] =
+pub(super) const POLICIES: [Option<Policy>; 4] =
     [None, Some(Policy::Block), Some(Policy::DropOldest), Some(Policy::DropNewest)];
-const DRIVERS: [Driver; 7] = [
+pub(super) const DRIVERS: [Driver; 7] = [
     Driver::Pull,
     Driver::PushRecords,
     Driver::PushBatches,
@@ -99,6 +105,33 @@ pub(super) struct TopicSpec {
     pub(super) wildcards: u8,
     /// Whether groups may filter, conflate and run after other groups.
     pub(super) has_exclusions: bool,
+    /// How long a publisher waits for capacity. With `None`, it fails at once.
+    pub(super) max_wait: Option<u64>,
+    /// Whether the topic is stored on a simulated disk.
+    pub(super) is_durable: bool,
+}
+
+impl TopicSpec {
+    /// Returns a durable topic with as many of these settings as possible.
+    fn durable(self) -> Self {
+        let retention = match self.retention {
+            RetentionPolicy::Unacked => RetentionPolicy::Recent,
+            retention => retention,
+        };
+
+        Self {
+            is_durable: true,
+            // A durable topic refuses these settings.
+            retention,
+            drop_oldest: false,
+            delay_capacity: None,
+            // The model knows neither when the writer removes old records, nor the state that a
+            // stopped wildcard subscription leaves on the disk.
+            max_age: None,
+            wildcards: 0,
+            ..self
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -127,9 +160,12 @@ impl GroupSpec {
     /// Returns whether a receive that returns nothing can change the effect of the next append, by
     /// settling a record or by taking one from the queue. A handler cannot report such a receive,
     /// so these groups have only pull members in a scenario that delays records.
-    pub(super) fn has_unreported_effects(&self) -> bool {
-        (self.lease.is_some() && self.max_attempts.is_some())
-            || (self.order == Order::Key && self.policy.is_some())
+    pub(super) fn has_unreported_effects(&self, topic: &TopicSpec) -> bool {
+        let builds_dead_letters = self.lease.is_some() && self.max_attempts.is_some();
+        let admits_records = self.order == Order::Key && (self.policy.is_some() || self.conflates);
+        let skips_before_loss = self.after != 0 && topic.drop_oldest;
+
+        builds_dead_letters || admits_records || skips_before_loss
     }
 
     /// Returns whether the time of a receive that returns nothing decides which records the group
@@ -217,6 +253,15 @@ pub(super) struct Step {
     pub(super) operation: Operation,
     /// Reading stats makes the broker skip lost records, so some steps leave that to the next one.
     pub(super) skips_stats: bool,
+    /// Whether the waiting publishers and consumers that have been woken stay unpolled.
+    pub(super) skips_polls: bool,
+}
+
+impl Step {
+    /// Returns a step that skips nothing.
+    pub(super) fn new(operation: Operation) -> Self {
+        Self { operation, skips_stats: false, skips_polls: false }
+    }
 }
 
 /// Groups, members and deliveries are chosen by an index modulo the number that exist.
@@ -254,6 +299,15 @@ pub(super) enum Operation {
         max: usize,
         then: Option<Settle>,
     },
+    /// Calls `recv_async`, and keeps the future if it is pending.
+    Wait {
+        member: usize,
+        max: usize,
+    },
+    /// Drops the future of a waiting publisher or consumer.
+    Cancel {
+        waiter: usize,
+    },
     Settle {
         delivery: usize,
         call: Settle,
@@ -282,16 +336,20 @@ pub(super) enum Operation {
     },
     Advance(u64),
     Close,
+    /// Opens a new broker on the same disk, after a close or else after a flush.
+    Restart {
+        closes: bool,
+    },
 }
 
 impl Scenario {
     /// Decodes any bytes. Unless the `setup` chunk says otherwise, the scenario begins with a group
     /// that has the combination's settings, a member with its driver, and a consumer.
-    pub(super) fn decode(combination: Combination, setup: &[Chunk; 4], steps: &[u8]) -> Self {
+    pub(super) fn decode(combination: Combination, setup: &Setup, steps: &[u8]) -> Self {
         Self::try_decode(combination, setup, steps).expect("missing bytes decode as zeros")
     }
 
-    fn try_decode(combination: Combination, setup: &[Chunk; 4], bytes: &[u8]) -> Result<Self> {
+    fn try_decode(combination: Combination, setup: &Setup, bytes: &[u8]) -> Result<Self> {
         use RetentionPolicy::{Backlog, Recent, Unacked};
         let u = &mut Unstructured::new(setup[..2].as_flattened());
         let partitions = *u.choose(&[1, 1, 1, 2, 3])?;
@@ -309,24 +367,27 @@ impl Scenario {
             weights: WEIGHTS.get(usize::from(setup[1][14] % 8)).copied().filter(|_| partitions > 1),
             wildcards: setup[1][13],
             has_exclusions: false,
+            max_wait: None,
+            is_durable: false,
         };
         // With an age limit, the harness makes the groups skip expired records before each publish.
         // It cannot do that for a record that becomes due just when another one expires.
         if !topic.single_producer && topic.max_age.is_none() && chance(u, 2)? {
             topic.delay_capacity = Some(*u.choose(&[2, 5, 100])?);
         }
-        // The model cannot tell when a due record that does not fit has removed older records.
-        if topic.delay_capacity.is_none()
-            && combination.policy != Some(Policy::DropNewest)
-            && chance(u, 4)?
-        {
+        if combination.policy != Some(Policy::DropNewest) && chance(u, 4)? {
             topic.max_bytes = Some(*u.choose(&[8, 9, 14, 40])?);
         }
+
         let more = &mut Unstructured::new(setup[2..].as_flattened());
-        if chance(more, 3)? {
-            // The model cannot tell when a delayed or a heavy record makes a publisher examine.
-            (topic.has_exclusions, topic.delay_capacity, topic.max_bytes) = (true, None, None);
+        topic.has_exclusions = chance(more, 3)?;
+        if chance(more, 6)? {
+            topic = topic.durable();
         }
+        if !topic.drop_oldest {
+            topic.max_wait = *more.choose(&[None, None, None, Some(3), Some(HOUR)])?;
+        }
+
         let mut steps = Vec::new();
         if !chance(u, 16)? {
             let Combination { order, policy, has_lease, driver, .. } = combination;
@@ -338,12 +399,12 @@ impl Scenario {
             if topic.has_exclusions && !(group.drops() || group.conflates) {
                 first.extend(stages(more, &topic, driver)?);
             }
-            steps.extend(first.into_iter().map(|operation| Step { operation, skips_stats: false }));
+            steps.extend(first.into_iter().map(Step::new));
         }
         for chunk in bytes.chunks(size_of::<Chunk>()) {
             let u = &mut Unstructured::new(chunk);
             let operation = operation(u, &topic, combination.driver)?;
-            steps.push(Step { operation, skips_stats: !chance(u, 3)? });
+            steps.push(Step { operation, skips_stats: !chance(u, 3)?, skips_polls: chance(u, 4)? });
         }
         Ok(Self {
             seed: setup[1][15].into(),
@@ -428,14 +489,29 @@ fn with_selection(
     topic: &TopicSpec,
     spec: GroupSpec,
 ) -> Result<GroupSpec> {
-    if !topic.has_exclusions || (spec.after != 0 && spec.policy.is_some()) {
+    let would_copy_bytes = spec.drops() && topic.max_bytes.is_some();
+    if !topic.has_exclusions || would_copy_bytes || (spec.after != 0 && spec.policy.is_some()) {
         return Ok(spec);
     }
+
     let choice: u8 = u.arbitrary()?;
     let filters = [None, None, None, Some(0), Some(0x10), Some(0x55), Some(0xb7), Some(0xff)];
-    let may_conflate = topic.has_keys && spec.policy != Some(Policy::DropNewest);
+
+    // A record in flight cannot be replaced. If its lease expires just when a delayed record is
+    // due, the model cannot tell which of the two has happened first.
+    let races_with_job = spec.lease.is_some() && topic.delay_capacity.is_some();
+    let may_conflate = topic.has_keys && spec.policy != Some(Policy::DropNewest) && !races_with_job;
     let conflates = may_conflate && choice / 8 % 5 >= 3;
-    Ok(GroupSpec { filter: filters[usize::from(choice % 8)], conflates, ..spec })
+    let mut filter = filters[usize::from(choice % 8)];
+
+    // Only the calls of a filter show how far the job for delayed records has examined a group's
+    // records, or how many a member has examined on a disk.
+    let is_examined_by_job = topic.delay_capacity.is_some() && spec.policy.is_some();
+    if conflates && (is_examined_by_job || topic.is_durable) {
+        filter = filter.or(Some(0xff));
+    }
+
+    Ok(GroupSpec { filter, conflates, ..spec })
 }
 
 /// Returns the operations that create up to two stages after the first group, each with a member.
@@ -512,7 +588,9 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
             let len = *u.choose(&[0, 2, 2, 2, 3, 3, 3, 5, 5, 8, long, laps])?;
             Operation::PublishBatch { len, keys: *u.choose(&[1, 2, 3, 7])?, script: script(u)? }
         }
-        60..=129 => Operation::Receive {
+        60..=67 => Operation::Wait { member: index(u)?, max: *u.choose(&[1, 2, 4, usize::MAX])? },
+        68..=69 => Operation::Cancel { waiter: index(u)? },
+        70..=129 => Operation::Receive {
             member: index(u)?,
             max: *u.choose(&[1, 1, 2, 3, 4, 4, 6, usize::MAX])?,
             then: match u.int_in_range(0..=5)? {
@@ -522,6 +600,7 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
                 _ => Some(settle(u)?),
             },
         },
+        130..=133 if topic.is_durable => Operation::Restart { closes: !chance(u, 3)? },
         130..=199 => Operation::Settle { delivery: index(u)?, call: settle(u)? },
         200..=219 => Operation::Advance(*u.choose(&[1, 1, 2, 4])?),
         220..=225 => Operation::AckThrough {
@@ -547,7 +626,8 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         },
         245..=250 => Operation::SetPaused { group: index(u)?, paused: chance(u, 4)? },
         251..=253 => Operation::CreateGroup(any_group(u, topic)?),
-        254..=255 if chance(u, 4)? => Operation::Close,
+        // A closed broker cannot read from the disk, so a durable topic closes only to restart.
+        254..=255 if !topic.is_durable && chance(u, 4)? => Operation::Close,
         254..=255 => Operation::DeleteGroup { group: index(u)? },
     })
 }

@@ -39,9 +39,9 @@ impl Harness {
     ) -> GroupConfig<Payload> {
         let mut config = config.after(spec.upstream().map(|group| format!("g{group}")));
         if spec.filter.is_some() {
-            let (group, calls) = (self.groups.len(), self.calls.list.clone());
+            let (group, calls) = (self.groups.len(), self.calls.clone());
             config = config.filter(move |payload| {
-                calls.lock().unwrap().push(Call::Filter { group, payload: payload.id() });
+                calls.push(Call::Filter { group, payload: payload.id() });
                 spec.accepts(payload.id)
             });
         }
@@ -49,36 +49,37 @@ impl Harness {
     }
 
     pub(super) fn replay_filter(&mut self, group: usize, payload: usize) {
-        // A publisher calls the filter to exempt a record, which examines nothing.
-        let state = &mut self.model.groups[group];
-        if state.seen_by_filter.insert(payload) && state.exempted.contains(&payload) {
+        // A publisher calls the filter to exempt its own record, which examines nothing. The model
+        // may or may not have appended that record by now.
+        let Some((partition, offset)) = self.model.position_of(payload) else { return };
+        if self.model.groups[group].exempted.remove(&payload) {
             return;
         }
 
-        for partition in 0..self.model.spec.partitions {
-            let records = &self.model.logs[partition].records;
-            if let Ok(offset) = records.binary_search_by_key(&payload, |record| record.payload) {
-                let end = offset as u64 + 1;
-                self.catch_up(group, partition, end);
-                self.model.examine(group, partition, end);
-            }
-        }
+        self.catch_up(group, partition, offset + 1);
+        self.model.examine(group, partition, offset + 1);
     }
 
     /// Repeats the empty receives of the upstream groups that have not committed up to `end`.
     pub(super) fn catch_up(&mut self, group: usize, partition: usize, end: u64) {
         for upstream in self.model.groups[group].spec.upstream() {
-            if self.committed(upstream, partition) >= end {
-                continue;
-            }
-            self.catch_up(upstream, partition, end);
-            let readers = self.model.groups[upstream].readers(partition);
-            let automatic = readers.filter(|member| member.spec.driver != Driver::Pull);
-            for member in Vec::from_iter(automatic.map(|member| member.id)) {
-                if self.is_asking(upstream, member, partition) {
-                    let size = BatchSize { max: 1, actual: 0 };
-                    self.model.prepare(upstream, member, partition, size, end);
-                }
+            self.repeat_empty_receives(upstream, partition, end);
+        }
+    }
+
+    /// Repeats the empty receives of a group, unless it has committed up to `end`.
+    pub(super) fn repeat_empty_receives(&mut self, group: usize, partition: usize, end: u64) {
+        if self.committed(group, partition) >= end {
+            return;
+        }
+        self.catch_up(group, partition, end);
+
+        let readers = self.model.groups[group].readers(partition);
+        let automatic = readers.filter(|member| member.spec.driver != Driver::Pull);
+        for member in Vec::from_iter(automatic.map(|member| member.id)) {
+            if self.is_asking(group, member, partition) {
+                let size = BatchSize { max: 1, actual: 0 };
+                self.model.prepare(group, member, partition, size, end);
             }
         }
     }

@@ -1,0 +1,143 @@
+//! Durable topics, and restarts of their broker.
+//!
+//! The simulator decides when the writer runs among the members. The codec therefore reports each
+//! record that it encodes, and the model lets groups receive only those. Once all tasks are idle,
+//! every record must be stored.
+
+use std::collections::HashMap;
+use std::mem;
+use std::sync::{Arc, Mutex};
+
+use ringlog::config::BrokerConfig;
+use ringlog::durable::{Codec, CodecError};
+use ringlog::testing::{SimulatedDisk, Simulator};
+
+use super::super::model::Model;
+use super::super::scenario::Script;
+use super::{Call, Calls, Drops, Harness, Payload, create_topic, ms};
+
+/// What outlives a broker.
+pub(super) struct Storage {
+    seed: u64,
+    disk: SimulatedDisk,
+    codec: PayloadCodec,
+}
+
+impl Storage {
+    pub(super) fn new(seed: u64, calls: &Calls, drops: &Drops) -> Self {
+        let codec =
+            PayloadCodec { calls: calls.clone(), drops: drops.clone(), scripts: Arc::default() };
+        Self { seed, disk: SimulatedDisk::new(seed), codec }
+    }
+
+    pub(super) fn open(&self) -> Simulator {
+        // The interval is short, so that the writer also saves groups without any new record.
+        let config = self.disk.storage().save_interval(ms(2));
+        Simulator::open(self.seed, config, BrokerConfig::new()).unwrap()
+    }
+
+    pub(super) fn codec(&self) -> PayloadCodec {
+        self.codec.clone()
+    }
+}
+
+/// Stores only the id of a payload, and remembers its script.
+#[derive(Clone)]
+pub(super) struct PayloadCodec {
+    calls: Calls,
+    drops: Drops,
+    scripts: Arc<Mutex<HashMap<usize, Script>>>,
+}
+
+impl Codec<Payload> for PayloadCodec {
+    fn encode(&self, value: &Payload, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
+        self.calls.push(Call::Encode { payload: value.id() });
+        self.scripts.lock().unwrap().insert(value.id, value.script);
+
+        buffer.extend(value.id.to_le_bytes());
+        Ok(())
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<Payload, CodecError> {
+        let id = usize::from_le_bytes(bytes.try_into()?);
+        let script = self.scripts.lock().unwrap()[&id];
+
+        let mut copy = Payload::new(&self.drops, script);
+        copy.id = id;
+        Ok(copy)
+    }
+}
+
+impl Harness {
+    /// Checks that the writer has no records left to store. It must be idle.
+    pub(super) fn check_idle_writer(&self) {
+        if self.model.spec.is_durable {
+            for log in &self.model.logs {
+                assert_eq!(log.stored_end, log.end(), "the writer is idle although it has records");
+            }
+        }
+    }
+
+    /// Replaces the broker, and declares the same topic, groups and members again.
+    pub(super) fn restart(&mut self, closes: bool) {
+        let old = self.model.clone();
+        if closes {
+            self.close();
+            self.check_waiters();
+        } else {
+            self.topic.flush().unwrap();
+        }
+
+        // Cutting the power shows whether the close or the flush has synced everything. It also
+        // keeps the destructors below from storing the records that they nack.
+        let storage = self.storage.as_mut().expect("only a durable topic restarts");
+        storage.disk = storage.disk.restart();
+
+        self.members.clear();
+        self.receipts.clear();
+        self.publishers.clear();
+        self.groups.clear();
+        self.async_calls.clear();
+        self.ending.clear();
+        self.suspended.lock().unwrap().clear();
+
+        let simulator = Arc::new(storage.open());
+        simulator.advance(ms(old.now));
+        (self.topic, self.producer) = create_topic(simulator.broker(), old.spec, Some(storage));
+        self.simulator = simulator;
+
+        // The model does not follow the old broker after its power has failed.
+        self.calls.list.lock().unwrap().clear();
+        self.model = old.reopened();
+        self.declare_groups(old);
+    }
+
+    fn declare_groups(&mut self, mut old: Model) {
+        for (index, group) in old.groups.iter_mut().enumerate() {
+            self.create_group(group.spec);
+            self.model.groups[index].events = mem::take(&mut group.events);
+
+            // A deleted group must have left nothing on the disk, so it starts as a new one does.
+            if !group.deleted {
+                let stats = self.groups[index].stats();
+                let offsets = Vec::from_iter(stats.partitions.iter().map(|stats| stats.start));
+                self.model.restore(index, group, &offsets);
+            }
+            self.check_group(index);
+        }
+
+        for (index, group) in old.groups.iter().enumerate() {
+            if group.deleted {
+                self.groups[index].delete().unwrap();
+                self.model.delete_group(index);
+            }
+        }
+
+        // The members join last, because a delete would run their handlers.
+        for (index, group) in old.groups.iter().enumerate() {
+            for member in &group.members {
+                self.join(index, member.spec);
+            }
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! The model's rules for durable topics.
+//!
+//! The disk keeps every record, so the capacity and the byte limit decide only which records are
+//! also in memory. A group receives a record once it is stored, and does not make publishers wait
+//! unless its overflow policy blocks.
+
+use std::ops::RangeInclusive;
+
+use super::super::scenario::Policy;
+use super::{Event, Group, Log, Model, Progress};
+
+impl Group {
+    /// Returns the offsets at which the group may resume after a restart.
+    fn resume_offsets(&self, partition: usize) -> RangeInclusive<u64> {
+        let progress = &self.partitions[partition];
+        let committed = progress.committed();
+
+        let first_lost = progress.unreported.iter().copied().min().unwrap_or(committed);
+        if self.spec.policy != Some(Policy::DropOldest) || first_lost >= committed {
+            return committed..=committed;
+        }
+
+        // A drop-oldest group resumes before a gap that it has not reported, so that it finds the
+        // gap again. The offset is exact only if the gap is directly before the committed offset.
+        let is_adjacent = progress.unreported.iter().copied().eq(first_lost..committed);
+        first_lost..=if is_adjacent { first_lost } else { committed }
+    }
+}
+
+impl Model {
+    /// Notes that the disk has a payload's record, and so all earlier ones of its partition.
+    pub(in super::super) fn store(&mut self, payload: usize) {
+        let (partition, offset) = self.position_of(payload).expect("the payload is published");
+        let log = &mut self.logs[partition];
+        log.stored_end = log.stored_end.max(offset + 1);
+
+        self.apply_retention();
+    }
+
+    pub(super) fn is_full_of_unstored(&self, partition: usize) -> bool {
+        let log = &self.logs[partition];
+        self.spec.is_durable && log.end() - log.stored_end == self.spec.capacity
+    }
+
+    /// Does what [`full_capacities`](Self::full_capacities) does for a durable topic.
+    pub(super) fn full_durable_capacities(&self, partition: usize) -> Vec<(Option<usize>, u64)> {
+        let mut full = Vec::new();
+        if self.is_full_of_unstored(partition) {
+            full.push((None, self.spec.capacity));
+        }
+
+        for index in self.live_indices() {
+            let Group { spec, partitions, .. } = &self.groups[index];
+            let queued = partitions[partition].queue.len();
+            if spec.policy == Some(Policy::Block) && queued >= spec.capacity {
+                full.push((Some(index), spec.capacity as u64));
+            }
+        }
+        full
+    }
+
+    /// Returns the topic as a new broker finds it, before any group is declared.
+    pub(in super::super) fn reopened(&self) -> Self {
+        let reopen = |log: &Log| Log {
+            records: log.records.clone(),
+            stored_end: log.end(),
+            evicted_end: log.end(),
+            ..Log::default()
+        };
+        Self { now: self.now, logs: self.logs.iter().map(reopen).collect(), ..Self::new(self.spec) }
+    }
+
+    /// Gives a group that has just been declared the stored state of `old`. `offsets` are those at
+    /// which the broker has resumed it.
+    pub(in super::super) fn restore(&mut self, index: usize, old: &Group, offsets: &[u64]) {
+        let group = &mut self.groups[index];
+        group.dead_letters = old.dead_letters.clone();
+        group.restored = old.dead_letters.len();
+        if group.restored > 0 {
+            group.events.insert(Event::DeadLetterRestored);
+        }
+
+        for (partition, &start) in offsets.iter().enumerate() {
+            let allowed = old.resume_offsets(partition);
+            assert!(allowed.contains(&start), "group {index} resumes at {start}, not {allowed:?}");
+
+            let end = self.logs[partition].end();
+            let queue = (start..end).collect();
+            let withheld = old.partitions[partition].withheld.range(..start).copied().collect();
+            group.partitions[partition] =
+                Progress { start, end, queue, withheld, ..Progress::default() };
+
+            if 0 < start && start < end {
+                group.events.insert(Event::Resumed);
+            }
+        }
+
+        self.apply_retention();
+    }
+}
