@@ -109,9 +109,11 @@ impl BrokerConfig {
     ///
     /// The broker's timer and delay queues become tasks on that runtime, which must therefore
     /// outlive the broker. A paused runtime skips ahead to the next delayed record, backoff, lease
-    /// or timeout of a task. It does not skip ahead for a blocked thread, so end the test with
-    /// [`close_async`](crate::Broker::close_async): a blocking close on the runtime's only thread
-    /// would never reach its timeout.
+    /// or timeout of a task, but not while the storage of durable topics has work to do.
+    ///
+    /// Tokio cannot skip ahead while one of its threads is in a blocking call, such as
+    /// [`close`](crate::Broker::close). The broker's clock then runs in real time, so that the call
+    /// reaches its timeout.
     ///
     /// # Panics
     ///

@@ -1,17 +1,30 @@
-//! A clock and a timer that follow a tokio runtime's time.
+//! A clock and an executor for the broker's own jobs that follow a tokio runtime's time.
+//!
+//! A paused runtime skips ahead to its next timer when all of its tasks are idle and no blocking
+//! task is running. Each job must therefore keep it from skipping while the job has work, and give
+//! it a timer while the job sleeps:
+//!
+//! - The timer and the delay queues never block, so they are tasks.
+//! - The other jobs do I/O. A task runs each of their turns as a blocking task. A thread stands in
+//!   for that task, because a caller may block the runtime's only thread while it waits for the job.
 
 use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
-use std::task::{Poll, Waker};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Executor, Step, Task};
+use super::{Executor, Sleep, Step, Task};
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::{Mutex, unwind};
 use crate::time::{Clock, SystemClock, Timestamp};
 use crate::trace::{DELAY_THREAD, TIMER_THREAD};
+use crate::wait::Parker;
 
 /// How often a blocked thread reads the clock. Tokio reports a jump in time only to its own timers.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -21,6 +34,39 @@ pub(crate) struct TokioClock {
     handle: Handle,
     /// The same moment on the runtime's clock and on the wall clock.
     origin: (Instant, Timestamp),
+    blocked_time: Arc<BlockedTime>,
+}
+
+/// The real time for which threads of the runtime have blocked while its time stood still.
+///
+/// Such a thread keeps a paused runtime from skipping ahead, so its timeout would never come. The
+/// broker's clock therefore adds this time to the runtime's.
+#[derive(Default)]
+struct BlockedTime {
+    /// The total in nanoseconds. It synchronizes nothing, so loom need not see it.
+    total: portable_atomic::AtomicU64,
+    /// The runtime's time and the real time when such a thread last began to sleep.
+    last_sleep: Mutex<Option<(Instant, std::time::Instant)>>,
+}
+
+impl BlockedTime {
+    fn total(&self) -> Duration {
+        Duration::from_nanos(self.total.load(Relaxed))
+    }
+
+    /// Records that a thread of the runtime begins to sleep when the runtime's time is `now`.
+    fn before_sleep(&self, now: Instant) {
+        let real_now = std::time::Instant::now();
+        let Some((then, real_then)) = self.last_sleep.lock().replace((now, real_now)) else {
+            return;
+        };
+
+        // The previous sleep may have belonged to an earlier wait, so count only its own length.
+        if then == now {
+            let slept = real_now.saturating_duration_since(real_then).min(THREAD_CHECK_INTERVAL);
+            self.total.fetch_add(slept.as_nanos() as u64, Relaxed);
+        }
+    }
 }
 
 impl TokioClock {
@@ -28,28 +74,50 @@ impl TokioClock {
         let _context = handle.enter();
         // If the runtime has no time driver, this panics here and not later in the timer's task.
         let start = sleep_until(Instant::now()).deadline();
-        Self { handle: handle.clone(), origin: (start, SystemClock::new().now()) }
+
+        let origin = (start, SystemClock::new().now());
+        Self { handle: handle.clone(), origin, blocked_time: Arc::default() }
     }
 
-    /// Polls `task` until it finishes. It sleeps on a tokio timer, so that a paused runtime
-    /// advances its time to the task's deadline and no further.
-    async fn run(self, mut task: Task) {
+    fn runtime_now(&self) -> Instant {
+        let _context = self.handle.enter();
+        Instant::now()
+    }
+
+    /// Returns `Ready` if the broker's clock has reached `time`. Otherwise it sets `timer`, so that
+    /// a paused runtime advances to that time and no further.
+    fn poll_time(
+        &self,
+        time: Timestamp,
+        mut timer: Pin<&mut tokio::time::Sleep>,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
         let (start, start_time) = self.origin;
-        let mut timer = pin!(sleep_until(start));
+        let start_time = start_time.saturating_add(self.blocked_time.total());
+
+        match start.checked_add(time.saturating_duration_since(start_time)) {
+            Some(end) if time != Timestamp::MAX => {
+                timer.as_mut().reset(end);
+                timer.poll(cx)
+            }
+            _ => Poll::Pending,
+        }
+    }
+
+    /// Polls a job that never blocks until it finishes.
+    async fn run(self, mut task: Task) {
+        let mut timer = pin!(sleep_until(self.origin.0));
+
         poll_fn(|cx| {
             let may_sleep = match task.poll(Some(cx.waker())) {
                 Step::Done => return Poll::Ready(()),
                 // A recheck is due after a millisecond of real time, which tokio cannot measure.
                 Step::Idle(sleep) if !sleep.recheck => {
-                    let end = start.checked_add(sleep.until.saturating_duration_since(start_time));
-                    let end = end.filter(|_| sleep.until != Timestamp::MAX);
-                    end.is_none_or(|end| {
-                        timer.as_mut().reset(end);
-                        timer.as_mut().poll(cx).is_pending()
-                    })
+                    self.poll_time(sleep.until, timer.as_mut(), cx).is_pending()
                 }
                 _ => false,
             };
+
             if !may_sleep {
                 cx.waker().wake_by_ref();
             }
@@ -57,15 +125,38 @@ impl TokioClock {
         })
         .await;
     }
+
+    /// Runs a turn of `job` as a blocking task whenever it is woken or its sleep ends.
+    async fn run_blocking(self, job: Weak<BlockingJob>, signal: Arc<Signal>) {
+        loop {
+            let job = job.clone();
+            let turn = self.handle.spawn_blocking(move || job.upgrade()?.run_until_idle());
+            let Ok(Some(until)) = turn.await else { return };
+
+            let mut timer = pin!(sleep_until(self.origin.0));
+            let mut woken = pin!(signal.task.notified());
+            poll_fn(|cx| {
+                if woken.as_mut().poll(cx).is_ready() {
+                    return Poll::Ready(());
+                }
+                self.poll_time(until, timer.as_mut(), cx)
+            })
+            .await;
+        }
+    }
 }
 
 impl Clock for TokioClock {
     fn now(&self) -> Timestamp {
-        let _context = self.handle.enter();
-        self.origin.1.saturating_add(self.origin.0.elapsed())
+        let elapsed = self.runtime_now().saturating_duration_since(self.origin.0);
+        self.origin.1.saturating_add(elapsed + self.blocked_time.total())
     }
 
     fn wake_at(&self, deadline: Timestamp, _: &Waker) -> Option<Duration> {
+        if Handle::try_current().is_ok() {
+            self.blocked_time.before_sleep(self.runtime_now());
+        }
+
         Some(deadline.saturating_duration_since(self.now()).min(THREAD_CHECK_INTERVAL))
     }
 }
@@ -74,10 +165,71 @@ impl Executor for TokioClock {
     fn spawn(&self, task: Task) -> io::Result<()> {
         if matches!(task.name(), TIMER_THREAD | DELAY_THREAD) {
             self.handle.spawn(self.clone().run(task));
-        } else {
-            // A paused runtime does not advance its time while a blocking task is running.
-            self.handle.spawn_blocking(|| task.run());
+            return Ok(());
         }
+
+        let mut parker = Parker::default();
+        let signal = Arc::new(Signal { thread: parker.waker().clone(), task: Notify::new() });
+
+        let builder = task.thread_builder();
+        let job =
+            Arc::new(BlockingJob { task: Mutex::new(Some(task)), waker: signal.clone().into() });
+        let weak = Arc::downgrade(&job);
+
+        builder.spawn(move || {
+            while job.run_until_idle().is_some() {
+                parker.park(None);
+            }
+        })?;
+        self.handle.spawn(self.clone().run_blocking(weak, signal));
         Ok(())
+    }
+}
+
+/// A job that a thread and a tokio task take turns to run. The thread owns it.
+struct BlockingJob {
+    /// `None` once the job has finished. Only that thread and that task wait for this lock.
+    task: Mutex<Option<Task>>,
+    waker: Waker,
+}
+
+impl BlockingJob {
+    /// Returns the end of the job's next sleep, or `None` if it has finished.
+    fn run_until_idle(&self) -> Option<Timestamp> {
+        let mut slot = self.task.lock();
+        let mut task = slot.take()?;
+
+        loop {
+            match unwind::contain(|| task.poll(Some(&self.waker))).unwrap_or(Step::Done) {
+                Step::Progress => {}
+                Step::Idle(sleep) if sleep.recheck => std::thread::sleep(Sleep::RECHECK_INTERVAL),
+                Step::Idle(sleep) => {
+                    *slot = Some(task);
+                    return Some(sleep.until);
+                }
+                Step::Done => break,
+            }
+        }
+
+        // The other of the two must finish as well.
+        self.waker.wake_by_ref();
+        None
+    }
+}
+
+/// Wakes both the thread and the task of a [`BlockingJob`].
+struct Signal {
+    thread: Waker,
+    task: Notify,
+}
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.task.notify_one();
+        self.thread.wake_by_ref();
     }
 }

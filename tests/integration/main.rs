@@ -31,6 +31,7 @@ mod metrics;
 mod offset_store;
 mod orders;
 mod overflow;
+mod paused_time;
 mod pool;
 mod presets;
 mod priorities;
