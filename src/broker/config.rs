@@ -109,7 +109,8 @@ impl BrokerConfig {
     ///
     /// The broker's timer and delay queues become tasks on that runtime, which must therefore
     /// outlive the broker. A paused runtime skips ahead to the next delayed record, backoff, lease
-    /// or timeout of a task, but not while the storage of durable topics has work to do.
+    /// or timeout of a task, but not while the storage of durable topics has work to do. A publish
+    /// to such a topic therefore wakes a task, for which tokio may take a lock.
     ///
     /// Tokio cannot skip ahead while one of its threads is in a blocking call, such as
     /// [`close`](crate::Broker::close). The broker's clock then runs in real time, so that the call

@@ -513,7 +513,14 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         };
         let logs = (0..router.partitions).map(new_log).collect::<Result<_, _>>()?;
         let (log_id, priority_weights) = (super::random_seed(), Box::default());
-        let logs = TopicLogs { name, log_id, logs, priority_weights, max_age: log.max_age };
+        let logs = TopicLogs {
+            name,
+            log_id,
+            logs,
+            priority_weights,
+            max_age: log.max_age,
+            blocked_calls: Default::default(),
+        };
         let state = TopicState::new(context.clone(), logs, false, 0, None);
         Ok((Topic::new(Publisher::new(state, None), router.clone()), buffers))
     }

@@ -313,6 +313,7 @@ impl Broker {
             logs,
             priority_weights: weights.unwrap_or_default(),
             max_age: config.log.max_age,
+            blocked_calls: Default::default(),
         };
         let is_single = single_producer.is_some();
         let state = TopicState::new(

@@ -13,7 +13,8 @@ use crate::cursor::KeyHashes;
 use crate::driver::caller;
 use crate::driver::push::{current_member, current_worker, running_worker};
 use crate::executor::Runtime;
-use crate::group::{Group, HashKeys, Member, SuspendedLeases};
+use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
+use crate::group::{HashKeys, Member, SuspendedLeases};
 use crate::log::{AppendError, Deadlock, Log, NewRecord, Pending};
 use crate::ring::{Permit, Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
@@ -226,6 +227,23 @@ impl<T: 'static, W: Writer<T> + ?Sized, V: Values<T>> Pending for PendingValues<
     #[inline(always)]
     fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
         self.writer.push(self.position, self.values, self.max, timestamp, permit)
+    }
+}
+
+/// Unregisters a blocked call before each push, because the push may succeed.
+struct UnblockOnPush<'a> {
+    pending: &'a mut dyn Pending,
+    blocked: &'a Cell<Option<Blocked>>,
+}
+
+impl Pending for UnblockOnPush<'_> {
+    fn value(&mut self) -> Option<&dyn Any> {
+        self.pending.value()
+    }
+
+    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+        self.blocked.set(None);
+        self.pending.push(timestamp, permit)
     }
 }
 
@@ -500,25 +518,48 @@ impl Publisher {
             leases.get_or_init(|| self.suspend_leases(None));
             Some(Wait { deadline: *deadline.get_or_init(|| wait.deadline), ..wait })
         };
-        // The calling handler's group, if it reads this topic. It is looked up only for a wait.
-        let (own_group, downstream) = (OnceCell::new(), OnceCell::new());
+
+        let blocked = Cell::new(None);
+        let mut pending = UnblockOnPush { pending, blocked: &blocked };
         let check_deadlock = || {
-            let Some(worker) = &worker else { return Deadlock::No };
-            let is_own = |group: &Arc<Group>| group.membership.contains(&worker.member);
-            let find = || self.state.find_group(&worker.member.group).filter(is_own);
-            let Some(group) = own_group.get_or_init(find) else { return Deadlock::No };
-            let downstream = downstream.get_or_init(|| self.state.downstream_of(group));
-            group.check_deadlock(partition, worker, weight, downstream)
+            let register = || {
+                let holds = Hold::of_thread(running_worker());
+                self.register_blocked(partition, weight, timeout, holds)
+            };
+            let Some(call) = blocked.take().or_else(register) else { return Deadlock::No };
+
+            let deadlock = call.check();
+            blocked.set(Some(call));
+            deadlock
         };
-        let mut record = NewRecord::new(pending, timestamp, weight);
+
+        let mut record = NewRecord::new(&mut pending, timestamp, weight);
         let mut result = log.append_slow(&mut record, wait, check_deadlock);
         if result.is_err_and(|error| self.must_wait_again(error, None)) {
             result = log.append_slow(&mut record, wait, check_deadlock);
         }
-        if let Some((group, worker)) = own_group.into_inner().flatten().zip(worker.as_ref()) {
-            group.membership.clear_blocked(worker);
-        }
         result.map_err(|error| self.on_append_error(error, member))
+    }
+
+    /// Registers a call that waits for capacity, if it has `holds` and so could deadlock.
+    pub(super) fn register_blocked(
+        &self,
+        partition: u32,
+        weight: Option<u64>,
+        timeout: Duration,
+        holds: Vec<Hold>,
+    ) -> Option<Blocked> {
+        if holds.is_empty() {
+            return None;
+        }
+
+        Some(Blocked::register(BlockedCall {
+            topic: self.state.topic.clone(),
+            partition,
+            awaited: Awaited::Capacity { weight },
+            time_limit: self.max_wait(&self.logs[partition as usize], timeout),
+            holds,
+        }))
     }
 
     /// Converts the error of an append. If the broker or the publishing handler's `member` is
@@ -579,8 +620,9 @@ impl Publisher {
                 PublishError::TooLarge { value: (), weight, max_bytes }
             }
             PublishErrorKind::WouldDeadlock => {
-                let member = current_member(&self.state.context.runtime);
-                let group = member.expect("only a handler can deadlock").group.clone();
+                // The group is gone only if it has been deleted since the check.
+                let holds = Hold::of_thread(running_worker());
+                let group = holds.first().map(|hold| hold.group.name.clone()).unwrap_or_default();
                 let topic = self.state.topic.name.clone();
                 PublishError::WouldDeadlock { value: (), topic, partition, group }
             }

@@ -11,10 +11,11 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use super::publish::{PublishErrorKind, Publisher, Router};
-use crate::driver::push::current_member;
+use crate::driver::push::{current_member, running_worker};
 use crate::executor::TaskWait;
 use crate::group::SuspendedLeases;
-use crate::log::{AppendError, Log, NewRecord, Pending};
+use crate::group::deadlock::{Blocked, Hold};
+use crate::log::{AppendError, Deadlock, Log, NewRecord, Pending};
 use crate::ring::{Permit, SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
 use crate::time::Timestamp;
@@ -163,6 +164,8 @@ impl<'a, T> Append<'a, T> {
 struct Waiting {
     wait: TaskWait,
     registration: Option<Registration>,
+    /// Present between two polls by an async handler.
+    blocked: Option<Blocked>,
     timestamp: Option<Timestamp>,
     _leases: SuspendedLeases,
 }
@@ -177,7 +180,7 @@ impl<T: 'static> Append<'_, T> {
         max: u64,
     ) -> Poll<Result<u64, PublishErrorKind>> {
         let Self { publisher, writers, partition, weight, waiting, has_yielded } = self;
-        let earlier = waiting.take();
+        let mut earlier = waiting.take();
         let log = publisher.open_log(writers.is_some(), *partition, Some(waker))?;
 
         // A future that has waited for capacity has yielded too.
@@ -188,8 +191,12 @@ impl<T: 'static> Append<'_, T> {
             return Poll::Pending;
         }
 
-        let (timestamp, weight) = match &earlier {
-            Some(earlier) => (earlier.timestamp, *weight),
+        let (timestamp, weight) = match &mut earlier {
+            Some(earlier) => {
+                // A call that may be storing its record must not count as blocked.
+                earlier.blocked = None;
+                (earlier.timestamp, *weight)
+            }
             None if log.has_fast_append() => (None, None),
             None => {
                 *weight = publisher.weigh(values.first());
@@ -225,8 +232,28 @@ impl<T: 'static> Append<'_, T> {
     }
 }
 
-/// The async counterpart of [`Log::append_slow`]. It does not check for a deadlock, because the
-/// other handlers of the caller's member keep running while this one waits.
+/// Returns `true` if a publish that has found no capacity would wait for itself.
+fn would_deadlock(
+    publisher: &Publisher,
+    partition: u32,
+    weight: Option<u64>,
+    waiting: &mut Waiting,
+) -> bool {
+    let of_handler = Hold::of_async_handler(running_worker());
+    let is_async_handler = of_handler.is_some();
+    let holds = of_handler.unwrap_or_else(|| Hold::of_thread(running_worker()));
+
+    let Some(call) = publisher.register_blocked(partition, weight, Duration::MAX, holds) else {
+        return false;
+    };
+    let is_certain = matches!(call.check(), Deadlock::Certain);
+
+    // Other code that polls this future can return while it is pending.
+    waiting.blocked = is_async_handler.then_some(call);
+    is_certain
+}
+
+/// The async counterpart of [`Log::append_slow`].
 #[cold]
 fn poll_capacity(
     publisher: &Publisher,
@@ -248,6 +275,7 @@ fn poll_capacity(
             Box::new(Waiting {
                 wait: TaskWait::new(runtime, wait),
                 registration: None,
+                blocked: None,
                 timestamp,
                 _leases: publisher.suspend_leases(Some(waker)),
             })
@@ -255,7 +283,10 @@ fn poll_capacity(
     }
     if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
         let check = |synchronize| log.retry_append(&mut record, synchronize);
-        let checked = log.check_commits(&mut waiting.registration, Some(waker), check);
+        let mut checked = log.check_commits(&mut waiting.registration, Some(waker), check);
+        if checked.is_err() && would_deadlock(publisher, partition, weight, waiting) {
+            checked = Ok(Err(AppendError::WouldDeadlock));
+        }
         let waited = ready!(waiting.wait.poll(waker, checked));
         result = waited.unwrap_or_else(|interrupted| Err(interrupted.into()));
 

@@ -405,8 +405,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// # Errors
     ///
-    /// See [`publish`](Self::publish). This never returns [`PublishError::WouldDeadlock`]. A
-    /// handler that waits for its own topic waits for the whole limit, which may be forever.
+    /// See [`publish`](Self::publish).
     ///
     /// # Panics
     ///

@@ -171,18 +171,6 @@ impl TopicState {
         self.groups.lock().by_name.values().cloned().collect()
     }
 
-    /// Returns the groups that run after `group`, directly or not.
-    pub(super) fn downstream_of(&self, group: &Group) -> Vec<Arc<Group>> {
-        let mut stages = self.groups.lock().stages.clone();
-        let mut names = BTreeSet::from([group.name.clone()]);
-        // A stage is added after its upstream groups, so one pass finds all of them.
-        stages.retain(|stage| {
-            stage.settings.upstream.iter().any(|upstream| names.contains(&upstream.name))
-                && names.insert(stage.name.clone())
-        });
-        stages
-    }
-
     /// Returns the group with this name, and `true` if this call created it.
     pub(super) fn find_or_create_group(
         self: &Arc<Self>,
@@ -211,7 +199,7 @@ impl TopicState {
             }
             _ => restored,
         };
-        let new = Arc::new(Group::new(name, topic, settings, runtime, list, restored)?);
+        let new = Group::new(name, topic, settings, runtime, list, restored)?;
         let winner = self.groups.lock().insert(&new);
         let created = winner.as_ref().is_ok_and(|winner| Arc::ptr_eq(winner, &new));
         if !created {
@@ -345,6 +333,17 @@ impl TopicState {
 impl GroupList for TopicState {
     fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<Group>> {
         topic.topic::<Self>().map_or_else(Vec::new, |state| state.groups())
+    }
+
+    fn downstream_of(&self, group: &Group) -> Vec<Arc<Group>> {
+        let mut stages = self.groups.lock().stages.clone();
+        let mut names = BTreeSet::from([group.name.clone()]);
+        // A stage is added after its upstream groups, so one pass finds all of them.
+        stages.retain(|stage| {
+            stage.settings.upstream.iter().any(|upstream| names.contains(&upstream.name))
+                && names.insert(stage.name.clone())
+        });
+        stages
     }
 
     fn delete_group(&self, group: &Arc<Group>) {

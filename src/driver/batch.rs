@@ -575,6 +575,12 @@ impl Receipt {
     }
 
     #[cfg(feature = "async")]
+    pub(super) fn first_record(&self) -> crate::group::deadlock::HeldRecord {
+        let position = Position { partition: self.partition(), offset: self.offsets().start };
+        crate::group::deadlock::HeldRecord { position, id: self.delivery.id }
+    }
+
+    #[cfg(feature = "async")]
     pub(super) fn id(&self) -> crate::window::DeliveryId {
         self.delivery.id
     }

@@ -16,6 +16,7 @@ use super::push::{self, Scope, action_for};
 use super::stream::{Delivery, OwnedRecord};
 use crate::executor::Alarm;
 use crate::group::Action;
+use crate::group::deadlock;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
@@ -150,7 +151,13 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
                     Ok(future) => {
                         is_busy[receipt.partition() as usize] = window.is_partition_order();
                         let running = Some((future, receipt));
-                        calls.push(Call { running, deadline, alarm: Alarm::default(), span });
+                        calls.push(Call {
+                            running,
+                            deadline,
+                            alarm: Alarm::default(),
+                            span,
+                            concurrency,
+                        });
                     }
                     Err(failure) => _ = receipt.settle_rest(on_failure(failure)),
                 }
@@ -169,6 +176,8 @@ struct Call<Fut> {
     deadline: Timestamp,
     alarm: Alarm,
     span: trace::Span,
+    /// The most calls that the member runs at once.
+    concurrency: usize,
 }
 
 impl<Fut> Call<Fut> {
@@ -203,6 +212,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
             Poll::Ready(Err(Failure::lease_expired()))
         } else {
             let poll = || push::poll_call(future.as_mut(), cx);
+            let poll = || deadlock::while_polling(receipt.first_record(), this.concurrency, poll);
             this.span.in_scope(|| caller::in_call(receipt.partition(), receipt.id(), poll))
         };
         let Poll::Ready(result) = progress else {

@@ -25,7 +25,7 @@ use super::poll_deadline::PollDeadline;
 use crate::cursor::{Cursor, Effects};
 use crate::executor::{AlarmSet, Runtime};
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
-use crate::sync::atomic::{AtomicBool, AtomicUsize, fence};
+use crate::sync::atomic::{AtomicBool, fence};
 use crate::sync::{ArcCell, Mutex, unwind};
 use crate::time::Timestamp;
 use crate::trace::{self, Origin};
@@ -35,9 +35,6 @@ use crate::types::policy::Assignor;
 use crate::types::stats::MemberStats;
 use crate::wait::{CancellationToken, WaitList};
 use crate::window::{ExpiredLease, Moment};
-
-/// The value of `Worker::blocked_on` while the worker is not blocked.
-const NOT_BLOCKED: usize = usize::MAX;
 
 /// How a member receives records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,9 +91,6 @@ pub(crate) struct Worker {
     stalled: AtomicBool,
     /// Present in partition order, if the group has a lease.
     pub(crate) poll_deadline: Option<Box<PollDeadline>>,
-    /// The partition of its own topic on which the worker's handler waits to publish. Used under
-    /// the lock.
-    blocked_on: AtomicUsize,
     waker: ArcCell<Option<Waker>>,
     /// The worker's group. It is set before the worker first acquires records.
     pub(crate) group: OnceLock<Weak<super::Group>>,
@@ -355,21 +349,9 @@ impl Membership {
         self.readers_in(&self.state.lock(), partition)
     }
 
-    /// Records that the handler of `worker` is waiting to publish to a partition of its own topic.
-    /// If every worker that reads the partition is now waiting to publish to it, returns them.
-    pub(super) fn set_blocked(&self, worker: &Worker, partition: u32) -> Option<Vec<Arc<Worker>>> {
-        let state = self.state.lock();
-        worker.blocked_on.store(partition as usize, Relaxed);
-        let readers = self.readers_in(&state, partition);
-        let is_blocked =
-            |reader: &Arc<Worker>| reader.blocked_on.load(Relaxed) == partition as usize;
-        (!readers.is_empty() && readers.iter().all(is_blocked)).then_some(readers)
-    }
-
-    /// Records that the handler of `worker` is no longer waiting to publish.
-    pub(crate) fn clear_blocked(&self, worker: &Worker) {
-        let _state = self.state.lock();
-        worker.blocked_on.store(NOT_BLOCKED, Relaxed);
+    /// Returns the workers that read a partition, or would if its reader were stalled.
+    pub(super) fn candidates(&self, partition: u32) -> Vec<Arc<Worker>> {
+        self.state.lock().workers().filter(|worker| worker.shares(partition)).cloned().collect()
     }
 
     /// Reads the clock for a window operation, and derives the jitter from the time.
@@ -565,7 +547,7 @@ impl Membership {
             });
             let new_worker = |partition| {
                 let (changed, stalled) = (AtomicBool::new(true), AtomicBool::new(false));
-                let (blocked_on, waker) = (AtomicUsize::new(NOT_BLOCKED), ArcCell::default());
+                let waker = ArcCell::default();
                 let member = member.clone();
                 let is_push = kind != MemberKind::Pull;
                 let new_deadline = |lease| PollDeadline::new(clock.clone(), lease, is_push).into();
@@ -576,7 +558,6 @@ impl Membership {
                     changed,
                     stalled,
                     poll_deadline,
-                    blocked_on,
                     waker,
                     group: OnceLock::new(),
                     thread: Default::default(),
@@ -735,10 +716,6 @@ impl Membership {
         let excludes =
             |member: &Member| member.fixed.as_ref().is_some_and(|f| !f.contains(&partition));
         state.closed && state.members.iter().all(|(member, _)| excludes(member))
-    }
-
-    pub(crate) fn contains(&self, member: &Arc<Member>) -> bool {
-        self.state.lock().members.iter().any(|(other, _)| Arc::ptr_eq(other, member))
     }
 
     pub(crate) fn members(&self) -> Vec<Arc<Member>> {

@@ -6,6 +6,7 @@
 mod blocked;
 mod copies;
 mod dead_letters;
+pub(crate) mod deadlock;
 mod history;
 mod membership;
 mod poll_deadline;
@@ -29,7 +30,7 @@ pub(crate) use selector::{AnyFilter, ComputeVerdicts};
 
 use crate::cursor::{Cursor, Effects, KeyHashes, UpstreamState};
 use crate::executor::Runtime;
-use crate::log::{Deadlock, Log, expiry};
+use crate::log::{Log, expiry};
 use crate::ring::{Reader, UNLIMITED};
 use crate::sync::Mutex;
 use crate::sync::atomic::AtomicBool;
@@ -56,6 +57,7 @@ use crate::window::{
 use blocked::AwaitedTopic;
 use copies::Copies;
 use dead_letters::DeadLetterQueue;
+use deadlock::{BlockedCalls, HeldRecord};
 use history::{History, Loaded};
 use membership::Membership;
 use selector::Selector;
@@ -70,6 +72,9 @@ pub(crate) trait GroupList: Send + Sync {
 
     /// Returns the groups of any topic that has applied backpressure, if that topic is local.
     fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<Group>>;
+
+    /// Returns the groups that run after `group`, directly or not.
+    fn downstream_of(&self, group: &Group) -> Vec<Arc<Group>>;
 }
 
 /// The state with which a group of a durable topic resumes.
@@ -260,6 +265,7 @@ pub(crate) struct TopicLogs {
     pub(crate) priority_weights: Box<[u32]>,
     /// The age above which no record is delivered, even if its log has not removed it yet.
     pub(crate) max_age: Option<Duration>,
+    pub(crate) blocked_calls: BlockedCalls,
 }
 
 impl TopicLogs {
@@ -286,6 +292,7 @@ pub(crate) struct Group {
     pub(crate) deleted: CancellationToken,
     partitions: Box<[GroupPartition]>,
     list: Weak<dyn GroupList>,
+    this: Weak<Self>,
     paused: AtomicBool,
     /// Whether a deletion has fenced the windows and removed the gating sequences. It is locked
     /// before a window.
@@ -304,7 +311,7 @@ impl Group {
         runtime: Arc<Runtime>,
         list: Weak<dyn GroupList>,
         restored: RestoredGroup,
-    ) -> Result<Self, Error> {
+    ) -> Result<Arc<Self>, Error> {
         if settings.window.lease.is_some() {
             runtime.start_timer()?;
         }
@@ -347,7 +354,7 @@ impl Group {
         for selector in partitions.iter().flat_map(|partition| &partition.selector) {
             selector.membership.get_or_init(|| Arc::downgrade(&membership));
         }
-        Ok(Self {
+        Ok(Arc::new_cyclic(|this| Self {
             membership,
             dead_letters: DeadLetterQueue::new(
                 settings.dead_letters.capacity,
@@ -363,7 +370,8 @@ impl Group {
             settings,
             partitions,
             list,
-        })
+            this: this.clone(),
+        }))
     }
 
     pub(crate) fn runtime(&self) -> &Arc<Runtime> {
@@ -723,7 +731,9 @@ impl Group {
                 error: error.clone().into(),
                 failed_at,
             };
-            let dead_letter = self.settings.dead_letters.build(reader, details);
+            let held = HeldRecord { position: details.position, id: record.id };
+            let build = || self.settings.dead_letters.build(reader, details);
+            let dead_letter = deadlock::while_building(self, held, build);
             // The dead letter is stored in the critical section that commits the record, so a
             // thread that sees the commit also finds the dead letter.
             let (is_stored, discarded) =
@@ -903,54 +913,6 @@ impl Group {
                 is_done.then_some(()).ok_or(Sleep::until(next_expiry))
             })
         }
-    }
-
-    /// Checks whether a partition stays full until the handler of `worker` returns.
-    ///
-    /// That handler is waiting to publish to the partition. This marks the worker as blocked, so
-    /// the caller must call [`Membership::clear_blocked`] when the wait ends. `downstream` has the
-    /// groups that run after this one, directly or not.
-    pub(crate) fn check_deadlock(
-        &self,
-        partition: u32,
-        worker: &Worker,
-        weight: Option<u64>,
-        downstream: &[Arc<Self>],
-    ) -> Deadlock {
-        let (log, cursor) = (self.log(partition), self.cursor(partition));
-        let blocked_readers = self.membership.set_blocked(worker, partition);
-        cursor.inspect(|window| {
-            // The sequences are read under the lock, so that they agree with the window.
-            let end = log.ring().end();
-            // Until this group commits, no stage can acquire a record from this offset on.
-            let stages = downstream.iter().map(|stage| stage.cursor(partition));
-            let limit = stages.clone().map(|c| c.sequence().offset());
-            let limit = limit.fold(window.committed(), u64::max);
-            let mut queues = stages.filter_map(|stage| stage.queue_sequence());
-            let needs_commit = log.is_limited_by(cursor.sequence())
-                || log.lacks_bytes(cursor.sequence(), weight)
-                || queues.any(|queue| queue.offset().max(limit) + queue.capacity <= end);
-            // A publisher can free the capacity that a record uses until it is filtered.
-            let needs_acquire = cursor.queue_sequence().is_some_and(|s| log.is_limited_by(s))
-                && (!self.settings.window.selects || window.unexamined(end).is_empty());
-            // Expiry by age frees capacity without the help of any handler.
-            if !(needs_commit || needs_acquire) || log.config().max_age.is_some() {
-                return Deadlock::No;
-            }
-            let id = worker.member.id;
-            let waits_for_worker = (needs_commit && window.commit_waits_for(id))
-                || (needs_acquire && window.acquire_waits_for(id));
-            if waits_for_worker && worker.covers(partition) {
-                return Deadlock::Certain;
-            }
-            let Some(readers) = blocked_readers else { return Deadlock::No };
-            // A member that no longer reads the partition may still acknowledge what it has.
-            let is_blocked = |holder| readers.iter().any(|reader| reader.member.id == holder);
-            match needs_acquire || window.holders().all(is_blocked) {
-                true => Deadlock::Certain,
-                false => Deadlock::Possible,
-            }
-        })
     }
 
     /// If the group will be deleted when `member` leaves, makes it receive nothing from `ends` on.

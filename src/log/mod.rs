@@ -83,7 +83,7 @@ impl From<Interrupted> for AppendError {
     }
 }
 
-/// Whether a publisher would wait for capacity that only it can free.
+/// Whether a call would wait for something that cannot happen until it returns.
 pub(crate) enum Deadlock {
     No,
     /// It could become so without anything waking the publisher.

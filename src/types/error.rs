@@ -235,11 +235,15 @@ pub enum PublishError<T> {
         /// The topic's byte limit.
         max_bytes: u64,
     },
-    /// A push handler published to the topic that it reads, and only its own return could free the
-    /// capacity that it would wait for.
+    /// The partition stays full until the calling handler or dead-letter hook returns. Either the
+    /// caller's own group fills it, or a group whose handler is waiting for the caller's group in
+    /// turn. One publish in such a cycle fails, and the others continue to wait.
     ///
-    /// Publish to another topic, or give the handler's group an [overflow policy](crate::Overflow)
-    /// that drops records.
+    /// To break the cycle, give one of its groups an [overflow policy](crate::Overflow) that drops
+    /// records.
+    ///
+    /// A batch or a receipt can be settled by another thread, so a consumer that holds one never
+    /// gets this error. It waits for the topic's [time limit](crate::TopicConfig::block).
     #[non_exhaustive]
     WouldDeadlock {
         /// The value that was not published.
@@ -406,7 +410,7 @@ impl<T> fmt::Display for PublishError<T> {
             }
             Self::WouldDeadlock { topic, partition, group, .. } => {
                 write!(f, "publish would deadlock: {topic}/{partition} is full, ")?;
-                write!(f, "and only the calling handler of group `{group}` can free capacity")
+                write!(f, "and stays full until the calling handler of group `{group}` returns")
             }
             Self::DelayQueueFull { topic, capacity, .. } => {
                 write!(f, "the delay queue of {topic} is full (capacity {capacity})")

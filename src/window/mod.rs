@@ -1346,6 +1346,15 @@ impl Window {
         self.spans.in_flight().find(|(_, delivery)| delivery.id == id).map(|(_, d)| d.member)
     }
 
+    /// Returns the delivery that has a record in flight, or is building its dead letter.
+    pub(crate) fn delivery_of(&self, offset: u64) -> Option<DeliveryId> {
+        match self.spans.state_of(offset)? {
+            State::InFlight(delivery) => Some(delivery.id),
+            State::Exhausted(id) => id,
+            _ => None,
+        }
+    }
+
     /// Returns the member of each span in flight.
     pub(crate) fn holders(&self) -> impl Iterator<Item = MemberId> {
         self.spans.in_flight().map(|(_, delivery)| delivery.member)

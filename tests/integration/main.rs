@@ -8,6 +8,7 @@ mod backpressure;
 mod byte_limits;
 mod close;
 mod collected_records;
+mod deadlocks;
 mod dedup;
 mod delay;
 mod delivery;

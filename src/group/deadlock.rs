@@ -1,0 +1,437 @@
+//! Finding handlers that wait for each other.
+//!
+//! A handler that waits for a partition keeps its own group from advancing. That group may be the
+//! one that the partition waits for, directly or through other waiting handlers. Only a call that
+//! has already failed to proceed gets here, so a publish that finds capacity takes no lock.
+//!
+//! # Protocol
+//!
+//! 1. After each failed attempt, a call is registered with the topics of the groups that it holds
+//!    up. It unregisters *before* any attempt that could succeed.
+//! 2. It collects the calls that are registered with the topic that it waits for, then those of the
+//!    topics that they wait for, and so on. It stops here unless it finds itself.
+//! 3. It removes each call that could proceed even if all remaining ones stayed blocked, until no
+//!    more can be removed. It is deadlocked if it is on a cycle among the remaining calls.
+//! 4. Under a global lock, it checks that those calls are still registered, and unregisters.
+//!
+//! # Invariants
+//!
+//! 1. **No false report.** A registration is never reused, so the calls that pass step 4 were
+//!    blocked throughout step 3. Their records stayed unsettled, and what step 3 read still holds.
+//! 2. **No missed cycle.** Both registering and collecting lock the topic's list, so the last call
+//!    of a cycle to register finds all the others.
+//! 3. **One report for a cycle.** The second call to reach step 4 finds the first one gone.
+//!
+//! # What counts as blocked
+//!
+//! Only what the library runs is known to be blocked: push handlers, the handlers of
+//! `Consumer::run` and dead-letter hooks. A consumer's batch or receipt can be settled by any
+//! thread, so it never counts.
+//!
+//! A call with a shorter time limit does not count either, because it ends the cycle by itself. Nor
+//! does a record in a group with a lease, if another member could take it over.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, HashMap};
+use std::mem::ManuallyDrop;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+#[cfg(ringlog_loom)]
+use loom::thread_local;
+
+use super::membership::Worker;
+use super::{Group, TopicLogs};
+use crate::log::Deadlock;
+use crate::sync::Mutex;
+use crate::types::Position;
+use crate::window::{DeliveryId, Window};
+
+/// The lock of step 4. A cycle can include topics of several brokers.
+static REPORTING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
+/// One record of one delivery.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct HeldRecord {
+    pub(crate) position: Position,
+    pub(crate) id: DeliveryId,
+}
+
+/// The part of a group that cannot continue until a call returns.
+#[derive(Clone)]
+pub(crate) struct Hold {
+    pub(crate) group: Arc<Group>,
+    kind: HoldKind,
+}
+
+#[derive(Clone)]
+enum HoldKind {
+    /// The worker can neither settle its records nor acquire others.
+    Worker(Arc<Worker>),
+    /// One of up to `concurrency` async handlers of a worker cannot settle its record.
+    #[cfg_attr(not(feature = "async"), expect(dead_code))]
+    Handler { worker: Arc<Worker>, record: HeldRecord, concurrency: usize },
+    /// The record's dead letter cannot be finished.
+    DeadLetter(HeldRecord),
+}
+
+thread_local! {
+    /// The dead letter that this thread is building. It has no destructor, so a thread can still
+    /// use it while it is exiting.
+    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
+    static DEAD_LETTER: Cell<ManuallyDrop<Option<Hold>>> = Cell::default();
+}
+
+#[cfg(feature = "async")]
+thread_local! {
+    /// The record whose async handler this thread is polling, and the concurrency of its member.
+    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
+    static HANDLER: Cell<Option<(HeldRecord, usize)>> = Cell::new(None);
+}
+
+/// Runs `poll`, which polls the async handler of `record` and must not unwind.
+#[cfg(feature = "async")]
+#[inline]
+pub(crate) fn while_polling<R>(
+    record: HeldRecord,
+    concurrency: usize,
+    poll: impl FnOnce() -> R,
+) -> R {
+    let outer = HANDLER.with(|slot| slot.replace(Some((record, concurrency))));
+
+    let result = poll();
+    HANDLER.with(|slot| slot.set(outer));
+    result
+}
+
+fn replace_dead_letter(hold: Option<Hold>) -> Option<Hold> {
+    ManuallyDrop::into_inner(DEAD_LETTER.with(|slot| slot.replace(ManuallyDrop::new(hold))))
+}
+
+/// Runs `build`, which builds the dead letter of `record` and must not unwind.
+pub(super) fn while_building<R>(group: &Group, record: HeldRecord, build: impl FnOnce() -> R) -> R {
+    let hold = group.this.upgrade().map(|group| Hold { group, kind: HoldKind::DeadLetter(record) });
+    let outer = replace_dead_letter(hold);
+
+    let result = build();
+    replace_dead_letter(outer);
+    result
+}
+
+impl Hold {
+    /// Returns what a call on this thread holds up, if it blocks the thread. `worker` is the worker
+    /// whose handler the thread is running.
+    pub(crate) fn of_thread(worker: Option<Arc<Worker>>) -> Vec<Self> {
+        let dead_letter = replace_dead_letter(None);
+        replace_dead_letter(dead_letter.clone());
+
+        let worker = worker.and_then(|worker| {
+            let group = worker.group.get()?.upgrade()?;
+            Some(Self { group, kind: HoldKind::Worker(worker) })
+        });
+        dead_letter.into_iter().chain(worker).collect()
+    }
+
+    /// Returns what the async handler that this thread is polling holds up while it is suspended.
+    /// That is nothing if the group has a lease, at whose end the handler is dropped.
+    ///
+    /// Returns `None` if the thread is not polling such a handler.
+    #[cfg(feature = "async")]
+    pub(crate) fn of_async_handler(worker: Option<Arc<Worker>>) -> Option<Vec<Self>> {
+        let worker = worker.filter(|worker| worker.member.kind == super::MemberKind::Pull)?;
+        let (record, concurrency) = HANDLER.with(Cell::get)?;
+        let group = worker.group.get()?.upgrade()?;
+
+        if group.settings.window.lease.is_some() {
+            return Some(Vec::new());
+        }
+        Some(vec![Self { group, kind: HoldKind::Handler { worker, record, concurrency } }])
+    }
+
+    fn worker(&self) -> Option<&Arc<Worker>> {
+        match &self.kind {
+            HoldKind::Worker(worker) | HoldKind::Handler { worker, .. } => Some(worker),
+            HoldKind::DeadLetter(_) => None,
+        }
+    }
+
+    /// Returns `true` if this alone keeps the window from doing what is `needed`.
+    fn prevents(&self, needed: Needed, partition: u32, window: &Window) -> bool {
+        let config = &self.group.settings.window;
+        let is_held = |record: &HeldRecord| {
+            record.position.partition == partition
+                && window.delivery_of(record.position.offset) == Some(record.id)
+        };
+        let prevents_commit = |record: &HeldRecord| {
+            needed.commit && is_held(record) && record.position.offset == window.committed()
+        };
+
+        match &self.kind {
+            HoldKind::DeadLetter(record) => prevents_commit(record),
+            HoldKind::Handler { record, .. } => {
+                prevents_commit(record)
+                    || (needed.acquire && config.is_partition_order() && is_held(record))
+            }
+            HoldKind::Worker(worker) if config.lease.is_some() || !worker.covers(partition) => {
+                false
+            }
+            HoldKind::Worker(worker) => {
+                (needed.commit && window.commit_waits_for(worker.member.id))
+                    || (needed.acquire && window.acquire_waits_for(worker.member.id))
+            }
+        }
+    }
+}
+
+/// Returns `true` if `holds` leave `worker` unable to acquire a record.
+fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
+    // One handler can wait for several publishes at once.
+    let mut records = Vec::new();
+
+    for (_, hold) in holds {
+        if !hold.worker().is_some_and(|held| Arc::ptr_eq(held, worker)) {
+            continue;
+        }
+        let HoldKind::Handler { record, concurrency, .. } = hold.kind else { return true };
+
+        if !records.contains(&record) {
+            records.push(record);
+        }
+        if records.len() >= concurrency {
+            return true;
+        }
+    }
+    false
+}
+
+/// What a call waits for in a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Awaited {
+    /// Capacity for a record, which has a weight if the topic has a byte limit.
+    Capacity { weight: Option<u64> },
+}
+
+/// What a group must do before a call can proceed.
+#[derive(Clone, Copy)]
+struct Needed {
+    commit: bool,
+    acquire: bool,
+}
+
+/// A call that waits for a partition.
+pub(crate) struct BlockedCall {
+    pub(crate) topic: Arc<TopicLogs>,
+    pub(crate) partition: u32,
+    pub(crate) awaited: Awaited,
+    pub(crate) time_limit: Duration,
+    pub(crate) holds: Vec<Hold>,
+}
+
+impl BlockedCall {
+    /// Returns what `group` must do before this call can proceed. The caller has locked its
+    /// `window`, so that the gating sequences agree with that.
+    fn needs_from(&self, group: &Group, window: &Window, downstream: &[Arc<Group>]) -> Needed {
+        let log = group.log(self.partition);
+        let cursor = group.cursor(self.partition);
+        let end = log.ring().end();
+        let Awaited::Capacity { weight } = self.awaited;
+
+        // Until this group commits, no stage can acquire a record from `stage_limit` on.
+        let stages = downstream.iter().map(|stage| stage.cursor(self.partition));
+        let stage_offsets = stages.clone().map(|stage| stage.sequence().offset());
+        let stage_limit = stage_offsets.fold(window.committed(), u64::max);
+        let mut stage_queues = stages.filter_map(|stage| stage.queue_sequence());
+
+        let commit = log.is_limited_by(cursor.sequence())
+            || log.lacks_bytes(cursor.sequence(), weight)
+            || stage_queues.any(|queue| queue.offset().max(stage_limit) + queue.capacity <= end);
+
+        // A publisher can free the capacity that a record uses until it is filtered.
+        let acquire = cursor.queue_sequence().is_some_and(|queue| log.is_limited_by(queue))
+            && (!group.settings.window.selects || window.unexamined(end).is_empty());
+
+        Needed { commit, acquire }
+    }
+
+    /// Returns the indices of the calls that keep `group` from letting this call proceed. `holds`
+    /// has what the blocked calls hold of that group, with the index of each call.
+    fn blockers_in(&self, group: &Group, holds: &[(usize, &Hold)]) -> Vec<usize> {
+        let downstream = group.list.upgrade().map(|list| list.downstream_of(group));
+
+        // The end of a lease moves the partition to any member that can take it.
+        let readers = match group.settings.window.lease {
+            Some(_) => group.membership.candidates(self.partition),
+            None => group.membership.readers(self.partition),
+        };
+        let has_free_reader =
+            readers.is_empty() || readers.iter().any(|reader| !is_occupied(reader, holds));
+
+        group.cursor(self.partition).inspect(|window| {
+            let needed = self.needs_from(group, window, downstream.as_deref().unwrap_or_default());
+
+            let direct = holds.iter().filter(|(_, h)| h.prevents(needed, self.partition, window));
+            let direct = Vec::from_iter(direct.map(|&(index, _)| index));
+            if !direct.is_empty() || has_free_reader {
+                return direct;
+            }
+
+            // A member that no longer reads the partition may still acknowledge what it has.
+            let is_reader = |holder| readers.iter().any(|reader| reader.member.id == holder);
+            if needed.acquire || (needed.commit && window.holders().all(is_reader)) {
+                return holds.iter().map(|&(index, _)| index).collect();
+            }
+            Vec::new()
+        })
+    }
+
+    /// Returns the indices of those of `calls` without which this call cannot proceed.
+    fn blockers(&self, calls: &[Arc<Self>]) -> Vec<usize> {
+        // Expiry by age lets the groups advance without the help of any handler.
+        if self.topic.logs[self.partition as usize].config().max_age.is_some() {
+            return Vec::new();
+        }
+
+        let mut by_group = BTreeMap::<_, Vec<_>>::new();
+        for (index, call) in calls.iter().enumerate() {
+            // A member that is stopping cancels the publishes of its handler.
+            if call.holds.iter().filter_map(Hold::worker).any(|w| w.member.stopping.is_cancelled())
+            {
+                continue;
+            }
+            for hold in &call.holds {
+                if Arc::ptr_eq(&hold.group.topic, &self.topic) && !hold.group.deleted.is_cancelled()
+                {
+                    by_group.entry(address(&hold.group)).or_default().push((index, hold));
+                }
+            }
+        }
+
+        by_group.values().flat_map(|holds| self.blockers_in(&holds[0].1.group, holds)).collect()
+    }
+}
+
+fn address<T>(value: &Arc<T>) -> usize {
+    Arc::as_ptr(value).addr()
+}
+
+/// The blocked calls that hold up a group of one topic, by address.
+#[derive(Default)]
+pub(crate) struct BlockedCalls(Mutex<BTreeMap<usize, Arc<BlockedCall>>>);
+
+/// Keeps a call registered as blocked until it is dropped.
+pub(crate) struct Blocked(Arc<BlockedCall>);
+
+impl Blocked {
+    /// Registers a call (step 1).
+    pub(crate) fn register(call: BlockedCall) -> Self {
+        let call = Arc::new(call);
+        for hold in &call.holds {
+            hold.group.topic.blocked_calls.0.lock().insert(address(&call), call.clone());
+        }
+        Self(call)
+    }
+
+    /// Checks whether the call waits for itself. If that is certain, the call must fail.
+    pub(crate) fn check(&self) -> Deadlock {
+        loop {
+            let Some(mut calls) = self.collect() else { return Deadlock::No };
+            calls.retain(|call| call.time_limit >= self.0.time_limit);
+
+            // A rebalance or a release can complete the cycle without waking any of its calls.
+            if !self.is_on_cycle(&mut calls) {
+                return Deadlock::Possible;
+            }
+
+            let _reporting = REPORTING.lock().unwrap_or_else(PoisonError::into_inner);
+            if calls.iter().all(is_registered) {
+                self.unregister();
+                return Deadlock::Certain;
+            }
+        }
+    }
+
+    /// Performs step 2. Returns `None` if the call does not find itself.
+    fn collect(&self) -> Option<Vec<Arc<BlockedCall>>> {
+        let mut topics = vec![self.0.topic.clone()];
+        let mut visited = 0;
+
+        while let Some(topic) = topics.get(visited).cloned() {
+            for call in topic.blocked_calls.0.lock().values() {
+                if !topics.iter().any(|known| Arc::ptr_eq(known, &call.topic)) {
+                    topics.push(call.topic.clone());
+                }
+            }
+            visited += 1;
+        }
+
+        // Most waits are plain backpressure, and end here without copying any call.
+        let is_reached = |hold: &Hold| topics.iter().any(|t| Arc::ptr_eq(t, &hold.group.topic));
+        if !self.0.holds.iter().any(is_reached) {
+            return None;
+        }
+
+        let mut calls = BTreeMap::new();
+        for topic in &topics {
+            let registered = topic.blocked_calls.0.lock().clone();
+            calls.extend(registered);
+        }
+        Some(calls.into_values().collect())
+    }
+
+    /// Performs step 3, and leaves the remaining calls in `calls`.
+    fn is_on_cycle(&self, calls: &mut Vec<Arc<BlockedCall>>) -> bool {
+        let blockers = loop {
+            let blockers = blockers_of_each(calls);
+            if blockers.iter().all(|blockers| !blockers.is_empty()) {
+                break blockers;
+            }
+
+            let stuck = calls.drain(..).zip(blockers).filter(|(_, blockers)| !blockers.is_empty());
+            *calls = stuck.map(|(call, _)| call).collect();
+        };
+
+        // A call that only waits behind a cycle continues once another call has ended that.
+        let Some(own) = calls.iter().position(|call| Arc::ptr_eq(call, &self.0)) else {
+            return false;
+        };
+        let mut is_reached = vec![false; calls.len()];
+        let mut frontier = blockers[own].clone();
+        while let Some(index) = frontier.pop() {
+            if !std::mem::replace(&mut is_reached[index], true) {
+                frontier.extend(&blockers[index]);
+            }
+        }
+        is_reached[own]
+    }
+
+    fn unregister(&self) {
+        // `self` keeps the call alive, so nothing is dropped under the lock.
+        for hold in &self.0.holds {
+            hold.group.topic.blocked_calls.0.lock().remove(&address(&self.0));
+        }
+    }
+}
+
+impl Drop for Blocked {
+    fn drop(&mut self) {
+        self.unregister();
+    }
+}
+
+fn is_registered(call: &Arc<BlockedCall>) -> bool {
+    let is_in = |hold: &Hold| hold.group.topic.blocked_calls.0.lock().contains_key(&address(call));
+    call.holds.iter().all(is_in)
+}
+
+/// Returns the [blockers](BlockedCall::blockers) of each call.
+fn blockers_of_each(calls: &[Arc<BlockedCall>]) -> Vec<Vec<usize>> {
+    // Many async handlers can wait for the same thing.
+    let mut known = HashMap::new();
+    let mut all = Vec::with_capacity(calls.len());
+
+    for call in calls {
+        let key = (address(&call.topic), call.partition, call.awaited);
+        all.push(known.entry(key).or_insert_with(|| call.blockers(calls)).clone());
+    }
+    all
+}

@@ -1,0 +1,306 @@
+//! Handlers and hooks that wait for each other, and those that only appear to.
+
+use std::sync::{Arc, Barrier, OnceLock, mpsc};
+use std::time::Duration;
+
+use ringlog::config::{BrokerConfig, WaitStrategy};
+use ringlog::executor::Pool;
+use ringlog::testing::Simulator;
+use ringlog::{
+    Broker, Failure, GroupConfig, Order, Overflow, Position, PublishError, Record, Topic,
+    TopicConfig,
+};
+use tokio::runtime::Handle;
+use tokio::time::{sleep, timeout};
+
+use crate::fixtures::with_watchdog;
+use crate::support::*;
+
+type PublishResult = Result<Position, PublishError<u64>>;
+
+/// Returns the settings of a topic whose publishers wait without a time limit.
+fn unlimited(capacity: usize) -> TopicConfig<u64> {
+    TopicConfig::<u64>::new().capacity(capacity).key_with(|value| *value).block(Duration::MAX)
+}
+
+fn is_deadlock(result: &PublishResult) -> bool {
+    matches!(result, Err(PublishError::WouldDeadlock { value: 1, .. }))
+}
+
+/// Returns a handler that waits for `barrier` when it receives 0, and then publishes 1 to `target`.
+fn forward(
+    target: &Topic<u64>,
+    barrier: &Arc<Barrier>,
+    results: &mpsc::Sender<PublishResult>,
+) -> impl FnMut(Record<'_, u64>) -> Result<(), Failure> + use<> {
+    let target = target.clone();
+    let barrier = barrier.clone();
+    let results = results.clone();
+
+    move |record| {
+        if *record == 0 {
+            barrier.wait();
+            results.send(target.publish(1))?;
+        }
+        Ok(())
+    }
+}
+
+/// Makes the handler of each topic publish to the next one while all of them are full, and checks
+/// that exactly one publish fails.
+fn check_cycle(topics: &[Topic<u64>], config: &GroupConfig<u64>) -> TestResult {
+    let barrier = Arc::new(Barrier::new(topics.len() + 1));
+    let (sender, results) = mpsc::channel();
+
+    for (index, topic) in topics.iter().enumerate() {
+        let next = &topics[(index + 1) % topics.len()];
+        let group = topic.group("g", config.clone())?;
+        group.subscribe("m", forward(next, &barrier, &sender))?;
+
+        topic.publish(0)?;
+        wait_until(|| group.stats().partitions[0].in_flight == 1);
+        while topic.try_publish(2).is_ok() {}
+    }
+    barrier.wait();
+
+    let results = Vec::from_iter(results.iter().take(topics.len()));
+    assert_eq!(results.iter().filter(|result| is_deadlock(result)).count(), 1, "{results:?}");
+    assert_eq!(results.iter().filter(|result| result.is_err()).count(), 1, "{results:?}");
+    Ok(())
+}
+
+fn create_topics(broker: &Broker, count: usize, config: &TopicConfig<u64>) -> Vec<Topic<u64>> {
+    let create = |index| broker.create_topic(&format!("t{index}"), config.clone()).unwrap();
+    (0..count).map(create).collect()
+}
+
+#[test]
+fn one_handler_in_a_cycle_of_full_topics_gets_would_deadlock() {
+    with_watchdog(WATCHDOG, || {
+        let limits = [
+            (unlimited(1), GroupConfig::latest()),
+            (unlimited(3).block(2 * WATCHDOG), GroupConfig::latest()),
+            (unlimited(8), GroupConfig::latest().overflow(Overflow::Block(2))),
+            (unlimited(8).max_bytes(2, |_| 1), GroupConfig::latest()),
+            (unlimited(2), GroupConfig::latest().lease(2 * WATCHDOG)),
+        ];
+        for (topic, group) in limits {
+            for (order, count) in ORDERS.into_iter().zip([2, 3, 2]) {
+                let broker = threaded_broker();
+                check_cycle(&create_topics(&broker, count, &topic), &group.clone().order(order))?;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn cycle_is_found_on_a_pool_with_every_wait_strategy_and_across_brokers() {
+    with_watchdog(WATCHDOG, || {
+        let configs = [
+            BrokerConfig::new().executor(Pool::new(2)?),
+            BrokerConfig::new().wait_strategy(WaitStrategy::Yield),
+            BrokerConfig::new().wait_strategy(WaitStrategy::Park),
+        ];
+        for config in configs {
+            let broker = Broker::with_config(config);
+            check_cycle(&create_topics(&broker, 2, &unlimited(1)), &GroupConfig::latest())?;
+        }
+
+        let brokers = [threaded_broker(), threaded_broker()];
+        let topics = brokers.each_ref().map(|broker| broker.create_topic("t", unlimited(1)));
+        check_cycle(&topics.map(Result::unwrap), &GroupConfig::latest())
+    });
+}
+
+#[test]
+fn handler_waits_for_one_whose_shorter_time_limit_ends_the_cycle() {
+    with_watchdog(WATCHDOG, || {
+        let clock = ringlog::time::ManualClock::new();
+        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+        let patient = broker.create_topic("patient", unlimited(1))?;
+        let limited = broker.create_topic("limited", unlimited(1).block(secs(1)))?;
+
+        let barrier = Arc::new(Barrier::new(2));
+        let (sender, results) = mpsc::channel();
+        patient.subscribe(forward(&limited, &barrier, &sender))?;
+        limited.subscribe(forward(&patient, &barrier, &sender))?;
+        patient.publish(0)?;
+        limited.publish(0)?;
+
+        wait_until(|| [&patient, &limited].iter().all(|t| t.stats().partitions[0].blocked == 1));
+        clock.advance(secs(1));
+
+        let error = results.recv().unwrap().unwrap_err();
+        assert!(matches!(error, PublishError::Full { .. } | PublishError::WouldDeadlock { .. }));
+        assert_eq!(results.recv().unwrap(), Ok(at(0, 1)));
+        assert_eq!(limited.stats().partitions[0].rejected, 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn handler_waits_when_its_lease_will_pass_its_record_to_another_member() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", unlimited(1))?;
+    let group = topic.group("g", GroupConfig::latest().lease(secs(1)))?;
+
+    let (sender, results) = mpsc::channel();
+    group.subscribe("first", forward(&topic, &Arc::new(Barrier::new(1)), &sender))?;
+    group.subscribe("second", |_| Ok(()))?;
+    topic.publish(0)?;
+    simulator.run_until_idle();
+
+    assert_eq!(results.try_recv(), Ok(Ok(at(0, 1))));
+    Ok(())
+}
+
+#[test]
+fn hook_that_publishes_to_its_own_full_topic_gets_would_deadlock() {
+    each_driver_with(&ORDERS, &[1], |f| {
+        let topic = f.topic(TopicConfig::new());
+        let result = Arc::new(OnceLock::new());
+        let config = GroupConfig::earliest().on_dead_letter({
+            let topic = topic.clone();
+            let result = result.clone();
+            move |_| _ = result.get_or_init(|| topic.publish(1))
+        });
+
+        let group = f.group(&topic, "g", config)?;
+        for name in ["first", "second"] {
+            f.join_with(&group, name, |_| Err(Failure::reject("malformed")));
+        }
+        f.publish(&topic, [0]);
+        f.run();
+
+        assert!(result.get().is_some_and(is_deadlock), "{result:?}");
+        group.delete()?;
+        Ok(())
+    });
+}
+
+#[test]
+fn push_handler_that_blocks_on_an_async_publish_to_its_own_topic_gets_would_deadlock() {
+    with_watchdog(WATCHDOG, || {
+        let broker = threaded_broker();
+        let topic = broker.create_topic("t", unlimited(1))?;
+
+        let own = topic.clone();
+        let (sender, results) = mpsc::channel();
+        topic.subscribe(move |_| {
+            Ok(sender.send(futures::executor::block_on(own.publish_async(1)))?)
+        })?;
+        topic.publish(0)?;
+
+        assert!(is_deadlock(&results.recv().unwrap()));
+        Ok(())
+    });
+}
+
+fn paused_broker() -> Broker {
+    Broker::with_config(BrokerConfig::new().tokio_clock(Handle::current()))
+}
+
+/// Runs async handlers that publish 1 to `target` a second after they have received 0.
+fn run_forwarder(
+    topic: &Topic<u64>,
+    (config, concurrency): (GroupConfig<u64>, usize),
+    target: &Topic<u64>,
+    results: &mpsc::Sender<PublishResult>,
+) -> TestResult {
+    let consumer = topic.group("g", config)?.consumer("m")?;
+    let target = target.clone();
+    let results = results.clone();
+
+    tokio::spawn(consumer.run(concurrency, move |record| {
+        let target = target.clone();
+        let results = results.clone();
+        async move {
+            sleep(secs(1)).await;
+            if *record == 0 {
+                results.send(target.publish_async(1).await)?;
+            }
+            Ok(())
+        }
+    }));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_async_handler_in_a_cycle_of_full_topics_gets_would_deadlock() -> TestResult {
+    let with_queue = GroupConfig::latest().overflow(Overflow::Block(1));
+    for order in ORDERS {
+        for count in 1..=3 {
+            for (capacity, config, concurrency) in
+                [(2, GroupConfig::latest(), 4), (8, with_queue.clone(), 1)]
+            {
+                println!("{order:?} order, {count} topics of capacity {capacity}");
+                let broker = paused_broker();
+                let topics = create_topics(&broker, count, &unlimited(capacity));
+                let (sender, results) = mpsc::channel();
+
+                for (index, topic) in topics.iter().enumerate() {
+                    let member = (config.clone().order(order), concurrency);
+                    run_forwarder(topic, member, &topics[(index + 1) % count], &sender)?;
+                    topic.publish_async(0).await?;
+                    topic.publish_async(2).await?;
+                }
+                broker.drain_async(secs(60)).await?;
+
+                let errors = Vec::from_iter(results.try_iter().filter(Result::is_err));
+                assert!(matches!(&errors[..], [error] if is_deadlock(error)), "{errors:?}");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn async_handler_waits_when_another_call_can_free_the_capacity() -> TestResult {
+    let broker = paused_broker();
+    let topic = broker.create_topic("t", unlimited(2))?;
+    let group = topic.group("g", GroupConfig::latest().order(Order::Shared))?;
+
+    let own = topic.clone();
+    tokio::spawn(group.consumer("m")?.run(2, move |record| {
+        let own = own.clone();
+        async move {
+            match *record {
+                0 => _ = own.publish_async(1).await.map_err(Failure::reject)?,
+                _ => sleep(secs(1)).await,
+            }
+            Ok(())
+        }
+    }));
+    topic.publish_batch(&mut vec![2, 0])?;
+
+    broker.drain_async(secs(60)).await?;
+    assert_eq!(group.stats().counters.acked, 3);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_async_publish_is_no_part_of_a_cycle() -> TestResult {
+    let broker = paused_broker();
+    let topics = create_topics(&broker, 2, &unlimited(1));
+    let (sender, results) = mpsc::channel();
+    run_forwarder(&topics[0], (GroupConfig::latest(), 1), &topics[1], &sender)?;
+
+    let target = topics[0].clone();
+    tokio::spawn(topics[1].consumer(GroupConfig::latest())?.run(1, move |record| {
+        let target = target.clone();
+        async move {
+            if *record == 0 {
+                let _ = timeout(millis(1), target.publish_async(1)).await;
+                sleep(secs(5)).await;
+            }
+            Ok(())
+        }
+    }));
+    topics[0].publish(0)?;
+    topics[1].publish(0)?;
+
+    broker.drain_async(secs(60)).await?;
+    assert_eq!(results.try_recv(), Ok(Ok(at(0, 1))));
+    Ok(())
+}
