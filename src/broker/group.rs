@@ -18,6 +18,7 @@ use crate::driver::record::Record;
 use crate::driver::redrive::Redrive;
 use crate::driver::unacked;
 use crate::executor::Task;
+use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
 use crate::group::{self, GroupList, Member, MemberKind};
 use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
@@ -26,7 +27,7 @@ use crate::types::failure::Failure;
 use crate::types::policy::{Order, StartAt, WhenFull};
 use crate::types::refusal::Backpressure;
 use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
-use crate::wait::{Parker, Wait};
+use crate::wait::{Sleep, Wait};
 
 impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns the group with this name, creating it if there is none.
@@ -990,6 +991,9 @@ impl Subscription {
     /// Returns [`Error::Incomplete`] if records remain because the group is deleted, the broker has
     /// closed or the member has been stopped. So does a call from the member's own handler, which
     /// cannot wait for its own record; use [`stop`](Self::stop) there.
+    ///
+    /// Called from another handler, it returns [`Error::WouldDeadlock`] if the member is waiting for
+    /// that handler, for example as a later stage.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
         let group = &self.group;
         let wait = group.runtime().wait(timeout);
@@ -1002,7 +1006,15 @@ impl Subscription {
                 let give_up =
                     || !self.reads(partition) || group.blocking_storage_error(partition).is_some();
                 let has_committed = group.has_committed(partition, end, give_up);
-                in_time = wait.block_on(&mut Parker::default(), has_committed).is_ok();
+                let call = self.blocked_call(partition, Awaited::commit(group, end), timeout);
+
+                match Blocked::wait_for(call, wait, has_committed) {
+                    Err(Error::WouldDeadlock) => {
+                        group.stop_member(&self.member);
+                        return Err(Error::WouldDeadlock);
+                    }
+                    result => in_time = result.is_ok(),
+                }
             }
 
             if group.committed(partition) < end && self.is_responsible_for(partition) {
@@ -1011,7 +1023,7 @@ impl Subscription {
             }
         }
 
-        let is_stopped = self.stop_and_wait(wait);
+        let stopped = self.stop_and_wait(wait, timeout);
         if let Some(error) = failure {
             return Err(error.into());
         }
@@ -1027,7 +1039,7 @@ impl Subscription {
         }
         Error::require_settled(unacked)?;
 
-        if is_stopped { Ok(()) } else { Err(Error::TimedOut) }
+        stopped
     }
 
     /// Returns the end of the records that `unsubscribe` waits for in each partition.
@@ -1075,7 +1087,7 @@ impl Subscription {
         // Two handlers that stop each other would wait forever.
         let in_handler = current_member(self.group.runtime()).is_some();
         let timeout = if in_handler { Duration::ZERO } else { Duration::MAX };
-        self.stop_and_wait(self.group.runtime().wait(timeout));
+        let _ = self.stop_and_wait(self.group.runtime().wait(timeout), timeout);
     }
 
     fn is_current(&self) -> bool {
@@ -1083,9 +1095,24 @@ impl Subscription {
             .is_some_and(|current| Arc::ptr_eq(&current, &self.member))
     }
 
-    fn stop_and_wait(&self, wait: Wait<'_>) -> bool {
+    fn stop_and_wait(&self, wait: Wait<'_>, timeout: Duration) -> Result<(), Error> {
         self.group.stop_member(&self.member);
-        self.is_current() || wait.until_cancelled(&self.member.finished)
+        if self.is_current() {
+            return Ok(());
+        }
+
+        let mut registration = None;
+        let call = self.blocked_call(0, Awaited::exit(&self.member), timeout);
+        Blocked::wait_for(call, wait, |waker| {
+            let is_finished = self.member.finished.check(&mut registration, waker);
+            if is_finished { Ok(()) } else { Err(Sleep::UNTIL_WOKEN) }
+        })
+    }
+
+    /// Describes a wait of the calling thread, which the member may be waiting for in turn.
+    fn blocked_call(&self, partition: u32, awaited: Awaited, time_limit: Duration) -> BlockedCall {
+        let holds = Hold::of_thread(push::running_worker());
+        BlockedCall { topic: self.group.topic.clone(), partition, awaited, time_limit, holds }
     }
 }
 

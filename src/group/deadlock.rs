@@ -35,16 +35,19 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
 use std::mem::ManuallyDrop;
 use std::sync::{Arc, PoisonError};
+use std::task::Waker;
 use std::time::Duration;
 
 #[cfg(ringlog_loom)]
 use loom::thread_local;
 
-use super::membership::Worker;
+use super::membership::{Member, Worker};
 use super::{Group, TopicLogs};
 use crate::log::Deadlock;
 use crate::sync::Mutex;
 use crate::types::Position;
+use crate::types::error::Error;
+use crate::wait::{Parker, Sleep, Wait};
 use crate::window::{DeliveryId, Window};
 
 /// The lock of step 4. A cycle can include topics of several brokers.
@@ -209,6 +212,20 @@ fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
 pub(crate) enum Awaited {
     /// Capacity for a record, which has a weight if the topic has a byte limit.
     Capacity { weight: Option<u64> },
+    /// A group, identified by its address, to commit the records below `end`.
+    Commit { group: usize, end: u64 },
+    /// The handlers of a member, identified by its address, to return.
+    Exit { member: usize },
+}
+
+impl Awaited {
+    pub(crate) fn commit(group: &Arc<Group>, end: u64) -> Self {
+        Self::Commit { group: address(group), end }
+    }
+
+    pub(crate) fn exit(member: &Arc<Member>) -> Self {
+        Self::Exit { member: address(member) }
+    }
 }
 
 /// What a group must do before a call can proceed.
@@ -230,11 +247,32 @@ pub(crate) struct BlockedCall {
 impl BlockedCall {
     /// Returns what `group` must do before this call can proceed. The caller has locked its
     /// `window`, so that the gating sequences agree with that.
-    fn needs_from(&self, group: &Group, window: &Window, downstream: &[Arc<Group>]) -> Needed {
+    fn needs_from(&self, group: &Arc<Group>, window: &Window, downstream: &[Arc<Group>]) -> Needed {
+        match self.awaited {
+            Awaited::Capacity { weight } => {
+                self.needs_for_capacity(weight, group, window, downstream)
+            }
+            Awaited::Commit { group: target, end } => {
+                // A stage cannot commit past the groups that it runs after.
+                let target = downstream.iter().chain([group]).find(|g| address(g) == target);
+                let is_behind = target.is_some_and(|target| target.committed(self.partition) < end);
+
+                Needed { commit: is_behind && window.committed() < end, acquire: false }
+            }
+            Awaited::Exit { .. } => Needed { commit: false, acquire: false },
+        }
+    }
+
+    fn needs_for_capacity(
+        &self,
+        weight: Option<u64>,
+        group: &Group,
+        window: &Window,
+        downstream: &[Arc<Group>],
+    ) -> Needed {
         let log = group.log(self.partition);
         let cursor = group.cursor(self.partition);
         let end = log.ring().end();
-        let Awaited::Capacity { weight } = self.awaited;
 
         // Until this group commits, no stage can acquire a record from `stage_limit` on.
         let stages = downstream.iter().map(|stage| stage.cursor(self.partition));
@@ -255,7 +293,7 @@ impl BlockedCall {
 
     /// Returns the indices of the calls that keep `group` from letting this call proceed. `holds`
     /// has what the blocked calls hold of that group, with the index of each call.
-    fn blockers_in(&self, group: &Group, holds: &[(usize, &Hold)]) -> Vec<usize> {
+    fn blockers_in(&self, group: &Arc<Group>, holds: &[(usize, &Hold)]) -> Vec<usize> {
         let downstream = group.list.upgrade().map(|list| list.downstream_of(group));
 
         // The end of a lease moves the partition to any member that can take it.
@@ -284,25 +322,35 @@ impl BlockedCall {
         })
     }
 
+    /// Returns `true` if the call is about to fail, because it is a publish of a stopping member.
+    fn is_cancelled(&self) -> bool {
+        let mut workers = self.holds.iter().filter_map(Hold::worker);
+
+        matches!(self.awaited, Awaited::Capacity { .. })
+            && workers.any(|worker| worker.member.stopping.is_cancelled())
+    }
+
     /// Returns the indices of those of `calls` without which this call cannot proceed.
     fn blockers(&self, calls: &[Arc<Self>]) -> Vec<usize> {
-        // Expiry by age lets the groups advance without the help of any handler.
-        if self.topic.logs[self.partition as usize].config().max_age.is_some() {
+        let waiting = calls.iter().enumerate().filter(|(_, call)| !call.is_cancelled());
+        let holds = waiting.flat_map(|(index, call)| call.holds.iter().map(move |h| (index, h)));
+
+        if let Awaited::Exit { member } = self.awaited {
+            let is_member =
+                |hold: &Hold| hold.worker().is_some_and(|w| address(&w.member) == member);
+            return holds.filter(|(_, hold)| is_member(hold)).map(|(index, _)| index).collect();
+        }
+
+        // Expiry by age frees capacity without the help of any handler.
+        let has_max_age = self.topic.logs[self.partition as usize].config().max_age.is_some();
+        if has_max_age && matches!(self.awaited, Awaited::Capacity { .. }) {
             return Vec::new();
         }
 
         let mut by_group = BTreeMap::<_, Vec<_>>::new();
-        for (index, call) in calls.iter().enumerate() {
-            // A member that is stopping cancels the publishes of its handler.
-            if call.holds.iter().filter_map(Hold::worker).any(|w| w.member.stopping.is_cancelled())
-            {
-                continue;
-            }
-            for hold in &call.holds {
-                if Arc::ptr_eq(&hold.group.topic, &self.topic) && !hold.group.deleted.is_cancelled()
-                {
-                    by_group.entry(address(&hold.group)).or_default().push((index, hold));
-                }
+        for (index, hold) in holds {
+            if Arc::ptr_eq(&hold.group.topic, &self.topic) && !hold.group.deleted.is_cancelled() {
+                by_group.entry(address(&hold.group)).or_default().push((index, hold));
             }
         }
 
@@ -329,6 +377,27 @@ impl Blocked {
             hold.group.topic.blocked_calls.0.lock().insert(address(&call), call.clone());
         }
         Self(call)
+    }
+
+    /// Blocks until `condition` holds, for a call that has no attempts to make: it proceeds only
+    /// when what it awaits has happened.
+    pub(crate) fn wait_for(
+        call: BlockedCall,
+        wait: Wait<'_>,
+        mut condition: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
+    ) -> Result<(), Error> {
+        let blocked = (!call.holds.is_empty()).then(|| Self::register(call));
+
+        let result = wait.block_on(&mut Parker::default(), |waker| {
+            let Err(sleep) = condition(waker) else { return Ok(Ok(())) };
+
+            match blocked.as_ref().map_or(Deadlock::No, Self::check) {
+                Deadlock::No => Err(sleep),
+                Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
+                Deadlock::Certain => Ok(Err(Error::WouldDeadlock)),
+            }
+        });
+        result.unwrap_or(Err(Error::TimedOut))
     }
 
     /// Checks whether the call waits for itself. If that is certain, the call must fail.

@@ -65,6 +65,9 @@ pub enum Error {
     Closed,
     /// The timeout passed first.
     TimedOut,
+    /// A handler called this, and it would wait for something that cannot happen until that handler
+    /// returns.
+    WouldDeadlock,
     /// The call ended although records that it was waiting for are not settled, for example because
     /// their group was deleted or the broker closed.
     Incomplete {
@@ -124,6 +127,9 @@ impl fmt::Display for Error {
                 write!(f, "an output from `{from}` to `{to}` would form a cycle of blocking topics")
             }
             Self::Closed => f.write_str("the broker is closed, or the topic or group is deleted"),
+            Self::WouldDeadlock => {
+                f.write_str("the call would deadlock: it waits for the calling handler")
+            }
             Self::TimedOut => f.write_str("the operation timed out"),
             Self::Incomplete { unacked } => {
                 let plural = if *unacked == 1 { "" } else { "s" };

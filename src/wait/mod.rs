@@ -144,13 +144,6 @@ impl<'a> Wait<'a> {
         Self { clock, strategy, deadline, tokens: [None; 3] }
     }
 
-    /// Waits for `token` to be cancelled. Returns `false` if the deadline passes first.
-    pub(crate) fn until_cancelled(self, token: &'a CancellationToken) -> bool {
-        let wait = Self { tokens: [Some(token), None, None], ..self };
-        let result = wait.block_on(&mut Parker::default(), |_| Err::<(), _>(Sleep::UNTIL_WOKEN));
-        result == Err(Interrupted::Cancelled)
-    }
-
     /// Fails if the wait must end. Otherwise the tokens will wake `waker`, if there is one.
     #[inline(always)]
     pub(crate) fn check_interrupted(

@@ -6,9 +6,10 @@ use std::time::Duration;
 use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::executor::Pool;
 use ringlog::testing::Simulator;
+use ringlog::time::{ManualClock, Timestamp};
 use ringlog::{
-    Broker, Failure, GroupConfig, Order, Overflow, Position, PublishError, Record, Topic,
-    TopicConfig,
+    Broker, Error, Failure, GroupConfig, Order, Overflow, Position, PublishError, Record,
+    Subscription, Topic, TopicConfig,
 };
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -116,7 +117,7 @@ fn cycle_is_found_on_a_pool_with_every_wait_strategy_and_across_brokers() {
 #[test]
 fn handler_waits_for_one_whose_shorter_time_limit_ends_the_cycle() {
     with_watchdog(WATCHDOG, || {
-        let clock = ringlog::time::ManualClock::new();
+        let clock = ManualClock::new();
         let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
         let patient = broker.create_topic("patient", unlimited(1))?;
         let limited = broker.create_topic("limited", unlimited(1).block(secs(1)))?;
@@ -302,5 +303,76 @@ async fn cancelled_async_publish_is_no_part_of_a_cycle() -> TestResult {
 
     broker.drain_async(secs(60)).await?;
     assert_eq!(results.try_recv(), Ok(Ok(at(0, 1))));
+    Ok(())
+}
+
+#[test]
+fn handler_cannot_wait_to_unsubscribe_a_member_that_needs_its_record() -> TestResult {
+    for is_stage in [false, true] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", unlimited(8))?;
+        let own = topic.group("own", GroupConfig::latest().order(Order::Shared))?;
+        let stage = topic.group("stage", GroupConfig::latest().after(["own"]))?;
+
+        let (sender, results) = mpsc::channel();
+        own.clone().subscribe("caller", move |_| {
+            let other = if is_stage { &stage } else { &own }.subscribe("other", |_| Ok(()))?;
+            Ok(sender.send(other.unsubscribe(secs(60)))?)
+        })?;
+        topic.publish(0)?;
+        simulator.run_until_idle();
+
+        let result = results.try_recv().unwrap();
+        assert!(matches!(result, Err(Error::WouldDeadlock)), "{result:?}");
+        assert_eq!(simulator.now(), Timestamp::ZERO);
+    }
+    Ok(())
+}
+
+#[test]
+fn handlers_that_unsubscribe_each_other_both_return() {
+    with_watchdog(WATCHDOG, || {
+        let broker = threaded_broker();
+        let topics = create_topics(&broker, 2, &unlimited(8));
+        let subscriptions = Arc::new(OnceLock::<Vec<Subscription>>::new());
+        let barrier = Arc::new(Barrier::new(2));
+        let (sender, results) = mpsc::channel();
+
+        let mut all = Vec::new();
+        for (index, topic) in topics.iter().enumerate() {
+            let subscriptions = subscriptions.clone();
+            let barrier = barrier.clone();
+            let sender = sender.clone();
+
+            all.push(topic.subscribe(move |_| {
+                barrier.wait();
+                let other = &subscriptions.get().unwrap()[1 - index];
+                Ok(sender.send(other.unsubscribe(Duration::MAX))?)
+            })?);
+        }
+        subscriptions.get_or_init(|| all);
+        topics.iter().try_for_each(|topic| topic.publish(0).map(drop))?;
+
+        let errors = Vec::from_iter(results.iter().take(2).filter_map(Result::err));
+        assert!(errors.iter().any(|error| matches!(error, Error::WouldDeadlock)), "{errors:?}");
+        Ok(())
+    });
+}
+
+#[test]
+fn handler_can_wait_to_unsubscribe_an_unrelated_member() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", unlimited(8))?;
+
+    let own = topic.clone();
+    let (sender, results) = mpsc::channel();
+    topic.subscribe(move |_| {
+        let other = own.subscribe_with_config(GroupConfig::earliest(), |_| Ok(()))?;
+        Ok(sender.send(other.unsubscribe(secs(60)).map(|_| other.stats().counters.acked))?)
+    })?;
+    topic.publish(0)?;
+    simulator.run_until_idle();
+
+    assert_eq!(results.try_recv().unwrap()?, 1);
     Ok(())
 }
