@@ -207,9 +207,15 @@ fn end_of_the_lease_of_an_expired_record_wakes_a_blocked_publisher() -> TestResu
     let waker = Waker::from(counter.clone());
     let mut context = Context::from_waker(&waker);
     let mut publish = pin!(topic.publish_async(3));
-    assert_eq!(publish.as_mut().poll(&mut context), Poll::Pending);
-    simulator.run_until_idle();
-    counter.take();
+
+    // The publisher wakes itself when it makes the stage skip the expired record.
+    loop {
+        assert_eq!(publish.as_mut().poll(&mut context), Poll::Pending);
+        simulator.run_until_idle();
+        if !counter.take() {
+            break;
+        }
+    }
 
     simulator.advance(millis(500));
     assert!(counter.take());
