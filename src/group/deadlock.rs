@@ -29,7 +29,7 @@
 //! thread, so it never counts.
 //!
 //! A call with a shorter time limit does not count either, because it ends the cycle by itself. Nor
-//! does a record in a group with a lease, if another member could take it over.
+//! does a record whose lease is running, if another member could take it over.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
@@ -136,7 +136,6 @@ impl Hold {
     }
 
     /// Returns what the async handler that this thread is polling holds up while it is suspended.
-    /// That is nothing if the group has a lease, at whose end the handler is dropped.
     ///
     /// Returns `None` if the thread is not polling such a handler.
     #[cfg(feature = "async")]
@@ -145,9 +144,6 @@ impl Hold {
         let (record, concurrency) = HANDLER.with(Cell::get)?;
         let group = worker.group.get()?.upgrade()?;
 
-        if group.settings.window.lease.is_some() {
-            return Some(Vec::new());
-        }
         Some(vec![Self { group, kind: HoldKind::Handler { worker, record, concurrency } }])
     }
 
@@ -171,11 +167,14 @@ impl Hold {
 
         match &self.kind {
             HoldKind::DeadLetter(record) => prevents_commit(record),
+            HoldKind::Handler { record, .. } if window.is_lease_running(record.id) => false,
             HoldKind::Handler { record, .. } => {
                 prevents_commit(record)
                     || (needed.acquire && config.is_partition_order() && is_held(record))
             }
-            HoldKind::Worker(worker) if config.lease.is_some() || !worker.covers(partition) => {
+            HoldKind::Worker(worker)
+                if window.has_running_lease(worker.member.id) || !worker.covers(partition) =>
+            {
                 false
             }
             HoldKind::Worker(worker) => {
@@ -197,10 +196,11 @@ fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
         }
         let HoldKind::Handler { record, concurrency, .. } = hold.kind else { return true };
 
-        if !records.contains(&record) {
+        // The end of a lease drops the handler, which frees its place.
+        if hold.group.settings.window.lease.is_none() && !records.contains(&record) {
             records.push(record);
         }
-        if records.len() >= concurrency {
+        if records.len() >= concurrency.max(1) {
             return true;
         }
     }

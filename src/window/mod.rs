@@ -1030,6 +1030,17 @@ impl Window {
         Some(delivery.deadline)
     }
 
+    /// Returns `true` if a lease of `member` will expire unless it settles the records.
+    pub(crate) fn has_running_lease(&self, member: MemberId) -> bool {
+        let mut own = self.spans.in_flight().filter(|(_, delivery)| delivery.member == member);
+        own.any(|(_, delivery)| self.is_lease_running(delivery.id))
+    }
+
+    /// Returns `true` if the group has a lease, and that of this delivery is not suspended.
+    pub(crate) fn is_lease_running(&self, id: DeliveryId) -> bool {
+        self.config.lease.is_some() && !self.is_suspended(id)
+    }
+
     fn is_suspended(&self, id: DeliveryId) -> bool {
         self.suspended.contains_key(&id)
     }

@@ -376,3 +376,20 @@ fn handler_can_wait_to_unsubscribe_an_unrelated_member() -> TestResult {
     assert_eq!(results.try_recv().unwrap()?, 1);
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn cycle_is_found_although_one_handler_has_a_lease_that_its_wait_suspends() -> TestResult {
+    let broker = paused_broker();
+    let topics = create_topics(&broker, 2, &unlimited(1));
+    let (sender, results) = mpsc::channel();
+    run_forwarder(&topics[0], (GroupConfig::latest().lease(secs(10)), 1), &topics[1], &sender)?;
+    run_forwarder(&topics[1], (GroupConfig::latest(), 1), &topics[0], &sender)?;
+
+    topics[0].publish(0)?;
+    sleep(millis(1)).await;
+    topics[1].publish(0)?;
+
+    broker.drain_async(secs(60)).await?;
+    assert_eq!(results.try_iter().filter(is_deadlock).count(), 1);
+    Ok(())
+}
