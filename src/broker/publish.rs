@@ -521,12 +521,14 @@ impl Publisher {
 
         let blocked = Cell::new(None);
         let mut pending = UnblockOnPush { pending, blocked: &blocked };
-        let check_deadlock = || {
+        let check_deadlock = |record: &NewRecord<'_>| {
+            let awaited = Awaited::Capacity { weight, needs_queue: record.needs_queue };
             let register = || {
                 let holds = Hold::of_thread(running_worker());
-                self.register_blocked(partition, weight, timeout, holds)
+                self.register_blocked(partition, awaited, timeout, holds)
             };
-            let Some(call) = blocked.take().or_else(register) else { return Deadlock::No };
+            let current = blocked.take().filter(|call| call.awaited() == awaited);
+            let Some(call) = current.or_else(register) else { return Deadlock::No };
 
             let deadlock = call.check();
             blocked.set(Some(call));
@@ -545,7 +547,7 @@ impl Publisher {
     pub(super) fn register_blocked(
         &self,
         partition: u32,
-        weight: Option<u64>,
+        awaited: Awaited,
         timeout: Duration,
         holds: Vec<Hold>,
     ) -> Option<Blocked> {
@@ -556,7 +558,7 @@ impl Publisher {
         Some(Blocked::register(BlockedCall {
             topic: self.state.topic.clone(),
             partition,
-            awaited: Awaited::Capacity { weight },
+            awaited,
             time_limit: self.max_wait(&self.logs[partition as usize], timeout),
             holds,
         }))

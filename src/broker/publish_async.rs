@@ -14,7 +14,7 @@ use super::publish::{PublishErrorKind, Publisher, Router};
 use crate::driver::push::{current_member, running_worker};
 use crate::executor::TaskWait;
 use crate::group::SuspendedLeases;
-use crate::group::deadlock::{Blocked, Hold};
+use crate::group::deadlock::{Awaited, Blocked, Hold};
 use crate::log::{AppendError, Deadlock, Log, NewRecord, Pending};
 use crate::ring::{Permit, SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
@@ -236,14 +236,14 @@ impl<T: 'static> Append<'_, T> {
 fn would_deadlock(
     publisher: &Publisher,
     partition: u32,
-    weight: Option<u64>,
+    awaited: Awaited,
     waiting: &mut Waiting,
 ) -> bool {
     let of_handler = Hold::of_async_handler(running_worker());
     let is_async_handler = of_handler.is_some();
     let holds = of_handler.unwrap_or_else(|| Hold::of_thread(running_worker()));
 
-    let Some(call) = publisher.register_blocked(partition, weight, Duration::MAX, holds) else {
+    let Some(call) = publisher.register_blocked(partition, awaited, Duration::MAX, holds) else {
         return false;
     };
     let is_certain = matches!(call.check(), Deadlock::Certain);
@@ -284,7 +284,8 @@ fn poll_capacity(
     if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
         let check = |synchronize| log.retry_append(&mut record, synchronize);
         let mut checked = log.check_commits(&mut waiting.registration, Some(waker), check);
-        if checked.is_err() && would_deadlock(publisher, partition, weight, waiting) {
+        let awaited = Awaited::Capacity { weight, needs_queue: record.needs_queue };
+        if checked.is_err() && would_deadlock(publisher, partition, awaited, waiting) {
             checked = Ok(Err(AppendError::WouldDeadlock));
         }
         let waited = ready!(waiting.wait.poll(waker, checked));

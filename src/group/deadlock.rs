@@ -210,8 +210,9 @@ fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
 /// What a call waits for in a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Awaited {
-    /// Capacity for a record, which has a weight if the topic has a byte limit.
-    Capacity { weight: Option<u64> },
+    /// Capacity for a record, which has a weight if the topic has a byte limit. Unless it is known
+    /// that the record `needs_queue`, a group that filters may let it pass its own full queue.
+    Capacity { weight: Option<u64>, needs_queue: bool },
     /// A group, identified by its address, to commit the records below `end`.
     Commit { group: usize, end: u64 },
     /// The handlers of a member, identified by its address, to return.
@@ -249,8 +250,10 @@ impl BlockedCall {
     /// `window`, so that the gating sequences agree with that.
     fn needs_from(&self, group: &Arc<Group>, window: &Window, downstream: &[Arc<Group>]) -> Needed {
         match self.awaited {
-            Awaited::Capacity { weight } => {
-                self.needs_for_capacity(weight, group, window, downstream)
+            Awaited::Capacity { weight, needs_queue } => {
+                let mut needed = self.needs_for_capacity(weight, group, window, downstream);
+                needed.acquire &= needs_queue || !group.settings.window.selects;
+                needed
             }
             Awaited::Commit { group: target, end } => {
                 // A stage cannot commit past the groups that it runs after.
@@ -398,6 +401,10 @@ impl Blocked {
             }
         });
         result.unwrap_or(Err(Error::TimedOut))
+    }
+
+    pub(crate) fn awaited(&self) -> Awaited {
+        self.0.awaited
     }
 
     /// Checks whether the call waits for itself. If that is certain, the call must fail.

@@ -338,16 +338,18 @@ impl Log {
         &self,
         record: &mut NewRecord<'_>,
         wait: impl FnOnce() -> Option<Wait<'a>>,
-        check_deadlock: impl Fn() -> Deadlock,
+        check_deadlock: impl Fn(&NewRecord<'_>) -> Deadlock,
     ) -> Result<u64, AppendError> {
         let mut result = self.try_append(record, false).unwrap_or(Err(AppendError::Full));
         if let Some(wait) = (result == Err(AppendError::Full)).then(wait).flatten() {
             self.count_blocked();
             let mut check = |synchronize| {
-                self.retry_append(record, synchronize).or_else(|sleep| match check_deadlock() {
-                    Deadlock::No => Err(sleep),
-                    Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
-                    Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
+                self.retry_append(record, synchronize).or_else(|sleep| {
+                    match check_deadlock(record) {
+                        Deadlock::No => Err(sleep),
+                        Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
+                        Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
+                    }
                 })
             };
             let mut registration = None;
@@ -453,6 +455,7 @@ impl Log {
             if !matches!(result, Advance::Done) && record.request_exemption(&owner) {
                 continue;
             }
+            record.needs_queue |= matches!(result, Advance::Full);
             match result {
                 Advance::Done => {}
                 Advance::Unpublished => return Err(Sleep { recheck: true, ..Sleep::UNTIL_WOKEN }),

@@ -22,6 +22,8 @@ pub(crate) struct NewRecord<'a> {
     pub(super) weight: Option<u64>,
     /// The owners of the gating sequences that are known not to limit this record.
     exemptions: Vec<Weak<dyn AdvanceSequence>>,
+    /// Whether such an owner has refused an exemption, so that the record waits for its queue.
+    pub(crate) needs_queue: bool,
 }
 
 impl<'a> NewRecord<'a> {
@@ -30,7 +32,7 @@ impl<'a> NewRecord<'a> {
         timestamp: Option<Timestamp>,
         weight: Option<u64>,
     ) -> Self {
-        Self { pending, timestamp, weight, exemptions: Vec::new() }
+        Self { pending, timestamp, weight, exemptions: Vec::new(), needs_queue: false }
     }
 
     pub(super) fn push(&mut self, permit: Option<&Permit>) -> Option<u64> {

@@ -393,3 +393,41 @@ async fn cycle_is_found_although_one_handler_has_a_lease_that_its_wait_suspends(
     assert_eq!(results.try_iter().filter(is_deadlock).count(), 1);
     Ok(())
 }
+
+#[test]
+fn full_queue_of_the_own_group_is_a_deadlock_only_for_a_record_that_its_filter_accepts()
+-> TestResult {
+    // The order of creation decides which of the two limits the publisher finds first.
+    for names in [["own", "other"], ["other", "own"]] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", unlimited(8).block(secs(1)))?;
+        for name in names {
+            let config = match name {
+                "own" => GroupConfig::latest()
+                    .filter(|value| value % 2 == 0)
+                    .overflow(Overflow::Block(1)),
+                _ => GroupConfig::latest().overflow(Overflow::Block(2)),
+            };
+            topic.group(name, config)?;
+        }
+
+        let own = topic.clone();
+        let (sender, results) = mpsc::channel();
+        topic.find_group("own")?.subscribe("m", move |record| {
+            if *record == 0 {
+                own.publish(2)?;
+                let rejected = own.publish(3);
+                own.find_group("other")?.delete()?;
+                sender.send((rejected, own.publish(4)))?;
+            }
+            Ok(())
+        })?;
+        topic.publish(0)?;
+        simulator.run_until_idle();
+
+        let (rejected, accepted) = results.try_recv().unwrap();
+        assert!(matches!(rejected, Err(PublishError::Full { .. })), "{rejected:?}");
+        assert!(matches!(accepted, Err(PublishError::WouldDeadlock { .. })), "{accepted:?}");
+    }
+    Ok(())
+}
