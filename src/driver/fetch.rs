@@ -647,13 +647,24 @@ impl PartitionReader {
             caller::note_receive(&self.worker);
         }
         self.log.check_session();
-        let unexamined = self.group.examine(self.partition, &mut self.reader);
+        let mut unexamined = self.group.examine(self.partition, &mut self.reader);
         let mut failed_checks = 0;
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);
             let (acquired, effects) =
                 self.cursor.acquire(&mut self.member, &mut self.reader, start, max, moment);
             self.group.apply(self.partition, effects);
+
+            // If all examined records wait for their keys, a later one may still be deliverable.
+            if unexamined.is_none() && matches!(acquired, Some(Acquired::Empty { .. })) {
+                if let Some(examined_end) = self.group.examined_end(self.partition) {
+                    unexamined = self.group.examine(self.partition, &mut self.reader);
+                    if self.group.examined_end(self.partition) != Some(examined_end) {
+                        continue;
+                    }
+                }
+            }
+
             match acquired {
                 None => match self.acquire_fast_within_bounds(max, start.offset) {
                     Some(Ok(())) => return Ok(()),

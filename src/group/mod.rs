@@ -452,6 +452,15 @@ impl Group {
         Some(selector.examine(reader, self.trim(partition), apply)).filter(|&end| end != u64::MAX)
     }
 
+    /// If the group filters or conflates an external log, returns the end of the records that it
+    /// has examined. Such a group examines only a limited number ahead of its window.
+    pub(crate) fn examined_end(&self, partition: u32) -> Option<u64> {
+        let selector = self.partitions[partition as usize].selector.as_ref()?;
+        selector.history.as_ref()?;
+
+        Some(selector.cursor.inspect(|window| window.unexamined(u64::MAX).start))
+    }
+
     /// Carries out the check of a record whose filter or key function has failed, and ends its
     /// delivery. `reader` borrows the record. Returns `true` if it has failed and will be retried.
     #[cold]

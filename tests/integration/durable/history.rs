@@ -253,3 +253,18 @@ fn acknowledgement_is_saved_only_with_all_output_of_a_split_round() -> TestResul
     assert!(partial > 0 && complete > 0);
     Ok(())
 }
+
+#[test]
+fn filtered_group_finds_a_free_key_behind_many_busy_ones() -> TestResult {
+    let simulator = simulator(1);
+    let config = config().capacity(2).key_with(|value: &u64| value / 100);
+    let topic = simulator.broker().create_topic("jobs", config)?;
+    store(&topic, (0..40).chain([100]));
+
+    let config = GroupConfig::earliest().order(Order::Key).filter(|_| true);
+    let mut consumer = topic.group("workers", config)?.consumer("worker")?;
+    let _first = consumer.try_recv(1)?.detach();
+
+    assert_eq!(consumer.try_recv(1)?.offsets(), 40..41);
+    Ok(())
+}

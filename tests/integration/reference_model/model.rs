@@ -1064,7 +1064,17 @@ impl Model {
             let batch = [self.groups[group].partitions[partition].next_retry, 0]
                 .into_iter()
                 .map(|first_retry| self.choose_batch(group, partition, size, first_retry))
-                .find(|batch| !batch.is_empty())?;
+                .find(|batch| !batch.is_empty());
+
+            let Some(batch) = batch else {
+                // The records that wait for their keys have made room in the queue.
+                let examined_end = self.groups[group].partitions[partition].examined_end;
+                self.examine_ahead(group, partition, end);
+                if self.groups[group].partitions[partition].examined_end == examined_end {
+                    return None;
+                }
+                continue;
+            };
             if !self.is_withheld(group, partition, batch[0]) {
                 return Some(batch);
             }

@@ -500,7 +500,13 @@ fn with_selection(
     // A record in flight cannot be replaced. If its lease expires just when a delayed record is
     // due, the model cannot tell which of the two has happened first.
     let races_with_job = spec.lease.is_some() && topic.delay_capacity.is_some();
-    let may_conflate = topic.has_keys && spec.policy != Some(Policy::DropNewest) && !races_with_job;
+
+    // On a disk, one receive can alternate between examining records and moving them to the window,
+    // and the filter's calls do not show where it has switched.
+    let alternates = topic.is_durable && spec.order == Order::Key;
+
+    let is_valid = topic.has_keys && spec.policy != Some(Policy::DropNewest);
+    let may_conflate = is_valid && !races_with_job && !alternates;
     let conflates = may_conflate && choice / 8 % 5 >= 3;
     let mut filter = filters[usize::from(choice % 8)];
 
