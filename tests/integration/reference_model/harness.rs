@@ -957,6 +957,7 @@ impl Harness {
         } else {
             let _ = self.model.settle_rest(id, Verdict::Release);
             self.model.deliveries[id].is_borrowed = false;
+            self.model.groups[group].member(member).outlasts_seek = false;
             self.model.groups[group].member(member).stalled = false;
         }
     }

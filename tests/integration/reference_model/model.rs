@@ -190,6 +190,8 @@ pub(super) struct Member {
     pub(super) stalled: bool,
     /// The time by which a consumer in partition order must ask for records.
     pub(super) poll_deadline: u64,
+    /// Whether a seek has happened during a push handler's call, so that the deadline applies.
+    pub(super) outlasts_seek: bool,
     /// The index, among the member's partitions, of the one that it tries first.
     turn: usize,
     /// With priorities, the virtual time at which the member's last batch began.
@@ -828,6 +830,7 @@ impl Model {
                 spec,
                 stalled: false,
                 poll_deadline: 0,
+                outlasts_seek: false,
                 turn: 0,
                 virtual_time: 0,
                 level_ends: [0; 3],
@@ -869,6 +872,19 @@ impl Model {
         }
     }
 
+    /// Gives each running push handler one more lease, because a seek has ended its delivery.
+    fn start_handler_deadlines(&mut self, index: usize) {
+        let group = &mut self.groups[index];
+
+        for delivery in self.deliveries.iter().filter(|d| d.group == index && d.is_borrowed) {
+            let member = group.member(delivery.member);
+            if member.spec.driver.is_push() {
+                member.outlasts_seek = true;
+                group.renew_poll_deadline(delivery.member, self.now);
+            }
+        }
+    }
+
     pub(super) fn seek(
         &mut self,
         group: usize,
@@ -881,6 +897,7 @@ impl Model {
         progress.withheld.extend(Vec::from_iter(progress.unsettled().filter(|&at| at < target)));
         progress.counters.skipped += progress.restart(target);
         self.groups[group].events.insert(Event::Sought);
+        self.start_handler_deadlines(group);
         self.apply_retention();
         Ok(target)
     }
@@ -905,6 +922,7 @@ impl Model {
             return Err(Refusal::OutOfRange);
         }
         progress.counters.acked += progress.restart(new);
+        self.start_handler_deadlines(group);
         self.apply_retention();
         Ok(true)
     }
@@ -1379,8 +1397,9 @@ impl Model {
         self.now += 1;
         for group in self.groups.iter_mut().filter(|group| !group.deleted && !self.closed) {
             if group.spec.order == Order::Partition && group.members.len() > 1 {
-                for member in group.members.iter_mut().filter(|m| !m.spec.driver.is_push()) {
-                    member.stalled |= member.poll_deadline <= self.now;
+                for member in &mut group.members {
+                    let has_deadline = !member.spec.driver.is_push() || member.outlasts_seek;
+                    member.stalled |= has_deadline && member.poll_deadline <= self.now;
                 }
             }
         }
