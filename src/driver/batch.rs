@@ -580,11 +580,6 @@ impl Receipt {
         crate::group::deadlock::HeldRecord { position, id: self.delivery.id }
     }
 
-    #[cfg(feature = "async")]
-    pub(super) fn id(&self) -> crate::window::DeliveryId {
-        self.delivery.id
-    }
-
     /// Returns the earliest end of the lease, which is in the past if the receipt is fenced.
     #[cfg(feature = "async")]
     pub(super) fn deadline(&self) -> crate::time::Timestamp {

@@ -17,10 +17,9 @@ use std::task::Waker;
 use loom::thread_local;
 
 use crate::executor::Runtime;
-use crate::group::{Deliveries, Group, MemberKind, SuspendedLeases, Worker};
+use crate::group::{Deliveries, Group, MemberKind, SuspendedLeases, Worker, deadlock};
 use crate::sync::ArcCell;
 use crate::types::refusal::Backpressure;
-use crate::window::DeliveryId;
 
 /// The id that no thread has.
 const NO_THREAD: usize = 0;
@@ -30,8 +29,6 @@ struct ThreadState {
     id: Cell<usize>,
     /// The address of the runtime whose close has refused a publish since the last receive.
     refused_by: Cell<Option<usize>>,
-    /// The partition and the delivery whose handler `run` is polling.
-    call: Cell<Option<(u32, DeliveryId)>>,
 }
 
 thread_local! {
@@ -39,7 +36,6 @@ thread_local! {
     static THREAD: ThreadState = ThreadState {
         id: Cell::new(NO_THREAD),
         refused_by: Cell::new(None),
-        call: Cell::new(None),
     };
 }
 
@@ -71,15 +67,6 @@ pub(crate) fn note_refusal(runtime: &Arc<Runtime>) {
 /// Returns `true` if the broker's close has refused a publish since this thread last received.
 pub(super) fn was_refused(runtime: &Arc<Runtime>) -> bool {
     THREAD.with(|thread| thread.refused_by.get() == Some(Arc::as_ptr(runtime).addr()))
-}
-
-/// Calls `poll`, which polls the handler of one delivery of `run` and must not unwind.
-#[cfg(feature = "async")]
-pub(super) fn in_call<R>(partition: u32, id: DeliveryId, poll: impl FnOnce() -> R) -> R {
-    let outer = THREAD.with(|thread| thread.call.replace(Some((partition, id))));
-    let result = poll();
-    THREAD.with(|thread| thread.call.set(outer));
-    result
 }
 
 fn group_of(worker: &Worker) -> Option<Arc<Group>> {
@@ -145,15 +132,15 @@ impl Consumers {
         topic: &Backpressure,
     ) -> SuspendedLeases {
         // A blocking wait stops every call of `run`, and an async one stops only its own.
-        let call = waker.and_then(|_| THREAD.with(|thread| thread.call.get()));
+        let polled = waker.and_then(|_| deadlock::polled_record());
         let workers = handler.map_or_else(|| self.of_caller(waker), |worker| vec![worker]);
 
         let mut leases = SuspendedLeases::default();
         let mut unattributed_output = output;
         for worker in &workers {
             let Some(group) = group_of(worker) else { continue };
-            let deliveries = match call {
-                Some((partition, id)) => Deliveries::One(partition, id),
+            let deliveries = match polled {
+                Some(record) => Deliveries::One(record.position.partition, record.id),
                 None => Deliveries::Of(worker),
             };
             leases.add(&group, deliveries, topic);

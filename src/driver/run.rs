@@ -10,7 +10,6 @@ use std::task::{Context, Poll, ready};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::batch::Receipt;
-use super::caller;
 use super::consumer::Consumer;
 use super::push::{self, Scope, action_for};
 use super::stream::{Delivery, OwnedRecord};
@@ -212,8 +211,8 @@ impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
             Poll::Ready(Err(Failure::lease_expired()))
         } else {
             let poll = || push::poll_call(future.as_mut(), cx);
-            let poll = || deadlock::while_polling(receipt.first_record(), this.concurrency, poll);
-            this.span.in_scope(|| caller::in_call(receipt.partition(), receipt.id(), poll))
+            let record = receipt.first_record();
+            this.span.in_scope(|| deadlock::while_polling(record, this.concurrency, poll))
         };
         let Poll::Ready(result) = progress else {
             runtime.set_alarm(&mut this.alarm, Sleep::until(this.deadline), cx.waker());

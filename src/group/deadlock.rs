@@ -85,7 +85,6 @@ thread_local! {
     static DEAD_LETTER: Cell<ManuallyDrop<Option<Hold>>> = Cell::default();
 }
 
-#[cfg(feature = "async")]
 thread_local! {
     /// The record whose async handler this thread is polling, and the concurrency of its member.
     #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
@@ -105,6 +104,11 @@ pub(crate) fn while_polling<R>(
     let result = poll();
     HANDLER.with(|slot| slot.set(outer));
     result
+}
+
+/// Returns the record whose async handler this thread is polling, if any.
+pub(crate) fn polled_record() -> Option<HeldRecord> {
+    HANDLER.with(Cell::get).map(|(record, _)| record)
 }
 
 fn replace_dead_letter(hold: Option<Hold>) -> Option<Hold> {
