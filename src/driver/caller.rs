@@ -17,7 +17,7 @@ use std::task::Waker;
 use loom::thread_local;
 
 use crate::executor::Runtime;
-use crate::group::{Deliveries, Group, MemberKind, SuspendedLeases, Worker, deadlock};
+use crate::group::{Group, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock};
 use crate::sync::ArcCell;
 use crate::types::refusal::Backpressure;
 
@@ -140,8 +140,8 @@ impl Consumers {
         for worker in &workers {
             let Some(group) = group_of(worker) else { continue };
             let deliveries = match polled {
-                Some(record) => Deliveries::One(record.position.partition, record.id),
-                None => Deliveries::Of(worker),
+                Some(record) => WaitingDeliveries::One(record.position.partition, record.id),
+                None => WaitingDeliveries::Of(worker),
             };
             leases.add(&group, deliveries, topic);
             unattributed_output.take_if(|output| Arc::ptr_eq(output, &group));
@@ -149,7 +149,7 @@ impl Consumers {
 
         // The record has been passed to another thread or task, so it could be any of the group's.
         if let Some(group) = unattributed_output {
-            leases.add(&group, Deliveries::All, topic);
+            leases.add(&group, WaitingDeliveries::All, topic);
         }
         leases
     }

@@ -3,7 +3,7 @@
 //! This layer runs window operations and then carries out their effects, with no lock held. It does
 //! not know the payload type.
 
-mod blocked;
+mod backpressure;
 mod copies;
 mod dead_letters;
 pub(crate) mod deadlock;
@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::Waker;
 use std::time::Duration;
 
-pub(crate) use blocked::{Deliveries, SuspendedLeases};
+pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
 pub(crate) use copies::CopyRecords;
 #[cfg(feature = "durable")]
 pub(crate) use dead_letters::DeadLetterIds;
@@ -54,7 +54,7 @@ use crate::window::{
     Check, DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Verdict, Window, WindowConfig,
     Withheld,
 };
-use blocked::AwaitedTopic;
+use backpressure::AwaitedTopic;
 use copies::Copies;
 use dead_letters::DeadLetterQueue;
 use deadlock::{BlockedCalls, HeldRecord};

@@ -130,14 +130,14 @@ impl Group {
 
 /// The deliveries of a group that are waiting for a publish.
 #[derive(Clone, Copy)]
-pub(crate) enum Deliveries<'a> {
+pub(crate) enum WaitingDeliveries<'a> {
     /// One delivery of a partition.
     One(u32, DeliveryId),
     Of(&'a Worker),
     All,
 }
 
-impl Deliveries<'_> {
+impl WaitingDeliveries<'_> {
     /// Returns those in flight in a partition of `group`, each with the last offset of a span.
     fn find(self, group: &Group, partition: u32) -> Vec<(DeliveryId, u64)> {
         let is_covered = match self {
@@ -170,7 +170,7 @@ impl SuspendedLeases {
     pub(crate) fn add(
         &mut self,
         group: &Arc<Group>,
-        deliveries: Deliveries<'_>,
+        deliveries: WaitingDeliveries<'_>,
         topic: &Backpressure,
     ) {
         if group.settings.window.lease.is_none() {
