@@ -1,7 +1,8 @@
 //! Deterministic testing: a simulator runs minutes of retries at once, without threads or sleeps.
 //!
-//! Run it with `cargo run -p ringlog-examples --example deterministic_testing`. In your own crate, enable ringlog's
-//! `testing` feature in `[dev-dependencies]` and put the body of `main` in a `#[test]`.
+//! Run it with `cargo run -p ringlog-examples --example deterministic_testing`. In your own
+//! crate, enable ringlog's `testing` feature in `[dev-dependencies]` and put the body of `main` in
+//! a `#[test]`.
 
 use std::time::Duration;
 

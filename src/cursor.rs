@@ -511,8 +511,8 @@ impl Cursor {
         self.finish(&mut state, committed)
     }
 
-    /// Calls [`Window::mark_collected`]. From then on, each change of [`Window::collected_end`] has the effect
-    /// of a commit, because a close waits for either.
+    /// Calls [`Window::mark_collected`]. From then on, each change of [`Window::collected_end`]
+    /// has the effect of a commit, because a close waits for either.
     pub(crate) fn mark_collected(&self, member: MemberId) -> Effects {
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);

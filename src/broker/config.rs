@@ -109,8 +109,7 @@ impl BrokerConfig {
     ///
     /// The broker's timer and delay queues become tasks on that runtime, which must therefore
     /// outlive the broker. A paused runtime skips ahead to the next delayed record, backoff, lease
-    /// or timeout of a task, but not while the storage of durable topics has work to do. A publish
-    /// to such a topic therefore wakes a task, for which tokio may take a lock.
+    /// or timeout of a task, but not while the storage of durable topics has work to do.
     ///
     /// Tokio cannot skip ahead while one of its threads is in a blocking call, such as
     /// [`close`](crate::Broker::close). The broker's clock then runs in real time, so that the call
@@ -908,9 +907,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// calls to nest three deep. No handler receives a record that the filter has not accepted.
     ///
     /// A filtered record uses none of the group's [own capacity](Self::overflow) and evicts
-    /// nothing, so publishers also call the filter when they reach that limit. A blocking group that
-    /// is full makes only the publishers of matching records wait. A [stage](Self::after) filters a
-    /// record only after its upstream groups, so every publisher waits for a full stage.
+    /// nothing, so publishers also call the filter when they reach that limit. A blocking group
+    /// that is full makes only the publishers of matching records wait. A [stage](Self::after)
+    /// filters a record only after its upstream groups, so every publisher waits for a full stage.
     ///
     /// # Examples
     ///

@@ -46,7 +46,7 @@ impl Broker {
         }
     }
 
-    /// Returns `true` if waiting for a partition of a group is pointless.
+    /// Returns `true` if a group can no longer advance in a partition.
     fn is_stuck(&self, group: &Group, partition: u32) -> bool {
         group.blocking_storage_error(partition).is_some() || self.is_abandoned(group, partition)
     }

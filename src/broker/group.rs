@@ -992,8 +992,8 @@ impl Subscription {
     /// closed or the member has been stopped. So does a call from the member's own handler, which
     /// cannot wait for its own record; use [`stop`](Self::stop) there.
     ///
-    /// Called from another handler, it returns [`Error::WouldDeadlock`] if the member is waiting for
-    /// that handler, for example as a later stage.
+    /// Called from another handler, it returns [`Error::WouldDeadlock`] if the member is waiting
+    /// for that handler, for example as a later stage.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
         let group = &self.group;
         let wait = group.runtime().wait(timeout);

@@ -511,7 +511,10 @@ impl Publisher {
         let (log, runtime) = (&self.logs[partition as usize], &self.state.context.runtime);
         let worker = current_worker(runtime);
         let member = worker.as_ref().map(|worker| &*worker.member);
-        let (leases, deadline) = (OnceCell::new(), OnceCell::new());
+
+        // A close can make a consumer wait twice. Both waits share one suspension and one deadline.
+        let leases = OnceCell::new();
+        let deadline = OnceCell::new();
         let wait = || {
             let wait = self.wait(log, timeout, member, None)?;
             self.trace_blocked(partition);

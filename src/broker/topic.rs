@@ -30,18 +30,22 @@ use crate::wait::CancellationToken;
 /// [`try_publish`](Self::try_publish) takes no lock and waits for no other thread, not even for a
 /// suspended one. Neither does any other immediate publish, unless its partition is full and it has
 /// to wait for capacity. This also holds for durable topics, [`Output`] and [`Producer`], on every
-/// target that has 64-bit atomics. There are two exceptions:
+/// target that has 64-bit atomics. These are the exceptions:
 ///
 /// - **User code.** A publish can call the key function, the partitioner, the weigher, the clock,
-///   the destructors of old values, the wakers of consumers and the global allocator.
+///   the destructors of old values, the wakers of consumers and the global allocator. Waking a
+///   tokio task may take a lock, and with `BrokerConfig::tokio_clock` the writer of durable topics
+///   is such a task.
 /// - **The limit of a group that filters or keeps copies.** A publisher that reaches the own
 ///   capacity of a group that [filters](crate::GroupConfig::filter) or conflates runs the filter
 ///   for it. One that is about to overwrite records that a group
 ///   [keeps](crate::Overflow::DropNewest) clones them. Both can take that group's locks. If another
 ///   publisher is still writing a record that they need, the partition is full until it finishes.
+/// - **A close.** While the broker closes, the publish of a pull consumer takes its group's lock if
+///   that is free.
 ///
-/// A [delayed](Self::publish_after) publish locks the topic's delay queue. While the broker
-/// closes, the publish of a pull consumer takes its group's lock if that is free.
+/// The guarantee does not cover a [delayed](Self::publish_after) publish, which locks the topic's
+/// delay queue, or a publish to a remote topic, which locks its outbox.
 ///
 /// # Examples
 ///
@@ -114,7 +118,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// it cannot grow to its capacity, and [`PublishError::Closed`] if the broker is closing or the
     /// topic is deleted. The other [`PublishError`]s arise only with a cancellation token, a custom
     /// partitioner, priorities, a byte limit, a durable or single-producer topic, or when a handler
-    /// publishes to its own topic. Every error contains the value.
+    /// would wait for its own group. Every error contains the value.
     ///
     /// # Panics
     ///
@@ -396,8 +400,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Publishes a record as [`publish`](Self::publish) does, but suspends the task while the
     /// partition is full.
     ///
-    /// The wait is limited by [`TopicConfig::block`](crate::TopicConfig::block), which is one
-    /// second by default. About once in 1,024 records, a publish yields to other tasks first even
+    /// The wait is limited by [`TopicConfig::block`](crate::TopicConfig::block), which is 30
+    /// seconds by default. About once in 1,024 records, a publish yields to other tasks first even
     /// if it need not wait, so that a loop of publishes cannot starve them.
     ///
     /// Waiting publishers are not served in order, and each commit wakes all of them. If thousands
@@ -484,7 +488,8 @@ impl<P: Send + Sync + 'static> Topic<Message<P>> {
     /// Creates a message for this topic, with the broker's next id and the current time.
     pub fn message(&self, payload: P) -> Message<P> {
         let TopicState { context, topic, .. } = &**self.state();
-        let (id, now) = (context.ids.next_id(MESSAGE_PREFIX), context.runtime.clock.now());
+        let id = context.ids.next_id(MESSAGE_PREFIX);
+        let now = context.runtime.clock.now();
         Message::new(id, topic.name.clone(), payload, now)
     }
 }

@@ -35,8 +35,8 @@ use crate::window::{Acquired, Check};
 /// of calls for which one partition waits behind another.
 const FAIR_PREFETCH: u64 = 8;
 
-/// The retries of failing filters after which an acquire returns, if none has settled a record.
-/// Under a policy without a backoff or a limit, it would otherwise never return.
+/// How often one acquire retries failing filters without settling a record. Under a retry policy
+/// without a backoff or a limit, it would otherwise never return.
 const MAX_FAILED_CHECKS: u32 = 32;
 
 /// The reason why a fetch returned no records.

@@ -139,7 +139,8 @@ impl<T> Deliveries<T> {
     /// the retries of the last ones.
     ///
     /// This suits `for_each_concurrent`, as in the example of [`Consumer::into_stream`]. An adapter
-    /// that holds deliveries until the stream ends, such as `chunks`, would make the close time out.
+    /// that holds deliveries until the stream ends, such as `chunks`, would make the close time
+    /// out.
     pub fn until_settled(mut self) -> Self {
         if let Some(consumer) = &mut self.consumer {
             consumer.fetcher.settle_while_waiting();

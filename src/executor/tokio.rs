@@ -6,7 +6,8 @@
 //!
 //! - The timer and the delay queues never block, so they are tasks.
 //! - The other jobs do I/O. A task runs each of their turns as a blocking task. A thread stands in
-//!   for that task, because a caller may block the runtime's only thread while it waits for the job.
+//!   for that task, because a caller may block the runtime's only thread while it waits for the
+//!   job.
 
 use std::future::poll_fn;
 use std::io;

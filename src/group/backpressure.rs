@@ -6,7 +6,8 @@
 //! those lists treats the backpressure as an ordinary failure. A group extends its list before it
 //! searches, so the last one to join a cycle finds it.
 //!
-//! While a handler waits in a publish, its leases are suspended, unless that too would be a cycle.
+//! While a handler waits in a publish, its leases are suspended, unless the full topic is waiting
+//! for its group in the same way.
 
 use std::sync::Arc;
 use std::time::Duration;

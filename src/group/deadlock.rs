@@ -2,7 +2,7 @@
 //!
 //! A handler that waits for a partition keeps its own group from advancing. That group may be the
 //! one that the partition waits for, directly or through other waiting handlers. Only a call that
-//! has already failed to proceed gets here, so a publish that finds capacity takes no lock.
+//! has already failed to proceed gets here, so a publish that finds capacity is not affected.
 //!
 //! # Protocol
 //!

@@ -7,8 +7,8 @@
 //! window then holds the new member back until the old one has settled what it has. Partitions that
 //! do not move are not interrupted.
 //!
-//! A worker that lets a lease expire or misses its [`PollDeadline`] is *stalled*. Other members take
-//! its partitions until it asks for records again.
+//! A worker that lets a lease expire or misses its [`PollDeadline`] is *stalled*. Other members
+//! take its partitions until it asks for records again.
 //!
 //! The lock order is membership, then window. Workers are woken after both are unlocked. Nothing
 //! here refers to a log, so the timer can use this type without ever dropping a payload.
@@ -87,7 +87,8 @@ pub(crate) struct Worker {
     pub(crate) partition: Option<u32>,
     /// Set when the worker must call [`Membership::assignment`]. Written under the lock.
     changed: AtomicBool,
-    /// Set from a lease expiry or a missed poll deadline until the worker next asks for records. Used under the lock.
+    /// Set from a lease expiry or a missed poll deadline until the worker next asks for records.
+    /// Used under the lock.
     stalled: AtomicBool,
     /// Present in partition order, if the group has a lease.
     pub(crate) poll_deadline: Option<Box<PollDeadline>>,
@@ -545,25 +546,24 @@ impl Membership {
                 finished: CancellationToken::new(),
                 interrupted: AtomicBool::new(false),
             });
+
             let new_worker = |partition| {
-                let (changed, stalled) = (AtomicBool::new(true), AtomicBool::new(false));
-                let waker = ArcCell::default();
-                let member = member.clone();
                 let is_push = kind != MemberKind::Pull;
                 let new_deadline = |lease| PollDeadline::new(clock.clone(), lease, is_push).into();
-                let poll_deadline = self.max_poll_interval.map(new_deadline);
+
                 Arc::new(Worker {
-                    member,
+                    member: member.clone(),
                     partition,
-                    changed,
-                    stalled,
-                    poll_deadline,
-                    waker,
+                    changed: AtomicBool::new(true),
+                    stalled: AtomicBool::new(false),
+                    poll_deadline: self.max_poll_interval.map(new_deadline),
+                    waker: ArcCell::default(),
                     group: OnceLock::new(),
                     thread: Default::default(),
                 })
             };
             let workers: Vec<_> = partitions.into_iter().map(new_worker).collect();
+
             let was_alone = !state.can_move_partitions();
             state.members.push((member, workers.clone()));
 

@@ -126,7 +126,9 @@ impl GroupSettings {
     ///
     /// The start is not compared, because it applies only when a group is created.
     pub(crate) fn check_redeclaration(&self, requested: &Self) -> Result<(), Error> {
-        let (own, other) = (&self.window, &requested.window);
+        let own = &self.window;
+        let other = &requested.window;
+
         let comparisons = [
             ("order", own.order == other.order),
             ("overflow", own.overflow == other.overflow),
@@ -144,6 +146,7 @@ impl GroupSettings {
             ("prefetch", self.prefetch == requested.prefetch),
             ("with_payload_copy", self.dead_letters.copy_type == requested.dead_letters.copy_type),
         ];
+
         for (field, is_same) in comparisons {
             let reason = "the group already exists with another value of this setting; \
                           use `find_group` to join it as it is";

@@ -8,9 +8,9 @@
 //! extended. A consumer counts as asking while it blocks in a receive, and while it has left a
 //! waker that has not been woken.
 //!
-//! A push member asks whenever its handler returns, so the lease of its delivery is normally enough.
-//! A seek ends that delivery while the handler may still hang. The member therefore has a deadline
-//! from a seek until it next asks, and is exempt at all other times.
+//! A push member asks whenever its handler returns, so the lease of its delivery is normally
+//! enough. A seek ends that delivery while the handler may still hang. The member therefore has a
+//! deadline from a seek until it next asks, and is exempt at all other times.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -34,7 +34,7 @@ pub(crate) struct PollDeadline {
     sleeps_until: AtomicU64,
     /// Whether the consumer has been woken since its last fetch began.
     is_woken: AtomicBool,
-    /// Whether there is no deadline, because the consumer is blocked or the member is a push member.
+    /// Whether there is no deadline, as for a blocked consumer and normally for a push member.
     is_exempt: AtomicBool,
 }
 

@@ -330,9 +330,9 @@ impl Log {
         self.record_waiters.wake();
     }
 
-    /// Pushes the record until that succeeds, raising the claim limit as far as the gating sequences
-    /// allow. If that is not enough and `wait` returns settings, it waits for capacity, unless
-    /// that would deadlock.
+    /// Pushes the record until that succeeds, raising the claim limit as far as the gating
+    /// sequences allow. If that is not enough and `wait` returns settings, it waits for capacity,
+    /// unless that would deadlock.
     #[cold]
     pub(crate) fn append_slow<'a>(
         &self,

@@ -49,8 +49,8 @@ pub enum DeliveryState {
     /// This is the state of a record that the group started after, skipped, lost, dropped, filtered
     /// or conflated, or whose dead letter was taken or evicted. The group does not remember each of
     /// those. An acknowledged record therefore also has this state if the group has ever dropped,
-    /// filtered or conflated a record of the partition, and it may once the record has left
-    /// the log.
+    /// filtered or conflated a record of the partition. It can also have this state once it has
+    /// left the log.
     Passed,
     /// The record is in the group's dead-letter queue, or is being moved there.
     DeadLettered,

@@ -32,7 +32,7 @@ impl Unchecked {
         self.0.remove(&offset);
     }
 
-    /// Returns the end of the first of `offsets` that may be delivered together.
+    /// Returns the end of the longest prefix of `offsets` that may be delivered together.
     #[inline]
     pub(super) fn end_of_delivery(&self, offsets: Range<u64>) -> u64 {
         if self.0.is_empty() {

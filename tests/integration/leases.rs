@@ -1,4 +1,5 @@
-//! What the end of a lease does to members that have stopped asking, and to those who wait for them.
+//! What the end of a lease does to members that have stopped asking, and to the calls that wait
+//! for them.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -1,6 +1,8 @@
 //! Tests of the `jetstream` feature against real servers (A-E7).
 //!
-//! Run `scripts/install-nats` once, and then `cargo test -p ringlog-tests --features jetstream --test jetstream`.
+//! Run `scripts/install-nats` once, and then
+//! `cargo test -p ringlog-tests --features jetstream --test jetstream`.
+//!
 //! Each test starts its own server, and each broker in a test represents one process.
 
 mod chaos;
