@@ -131,7 +131,8 @@ impl Broker {
         let runtime =
             Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
         let ids = ids.unwrap_or_else(|| Arc::new(DefaultIds::new([random_seed(), random_seed()])));
-        let (closing, stages) = (runtime.closing.clone(), OutputGraph::default());
+        let closing = runtime.closing.clone();
+        let stages = OutputGraph::default();
         Self(Arc::new(Inner {
             context: Arc::new(Context {
                 runtime,
