@@ -335,6 +335,14 @@ pub(super) async fn close(
             running_members.push(format!("{}/{}/{}", group.topic.name, group.name, member.name));
         }
     }
+
+    // The storage is about to stop. A later ack or seek would succeed, but a restart would undo it.
+    for topic in all_topics.iter().filter(|topic| topic.stored.is_some()) {
+        for group in topic.groups().iter().filter(|group| group.settings.is_stored()) {
+            group.freeze();
+        }
+    }
+
     let mut store_errors = save_offsets(&groups, waits).await;
     let failures = storage_errors(&groups);
     #[cfg(feature = "durable")]

@@ -524,7 +524,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Returns [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the topic or the group
     /// lacks what `to` needs or the group [cannot seek](crate::Overflow), [`Error::Store`],
-    /// [`Error::Storage`], or [`Error::Closed`] if the group is deleted.
+    /// [`Error::Storage`], or [`Error::Closed`] if the group is deleted or a close has stored it.
     ///
     /// # Examples
     ///
@@ -578,7 +578,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Returns [`Error::OffsetOutOfRange`] if `new` is not in the log,
     /// [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the group cannot seek or runs
-    /// [after](GroupConfig::after) other groups, or [`Error::Closed`] if the group is deleted.
+    /// [after](GroupConfig::after) other groups, or [`Error::Closed`] if the group is deleted or a
+    /// close has stored it.
     ///
     /// # Examples
     ///

@@ -534,9 +534,11 @@ impl Group {
     }
 
     /// Returns `true` if the group will never receive another record of a partition, because it or
-    /// an upstream group has no member left for it and can get none.
+    /// an upstream group has no member left for it and can get none, or it is frozen or deleted.
     pub(crate) fn is_abandoned(&self, partition: u32) -> bool {
-        self.membership.is_abandoned(partition) || self.has_abandoned_upstream(partition)
+        self.membership.is_abandoned(partition)
+            || self.has_abandoned_upstream(partition)
+            || self.cursor(partition).inspect(Window::is_deleted)
     }
 
     /// [Marks](Window::mark_collected) the records that a member has in flight. Returns `false` if
@@ -991,6 +993,18 @@ impl Group {
         self.membership.close(false);
         // If the group has no members, its downstream groups can now finish.
         self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
+    }
+
+    /// Fences all deliveries and refuses every later change of the offsets, because those are about
+    /// to be stored for the last time. The unsettled records stay readable.
+    pub(crate) fn freeze(&self) {
+        for partition in self.partitions() {
+            let end = self.trim(partition);
+            self.update(partition, |window| window.delete(end));
+
+            // A drain must stop waiting for the group.
+            self.log(partition).wake_commit_waiters();
+        }
     }
 
     /// Fences all deliveries, stops the members and removes the gating sequences.

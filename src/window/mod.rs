@@ -1262,7 +1262,7 @@ impl Window {
         self.wake();
     }
 
-    /// Ends all delivery and fences every delivery, because the group is deleted.
+    /// Ends all delivery and fences every delivery, because the group is deleted or frozen.
     pub(crate) fn delete(&mut self, end: u64) {
         self.seal(end);
         self.deleted = true;

@@ -5,10 +5,12 @@ use std::sync::Mutex;
 use ringlog::durable::{Codec, CodecError, Postcard};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
-use ringlog::{Failure, GroupConfig, Overflow, TopicConfig};
+use ringlog::{
+    Error, Failure, GroupConfig, Overflow, RecvError, SettleError, StartAt, TopicConfig,
+};
 
 use super::{config, crash, open, simulator, simulator_on, store};
-use crate::support::{TestResult, consume, secs};
+use crate::support::{TestResult, at, consume, each_order, secs};
 
 /// A payload or a codec whose destructor calls a function.
 struct OnDrop(Mutex<Option<Box<dyn FnOnce() + Send>>>);
@@ -152,5 +154,67 @@ fn min_committed_counts_only_groups() -> TestResult {
     assert_eq!(topic.stats().partitions[0].min_committed, None);
     topic.group("g", GroupConfig::latest())?;
     assert_eq!(topic.stats().partitions[0].min_committed, Some(1));
+    Ok(())
+}
+
+#[test]
+fn settling_after_the_close_is_fenced() {
+    each_order(|order| {
+        let disk = SimulatedDisk::new(1);
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config().key_with(|value| *value))?;
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
+        let mut consumer = group.consumer("m")?;
+        store(&topic, 0..5);
+
+        consumer.try_recv(1)?.ack()?;
+        let acked = consumer.try_recv(1)?.detach();
+        let rejected = consumer.try_recv(1)?.detach();
+        let batch = consumer.try_recv(1)?;
+        assert_eq!(simulator.broker().close_timeout(secs(0)).unacked(), 4);
+
+        assert_eq!(acked.ack(), Err(SettleError::Fenced));
+        assert_eq!(rejected.nack(Failure::reject("no")), Err(SettleError::Fenced));
+        assert_eq!(batch.ack(), Err(SettleError::Fenced));
+        assert!(consumer.ack_through(at(0, 3)).is_err());
+        assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Closed));
+
+        let mut unacked = Vec::new();
+        group.for_each_unacked(|record| unacked.push(*record))?;
+        assert_eq!(unacked, [1, 2, 3, 4]);
+
+        let restarted = simulator_on(&disk);
+        let topic = restarted.broker().create_topic("t", config())?;
+        assert_eq!(topic.group("g", GroupConfig::earliest())?.lag(), 4);
+        Ok(())
+    });
+}
+
+#[test]
+fn seek_and_commit_fail_after_the_close() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    store(&topic, 0..3);
+    simulator.broker().close_timeout(secs(0));
+
+    assert!(matches!(group.commit(0, 0, 1), Err(Error::Closed)));
+    assert!(matches!(group.seek(0, StartAt::Latest), Err(Error::Closed)));
+    assert!(matches!(group.replay(StartAt::Latest), Err(Error::Closed)));
+    assert_eq!(group.lag(), 3);
+    Ok(())
+}
+
+#[test]
+fn unacked_records_of_a_filtering_group_are_readable_after_the_close() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config())?;
+    let group = topic.group("g", GroupConfig::earliest().filter(|value| value % 2 == 1))?;
+    store(&topic, 0..5);
+    simulator.broker().close_timeout(secs(0));
+
+    let mut unacked = Vec::new();
+    group.for_each_unacked(|record| unacked.push(*record))?;
+    assert_eq!(unacked, [1, 3]);
     Ok(())
 }
