@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::mem;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use super::context::Context;
 use super::delay::DelayQueue;
@@ -41,6 +41,8 @@ struct Groups {
     /// The deleted groups whose state may still be on disk. A new group must not resume from it.
     #[cfg(feature = "durable")]
     erasing: Vec<Arc<Group>>,
+    /// The deleted groups whose state stays on disk, until a later group resumes from it.
+    saved: BTreeMap<Arc<str>, Weak<Group>>,
     sealed: bool,
 }
 
@@ -62,7 +64,20 @@ impl Groups {
         }
         self.stages.extend((!new.settings.upstream.is_empty()).then(|| new.clone()));
         self.by_name.insert(new.name.clone(), new.clone());
+
+        if new.settings.is_stored() {
+            self.saved.remove(&new.name);
+        }
         Ok(new.clone())
+    }
+
+    /// Remembers removed groups whose state stays on disk, so that their handles can still erase it.
+    fn remember_saved(&mut self, removed: &[Arc<Group>]) {
+        self.saved.retain(|_, group| group.strong_count() > 0);
+
+        for group in removed.iter().filter(|group| group.settings.is_stored()) {
+            self.saved.insert(group.name.clone(), Arc::downgrade(group));
+        }
     }
 
     /// Removes a group and everything downstream of it, and returns them. The caller must pass them
@@ -223,6 +238,11 @@ impl TopicState {
         #[cfg(feature = "durable")]
         let erasing = {
             groups.erasing.extend(removed.iter().cloned());
+
+            if groups.saved.get(&group.name).is_some_and(|g| g.as_ptr() == Arc::as_ptr(group)) {
+                groups.saved.remove(&group.name);
+                groups.erasing.push(group.clone());
+            }
             groups.erasing_from(group)
         };
         drop(groups);
@@ -259,7 +279,14 @@ impl TopicState {
         #[cfg(not(feature = "durable"))]
         let saved = Ok(());
 
-        self.delete_group(group);
+        let mut groups = self.groups.lock();
+        let removed = groups.remove(group);
+        if self.stored.is_some() {
+            groups.remember_saved(&removed);
+        }
+        drop(groups);
+
+        self.finish_deletions(&removed);
         saved
     }
 

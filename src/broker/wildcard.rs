@@ -470,7 +470,8 @@ impl WildcardSubscription {
     /// members.
     ///
     /// The group of a durable topic is not erased from disk. This blocks until its offsets and
-    /// dead letters are stored, and a later group with the same name resumes from them.
+    /// dead letters are stored, and a later group with the same name resumes from them. Until then,
+    /// [`Group::delete`] erases them.
     ///
     /// # Errors
     ///

@@ -218,3 +218,32 @@ fn unacked_records_of_a_filtering_group_are_readable_after_the_close() -> TestRe
     assert_eq!(unacked, [1, 3]);
     Ok(())
 }
+
+#[test]
+fn delete_erases_a_stopped_wildcard_group_unless_it_has_a_successor() -> TestResult {
+    for has_successor in [false, true] {
+        let disk = SimulatedDisk::new(1);
+        let simulator = simulator_on(&disk);
+        let broker = simulator.broker();
+        let topic = broker.create_topic("t", config())?;
+        let subscribe =
+            || broker.group_matching("*", "g", GroupConfig::<u64>::earliest(), |_| Ok(()));
+
+        let wildcard = subscribe()?;
+        let group = topic.find_group("g").unwrap();
+        store(&topic, 0..3);
+        consume(&mut group.consumer("m")?);
+        wildcard.stop()?;
+
+        if has_successor {
+            subscribe()?.stop()?;
+        }
+        group.delete()?;
+
+        let restarted = simulator_on(&disk.restart());
+        let topic = restarted.broker().create_topic("t", config())?;
+        let lag = topic.group("g", GroupConfig::earliest())?.lag();
+        assert_eq!(lag, if has_successor { 0 } else { 3 });
+    }
+    Ok(())
+}
