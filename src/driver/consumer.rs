@@ -152,7 +152,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// ```
     #[inline(always)]
     pub fn try_recv(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
-        match self.fetcher.fetch(check_max(max)?, None) {
+        match self.fetcher.fetch_without_yielding(check_max(max)?, None) {
             Ok(index) => Ok(Batch::new(&mut self.fetcher.partitions[index])),
             Err(reason) => Err(reason.into()),
         }
@@ -200,20 +200,25 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         let wait = Wait { tokens: [self.token.as_ref(), None, None], ..wait };
         let worker = self.fetcher.worker().clone();
         let result = group.membership.while_blocked(&worker, || {
-            wait.block_on(&mut self.parker, |waker| match self.fetcher.fetch(max, waker) {
-                Err(NoRecords::Empty(sleep)) => Err(sleep),
-                result => Ok(result.map_err(RecvError::from)),
+            wait.block_on(&mut self.parker, |waker| {
+                match self.fetcher.fetch_without_yielding(max, waker) {
+                    Err(NoRecords::Empty(sleep)) => Err(sleep),
+                    result => Ok(result.map_err(RecvError::from)),
+                }
             })
         });
         result.unwrap_or_else(|interrupted| match interrupted {
             Interrupted::TimedOut => Err(RecvError::TimedOut),
             // A record that was published before the cancellation may have missed the last check.
-            Interrupted::Cancelled => self.fetcher.fetch(max, None).or(Err(RecvError::Cancelled)),
+            Interrupted::Cancelled => {
+                self.fetcher.fetch_without_yielding(max, None).or(Err(RecvError::Cancelled))
+            }
         })
     }
 
     /// Returns `Ready` if [`try_recv`](Self::try_recv) would now return records or `Closed`, and
-    /// otherwise arranges for the context's waker to be woken when it might.
+    /// otherwise arranges for the context's waker to be woken when it might. If the group has a
+    /// long backlog to filter or conflate, each call examines a part and wakes the waker at once.
     ///
     /// This acquires no records, so it is safe to cancel. Another thread can invalidate the result,
     /// for example by a seek; poll again if `try_recv` returns `Empty`. The waker may be called on
@@ -222,12 +227,24 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// This is for event loops; see `select::EventFd` for an example. Async code should use
     /// `recv_async`, from the `async` feature, which also yields to other tasks.
     pub fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.poll_has_records(cx.waker()).map(drop)
+        let fetched = self.fetcher.fetch(0, Some(cx.waker()));
+        self.readiness(fetched, cx.waker()).map(drop)
     }
 
-    /// Implements [`poll_ready`](Self::poll_ready). `Ready(false)` means closed.
+    /// Does what [`poll_ready`](Self::poll_ready) does, but is pending only if there are no records.
+    /// `Ready(false)` means closed.
     pub(crate) fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool> {
-        let sleep = match self.fetcher.fetch(0, Some(waker)) {
+        let fetched = self.fetcher.fetch_without_yielding(0, Some(waker));
+        self.readiness(fetched, waker)
+    }
+
+    /// Converts the result of a fetch of no records, and arranges for a wake-up if it is pending.
+    fn readiness(&mut self, fetched: Result<usize, NoRecords>, waker: &Waker) -> Poll<bool> {
+        let sleep = match fetched {
+            Err(NoRecords::Unfinished) => {
+                waker.wake_by_ref();
+                return Poll::Pending;
+            }
             Err(NoRecords::Empty(sleep)) => sleep,
             result => return Poll::Ready(result != Err(NoRecords::Closed)),
         };
@@ -350,6 +367,14 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             result
         };
         let result = match fetch(&mut self.fetcher, waker) {
+            Err(NoRecords::Unfinished) if !self.is_cancelled() => {
+                waker.wake_by_ref();
+                return Poll::Pending;
+            }
+            Err(NoRecords::Unfinished) => {
+                let fetched = self.fetcher.finish_fetch(|fetcher| fetch(fetcher, waker));
+                fetched.or(Err(RecvError::Cancelled))
+            }
             Err(NoRecords::Empty(sleep)) => {
                 let token = self.token.as_ref();
                 if !token.is_some_and(|token| token.check(&mut self.registration, Some(waker))) {
@@ -361,7 +386,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
                     return Poll::Pending;
                 }
                 // A record that was published before the cancellation may have missed the fetch.
-                fetch(&mut self.fetcher, waker).or(Err(RecvError::Cancelled))
+                let fetched = self.fetcher.finish_fetch(|fetcher| fetch(fetcher, waker));
+                fetched.or(Err(RecvError::Cancelled))
             }
             result => result.map_err(RecvError::from),
         };

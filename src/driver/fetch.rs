@@ -39,12 +39,18 @@ const FAIR_PREFETCH: u64 = 8;
 /// without a backoff or a limit, it would otherwise never return.
 const MAX_FAILED_CHECKS: u32 = 32;
 
+/// The records of one partition that a fetch filters or conflates before it lets its task yield.
+const EXAMINE_BUDGET: u64 = 1024;
+
 /// The reason why a fetch returned no records.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum NoRecords {
     Empty(Sleep),
     /// The caller asked for no records, and at least one is available.
     Ready,
+    /// The fetch has examined only part of a backlog. Nothing will wake the caller, which must
+    /// either yield and fetch again, or call [`Fetcher::fetch_without_yielding`].
+    Unfinished,
     Closed,
     /// A consumer cannot receive the next record of a partition. A push member waits instead.
     Storage(StorageErrorKind),
@@ -53,7 +59,7 @@ pub(super) enum NoRecords {
 impl From<NoRecords> for RecvError {
     fn from(reason: NoRecords) -> Self {
         match reason {
-            NoRecords::Empty(_) | NoRecords::Ready => Self::Empty,
+            NoRecords::Empty(_) | NoRecords::Ready | NoRecords::Unfinished => Self::Empty,
             NoRecords::Closed => Self::Closed,
             NoRecords::Storage(kind) => Self::Storage(kind),
         }
@@ -136,6 +142,44 @@ impl Fetcher {
         match waker {
             None => self.try_fetch(max),
             Some(waker) => self.fetch_or_register(max, waker),
+        }
+    }
+
+    /// Does what [`fetch`](Self::fetch) does, but never returns [`NoRecords::Unfinished`].
+    #[inline(always)]
+    pub(super) fn fetch_without_yielding(
+        &mut self,
+        max: u64,
+        waker: Option<&Waker>,
+    ) -> Result<usize, NoRecords> {
+        match self.fetch(max, waker) {
+            Err(NoRecords::Unfinished) => self.finish_fetch(|this| this.fetch(max, waker)),
+            result => result,
+        }
+    }
+
+    /// Calls `fetch` without a limit on the records that it examines.
+    #[cold]
+    #[inline(never)]
+    pub(super) fn finish_fetch(
+        &mut self,
+        fetch: impl Fn(&mut Self) -> Result<usize, NoRecords>,
+    ) -> Result<usize, NoRecords> {
+        loop {
+            self.set_examine_budget(u64::MAX);
+            let result = fetch(self);
+            self.set_examine_budget(EXAMINE_BUDGET);
+
+            // A partition that was assigned during the fetch still had the usual budget.
+            if result != Err(NoRecords::Unfinished) {
+                return result;
+            }
+        }
+    }
+
+    fn set_examine_budget(&mut self, budget: u64) {
+        for reader in &mut self.partitions {
+            reader.examine_budget = budget;
         }
     }
 
@@ -238,6 +282,7 @@ impl Fetcher {
         mut next_index: impl FnMut(&mut Self) -> usize,
     ) -> Result<usize, NoRecords> {
         let (mut until, mut is_closed, mut failure) = (Timestamp::MAX, self.is_final, None);
+        let mut is_unfinished = false;
         for _ in 0..self.partitions.len() {
             let index = next_index(self);
             let reader = &mut self.partitions[index];
@@ -249,6 +294,11 @@ impl Fetcher {
                 Err(NoRecords::Empty(sleep)) => {
                     (until, is_closed) = (until.min(sleep.until), false)
                 }
+                // The backlog may have a record that takes priority over those of later partitions.
+                Err(NoRecords::Unfinished) if reader.backlog_end.is_some() => {
+                    return Err(NoRecords::Unfinished);
+                }
+                Err(NoRecords::Unfinished) => is_unfinished = true,
                 Err(NoRecords::Closed) => {}
                 Err(NoRecords::Storage(kind)) => failure = Some(kind),
                 Err(NoRecords::Ready) => {
@@ -259,6 +309,9 @@ impl Fetcher {
             }
         }
 
+        if is_unfinished {
+            return Err(NoRecords::Unfinished);
+        }
         if let Some(kind) = failure.filter(|_| self.must_report_failure()) {
             return Err(NoRecords::Storage(kind));
         }
@@ -468,6 +521,10 @@ pub(super) struct PartitionReader {
     /// Whether the last acquire was empty in a stage of a sealed partition. An upstream group can
     /// then end the wait even if no offset is awaited, as in a paused stage.
     awaits_close: bool,
+    /// The most records that one acquire filters or conflates.
+    examine_budget: u64,
+    /// While a backlog is being examined in several acquires, the end of the log at the first one.
+    backlog_end: Option<u64>,
     gaps: trace::Gaps,
 }
 
@@ -498,6 +555,8 @@ impl PartitionReader {
             awaiting: None,
             awaiting_loss: None,
             awaits_close: false,
+            examine_budget: EXAMINE_BUDGET,
+            backlog_end: None,
             gaps: trace::Gaps::default(),
             worker: worker.clone(),
             presence: fetcher.presence.clone(),
@@ -647,7 +706,17 @@ impl PartitionReader {
             caller::note_receive(&self.worker);
         }
         self.log.check_session();
-        let mut unexamined = self.group.examine(self.partition, &mut self.reader);
+
+        let mut budget = self.examine_budget;
+        let mut unexamined = self.group.examine(self.partition, &mut self.reader, &mut budget);
+        if budget > 0 {
+            self.backlog_end = None;
+        } else if self.is_within_backlog(unexamined) {
+            self.reader.set_copies(None);
+            self.release();
+            return Err(NoRecords::Unfinished);
+        }
+
         let mut failed_checks = 0;
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);
@@ -658,7 +727,7 @@ impl PartitionReader {
             // If all examined records wait for their keys, a later one may still be deliverable.
             if unexamined.is_none() && matches!(acquired, Some(Acquired::Empty { .. })) {
                 if let Some(examined_end) = self.group.examined_end(self.partition) {
-                    unexamined = self.group.examine(self.partition, &mut self.reader);
+                    unexamined = self.group.examine(self.partition, &mut self.reader, &mut budget);
                     if self.group.examined_end(self.partition) != Some(examined_end) {
                         continue;
                     }
@@ -707,6 +776,9 @@ impl PartitionReader {
                         None => self.member.unreadable = offset,
                     }
                 }
+                Some(Acquired::Empty { .. }) if budget == 0 && unexamined.is_some() => {
+                    break NoRecords::Unfinished;
+                }
                 Some(Acquired::Empty { .. })
                     if self.group.has_abandoned_upstream(self.partition) =>
                 {
@@ -741,6 +813,19 @@ impl PartitionReader {
         self.reader.set_copies(None);
         self.release();
         Err(if self.group.topic.is_durable() { self.check_storage(reason) } else { reason })
+    }
+
+    /// Returns `true` if an acquire that has used up its budget must deliver nothing yet, because a
+    /// record from `unexamined` on could replace or drop the earlier ones.
+    ///
+    /// The backlog's end is fixed when it is found, so a fast publisher cannot prevent delivery.
+    #[cold]
+    fn is_within_backlog(&mut self, unexamined: Option<u64>) -> bool {
+        let end = self.backlog_end.unwrap_or_else(|| self.log.bounds().1);
+        let is_within = unexamined.is_some_and(|offset| offset < end);
+
+        self.backlog_end = is_within.then_some(end);
+        is_within
     }
 
     /// Replaces `reason` if a failure of the topic's storage is the cause.

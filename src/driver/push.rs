@@ -16,6 +16,7 @@ use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::trace::{self, Origin};
 use crate::types::failure::Failure;
+use crate::wait::Sleep;
 
 /// A worker, or none. It has no destructor, so using it in a thread-local variable needs no checks.
 type Slot = Cell<ManuallyDrop<Option<Arc<Worker>>>>;
@@ -211,6 +212,15 @@ pub(super) fn action_for(failure: Failure, group: &Group, member: &Member) -> Ac
     Action::Release
 }
 
+/// Returns the step of a job that has more to do, but lets the other tasks of its thread run first.
+#[cold]
+fn yield_step(waker: Option<&Waker>) -> Step {
+    let Some(waker) = waker else { return Step::Progress };
+
+    waker.wake_by_ref();
+    Step::Idle(Sleep::UNTIL_WOKEN)
+}
+
 pub(crate) struct PushJob<T, H> {
     /// `None` only while the job is being dropped.
     handler: Option<H>,
@@ -248,6 +258,7 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
         let index = match self.fetcher.fetch(u64::MAX, waker) {
             Ok(index) => index,
             Err(NoRecords::Empty(sleep)) => return Step::Idle(sleep),
+            Err(NoRecords::Unfinished) => return yield_step(waker),
             Err(_) => return Step::Done,
         };
         let batch = Batch::new(&mut self.fetcher.partitions[index]);

@@ -447,12 +447,19 @@ impl Group {
     }
 
     /// If the group filters or conflates, applies that to the new records of a partition, and
-    /// returns the first offset that it has yet to examine, if there is one.
+    /// returns the first offset that it has yet to examine, if there is one. It examines at most
+    /// `budget` records, and subtracts their number.
     #[inline]
-    pub(crate) fn examine(&self, partition: u32, reader: &mut Reader) -> Option<u64> {
+    pub(crate) fn examine(
+        &self,
+        partition: u32,
+        reader: &mut Reader,
+        budget: &mut u64,
+    ) -> Option<u64> {
         let selector = self.partitions[partition as usize].selector.as_ref()?;
         let apply = |effects| self.apply(partition, effects);
-        Some(selector.examine(reader, self.trim(partition), apply)).filter(|&end| end != u64::MAX)
+        let unexamined = selector.examine(reader, self.trim(partition), budget, apply);
+        Some(unexamined).filter(|&end| end != u64::MAX)
     }
 
     /// If the group filters or conflates an external log, returns the end of the records that it

@@ -11,6 +11,8 @@
 //! publisher that has reached the group's limit, because filtered records use none of that
 //! capacity. It then waits for the window's lock. If a blocking group is still full, the publisher
 //! applies the filter to its own record, which passes the limit if the filter rejects it.
+//!
+//! A member examines a long backlog in several steps, so that its task can yield between them.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -67,7 +69,15 @@ pub(super) struct Selector {
 impl Selector {
     /// Offers the new records below `end` to the window, as far as they are published and the
     /// upstream groups have committed them. Returns the first offset that is left.
-    pub(super) fn examine(&self, reader: &mut Reader, end: u64, apply: impl Fn(Effects)) -> u64 {
+    ///
+    /// Each record is subtracted from `budget`, and the call returns when that reaches zero.
+    pub(super) fn examine(
+        &self,
+        reader: &mut Reader,
+        end: u64,
+        budget: &mut u64,
+        apply: impl Fn(Effects),
+    ) -> u64 {
         let mut verdicts = Vec::new();
         // A group can be far behind in an external log. Its queue must not grow with its lag.
         let max_queued = self.history.as_ref().map_or(u64::MAX, |_| self.log.ring().capacity());
@@ -76,7 +86,7 @@ impl Selector {
             false => u64::MAX..u64::MAX,
         };
         let mut offsets = self.cursor.inspect(unexamined);
-        while !offsets.is_empty() {
+        while !offsets.is_empty() && *budget > 0 {
             let first = offsets.start;
             match self.cursor.upstream_state(first) {
                 UpstreamState::Withheld(_) => {
@@ -84,7 +94,8 @@ impl Selector {
                     verdicts.push(Verdict::Withheld);
                 }
                 UpstreamState::Processed(limit) => {
-                    match reader.fetch_with_copies(first, limit.min(offsets.end) - first) {
+                    let max = (limit.min(offsets.end) - first).min(*budget);
+                    match reader.fetch_with_copies(first, max) {
                         Some(0) => break,
                         Some(count) => self.compute_verdicts(reader, count, &mut verdicts),
                         None => match self.history.as_ref().map(|h| h.load(first, reader)) {
@@ -102,6 +113,8 @@ impl Selector {
                     }
                 }
             }
+            *budget = budget.saturating_sub(verdicts.len() as u64);
+
             let effects;
             (offsets, effects) = self.cursor.update(|window| {
                 window.apply_verdicts(first, verdicts.drain(..));
@@ -144,7 +157,8 @@ impl Selector {
 
     fn examine_as_publisher(&self, end: u64) -> u64 {
         let mut reader = Reader::new(self.log.ring().clone());
-        self.examine(&mut reader, end, |effects| self.apply_as_publisher(effects))
+        let mut budget = u64::MAX;
+        self.examine(&mut reader, end, &mut budget, |effects| self.apply_as_publisher(effects))
     }
 
     fn apply_as_publisher(&self, effects: Effects) {

@@ -15,6 +15,7 @@ mod delivery;
 mod diagnosis;
 mod durable;
 mod fairness;
+mod filter_backlogs;
 mod filter_capacity;
 mod filter_failures;
 mod filters;
