@@ -113,6 +113,14 @@ pub trait Clock: Send + Sync + 'static {
         Some(deadline.saturating_duration_since(self.now()))
     }
 
+    /// Tells the clock that the caller no longer sleeps, after [`wake_at`](Clock::wake_at) has
+    /// returned `None` for `waker`. The clock may already have woken it.
+    ///
+    /// The default implementation does nothing.
+    fn cancel_wake(&self, waker: &Waker) {
+        let _ = waker;
+    }
+
     /// Lets a simulated clock run tasks or advance time in place of a thread that is about to wait
     /// until `deadline`. Returns `true` if the thread should check its condition again at once.
     /// `steps` starts at zero for each wait, and is for the clock to use.
@@ -243,8 +251,8 @@ impl ManualClock {
     /// Blocks until at least `n` wakers are registered through [`Clock::wake_at`].
     ///
     /// A test calls this before [`advance`](Self::advance) to make sure that another thread has
-    /// computed its deadline. A waker stays registered until the clock reaches its deadline, even
-    /// if its thread has stopped waiting for another reason.
+    /// computed its deadline. A waker stays registered until the clock reaches its deadline or
+    /// its thread stops waiting.
     pub fn wait_for_sleepers(&self, n: usize) {
         drop(self.shared.sleeper_added.wait_while(self.lock(), |sleepers| sleepers.len() < n));
     }
@@ -295,6 +303,16 @@ impl Clock for ManualClock {
             self.shared.sleeper_added.notify_all();
         }
         None
+    }
+
+    fn cancel_wake(&self, waker: &Waker) {
+        let mut sleepers = self.lock();
+        let index = sleepers.iter().position(|sleeper| sleeper.waker.will_wake(waker));
+        let removed = index.map(|index| sleepers.remove(index));
+
+        // Dropping a waker runs user code.
+        drop(sleepers);
+        drop(removed);
     }
 }
 

@@ -124,6 +124,18 @@ pub(crate) enum Interrupted {
     Cancelled,
 }
 
+/// A waker that a clock has kept in order to wake it. Dropping this cancels that wake-up.
+struct ClockRegistration<'a> {
+    clock: &'a dyn Clock,
+    waker: Waker,
+}
+
+impl Drop for ClockRegistration<'_> {
+    fn drop(&mut self) {
+        self.clock.cancel_wake(&self.waker);
+    }
+}
+
 /// The settings of one wait.
 #[derive(Clone, Copy)]
 pub(crate) struct Wait<'a> {
@@ -175,6 +187,7 @@ impl<'a> Wait<'a> {
     ) -> Result<R, Interrupted> {
         let mut registrations = [const { None }; 3];
         let (mut pauses, mut simulated_steps) = (0, 0);
+        let mut clock_registration = None;
         loop {
             let waker = self.strategy.parks_after(pauses).then(|| parker.waker());
             let sleep = match check(waker) {
@@ -197,6 +210,11 @@ impl<'a> Wait<'a> {
                 continue;
             };
             let timeout = (until != Timestamp::MAX).then(|| self.clock.wake_at(until, waker));
+            if timeout == Some(None) && clock_registration.is_none() {
+                clock_registration =
+                    Some(ClockRegistration { clock: self.clock, waker: waker.clone() });
+            }
+
             let recheck = sleep.recheck.then_some(Sleep::RECHECK_INTERVAL);
             // Spin again after a wake-up, so that this thread competes on equal terms with threads
             // that have not parked yet.

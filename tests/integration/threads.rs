@@ -417,3 +417,18 @@ fn partition_moves_after_the_current_call_of_its_handler() -> TestResult {
     assert_eq!(Vec::from_iter(batch.iter().map(|r| (*r, r.attempt()))), [(1, 1), (2, 1)]);
     Ok(batch.ack()?)
 }
+
+#[test]
+fn manual_clock_forgets_a_thread_that_has_stopped_waiting() -> TestResult {
+    let (broker, clock) = parking_broker();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+    let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
+
+    let receiver = thread::spawn(move || consumer.recv_timeout(1, secs(1)).unwrap().ack());
+    clock.wait_for_sleepers(1);
+    topic.publish(1)?;
+    receiver.join().unwrap()?;
+
+    assert!(format!("{clock:?}").contains("sleepers: 0"), "{clock:?}");
+    Ok(())
+}
