@@ -352,6 +352,9 @@ impl<T> TopicConfig<T> {
     /// Memory is allocated as a partition first fills, or at once for a single-producer topic. If
     /// the allocator fails, creating the topic returns [`Error::InvalidConfig`], and a publish
     /// returns [`PublishError::OutOfMemory`](crate::PublishError::OutOfMemory).
+    ///
+    /// With several producers, only a pointer for each page of up to 256 records is allocated at
+    /// once. Creating the topic fails if those exceed 1 GiB over all partitions.
     pub fn capacity(mut self, capacity: usize) -> Self {
         self.log.capacity = capacity;
         self

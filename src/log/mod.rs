@@ -106,6 +106,12 @@ pub(crate) fn expiry(time: Timestamp, max_age: Duration) -> Timestamp {
     time.saturating_add(max_age).saturating_add(Duration::from_nanos(1))
 }
 
+/// The most bytes that the page tables of a topic with several producers may take.
+///
+/// Such a topic allocates its pages as it fills, but writes its tables at once. A system that
+/// overcommits memory would grant tables of almost any size, and then kill the process.
+const MAX_TABLE_BYTES: usize = 1 << 30;
+
 /// Checks that the memory which the logs of a new topic allocate in advance is available.
 ///
 /// One request for all of it fails at once and touches nothing. Allocating pages until one fails
@@ -118,6 +124,9 @@ pub(crate) fn check_memory(
 ) -> Result<(), Error> {
     let bytes_per_log = initial_bytes(layout, config.capacity, single_producer);
     let bytes = bytes_per_log.saturating_mul(partitions as usize);
+
+    let reason = "the page tables of all partitions would take more than 1 GiB";
+    Error::require(single_producer || bytes <= MAX_TABLE_BYTES, "capacity", reason)?;
 
     let mut probe = Vec::<u8>::new();
     probe.try_reserve_exact(bytes).map_err(|_| not_enough_memory())?;

@@ -221,3 +221,11 @@ fn handles_are_debug_in_every_state_whatever_the_payload_type() -> TestResult {
     }
     Ok(())
 }
+
+#[test]
+fn topic_whose_page_tables_exceed_a_gibibyte_is_rejected() {
+    // Each partition has a table of 32 MiB.
+    let config = TopicConfig::<u64>::new().partitions(33).capacity(1 << 30);
+    let result = Broker::new().create_topic("t", config);
+    assert_eq!(crate::support::invalid_field(result), "capacity");
+}
