@@ -525,7 +525,7 @@ impl Publisher {
         let blocked = Cell::new(None);
         let mut pending = UnblockOnPush { pending, blocked: &blocked };
         let check_deadlock = |record: &NewRecord<'_>| {
-            let awaited = Awaited::Capacity { weight, needs_queue: record.needs_queue };
+            let awaited = Awaited::Capacity { weight, queue: record.needed_queue };
             let register = || {
                 let holds = Hold::of_thread(running_worker());
                 self.register_blocked(partition, awaited, timeout, holds)

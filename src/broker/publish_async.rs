@@ -284,7 +284,7 @@ fn poll_capacity(
     if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
         let check = |synchronize| log.retry_append(&mut record, synchronize);
         let mut checked = log.check_commits(&mut waiting.registration, Some(waker), check);
-        let awaited = Awaited::Capacity { weight, needs_queue: record.needs_queue };
+        let awaited = Awaited::Capacity { weight, queue: record.needed_queue };
         if checked.is_err() && would_deadlock(publisher, partition, awaited, waiting) {
             checked = Ok(Err(AppendError::WouldDeadlock));
         }

@@ -43,7 +43,7 @@ use loom::thread_local;
 
 use super::membership::{Member, Worker};
 use super::{Group, TopicLogs};
-use crate::log::Deadlock;
+use crate::log::{Deadlock, QueueId};
 use crate::sync::Mutex;
 use crate::types::Position;
 use crate::types::error::Error;
@@ -214,9 +214,9 @@ fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
 /// What a call waits for in a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Awaited {
-    /// Capacity for a record, which has a weight if the topic has a byte limit. Unless it is known
-    /// that the record `needs_queue`, a group that filters may let it pass its own full queue.
-    Capacity { weight: Option<u64>, needs_queue: bool },
+    /// Capacity for a record, which has a weight if the topic has a byte limit. A group that
+    /// filters may let the record pass its full queue, unless that is `queue`.
+    Capacity { weight: Option<u64>, queue: Option<QueueId> },
     /// A group, identified by its address, to commit the records below `end`.
     Commit { group: usize, end: u64 },
     /// The handlers of a member, identified by its address, to return.
@@ -254,9 +254,12 @@ impl BlockedCall {
     /// `window`, so that the gating sequences agree with that.
     fn needs_from(&self, group: &Arc<Group>, window: &Window, downstream: &[Arc<Group>]) -> Needed {
         match self.awaited {
-            Awaited::Capacity { weight, needs_queue } => {
+            Awaited::Capacity { weight, queue } => {
+                let own_sequence = group.cursor(self.partition).queue_sequence();
+                let own_queue = own_sequence.and_then(|sequence| QueueId::of_sequence(sequence));
+
                 let mut needed = self.needs_for_capacity(weight, group, window, downstream);
-                needed.acquire &= needs_queue || !group.settings.window.selects;
+                needed.acquire &= own_queue.is_none() || own_queue == queue;
                 needed
             }
             Awaited::Commit { group: target, end } => {

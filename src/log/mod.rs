@@ -35,7 +35,7 @@ use std::time::Duration;
 pub(crate) use external::ExternalLog;
 #[cfg(feature = "durable")]
 pub(crate) use external::LogSource;
-pub(crate) use new_record::{NewRecord, Pending};
+pub(crate) use new_record::{NewRecord, Pending, QueueId};
 
 use crate::ring::{
     Advance, AdvanceSequence, Capacity, GatingRole, GatingSequence, Permit, Ring, RingConfig,
@@ -464,7 +464,10 @@ impl Log {
             if !matches!(result, Advance::Done) && record.request_exemption(&owner) {
                 continue;
             }
-            record.needs_queue |= matches!(result, Advance::Full);
+            if matches!(result, Advance::Full) {
+                record.needed_queue = Some(QueueId::of_owner(&owner));
+            }
+
             match result {
                 Advance::Done => {}
                 Advance::Unpublished => return Err(Sleep { recheck: true, ..Sleep::UNTIL_WOKEN }),
@@ -836,6 +839,7 @@ impl Log {
     /// Returns the group that allows the fewest claims.
     pub(crate) fn gating_group(&self) -> Option<GatingGroup> {
         let lacks_bytes = self.exhausted_byte_limit().is_some();
+        let end = self.ring.end();
         let slowest = self.gating.min(|sequence| {
             // Publishers can advance such a sequence themselves, so it ranks after all others.
             let is_copies = matches!(sequence.role, GatingRole::Copies(_));
@@ -844,7 +848,12 @@ impl Log {
                 GatingRole::Committed { depth } => depth,
                 _ => 0,
             };
-            let rank = (is_copies, self.limit_of(sequence), depth, sequence.group.clone());
+            // A record may pass the full queue of a group that filters, but no other limit.
+            let limit = self.limit_of(sequence);
+            let has_room = limit > end;
+            let may_pass = !has_room && QueueId::of_sequence(sequence).is_some();
+
+            let rank = (is_copies, has_room, may_pass, limit, depth, sequence.group.clone());
             Some((rank, sequence.capacity, sequence.status() as u8))
                 .filter(|_| sequence.capacity != UNLIMITED)
                 .filter(|_| !lacks_bytes || sequence.retains_bytes())

@@ -22,8 +22,24 @@ pub(crate) struct NewRecord<'a> {
     pub(super) weight: Option<u64>,
     /// The owners of the gating sequences that are known not to limit this record.
     exemptions: Vec<Weak<dyn AdvanceSequence>>,
-    /// Whether such an owner has refused an exemption, so that the record waits for its queue.
-    pub(crate) needs_queue: bool,
+    /// The queue whose owner has last refused an exemption, so that the record waits for it.
+    pub(crate) needed_queue: Option<QueueId>,
+}
+
+/// Identifies the queue of a group that filters or conflates, by the address of its owner.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct QueueId(usize);
+
+impl QueueId {
+    pub(super) fn of_owner(owner: &Weak<dyn AdvanceSequence>) -> Self {
+        Self(owner.as_ptr().addr())
+    }
+
+    /// Returns `None` unless `sequence` is that of such a queue.
+    pub(crate) fn of_sequence(sequence: &GatingSequence) -> Option<Self> {
+        let GatingRole::Queue(Some(owner)) = &sequence.role else { return None };
+        Some(Self::of_owner(owner))
+    }
 }
 
 impl<'a> NewRecord<'a> {
@@ -32,7 +48,7 @@ impl<'a> NewRecord<'a> {
         timestamp: Option<Timestamp>,
         weight: Option<u64>,
     ) -> Self {
-        Self { pending, timestamp, weight, exemptions: Vec::new(), needs_queue: false }
+        Self { pending, timestamp, weight, exemptions: Vec::new(), needed_queue: None }
     }
 
     pub(super) fn push(&mut self, permit: Option<&Permit>) -> Option<u64> {
