@@ -45,8 +45,8 @@ use super::membership::{Member, Worker};
 use super::{Group, TopicLogs};
 use crate::log::{Deadlock, QueueId};
 use crate::sync::Mutex;
-use crate::types::Position;
 use crate::types::error::Error;
+use crate::types::{MemberId, Position};
 use crate::wait::{Parker, Sleep, Wait};
 use crate::window::{DeliveryId, Window};
 
@@ -156,6 +156,18 @@ impl Hold {
             HoldKind::Worker(worker) | HoldKind::Handler { worker, .. } => Some(worker),
             HoldKind::DeadLetter(_) => None,
         }
+    }
+
+    /// Returns `true` if this keeps a delivery of `member` in flight, and no lease will end that.
+    fn keeps(&self, partition: u32, id: DeliveryId, member: MemberId, window: &Window) -> bool {
+        let is_held = match &self.kind {
+            HoldKind::Worker(worker) => worker.member.id == member && worker.covers(partition),
+            HoldKind::Handler { record, .. } => {
+                record.position.partition == partition && record.id == id
+            }
+            HoldKind::DeadLetter(_) => false,
+        };
+        is_held && !window.is_lease_running(id)
     }
 
     /// Returns `true` if this alone keeps the window from doing what is `needed`.
@@ -319,8 +331,19 @@ impl BlockedCall {
 
             let direct = holds.iter().filter(|(_, h)| h.prevents(needed, self.partition, window));
             let direct = Vec::from_iter(direct.map(|&(index, _)| index));
-            if !direct.is_empty() || has_free_reader {
+            if !direct.is_empty() {
                 return direct;
+            }
+
+            // A free reader is of no use if the blocked calls together have reached `max_in_flight`.
+            if needed.acquire {
+                let keepers = self.keepers_of_full_window(holds, window);
+                if !keepers.is_empty() {
+                    return keepers;
+                }
+            }
+            if has_free_reader {
+                return Vec::new();
             }
 
             // A member that no longer reads the partition may still acknowledge what it has.
@@ -330,6 +353,19 @@ impl BlockedCall {
             }
             Vec::new()
         })
+    }
+
+    /// Returns the indices of the calls that keep records in flight, if those fill the window.
+    fn keepers_of_full_window(&self, holds: &[(usize, &Hold)], window: &Window) -> Vec<usize> {
+        let keeper = |id, member| {
+            holds.iter().find(|(_, hold)| hold.keeps(self.partition, id, member, window))
+        };
+        if !window.is_filled_by(|id, member| keeper(id, member).is_some()) {
+            return Vec::new();
+        }
+
+        let keepers = window.deliveries().filter_map(|(id, member, _)| keeper(id, member));
+        keepers.map(|&(index, _)| index).collect()
     }
 
     /// Returns `true` if the call is about to fail, because it is a publish of a stopping member.

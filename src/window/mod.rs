@@ -1344,12 +1344,18 @@ impl Window {
 
     /// Returns `true` if no other member can acquire until `member` settles its records.
     pub(crate) fn acquire_waits_for(&self, member: MemberId) -> bool {
-        let waits_for_member = |state| match state {
-            State::InFlight(delivery) => delivery.member == member,
+        (self.is_partition_order() && self.commit_waits_for(member))
+            || self.is_filled_by(|_, holder| holder == member)
+    }
+
+    /// Returns `true` if no record can enter the window until one of the deliveries for which
+    /// `is_held` returns `true` is settled.
+    pub(crate) fn is_filled_by(&self, is_held: impl Fn(DeliveryId, MemberId) -> bool) -> bool {
+        let stays = |state| match state {
+            State::InFlight(delivery) => is_held(delivery.id, delivery.member),
             state => matches!(state, State::Blocked | State::Done),
         };
-        (self.is_partition_order() && self.commit_waits_for(member))
-            || (self.free_capacity() == 0 && self.spans.iter().all(|s| waits_for_member(s.state)))
+        self.free_capacity() == 0 && self.spans.iter().all(|span| stays(span.state))
     }
 
     /// Returns the member that has the records of a delivery, unless it has been settled or fenced.
