@@ -648,7 +648,9 @@ impl Publisher {
                     PublishError::Closed { value: () }
                 }
             },
-            PublishErrorKind::Cancelled => PublishError::Cancelled { value: () },
+            PublishErrorKind::Cancelled => {
+                PublishError::Cancelled { value: (), source: Backpressure::new(&self.state) }
+            }
             PublishErrorKind::PartitionNotFound => {
                 PublishError::PartitionNotFound { value: (), partition }
             }

@@ -268,9 +268,12 @@ pub enum PublishError<T> {
         value: T,
     },
     /// The partition is full and the handle's token has been cancelled.
+    #[non_exhaustive]
     Cancelled {
         /// The value that was not published.
         value: T,
+        #[doc(hidden)]
+        source: Backpressure,
     },
     /// The caller, the partitioner or the level function chose a partition that does not exist.
     PartitionNotFound {
@@ -368,7 +371,7 @@ impl<T> PublishError<T> {
             Spawn { value: old } => (Spawn { value }, old),
             OutOfMemory { value: old } => (OutOfMemory { value }, old),
             Closed { value: old } => (Closed { value }, old),
-            Cancelled { value: old } => (Cancelled { value }, old),
+            Cancelled { value: old, source } => (Cancelled { value, source }, old),
             PartitionNotFound { value: old, partition } => {
                 (PartitionNotFound { value, partition }, old)
             }
@@ -454,11 +457,10 @@ impl<T> fmt::Debug for PublishError<T> {
 
 impl<T> error::Error for PublishError<T> {
     fn source(&self) -> Option<&(dyn error::Error + 'static)> {
-        static CANCELLED: Backpressure = Backpressure::UNKNOWN_TOPIC;
-
         match self {
-            Self::Full { source, .. } | Self::DelayQueueFull { source, .. } => Some(source),
-            Self::Cancelled { .. } => Some(&CANCELLED),
+            Self::Full { source, .. }
+            | Self::DelayQueueFull { source, .. }
+            | Self::Cancelled { source, .. } => Some(source),
             Self::Closed { .. } => Some(&refusal::Closed),
             _ => None,
         }

@@ -43,6 +43,7 @@ pub struct Backpressure {
 }
 
 impl Backpressure {
+    #[cfg(feature = "jetstream")]
     pub(crate) const UNKNOWN_TOPIC: Self = Self { topic: None };
 
     pub(crate) fn new<S: Any + Send + Sync>(topic: &Arc<S>) -> Self {

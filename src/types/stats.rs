@@ -140,6 +140,10 @@ pub struct Diagnosis {
     pub member: Option<String>,
     /// The number of the record's attempts that have failed.
     pub failed_attempts: u32,
+    /// Whether the record has been returned without using an attempt, because its handler could
+    /// not publish; see [`Failure`](crate::Failure). That repeats for as long as the handler fails
+    /// in this way, as it does if it needs more room than the topic has and does not wait.
+    pub was_deferred: bool,
     /// When the record's retry is due, if it is waiting for one.
     pub retry_at: Option<Timestamp>,
     /// The failure, if the status is [`StorageFailed`](PartitionStatus::StorageFailed).
@@ -154,6 +158,9 @@ impl fmt::Display for Diagnosis {
         }
         write!(f, ": {}", self.status)?;
         self.storage_error.iter().try_for_each(|error| write!(f, " ({error})"))?;
+        if self.was_deferred {
+            f.write_str(" (deferred by backpressure)")?;
+        }
         match self.failed_attempts {
             0 => Ok(()),
             1 => f.write_str(" after 1 failed attempt"),

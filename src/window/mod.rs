@@ -1402,6 +1402,7 @@ impl Window {
             status: if lag == 0 { PartitionStatus::CaughtUp } else { self.status() },
             member: None,
             failed_attempts: oldest.map_or(0, |span| span.attempts),
+            was_deferred: oldest.is_some_and(|span| span.was_deferred),
             retry_at,
             storage_error: None,
         };

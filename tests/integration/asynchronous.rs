@@ -180,7 +180,7 @@ mod publishing {
             assert_eq!((old.take(), new.take()), (false, true), "{event}");
             match (event, poll_with(&mut publish, &new)) {
                 ("ack", Poll::Ready(Ok(_)))
-                | ("cancel", Poll::Ready(Err(PublishError::Cancelled { value: 2 })))
+                | ("cancel", Poll::Ready(Err(PublishError::Cancelled { value: 2, .. })))
                 | ("close" | "delete", Poll::Ready(Err(PublishError::Closed { value: 2 }))) => {}
                 unexpected => panic!("{unexpected:?}"),
             }

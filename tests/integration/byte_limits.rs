@@ -204,7 +204,7 @@ fn waiting_or_failed_publish_holds_no_reservation() -> TestResult {
     let token = CancellationToken::new();
     token.cancel();
     let result = topic.clone().with_cancellation(token).publish(2);
-    assert!(matches!(result, Err(PublishError::Cancelled { value: 2 })));
+    assert!(matches!(result, Err(PublishError::Cancelled { value: 2, .. })));
     assert_eq!(retained(&topic), (0, 7));
 
     consumer.try_recv(1)?.ack()?;

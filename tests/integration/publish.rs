@@ -149,8 +149,8 @@ fn cancelled_token_fails_only_a_publish_that_would_wait() -> TestResult {
 
     cancellable.publish(0)?;
     producer.publish(0)?;
-    assert_eq!(cancellable.publish(1), Err(PublishError::Cancelled { value: 1 }));
-    assert_eq!(producer.publish(1), Err(PublishError::Cancelled { value: 1 }));
+    assert!(matches!(cancellable.publish(1), Err(PublishError::Cancelled { value: 1, .. })));
+    assert!(matches!(producer.publish(1), Err(PublishError::Cancelled { value: 1, .. })));
     assert!(matches!(topic.publish(1), Err(PublishError::Full { .. })));
     Ok(())
 }

@@ -57,7 +57,7 @@ fn diagnosis_and_position_round_trip() -> TestResult {
     let expected = json!({
         "offset": 0, "lag": 1, "status": "retry_scheduled", "member": "m", "failed_attempts": 1,
         "retry_at": simulator.now().as_nanos() + 2_000_000_000,
-        "storage_error": null,
+        "storage_error": null, "was_deferred": false,
     });
     assert_eq!(json!(group.diagnose(0)?), expected);
     assert_eq!(from_value::<Diagnosis>(expected).unwrap(), group.diagnose(0)?);

@@ -143,7 +143,7 @@ fn cancellation_interrupts_a_parked_publisher_and_consumer() -> TestResult {
     clock.wait_for_sleepers(2);
     token.cancel();
     wait_until(|| publisher.is_finished() && receiver.is_finished());
-    assert_eq!(publisher.join().unwrap(), Err(PublishError::Cancelled { value: 1 }));
+    assert!(matches!(publisher.join().unwrap(), Err(PublishError::Cancelled { value: 1, .. })));
     assert_eq!(receiver.join().unwrap(), RecvError::Cancelled);
     Ok(())
 }
