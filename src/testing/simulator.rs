@@ -32,6 +32,7 @@ const MAX_STEPS: u32 = 250_000;
 ///
 /// A blocking call panics if it has no timeout and nothing could ever end it. Any call panics if it
 /// takes 250,000 steps without the tasks becoming idle, as with endless retries without a delay.
+/// A call without a timeout also panics after that many steps in all.
 ///
 /// # Examples
 ///
@@ -201,7 +202,7 @@ impl Scheduler {
         true
     }
 
-    /// Steps, and counts the steps that one call has taken since all tasks were last idle.
+    /// Steps, and counts the step against the limit of one call.
     fn counted_step(&self, steps: &mut u32) -> bool {
         *steps += 1;
         assert!(*steps <= MAX_STEPS, "the simulation is livelocked: its tasks never become idle");
@@ -232,7 +233,11 @@ impl Clock for Scheduler {
 
     fn simulate_wait(&self, deadline: Timestamp, steps: &mut u32) -> bool {
         if !self.counted_step(steps) {
-            *steps = 0;
+            // A periodic timer, such as that of a lease, must not keep an endless wait alive.
+            if deadline < Timestamp::MAX {
+                *steps = 0;
+            }
+
             let next = self.next_deadline().min(deadline);
             assert!(next < Timestamp::MAX, "the simulation is deadlocked: all tasks are idle");
             self.clock.advance_to(next);
