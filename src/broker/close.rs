@@ -15,10 +15,11 @@ use std::time::Duration;
 
 use super::context::Context;
 use super::topic_state::TopicState;
-use crate::driver::push::current_member;
+use crate::driver::push::{current_member, running_worker};
 #[cfg(feature = "async")]
 use crate::executor::TaskWait;
 use crate::executor::{Job, Runtime, Step};
+use crate::group::deadlock::{Blocked, Hold};
 use crate::group::{Group, Member, MemberKind};
 use crate::sync::Mutex;
 use crate::types::Extent;
@@ -57,11 +58,13 @@ pub(super) struct Waits<'a> {
     runtime: &'a Arc<Runtime>,
     mode: Mode,
     wait: Wait<'a>,
+    /// Whether a blocking wait checks its condition at intervals, even if nothing wakes it.
+    rechecks: bool,
 }
 
 impl<'a> Waits<'a> {
     pub(super) fn new(runtime: &'a Arc<Runtime>, mode: Mode, timeout: Duration) -> Self {
-        Self { runtime, mode, wait: runtime.wait(timeout) }
+        Self { runtime, mode, wait: runtime.wait(timeout), rechecks: false }
     }
 
     pub(super) fn has_expired(self) -> bool {
@@ -84,13 +87,25 @@ impl<'a> Waits<'a> {
         self.mode == Mode::Block
     }
 
+    /// Returns what the handler or hook that is making the call holds up, if there is one.
+    fn holds_of_caller(self) -> Vec<Hold> {
+        #[cfg(feature = "async")]
+        if self.mode == Mode::Suspend {
+            return Hold::of_async_handler(running_worker()).unwrap_or_default();
+        }
+        Hold::of_thread(running_worker())
+    }
+
     /// Waits for a condition as [`Wait::block_on`] does.
     pub(super) async fn until(
         self,
         mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
     ) -> Result<(), Interrupted> {
         match self.mode {
-            Mode::Block => self.wait.block_on(&mut Parker::default(), &mut check),
+            Mode::Block => self.wait.block_on(&mut Parker::default(), |waker| {
+                check(waker)
+                    .map_err(|sleep| Sleep { recheck: sleep.recheck || self.rechecks, ..sleep })
+            }),
             #[cfg(feature = "async")]
             _ if check(None).is_ok() => Ok(()),
             #[cfg(feature = "async")]
@@ -274,6 +289,11 @@ pub(super) async fn close(
     // A handler that closes the broker cannot wait for its own member.
     let caller = current_member(&context.runtime);
     let is_caller = |member: &Arc<Member>| caller.as_ref().is_some_and(|c| Arc::ptr_eq(c, member));
+    // Nor can it wait for a publisher that waits for it. Nothing reports when such a wait begins.
+    let waits = Waits { rechecks: !waits.holds_of_caller().is_empty(), ..waits };
+    let waits_for_caller = |group: &Group, partition| {
+        Blocked::commit_waits_for(waits.holds_of_caller(), group, partition)
+    };
     // A consumer that has ended reads no partition, but its receipts can still be settled.
     let is_settling = |member: &Arc<Member>| {
         member.kind == MemberKind::Pull && member.stopping.is_cancelled() && !is_caller(member)
@@ -290,6 +310,7 @@ pub(super) async fn close(
         }
         readers.iter().any(|reader| is_caller(&reader.member))
             || readers.iter().all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
+            || waits_for_caller(group, partition)
     };
     let skip = |group: &Group, partition| {
         is_stuck(group, partition)

@@ -446,6 +446,24 @@ impl Blocked {
         result.unwrap_or(Err(Error::TimedOut))
     }
 
+    /// Returns `true` if `group` cannot commit all of a partition until a caller that has `holds`
+    /// returns. This fails no other call, because a call without any time to wait counts for none.
+    pub(crate) fn commit_waits_for(holds: Vec<Hold>, group: &Group, partition: u32) -> bool {
+        if holds.is_empty() {
+            return false;
+        }
+        let Some(group) = group.this.upgrade() else { return false };
+
+        let call = Self::register(BlockedCall {
+            topic: group.topic.clone(),
+            partition,
+            awaited: Awaited::commit(&group, group.log(partition).ring().end()),
+            time_limit: Duration::ZERO,
+            holds,
+        });
+        matches!(call.check(), Deadlock::Certain)
+    }
+
     pub(crate) fn awaited(&self) -> Awaited {
         self.0.awaited
     }
