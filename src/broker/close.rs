@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
+use super::collectors::Snapshot;
 use super::context::Context;
 use super::topic_state::TopicState;
 use crate::driver::push::{current_member, running_worker};
@@ -30,6 +31,10 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
 
 /// The time that offset stores get even if delivery has used the whole timeout.
 const MIN_SAVE_TIME: Duration = Duration::from_millis(100);
+
+/// The shortest timeout with which a close stops stalled consumers. Under a shorter one, it could
+/// mistake a delay in scheduling for a stall.
+const MIN_TIMEOUT_FOR_STALLS: Duration = Duration::from_secs(1);
 
 /// How a call that has a blocking and an async version waits.
 #[derive(Clone, Copy, PartialEq)]
@@ -58,17 +63,29 @@ pub(super) struct Waits<'a> {
     runtime: &'a Arc<Runtime>,
     mode: Mode,
     wait: Wait<'a>,
+    timeout: Duration,
     /// Whether a blocking wait checks its condition at intervals, even if nothing wakes it.
     rechecks: bool,
 }
 
 impl<'a> Waits<'a> {
     pub(super) fn new(runtime: &'a Arc<Runtime>, mode: Mode, timeout: Duration) -> Self {
-        Self { runtime, mode, wait: runtime.wait(timeout), rechecks: false }
+        Self { runtime, mode, wait: runtime.wait(timeout), timeout, rechecks: false }
     }
 
     pub(super) fn has_expired(self) -> bool {
         self.wait.clock.now() >= self.wait.deadline
+    }
+
+    /// Returns waits that end after `time`, or `None` if that would not be before the deadline.
+    fn shortened_to(mut self, time: Duration) -> Option<Self> {
+        let deadline = self.runtime.wait(time).deadline;
+        if deadline >= self.wait.deadline {
+            return None;
+        }
+
+        self.wait.deadline = deadline;
+        Some(self)
     }
 
     /// Extends the deadline if less than `time` is left.
@@ -249,6 +266,38 @@ async fn drain_for_close(
     }
 }
 
+/// Does what [`drain_for_close`] does, and stops the consumers that stall for half of the timeout;
+/// see [`super::collectors`]. That leaves them a quarter of it to settle what they have collected.
+async fn drain_and_stop_stalled(
+    context: &Context,
+    topics: &[Arc<TopicState>],
+    waits: Waits<'_>,
+    is_stuck: impl Fn(&Group, u32) -> bool + Copy,
+) -> bool {
+    if (MIN_TIMEOUT_FOR_STALLS..Duration::MAX).contains(&waits.timeout) {
+        let mut snapshot: Option<Snapshot> = None;
+
+        for time in [waits.timeout / 4, waits.timeout / 2] {
+            let Some(part) = waits.shortened_to(time) else { break };
+            if drain_for_close(context, topics, part, is_stuck).await {
+                return true;
+            }
+
+            // A wait also ends if its thread may not block, which shows nothing about a consumer.
+            if !part.has_expired() {
+                break;
+            }
+
+            match snapshot.take() {
+                None => snapshot = Some(Snapshot::take(topics)),
+                Some(snapshot) => snapshot.stop_stalled(context),
+            }
+        }
+    }
+
+    drain_for_close(context, topics, waits, is_stuck).await
+}
+
 /// Returns the topics that must be sealed for consumers to settle their collected records.
 fn topics_to_seal_first(context: &Context, topics: &[Arc<TopicState>]) -> Vec<Arc<TopicState>> {
     let mut needed = HashSet::new();
@@ -317,7 +366,7 @@ pub(super) async fn close(
             || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
     };
     #[cfg_attr(not(feature = "jetstream"), expect(unused_variables))]
-    let has_drained = drain_for_close(context, &topics, waits, is_stuck).await;
+    let has_drained = drain_and_stop_stalled(context, &topics, waits, is_stuck).await;
     #[cfg(feature = "jetstream")]
     let obstacles = if has_drained { Vec::new() } else { context.remote_errors() };
 

@@ -3,6 +3,7 @@
 mod close;
 #[cfg(feature = "async")]
 mod close_async;
+mod collectors;
 pub(crate) mod config;
 mod context;
 mod delay;
@@ -479,6 +480,11 @@ impl Broker {
     /// [`RecvError::Closed`](crate::RecvError::Closed). On a durable topic they receive only the
     /// records that are still in memory, and their acknowledgements are not stored. A paused group
     /// stays paused, so resume it first.
+    ///
+    /// A consumer that asks for more records, but neither receives nor settles any for half of the
+    /// timeout, may be waiting for its own acks. If the timeout is finite and at least a second,
+    /// such a consumer is closed after three quarters of it, so that it can settle what it has. So
+    /// are the idle consumers, which its task may have merged with it.
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
     /// records as unacknowledged. It publishes the [delayed](Topic::publish_after) records that are

@@ -202,6 +202,8 @@ struct State {
     has_had_member: bool,
     /// Set when a close is about to seal the topics, which can make members stop.
     has_drain_ended: bool,
+    /// Set when a close stops a member while records can still be published.
+    outlives_members: bool,
 }
 
 impl State {
@@ -296,6 +298,7 @@ impl Membership {
             deleted: false,
             has_had_member: false,
             has_drain_ended: false,
+            outlives_members: false,
         };
         let state = Mutex::new(state);
         let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
@@ -644,6 +647,15 @@ impl Membership {
         // Reading a waker can drop an earlier one, so it needs the lock to be released.
         let consumers = Vec::from_iter(self.state.lock().consumers().cloned());
         consumers.iter().filter_map(|worker| worker.waiter_id()).collect()
+    }
+
+    /// Keeps an ephemeral group from being deleted when its last member leaves.
+    pub(crate) fn outlive_members(&self) {
+        self.state.lock().outlives_members = true;
+    }
+
+    pub(super) fn outlives_members(&self) -> bool {
+        self.state.lock().outlives_members
     }
 
     pub(crate) fn end_drain(&self) {

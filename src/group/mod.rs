@@ -285,6 +285,14 @@ pub(crate) enum Action {
     Extend(Duration),
 }
 
+/// Consecutive records of one delivery that a consumer has [collected](Window::mark_collected).
+#[derive(PartialEq)]
+pub(crate) struct Collected {
+    partition: u32,
+    id: DeliveryId,
+    len: u64,
+}
+
 pub(crate) struct Group {
     pub(crate) name: Arc<str>,
     pub(crate) topic: Arc<TopicLogs>,
@@ -561,6 +569,17 @@ impl Group {
             }
         }
         has_records
+    }
+
+    /// Returns what a member has in flight, or `None` if it has not collected all of that.
+    pub(crate) fn collected_by(&self, member: MemberId) -> Option<Vec<Collected>> {
+        let mut records = Vec::new();
+
+        for partition in self.partitions() {
+            let spans = self.cursor(partition).inspect(|window| window.collected_by(member))?;
+            records.extend(spans.into_iter().map(|(id, len)| Collected { partition, id, len }));
+        }
+        Some(records)
     }
 
     /// Returns `true` if the group has delivered all that it can of a partition which is not
@@ -986,8 +1005,12 @@ impl Group {
         self.settings.ephemeral && self.membership.has_ended()
     }
 
-    /// Returns `true` if a close has left records behind, which must stay readable.
+    /// Returns `true` if a close has left records behind, which must stay readable, or may yet.
     fn is_kept(&self) -> bool {
+        if self.membership.outlives_members() {
+            return true;
+        }
+
         self.membership.has_drain_ended()
             && self.partitions().any(|partition| self.partition_stats(partition).unacked > 0)
     }

@@ -1105,6 +1105,13 @@ impl Window {
         (has_in_flight && are_collected).then(|| self.first_undelivered())
     }
 
+    /// Returns the id and the length of each span that `member` has in flight, or `None` if one of
+    /// them is not collected.
+    pub(crate) fn collected_by(&self, member: MemberId) -> Option<Vec<(DeliveryId, u64)>> {
+        let own = self.spans.in_flight().filter(|(_, delivery)| delivery.member == member);
+        own.map(|(span, d)| d.is_collected.then_some((d.id, span.end - span.start))).collect()
+    }
+
     /// Returns the lowest offset that a member has yet to acquire, if no delivery fails.
     pub(crate) fn first_undelivered(&self) -> u64 {
         let needs_member = |state: State| state.is_waiting() || state == State::Exhausted(None);
