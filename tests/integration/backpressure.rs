@@ -573,3 +573,44 @@ mod shutdown {
         Ok(())
     }
 }
+
+#[test]
+fn cancelled_publish_to_the_own_full_topic_ends_with_a_dead_letter() {
+    each_driver(|f| {
+        let topic = f.simulator.broker().create_topic("t", TopicConfig::new().capacity(1))?;
+        let group = topic.group("g", strict())?;
+        let token = CancellationToken::new();
+        token.cancel();
+
+        let own = topic.clone().with_cancellation(token);
+        f.join_with(&group, "m", move |_| Ok(own.publish(1).map(drop)?));
+        topic.publish(0)?;
+        f.run();
+
+        assert_eq!(group.stats().counters.dead_lettered, 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn record_whose_output_never_fits_is_diagnosed_and_reported_by_a_close() -> TestResult {
+    let simulator = Simulator::new(0);
+    let target = simulator.broker().create_topic("target", TopicConfig::new().capacity(1))?;
+    target.subscribe(|_| Ok(()))?;
+
+    let group = source(simulator.broker(), strict(), 1)?;
+    group.subscribe("m", move |_| {
+        target.try_publish(1)?;
+        target.try_publish(2)?;
+        Ok(())
+    })?;
+    simulator.advance(secs(1));
+
+    let diagnosis = group.diagnose(0)?.to_string();
+    assert!(diagnosis.contains("deferred by backpressure"), "{diagnosis}");
+
+    let report = simulator.broker().close();
+    assert!(!report.is_drained(), "{report}");
+    assert_eq!(group.stats().unacked, 1);
+    Ok(())
+}

@@ -273,3 +273,86 @@ async fn run_retries_a_call_that_fails_during_the_close() -> TestResult {
     }
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn close_ends_a_stream_whose_next_record_waits_for_its_partial_chunk() -> TestResult {
+    let earliest = GroupConfig::earliest;
+    let configs = [
+        earliest().order(Order::Key),
+        earliest().order(Order::Key).ephemeral(),
+        earliest().order(Order::Shared).max_in_flight(2),
+        earliest().max_in_flight(2),
+    ];
+
+    for config in configs {
+        let broker = paused_broker();
+        let topic = topic(&broker, "t", 1);
+        let group = topic.group("g", config)?;
+        let task = ack_in_chunks(group.consumer("m")?.into_stream());
+        topic.publish_batch(&mut vec![0, 1, 0])?;
+
+        let start = Instant::now();
+        let report = broker.close_timeout_async(secs(60)).await;
+
+        assert!(start.elapsed() < secs(60));
+        assert!(!report.is_drained(), "{report}");
+        assert_eq!((task.await.unwrap(), group.stats().unacked), (2, 1));
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_ends_a_stream_whose_partial_chunk_blocks_an_upstream_handler() -> TestResult {
+    let broker = paused_broker();
+    let source = topic(&broker, "source", 1);
+    let small = broker.create_topic("small", TopicConfig::new().capacity(2))?;
+    let task = ack_in_chunks(small.consumer(GroupConfig::earliest())?.into_stream());
+
+    let forwarders = source.group("g", GroupConfig::earliest())?;
+    let output = forwarders.output(&small)?;
+    tokio::spawn(forwarders.consumer("m")?.run(1, move |record| {
+        let output = output.clone();
+        async move { Ok(output.publish_async(*record).await.map(drop)?) }
+    }));
+    source.publish_batch(&mut vec![0, 1, 2])?;
+
+    let start = Instant::now();
+    let report = broker.close_timeout_async(secs(60)).await;
+
+    assert!(start.elapsed() < secs(60));
+    assert!(!report.is_drained(), "{report}");
+    assert_eq!(task.await.unwrap(), 2);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_ends_streams_that_select_all_has_merged() -> TestResult {
+    let broker = paused_broker();
+    let topics = ["busy", "quiet"].map(|name| topic(&broker, name, 1));
+    let consumers = topics.each_ref().map(|topic| topic.consumer(GroupConfig::earliest()));
+
+    let task = ack_in_chunks(stream::select_all(consumers.map(|c| c.unwrap().into_stream())));
+    topics[0].publish_batch(&mut (0..150).collect())?;
+    let report = broker.close_timeout_async(secs(60)).await;
+
+    assert!(report.is_drained(), "{report}");
+    assert_eq!(task.await.unwrap(), 150);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_does_not_end_a_stream_that_keeps_settling_its_records() -> TestResult {
+    let broker = paused_broker();
+    let topic = topic(&broker, "t", 1);
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+
+    tokio::spawn(group.consumer("m")?.into_stream().for_each_concurrent(8, async |delivery| {
+        sleep(secs(11)).await;
+        delivery.ack().unwrap();
+    }));
+    topic.publish_batch(&mut vec![7; 5])?;
+
+    let report = broker.close_timeout_async(secs(60)).await;
+    assert!(report.is_drained(), "{report}");
+    Ok(())
+}

@@ -1,10 +1,12 @@
 //! Handlers and hooks that wait for each other, and those that only appear to.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::time::Duration;
 
 use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::executor::Pool;
+use ringlog::stats::BrokerState;
 use ringlog::testing::Simulator;
 use ringlog::time::{ManualClock, Timestamp};
 use ringlog::{
@@ -430,4 +432,124 @@ fn full_queue_of_the_own_group_is_a_deadlock_only_for_a_record_that_its_filter_a
         assert!(matches!(accepted, Err(PublishError::WouldDeadlock { .. })), "{accepted:?}");
     }
     Ok(())
+}
+
+#[test]
+fn full_queue_of_another_filtering_group_is_no_deadlock() -> TestResult {
+    for names in [["own", "other"], ["other", "own"]] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", unlimited(8).block(secs(1)))?;
+        for name in names {
+            let parity = u64::from(name == "other");
+            let config = GroupConfig::<u64>::latest().filter(move |value| value % 2 == parity);
+            topic.group(name, config.overflow(Overflow::Block(1)))?;
+        }
+
+        let own = topic.clone();
+        let (sender, results) = mpsc::channel();
+        topic.find_group("own")?.subscribe("m", move |record| {
+            if *record == 0 {
+                own.publish_batch(&mut vec![2, 3])?;
+                sender.send(own.publish(5))?;
+            }
+            Ok(())
+        })?;
+        topic.publish(0)?;
+        simulator.run_until_idle();
+
+        let result = results.try_recv().unwrap();
+        assert!(matches!(result, Err(PublishError::Full { .. })), "{result:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn cycle_is_found_when_async_handlers_have_reached_max_in_flight() -> TestResult {
+    for order in ORDERS {
+        for count in 1..=2 {
+            println!("{order:?} order, {count} topics");
+            let broker = paused_broker();
+            let topics = create_topics(&broker, count, &unlimited(8));
+            let config = GroupConfig::latest().overflow(Overflow::Block(1)).max_in_flight(1);
+            let (sender, results) = mpsc::channel();
+
+            for (index, topic) in topics.iter().enumerate() {
+                let member = (config.clone().order(order), 4);
+                run_forwarder(topic, member, &topics[(index + 1) % count], &sender)?;
+                topic.publish_async(0).await?;
+                topic.publish_async(2).await?;
+            }
+            broker.drain_async(secs(60)).await?;
+
+            let errors = Vec::from_iter(results.try_iter().filter(Result::is_err));
+            assert!(matches!(&errors[..], [error] if is_deadlock(error)), "{errors:?}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn async_handler_waits_when_another_call_can_free_a_place_in_flight() -> TestResult {
+    let broker = paused_broker();
+    let topic = broker.create_topic("t", unlimited(8))?;
+    let config = GroupConfig::latest().order(Order::Shared).overflow(Overflow::Block(1));
+    let (sender, results) = mpsc::channel();
+    run_forwarder(&topic, (config.max_in_flight(2), 4), &topic, &sender)?;
+
+    topic.publish_async(0).await?;
+    sleep(millis(500)).await;
+    topic.publish_batch_async(&mut vec![2, 3]).await?;
+
+    broker.drain_async(secs(60)).await?;
+    assert_eq!(results.try_recv(), Ok(Ok(at(0, 3))));
+    Ok(())
+}
+
+#[test]
+fn close_in_a_handler_does_not_wait_for_a_publisher_that_waits_for_that_handler() {
+    with_watchdog(WATCHDOG, || {
+        for blocks_first in [true, false] {
+            // The clock stands still, so no timeout can end the close.
+            let broker = Broker::with_config(BrokerConfig::new().clock(ManualClock::new()));
+            let source = broker.create_topic("source", unlimited(1))?;
+            let target = broker.create_topic("target", unlimited(1).block(secs(30)))?;
+
+            let (own, output) = (broker.clone(), target.clone());
+            let forwarders = source.group("g", GroupConfig::latest())?;
+            forwarders.subscribe("m", move |_| {
+                wait_until(|| blocks_first || own.stats().state != BrokerState::Running);
+                Ok(output.publish(1).map(drop)?)
+            })?;
+
+            let (own, input) = (broker.clone(), target.clone());
+            let (sender, reports) = mpsc::channel();
+            target.group("g", GroupConfig::latest())?.subscribe("m", move |_| {
+                source.publish(0)?;
+                wait_until(|| !blocks_first || input.stats().partitions[0].blocked == 1);
+                Ok(sender.send(own.close_timeout(secs(60)))?)
+            })?;
+            target.publish(0)?;
+
+            assert!(!reports.recv().unwrap().is_drained());
+            let stats = forwarders.stats();
+            assert_eq!((stats.unacked, stats.counters.retried), (1, 0));
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn simulator_panics_in_an_endless_receive_although_a_lease_keeps_its_timer_busy() {
+    with_watchdog(WATCHDOG, || {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", unlimited(8))?;
+        let group = topic.group("g", GroupConfig::latest().lease(secs(1)))?;
+        let mut blocked = group.consumer("blocked")?;
+        let mut sleeping = group.consumer("sleeping")?;
+        assert!(Arc::<CountingWaker>::default().poll(&mut sleeping).is_pending());
+
+        let panic = catch_unwind(AssertUnwindSafe(|| blocked.recv(1).is_ok())).unwrap_err();
+        assert!(panic.downcast_ref::<&str>().unwrap().starts_with("the simulation is"));
+        Ok(())
+    });
 }

@@ -134,3 +134,18 @@ fn matching_record_never_takes_the_place_of_a_rejected_one() -> TestResult {
     assert_eq!(consume(&mut group.consumer("m")?), [0, 10]);
     Ok(())
 }
+
+#[test]
+fn full_error_names_the_group_that_a_rejected_record_waits_for() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    multiples_of(&topic, 10)?;
+    topic.group("all", GroupConfig::latest().overflow(Overflow::Block(3)))?;
+    topic.publish_batch(&mut vec![0, 10, 1])?;
+
+    let Err(PublishError::Full { gating_group, capacity, .. }) = topic.try_publish(2) else {
+        panic!("the topic is not full");
+    };
+    assert_eq!((gating_group.as_deref(), capacity), (Some("all"), 3));
+    Ok(())
+}
