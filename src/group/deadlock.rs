@@ -335,7 +335,7 @@ impl BlockedCall {
                 return direct;
             }
 
-            // A free reader is of no use if the blocked calls together have reached `max_in_flight`.
+            // A free reader cannot help if the blocked calls together have reached `max_in_flight`.
             if needed.acquire {
                 let keepers = self.keepers_of_full_window(holds, window);
                 if !keepers.is_empty() {
