@@ -604,6 +604,7 @@ impl Cursor {
     }
 
     /// Copies the window's offsets to the gating sequences, and collects the effects.
+    #[inline(always)]
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
         let window = &state.window;
         let mut sequence_moved = window.committed() != previous;

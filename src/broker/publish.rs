@@ -132,17 +132,20 @@ impl<T: 'static> Router<T> {
         Some(Arc::new(move |reader: &Reader, keys: &mut KeyHashes| {
             let records = reader.records::<T>().expect("the window has fetched records");
             let key = &*key;
-            keys.first_offset = records.offsets().start;
-            keys.hashes.clear();
+            let offsets = records.offsets();
+            keys.first_offset = offsets.start;
+            keys.hashes.resize((offsets.end - offsets.start) as usize, 0);
 
+            let mut hashed = 0;
             let result = unwind::contain_with_message(|| {
-                for offset in records.offsets() {
+                for (offset, hash) in offsets.zip(&mut keys.hashes) {
                     let (value, _) = records.get(offset).expect("the record is borrowed");
                     // A record without a key gets a hash that no other record has.
-                    let hash = key(value, None, u32::MAX).map_or((1 << 32) + offset, u64::from);
-                    keys.hashes.push(hash);
+                    *hash = key(value, None, u32::MAX).map_or((1 << 32) + offset, u64::from);
+                    hashed += 1;
                 }
             });
+            keys.hashes.truncate(hashed);
             keys.failure = result.err().map(Arc::from);
         }))
     }

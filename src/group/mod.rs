@@ -457,7 +457,7 @@ impl Group {
     /// If the group filters or conflates, applies that to the new records of a partition, and
     /// returns the first offset that it has yet to examine, if there is one. It examines at most
     /// `budget` records, and subtracts their number.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn examine(
         &self,
         partition: u32,

@@ -45,11 +45,20 @@ impl Keys {
         let mut index = self.records.partition_point(|&(offset, _)| offset < offsets.start);
         while let Some(&(offset, key)) = self.records.get(index).filter(|r| r.0 < offsets.end) {
             if spans.state_of(offset) == Some(State::Done) {
-                self.records.remove(index);
+                self.remove_at(index);
                 self.release_key(key, spans);
             } else {
                 index += 1;
             }
+        }
+    }
+
+    fn remove_at(&mut self, index: usize) {
+        // Records are usually settled in order, and `remove` is much slower even for the first one.
+        if index == 0 {
+            self.records.pop_front();
+        } else {
+            self.records.remove(index);
         }
     }
 

@@ -817,13 +817,20 @@ impl Window {
     }
 
     fn deliver(&mut self, offsets: Range<u64>, delivery: InFlight, failed: &mut FailedAttempts) {
-        self.admit(offsets.end, State::Pending);
-        for span in self.spans.isolate(offsets) {
-            span.state = State::InFlight(delivery);
-            if span.attempts > 0 {
-                failed.push((span.offsets.clone(), span.attempts));
+        let next = self.spans.next();
+        debug_assert!(offsets.start <= next, "the spans have no holes");
+
+        // Only a record that is already in the window can have failed before.
+        if offsets.start < next {
+            for span in self.spans.isolate(offsets.start..offsets.end.min(next)) {
+                span.state = State::InFlight(delivery);
+                if span.attempts > 0 {
+                    failed.push((span.offsets.clone(), span.attempts));
+                }
             }
         }
+        self.admit(offsets.end, State::InFlight(delivery));
+
         self.extend_common_deadline(delivery.deadline);
         self.spans.normalize();
     }
@@ -990,6 +997,10 @@ impl Window {
     /// Nacks the deliveries whose deadline has passed. The next `acquire` claims any record that
     /// this exhausts.
     pub(crate) fn expire(&mut self, moment: Moment) {
+        if self.config.lease.is_none() {
+            return;
+        }
+
         loop {
             let has_expired = |d: &InFlight| d.is_overdue(moment.now) && !self.is_suspended(d.id);
             let overdue = self.spans.in_flight().find(|(_, delivery)| has_expired(delivery));
@@ -1013,10 +1024,14 @@ impl Window {
     }
 
     /// Returns the earliest deadline of a delivery, or `Timestamp::MAX`.
+    #[inline(always)]
     pub(crate) fn next_deadline(&self) -> Timestamp {
+        if self.config.lease.is_none() {
+            return Timestamp::MAX;
+        }
+
         let running = self.spans.in_flight().filter(|(_, d)| !self.is_suspended(d.id));
-        let deadlines = running.map(|(_, delivery)| delivery.deadline);
-        self.config.lease.and_then(|_| deadlines.min()).unwrap_or(Timestamp::MAX)
+        running.map(|(_, delivery)| delivery.deadline).min().unwrap_or(Timestamp::MAX)
     }
 
     /// Returns the earliest time at which the lease of a delivery can expire, unless the delivery
