@@ -215,9 +215,14 @@ impl GroupPartition {
         let resolve = |start, end| resolve_target(target, log, start, end);
         log.with_retained(name, settings.target_capacity(log), resolve, |offset, _| {
             let capacity = settings.gating_capacity(log);
-            // A group that resumes must count the records that the log has lost in the meantime.
-            let start = match (&resumed, target) {
-                (Some(_), StartAt::Offset(stored)) => stored.min(offset),
+
+            // A group that resumes, or asks for an offset, must count the records that the log has
+            // lost from there on. The start of a remote group is resolved by the server instead.
+            let asks_for_offset = matches!(settings.start, StartAt::Offset(_)) && !log.is_remote();
+            let start = match target {
+                StartAt::Offset(wanted) if resumed.is_some() || asks_for_offset => {
+                    wanted.min(offset)
+                }
                 _ => offset,
             };
             let new_cursor = |selector| {

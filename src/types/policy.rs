@@ -26,7 +26,8 @@ pub enum StartAt {
     Earliest,
     /// The end of the log, so that only records published later are delivered.
     Latest,
-    /// This offset.
+    /// This offset. If it is no longer retained, a new group of a local topic counts the records
+    /// that it has missed as a [gap](crate::Record::gap).
     Offset(u64),
     /// This many records before the end of each partition.
     LastN(u64),

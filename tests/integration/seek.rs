@@ -229,3 +229,18 @@ fn group_resumes_from_its_stored_offset() -> TestResult {
     assert_eq!(store.offset(&key), 4);
     Ok(())
 }
+
+#[test]
+fn new_group_counts_the_records_that_are_gone_from_its_start_offset() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(4))?;
+    (0..10).try_for_each(|value| topic.publish(value).map(drop))?;
+
+    let group = topic.group("g", GroupConfig::new(StartAt::Offset(2)))?;
+    let mut consumer = group.consumer("m")?;
+    let batch = consumer.try_recv(1)?;
+
+    assert_eq!((batch.offsets(), batch.gap()), (6..7, 4));
+    assert_eq!(group.stats().counters.skipped, 4);
+    Ok(())
+}

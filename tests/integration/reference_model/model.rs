@@ -757,7 +757,20 @@ impl Model {
         let progress = |partition: usize| {
             let (start, end) = (self.resolve(partition, spec.start), self.logs[partition].end());
             let (queue, withheld) = ((start..end).collect(), (0..start).collect());
-            Progress { start, end, queue, withheld, ..Progress::default() }
+            let mut progress = Progress { start, end, queue, withheld, ..Progress::default() };
+
+            // The records from a requested offset to the start of the log count as lost.
+            if let StartAt::Offset(wanted) = spec.start {
+                progress.start = wanted.min(start);
+                progress.unreported.extend(progress.start..start);
+
+                let lost = start - progress.start;
+                match spec.policy {
+                    Some(Policy::DropOldest) => progress.counters.dropped = lost,
+                    _ => progress.counters.skipped = lost,
+                }
+            }
+            progress
         };
         let group = Group {
             spec,
