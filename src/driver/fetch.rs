@@ -480,7 +480,8 @@ impl Drop for Fetcher {
         self.partitions.clear();
 
         if self.keeps_receipts {
-            self.worker.set_waker(None);
+            // The waker stays until the worker leaves, because it identifies the task that may
+            // still publish for the receipts.
             self.group.stop_member(&self.worker.member);
         } else {
             self.presence.leave();

@@ -646,7 +646,9 @@ impl Membership {
     pub(crate) fn waiter_ids(&self) -> Vec<usize> {
         // Reading a waker can drop an earlier one, so it needs the lock to be released.
         let consumers = Vec::from_iter(self.state.lock().consumers().cloned());
-        consumers.iter().filter_map(|worker| worker.waiter_id()).collect()
+
+        let active = consumers.iter().filter(|worker| !worker.member.stopping.is_cancelled());
+        active.filter_map(|worker| worker.waiter_id()).collect()
     }
 
     /// Keeps an ephemeral group from being deleted when its last member leaves.
