@@ -519,6 +519,15 @@ impl<T> fmt::Debug for Topic<T> {
 /// - It keeps working while the broker drains, so a graceful close delivers every record to the end
 ///   of the pipeline.
 ///
+/// A pull consumer keeps its leases, and can publish during a close, through a `Topic` too. It
+/// needs an output in these cases:
+///
+/// - It publishes on another thread or task, or inside an adapter that has wakers of its own, such
+///   as `for_each_concurrent` or `buffered`.
+/// - It has moved to another thread since its first blocking receive.
+/// - It collects records until it is closed, and so does a consumer of the topic that it publishes
+///   to. The output tells a close which of the two must end first.
+///
 /// # Examples
 ///
 /// ```

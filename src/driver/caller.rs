@@ -4,8 +4,8 @@
 //! capacity. The library calls push handlers and the handlers of `run`, so it knows them. A pull
 //! consumer is recognized by the thread that receives its records, or by the waker of its task.
 //!
-//! The thread is noted only by a receive that takes the window's lock, which keeps the fast path
-//! free of it. A consumer's first receive takes that lock, and so does the first after a failure.
+//! The thread is noted only by a receive that takes a lock, which keeps the fast path free of it. A
+//! consumer's first receive does, and so does the first after a failure or the start of a close.
 
 use std::cell::Cell;
 use std::sync::atomic::AtomicUsize;

@@ -453,6 +453,11 @@ impl Fetcher {
         // The worker may be stalled, and would be stalled again at once with its old deadline.
         self.renew_poll_deadline();
 
+        // The consumer may have moved to another thread. A close always makes it come here.
+        if self.worker.member.kind == MemberKind::Pull {
+            caller::note_receive(&self.worker);
+        }
+
         let assignment = self.group.membership.assignment(&self.worker);
         self.is_final = assignment.is_final;
         self.has_poll_deadline = assignment.has_poll_deadline;
