@@ -16,7 +16,7 @@ use super::{Group, Member, Worker};
 use crate::types::Position;
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Refusal};
-use crate::window::{DeliveryId, Outcome, Window};
+use crate::window::{DeliveryId, Outcome, Resume, Window};
 
 /// The delay of a deferred record whose failure has none.
 const DEFAULT_DELAY: Duration = Duration::from_millis(100);
@@ -139,6 +139,14 @@ pub(crate) enum WaitingDeliveries<'a> {
 }
 
 impl WaitingDeliveries<'_> {
+    fn resume(self) -> Resume {
+        match self {
+            Self::One(..) | Self::Of(_) => Resume::Renew,
+            // These include the deliveries of a hung member, which renewals would keep forever.
+            Self::All => Resume::Continue,
+        }
+    }
+
     /// Returns those in flight in a partition of `group`, each with the last offset of a span.
     fn find(self, group: &Group, partition: u32) -> Vec<(DeliveryId, u64)> {
         let is_covered = match self {
@@ -162,9 +170,16 @@ impl WaitingDeliveries<'_> {
     }
 }
 
-/// Leases that cannot expire. Dropping this renews them.
+/// Leases that cannot expire. Dropping this resumes them.
 #[derive(Default)]
-pub(crate) struct SuspendedLeases(Vec<(Arc<Group>, u32, Vec<DeliveryId>)>);
+pub(crate) struct SuspendedLeases(Vec<SuspendedPartition>);
+
+struct SuspendedPartition {
+    group: Arc<Group>,
+    partition: u32,
+    ids: Vec<DeliveryId>,
+    resume: Resume,
+}
 
 impl SuspendedLeases {
     /// Suspends the leases of deliveries that wait for capacity in `topic`.
@@ -192,16 +207,18 @@ impl SuspendedLeases {
             ids.sort_unstable();
             let moment = group.membership.moment(partition);
             group.update(partition, |window| window.suspend_leases(&ids, moment));
-            self.0.push((group.clone(), partition, ids));
+            
+            let resume = deliveries.resume();
+            self.0.push(SuspendedPartition { group: group.clone(), partition, ids, resume });
         }
     }
 }
 
 impl Drop for SuspendedLeases {
     fn drop(&mut self) {
-        for (group, partition, ids) in &self.0 {
+        for SuspendedPartition { group, partition, ids, resume } in &self.0 {
             let now = group.runtime().clock.now();
-            group.update(*partition, |window| window.resume_leases(ids, now));
+            group.update(*partition, |window| window.resume_leases(ids, *resume, now));
         }
     }
 }

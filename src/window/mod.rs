@@ -283,6 +283,22 @@ struct Eligible {
     until: Timestamp,
 }
 
+/// The waits for capacity that keep a lease from expiring.
+#[derive(Clone, Copy, Debug)]
+struct Suspension {
+    waits: u32,
+    since: Timestamp,
+}
+
+/// What the end of a suspension does to a lease.
+#[derive(Clone, Copy)]
+pub(crate) enum Resume {
+    /// The lease starts again.
+    Renew,
+    /// The lease has the time left that it had before.
+    Continue,
+}
+
 #[derive(Clone, Debug)]
 pub(crate) struct Window {
     config: Arc<WindowConfig>,
@@ -311,7 +327,7 @@ pub(crate) struct Window {
     /// Whether an `acquire` has been refused for a reason that an ack could remove.
     awaiting_ack: bool,
     /// The deliveries whose leases cannot expire, each with its number of suspensions.
-    suspended: BTreeMap<DeliveryId, u32>,
+    suspended: BTreeMap<DeliveryId, Suspension>,
     counters: Counters,
     notifications: Notifications,
 }
@@ -1065,17 +1081,22 @@ impl Window {
     pub(crate) fn suspend_leases(&mut self, ids: &[DeliveryId], moment: Moment) {
         self.expire(moment);
         for &id in ids {
-            *self.suspended.entry(id).or_default() += 1;
+            let first = Suspension { waits: 0, since: moment.now };
+            self.suspended.entry(id).or_insert(first).waits += 1;
         }
     }
 
-    /// Ends one suspension of each of `ids`, which must be sorted, and renews their leases.
-    pub(crate) fn resume_leases(&mut self, ids: &[DeliveryId], now: Timestamp) {
+    /// Ends one suspension of each of `ids`, which must be sorted.
+    pub(crate) fn resume_leases(&mut self, ids: &[DeliveryId], how: Resume, now: Timestamp) {
         debug_assert!(ids.is_sorted());
-        for id in ids {
-            let count = self.suspended.get_mut(id).expect("the lease is suspended");
-            *count -= 1;
-            if *count == 0 {
+
+        // Waits can overlap, so only the last one accounts for the time.
+        let mut pauses = vec![Duration::ZERO; ids.len()];
+        for (id, pause) in ids.iter().zip(&mut pauses) {
+            let suspension = self.suspended.get_mut(id).expect("the lease is suspended");
+            suspension.waits -= 1;
+            if suspension.waits == 0 {
+                *pause = now.saturating_duration_since(suspension.since);
                 self.suspended.remove(id);
             }
         }
@@ -1083,9 +1104,12 @@ impl Window {
         let renewed = self.deadline(now);
         for span in self.spans.iter_mut() {
             if let State::InFlight(delivery) = &mut span.state {
-                if ids.binary_search(&delivery.id).is_ok() {
-                    delivery.deadline = delivery.deadline.max(renewed);
-                }
+                let Ok(index) = ids.binary_search(&delivery.id) else { continue };
+                let deadline = match how {
+                    Resume::Renew => renewed,
+                    Resume::Continue => renewed.min(delivery.deadline.saturating_add(pauses[index])),
+                };
+                delivery.deadline = delivery.deadline.max(deadline);
             }
         }
         self.extend_common_deadline(now);
