@@ -1056,7 +1056,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     ///
     /// In partition order, the partitions also move if a consumer does not ask for records for this
     /// long, as with Kafka's `max.poll.interval.ms`. A consumer that is waiting for records counts
-    /// as asking, and extending a lease extends this limit too.
+    /// as asking, and extending or suspending a lease does the same to this limit.
     #[doc(alias = "ack_timeout", alias = "visibility_timeout")]
     pub fn lease(mut self, lease: Duration) -> Self {
         Arc::make_mut(&mut self.settings.window).lease = Some(lease);

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Group, Member, Worker};
-use crate::types::Position;
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Refusal};
+use crate::types::{MemberId, Position};
 use crate::window::{DeliveryId, Outcome, Resume, Window};
 
 /// The delay of a deferred record whose failure has none.
@@ -147,8 +147,8 @@ impl WaitingDeliveries<'_> {
         }
     }
 
-    /// Returns those in flight in a partition of `group`, each with the last offset of a span.
-    fn find(self, group: &Group, partition: u32) -> Vec<(DeliveryId, u64)> {
+    /// Returns those in flight in a partition of `group`, as [`Window::deliveries`] does.
+    fn find(self, group: &Group, partition: u32) -> Vec<(DeliveryId, MemberId, u64)> {
         let is_covered = match self {
             Self::One(own, _) => own == partition,
             Self::Of(worker) => worker.covers(partition),
@@ -164,8 +164,7 @@ impl WaitingDeliveries<'_> {
             Self::All => true,
         };
         group.cursor(partition).inspect(|window: &Window| {
-            let included = window.deliveries().filter(|&(id, member, _)| is_included(id, member));
-            included.map(|(id, _, last)| (id, last)).collect()
+            window.deliveries().filter(|&(id, member, _)| is_included(id, member)).collect()
         })
     }
 }
@@ -179,6 +178,8 @@ struct SuspendedPartition {
     partition: u32,
     ids: Vec<DeliveryId>,
     resume: Resume,
+    /// The holders of the deliveries, whose poll deadlines are suspended too.
+    consumers: Vec<Arc<Worker>>,
 }
 
 impl SuspendedLeases {
@@ -195,7 +196,7 @@ impl SuspendedLeases {
 
         for partition in group.partitions() {
             let found = deliveries.find(group, partition);
-            let Some(&(_, offset)) = found.last() else { continue };
+            let Some(&(_, _, offset)) = found.last() else { continue };
 
             // In a cycle, an expiry may be the only way to free the capacity.
             group.await_topic(topic, Some(Position { partition, offset }));
@@ -203,22 +204,29 @@ impl SuspendedLeases {
                 return;
             }
 
-            let mut ids: Vec<_> = found.into_iter().map(|(id, _)| id).collect();
+            let (mut ids, holders): (Vec<_>, Vec<_>) =
+                found.into_iter().map(|(id, member, _)| (id, member)).unzip();
             ids.sort_unstable();
             let moment = group.membership.moment(partition);
             group.update(partition, |window| window.suspend_leases(&ids, moment));
             
-            let resume = deliveries.resume();
-            self.0.push(SuspendedPartition { group: group.clone(), partition, ids, resume });
+            self.0.push(SuspendedPartition {
+                group: group.clone(),
+                partition,
+                ids,
+                resume: deliveries.resume(),
+                consumers: group.membership.suspend_poll_deadlines(&holders),
+            });
         }
     }
 }
 
 impl Drop for SuspendedLeases {
     fn drop(&mut self) {
-        for SuspendedPartition { group, partition, ids, resume } in &self.0 {
+        for SuspendedPartition { group, partition, ids, resume, consumers } in &self.0 {
             let now = group.runtime().clock.now();
             group.update(*partition, |window| window.resume_leases(ids, *resume, now));
+            group.membership.resume_poll_deadlines(consumers, now);
         }
     }
 }

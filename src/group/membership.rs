@@ -452,6 +452,28 @@ impl Membership {
         });
     }
 
+    /// Suspends the poll deadlines of those of `members` that are consumers, and returns their
+    /// workers for [`resume_poll_deadlines`](Self::resume_poll_deadlines).
+    pub(super) fn suspend_poll_deadlines(&self, members: &[MemberId]) -> Vec<Arc<Worker>> {
+        let state = self.state.lock();
+        let mut suspended = Vec::new();
+
+        for worker in state.consumers().filter(|worker| members.contains(&worker.member.id)) {
+            if let Some(deadline) = &worker.poll_deadline {
+                deadline.suspend();
+                suspended.push(worker.clone());
+            }
+        }
+        suspended
+    }
+
+    pub(super) fn resume_poll_deadlines(self: &Arc<Self>, workers: &[Arc<Worker>], now: Timestamp) {
+        for deadline in workers.iter().filter_map(|worker| worker.poll_deadline.as_ref()) {
+            deadline.resume(now);
+            self.schedule_poll_check();
+        }
+    }
+
     /// Runs `wait`, which blocks until the worker has records. It has no poll deadline meanwhile.
     #[inline]
     pub(crate) fn while_blocked<R>(

@@ -6,7 +6,7 @@
 //!
 //! The deadline is one lease after the consumer last asked, or the end of a lease that it has
 //! extended. A consumer counts as asking while it blocks in a receive, and while it has left a
-//! waker that has not been woken.
+//! waker that has not been woken. It has no deadline while a publish has suspended its leases.
 //!
 //! A push member asks whenever its handler returns, so the lease of its delivery is normally
 //! enough. A seek ends that delivery while the handler may still hang. The member therefore has a
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 // Publishers wake consumers, so this state has no lock. It synchronizes nothing, so loom need not
 // see it. A stale value can only stall a consumer that is asking, which its next fetch undoes.
-use portable_atomic::{AtomicBool, AtomicU64};
+use portable_atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use crate::time::{Clock, Timestamp};
 
@@ -36,6 +36,8 @@ pub(crate) struct PollDeadline {
     is_woken: AtomicBool,
     /// Whether there is no deadline, as for a blocked consumer and normally for a push member.
     is_exempt: AtomicBool,
+    /// The number of waits for capacity that have suspended the deadline.
+    suspensions: AtomicU32,
 }
 
 impl PollDeadline {
@@ -48,6 +50,7 @@ impl PollDeadline {
             sleeps_until: AtomicU64::new(NOT_SLEEPING),
             is_woken: AtomicBool::new(false),
             is_exempt: AtomicBool::new(is_exempt),
+            suspensions: AtomicU32::new(0),
         }
     }
 
@@ -94,10 +97,20 @@ impl PollDeadline {
         self.is_exempt.store(is_exempt, Relaxed);
     }
 
+    pub(super) fn suspend(&self) {
+        self.suspensions.fetch_add(1, Relaxed);
+    }
+
+    /// Ends one suspension, after which the worker has one lease to fetch again.
+    pub(super) fn resume(&self, now: Timestamp) {
+        self.postpone(now.saturating_add(self.lease));
+        self.suspensions.fetch_sub(1, Relaxed);
+    }
+
     /// Returns the deadline, which a wake-up can bring forward to one lease after it. Returns
-    /// `None` while the worker is exempt.
+    /// `None` while the worker is exempt or the deadline is suspended.
     pub(super) fn get(&self) -> Option<Timestamp> {
-        if self.is_exempt.load(Relaxed) {
+        if self.is_exempt.load(Relaxed) || self.suspensions.load(Relaxed) > 0 {
             return None;
         }
 
