@@ -117,11 +117,13 @@ impl InFlightBatch {
     #[cold]
     fn nack_unsettled(&self, group: &Group, reader: Option<&Reader>) {
         // A consumer that returns the error of a publish with `?` drops its records.
-        let failure = if caller::was_refused(group.runtime()) {
-            Failure::closed()
+        let action = if caller::was_refused(group.runtime()) {
+            let first = Position { partition: self.partition, offset: self.offsets.start };
+            group.action_after_refusal(first)
         } else {
-            Failure::internal("Unsettled", "the record was dropped without being settled")
+            let message = "the record was dropped without being settled";
+            Action::Fail(Failure::internal("Unsettled", message))
         };
-        let _ = self.settle_rest(group, reader, Action::Fail(failure));
+        let _ = self.settle_rest(group, reader, action);
     }
 }

@@ -12,7 +12,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Group, Member, Worker};
+use super::{Action, Group, Member, Worker};
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Refusal};
 use crate::types::{MemberId, Position};
@@ -63,6 +63,17 @@ impl Group {
         }
 
         (Outcome::Nack(delay), None)
+    }
+
+    /// Decides what happens to a delivery that starts at `first`, and is dropped on a thread on
+    /// which a close has refused a publish.
+    ///
+    /// That publish may have been another task's. The member therefore stops only if the same
+    /// happens to the record again.
+    pub(crate) fn action_after_refusal(&self, first: Position) -> Action {
+        let is_first_time = self.dropped_after_refusal.lock().insert(first);
+
+        if is_first_time { Action::Release } else { Action::Fail(Failure::closed()) }
     }
 
     /// Returns the member of a delivery, if that member is stopping or its broker is closing.

@@ -13,7 +13,7 @@ mod poll_deadline;
 mod selector;
 
 use std::cell::Cell;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::iter;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
@@ -316,6 +316,8 @@ pub(crate) struct Group {
     /// The number of calls to [`save_offsets`](Self::save_offsets) that have started.
     saves: Mutex<u64>,
     awaited_topics: Mutex<Vec<AwaitedTopic>>,
+    /// The first record of each delivery that was dropped after a close had refused a publish.
+    dropped_after_refusal: Mutex<BTreeSet<Position>>,
 }
 
 impl Group {
@@ -381,6 +383,7 @@ impl Group {
             is_detached: Mutex::new(false),
             saves: Mutex::default(),
             awaited_topics: Mutex::default(),
+            dropped_after_refusal: Mutex::default(),
             name,
             topic,
             settings,
