@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of, run_hook};
+use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
 #[cfg(feature = "durable")]
 use crate::codec::{self, AnyCodec, Codec, Postcard};
 use crate::executor::{Executor, Threads};
@@ -1111,7 +1111,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn on_dead_letter(mut self, hook: impl Fn(DeadLetter<T>) + Send + Sync + 'static) -> Self {
-        let hook = move |dead_letter: AnyDeadLetter| run_hook(|| hook(dead_letter.downcast()));
+        let hook = move |dead_letter: AnyDeadLetter| hook(dead_letter.downcast());
         self.settings.dead_letters.hook = Some(ContainedArc::new(Arc::new(hook)));
         self
     }

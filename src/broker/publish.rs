@@ -14,7 +14,7 @@ use crate::driver::caller;
 use crate::driver::push::{current_member, current_worker, running_worker};
 use crate::executor::Runtime;
 use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
-use crate::group::{HashKeys, Member, SuspendedLeases};
+use crate::group::{DeadLetterConfig, HashKeys, Member, SuspendedLeases};
 use crate::log::{AppendError, Deadlock, Log, NewRecord, Pending};
 use crate::ring::{Permit, Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
@@ -28,21 +28,9 @@ use crate::types::policy::WhenFull;
 use crate::types::refusal::Backpressure;
 use crate::wait::{CancellationToken, Wait};
 
-thread_local! {
-    /// Whether this thread is running a dead-letter hook.
-    static IN_HOOK: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Runs a dead-letter hook, which may publish while the broker drains, on whichever thread it runs.
-pub(super) fn run_hook(hook: impl FnOnce()) {
-    let outer = IN_HOOK.replace(true);
-    unwind::contain(hook);
-    IN_HOOK.set(outer);
-}
-
 /// Returns `true` if this thread is running a dead-letter hook, or a handler of this broker.
 pub(super) fn is_in_handler(runtime: &Arc<Runtime>) -> bool {
-    IN_HOOK.get() || current_member(runtime).is_some()
+    DeadLetterConfig::is_in_any_hook() || current_member(runtime).is_some()
 }
 
 /// Returns `true` if the caller is processing a record, and may therefore publish while the broker

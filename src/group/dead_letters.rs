@@ -39,6 +39,11 @@ thread_local! {
 }
 
 impl DeadLetterConfig {
+    /// Returns `true` if this thread is running the hook of any group.
+    pub(crate) fn is_in_any_hook() -> bool {
+        RUNNING_HOOK.get().is_some()
+    }
+
     /// Returns the partition of the record for which this thread is running this group's hook.
     pub(crate) fn partition_in_hook(&self) -> Option<u32> {
         let (config, partition) = RUNNING_HOOK.get()?;
@@ -53,7 +58,7 @@ impl DeadLetterConfig {
         if let Some(hook) = &self.hook {
             let partition = dead_letter.details.position.partition;
             let outer = RUNNING_HOOK.replace(Some((self, partition)));
-            hook(dead_letter.clone());
+            unwind::contain(|| hook(dead_letter.clone()));
             RUNNING_HOOK.set(outer);
         }
         dead_letter
