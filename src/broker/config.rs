@@ -503,7 +503,10 @@ impl<T> TopicConfig<T> {
     /// acknowledged, and dead letters do not expire.
     ///
     /// Age counts from the start of the publish call, including any time that it waits for
-    /// capacity. The age of a [delayed](crate::Topic::publish_after) record counts from when it
+    /// capacity. A publish that waits for longer than `max_age` can therefore succeed with a record
+    /// that no group receives.
+    ///
+    /// The age of a [delayed](crate::Topic::publish_after) record counts from when it
     /// enters its partition, and on a remote topic from when the server stores it, so the clocks
     /// of the server and the broker must agree. A durable topic frees disk space in chunks of up to
     /// 64 KiB, when the newest record of a chunk is too old.
