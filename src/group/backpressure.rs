@@ -220,7 +220,7 @@ impl SuspendedLeases {
             ids.sort_unstable();
             let moment = group.membership.moment(partition);
             group.update(partition, |window| window.suspend_leases(&ids, moment));
-            
+
             self.0.push(SuspendedPartition {
                 group: group.clone(),
                 partition,

@@ -1107,7 +1107,9 @@ impl Window {
                 let Ok(index) = ids.binary_search(&delivery.id) else { continue };
                 let deadline = match how {
                     Resume::Renew => renewed,
-                    Resume::Continue => renewed.min(delivery.deadline.saturating_add(pauses[index])),
+                    Resume::Continue => {
+                        renewed.min(delivery.deadline.saturating_add(pauses[index]))
+                    }
                 };
                 delivery.deadline = delivery.deadline.max(deadline);
             }

@@ -1,11 +1,14 @@
 //! A handler that cannot publish, because of backpressure or a shutdown, uses no attempt.
 
 use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::{io, thread};
 
-use futures::StreamExt;
 use futures::executor::LocalPool;
 use futures::task::LocalSpawnExt;
+use futures::{FutureExt, StreamExt};
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, handbook};
 use ringlog::executor::Pool;
 use ringlog::stats::BrokerState;
@@ -17,7 +20,8 @@ use ringlog::{
 };
 
 use crate::support::{
-    TestResult, WATCHDOG, consume, each_driver, each_driver_and_order, millis, secs, wait_until,
+    CountingWaker, TestResult, WATCHDOG, consume, each_driver, each_driver_and_order, millis, secs,
+    wait_until,
 };
 
 /// The value that fills a topic of `full_topic`.
@@ -392,6 +396,57 @@ mod leases {
     }
 
     #[test]
+    fn hung_lease_expires_between_the_waits_of_an_unknown_caller() -> TestResult {
+        for order in [Order::Shared, Order::Partition] {
+            let simulator = Simulator::new(0);
+            let target = full_topic(simulator.broker(), "target")?;
+            let mut sink = target.consumer(GroupConfig::earliest())?;
+            let group = source(simulator.broker(), strict().order(order).lease(secs(1)), 1)?;
+            let output = group.output(&target)?;
+            let mut hung = group.consumer("hung")?;
+            let _batch = hung.recv_async(1).now_or_never().unwrap()?;
+
+            // Only the time outside of the waits counts.
+            for _ in 0..3 {
+                assert_eq!(group.stats().counters.retried + group.dead_letters().len() as u64, 0);
+                let mut publish = output.publish_async(0);
+                let waker = Waker::from(Arc::<CountingWaker>::default());
+                assert!(publish.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+
+                simulator.advance(secs(5));
+                consume(&mut sink);
+                publish.now_or_never().unwrap()?;
+                simulator.advance(millis(400));
+            }
+
+            let mut healthy = group.consumer("healthy")?;
+            assert!(healthy.try_recv(1).is_err());
+            assert_eq!(group.dead_letters().len(), 1);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn consumer_keeps_its_partition_during_a_blocked_publish() -> TestResult {
+        let simulator = Simulator::new(0);
+        let (target, _) = slow_topic(simulator.broker())?;
+        let group = source(simulator.broker(), strict().lease(secs(1)), 2)?;
+        let mut consumer = group.consumer("m")?;
+        group.subscribe("other", |_| Ok(()))?;
+        let is_stalled = || group.stats().members.iter().any(|member| member.stalled);
+
+        let batch = consumer.recv(1)?;
+        target.publish(0)?;
+        batch.ack()?;
+        simulator.advance(millis(999));
+        assert!(!is_stalled());
+
+        simulator.advance(millis(1));
+        assert!(is_stalled());
+        Ok(())
+    }
+
+    #[test]
     fn run_drops_a_hung_call_and_keeps_one_that_waits_to_publish() -> TestResult {
         let simulator = Simulator::new(0);
         let (target, _) = slow_topic(simulator.broker())?;
@@ -482,6 +537,69 @@ mod shutdown {
         let is_drained = close_during(&broker, || runtime.block_on(task).unwrap());
         assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
         assert!(is_drained);
+        Ok(())
+    }
+
+    #[test]
+    fn stream_forwards_its_last_chunk_during_a_close() -> TestResult {
+        let broker = Broker::new();
+        let (target, recorder) = recorded_topic(&broker)?;
+        let mut chunks = source(&broker, strict(), 15)?.consumer("m")?.into_stream().chunks(10);
+
+        let forward = async move {
+            while let Some(chunk) = chunks.next().await {
+                for delivery in chunk {
+                    let result = target.publish_async(**delivery).await;
+                    delivery.settle(result.map(drop).map_err(Failure::from)).unwrap();
+                }
+            }
+        };
+        let is_drained = close_during(&broker, || futures::executor::block_on(forward));
+        assert_eq!(recorder.payloads(), Vec::from_iter(0..15));
+        assert!(is_drained);
+        Ok(())
+    }
+
+    #[test]
+    fn consumer_that_has_changed_threads_forwards_its_records_during_a_close() -> TestResult {
+        let broker = Broker::new();
+        let (target, recorder) = recorded_topic(&broker)?;
+        let mut consumer = source(&broker, strict(), 10)?.consumer("m")?;
+        thread::scope(|scope| {
+            scope.spawn(|| consumer.recv(1).unwrap().ack().unwrap());
+        });
+
+        let mut close = pin!(broker.close_timeout_async(WATCHDOG));
+        assert!(close.as_mut().now_or_never().is_none());
+        for value in 1..10 {
+            let batch = consumer.recv(1)?;
+            target.publish(value)?;
+            batch.ack()?;
+        }
+
+        assert!(futures::executor::block_on(close).is_drained());
+        assert_eq!(recorder.payloads(), Vec::from_iter(1..10));
+        Ok(())
+    }
+
+    #[test]
+    fn refusal_of_another_task_does_not_stop_a_consumer_that_drops_a_record() -> TestResult {
+        let broker = Broker::new();
+        let (target, _) = recorded_topic(&broker)?;
+        let group = source(&broker, strict(), 3)?;
+        let mut deliveries = group.consumer("m")?.into_stream();
+
+        let consume = async {
+            let first = deliveries.next().await;
+            assert!(target.publish_async(0).now_or_never().unwrap().is_err());
+            drop(first);
+
+            while let Some(delivery) = deliveries.next().await {
+                delivery.ack().unwrap();
+            }
+        };
+        assert!(close_during(&broker, || futures::executor::block_on(consume)));
+        assert_no_attempt_used(&group, 3);
         Ok(())
     }
 
