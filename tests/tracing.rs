@@ -325,11 +325,15 @@ fn partition_moves_are_reported() -> TestResult {
     let (capture, simulator) = (Capture::new("ringlog::rebalance"), Simulator::new(1));
     let topic = topic(simulator.broker(), TopicConfig::new());
     let group = topic.group("g", GroupConfig::earliest().lease(LEASE))?;
-    let (mut first, second) = (group.consumer("a")?, group.consumer("b")?);
+    let (mut first, mut second) = (group.consumer("a")?, group.consumer("b")?);
     capture.expect(&["DEBUG partition reassigned: @ to=a"]);
     topic.publish(0)?;
     let batch = first.try_recv(1)?;
-    simulator.advance(LEASE * 2);
+
+    // A partition moves only to a consumer that keeps asking for records.
+    simulator.advance(LEASE / 2);
+    assert!(second.try_recv(1).is_err());
+    simulator.advance(LEASE * 3 / 4);
     capture.expect(&["INFO partition reassigned: @ from=a to=b"]);
     drop(batch);
     drop((first, second));
