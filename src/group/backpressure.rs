@@ -103,6 +103,10 @@ impl Group {
     }
 
     fn is_still_awaited(&self, entry: &AwaitedTopic) -> bool {
+        if entry.topic.is_topic_dropped() {
+            return false;
+        }
+
         entry.record.is_none_or(|record| self.committed(record.partition) <= record.offset)
     }
 

@@ -55,6 +55,11 @@ impl Backpressure {
         self.topic.as_ref()?.upgrade()?.downcast().ok()
     }
 
+    /// Returns `true` if the topic is local and no longer exists.
+    pub(crate) fn is_topic_dropped(&self) -> bool {
+        self.topic.as_ref().is_some_and(|topic| topic.strong_count() == 0)
+    }
+
     pub(crate) fn is_same_topic(&self, other: &Self) -> bool {
         match (&self.topic, &other.topic) {
             (Some(own), Some(other)) => own.ptr_eq(other),
