@@ -37,8 +37,11 @@ impl Broker {
                 return Err(self.explain_unfinished_wait(waits));
             }
 
-            if !has_grown && !seen.groups.iter().any(|group| self.is_behind(group)) {
-                return Error::require_settled(self.count_left_over(&seen));
+            // A deletion removes a group from its topic before it marks the group as deleted. The
+            // wait above ignores such a group, so repeating it for that group would spin.
+            let listed: Vec<_> = seen.topics.iter().flat_map(|topic| topic.groups()).collect();
+            if !has_grown && !listed.iter().any(|group| self.is_behind(group)) {
+                return Error::require_settled(self.count_left_over(&seen, &listed));
             }
             if waits.has_expired() {
                 return Err(Error::TimedOut);
@@ -66,15 +69,21 @@ impl Broker {
         })
     }
 
-    /// Returns the number of records that the drain has stopped waiting for.
-    fn count_left_over(&self, seen: &Seen) -> u64 {
+    /// Returns the number of records that the drain has stopped waiting for. `listed` has the groups
+    /// that still belong to their topics.
+    fn count_left_over(&self, seen: &Seen, listed: &[Arc<Group>]) -> u64 {
+        let listed: HashSet<_> = listed.iter().map(Arc::as_ptr).collect();
+
         let mut count = 0;
         for topic in seen.topics.iter().filter(|topic| topic.topic.logs[0].ring().is_sealed()) {
             count += topic.delayed();
         }
         for group in &seen.groups {
-            for partition in group.partitions().filter(|&p| self.is_abandoned(group, p)) {
-                count += group.partition_stats(partition).unacked;
+            let is_removed = !listed.contains(&Arc::as_ptr(group));
+            for partition in group.partitions() {
+                if is_removed || self.is_abandoned(group, partition) {
+                    count += group.partition_stats(partition).unacked;
+                }
             }
         }
         count
