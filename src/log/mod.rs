@@ -723,11 +723,8 @@ impl Log {
         // Of two threads that each publish, commit, remove a group or end a borrow and then call
         // this method, at least one sees what the other has done.
         fence(SeqCst);
-        // Read the end first. A group that joins at the end and that the scan misses starts at or
-        // after it.
+
         let end = self.ring.end();
-        // On a single-producer ring, this pairs with the barrier in `Ring::synchronized_tail`.
-        fence(SeqCst);
         let start = self.ring.start(end);
         let mut oldest = self.first_uncommitted(start, end);
         self.record_backlog(end.saturating_sub(oldest));
@@ -735,7 +732,8 @@ impl Log {
         if oldest > start {
             // The scan may have missed a join or a seek whose target is one of these records.
             self.counters.removing_end.fetch_max(oldest, Relaxed);
-            // Pairs with the fence in `with_retained`; see the module's documentation.
+            // Pairs with the fence in `with_retained`; see the module's documentation. On a
+            // single-producer ring, it also pairs with the barrier in `Ring::synchronized_tail`.
             fence(SeqCst);
             oldest = oldest.min(self.first_uncommitted(start, end));
         }
