@@ -20,7 +20,7 @@ use crate::driver::push::{current_member, running_worker};
 #[cfg(feature = "async")]
 use crate::executor::TaskWait;
 use crate::executor::{Job, Runtime, Step};
-use crate::group::deadlock::{Blocked, Hold};
+use crate::group::deadlock::{self, Blocked, Hold};
 use crate::group::{Group, Member, MemberKind};
 use crate::sync::Mutex;
 use crate::types::Extent;
@@ -349,7 +349,7 @@ pub(super) async fn close(
     };
     let is_stuck = |group: &Group, partition| {
         let readers = group.membership.readers(partition);
-        let is_in_hook = group.settings.dead_letters.partition_in_hook() == Some(partition);
+        let is_in_hook = deadlock::partitions_in_hook(group).contains(&partition);
         if is_in_hook || group.storage_error(partition).is_some() {
             return true;
         } else if readers.is_empty() && wait_for_consumers {

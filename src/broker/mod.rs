@@ -34,6 +34,7 @@ use rpds::RedBlackTreeMapSync;
 
 use crate::driver::push::current_member;
 use crate::executor::Runtime;
+use crate::group::deadlock;
 use crate::group::{Group, TopicLogs};
 use crate::log::{Log, LogConfig, check_memory};
 use crate::ring::SlotLayout;
@@ -515,8 +516,7 @@ impl Broker {
 
     /// Returns `true` if this thread is running a handler or a dead-letter hook of this broker.
     fn is_called_for_a_record(&self) -> bool {
-        let is_in_hook =
-            |group: Arc<Group>| group.settings.dead_letters.partition_in_hook().is_some();
+        let is_in_hook = |group: Arc<Group>| !deadlock::partitions_in_hook(&group).is_empty();
 
         current_member(&self.0.context.runtime).is_some()
             || self.0.topics().iter().flat_map(|topic| topic.groups()).any(is_in_hook)

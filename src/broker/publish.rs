@@ -13,8 +13,8 @@ use crate::cursor::KeyHashes;
 use crate::driver::caller;
 use crate::driver::push::{current_member, current_worker, running_worker};
 use crate::executor::Runtime;
-use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
-use crate::group::{DeadLetterConfig, HashKeys, Member, SuspendedLeases};
+use crate::group::deadlock::{self, Awaited, Blocked, BlockedCall, Hold};
+use crate::group::{HashKeys, Member, SuspendedLeases};
 use crate::log::{AppendError, Deadlock, Log, NewRecord, Pending};
 use crate::ring::{Permit, Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
@@ -30,7 +30,7 @@ use crate::wait::{CancellationToken, Wait};
 
 /// Returns `true` if this thread is running a dead-letter hook, or a handler of this broker.
 pub(super) fn is_in_handler(runtime: &Arc<Runtime>) -> bool {
-    DeadLetterConfig::is_in_any_hook() || current_member(runtime).is_some()
+    deadlock::is_building_dead_letter() || current_member(runtime).is_some()
 }
 
 /// Returns `true` if the caller is processing a record, and may therefore publish while the broker

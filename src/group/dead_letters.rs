@@ -5,9 +5,7 @@
 //! under which they were kept.
 
 use std::any::{Any, TypeId};
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ptr;
 use std::sync::Arc;
 
 use rangemap::RangeSet;
@@ -32,34 +30,14 @@ pub(crate) struct DeadLetterConfig {
     pub(crate) hook: Option<ContainedArc<Hook>>,
 }
 
-thread_local! {
-    /// The group and the partition whose hook this thread is running. The address of its config
-    /// identifies the group.
-    static RUNNING_HOOK: Cell<Option<(*const DeadLetterConfig, u32)>> = const { Cell::new(None) };
-}
-
 impl DeadLetterConfig {
-    /// Returns `true` if this thread is running the hook of any group.
-    pub(crate) fn is_in_any_hook() -> bool {
-        RUNNING_HOOK.get().is_some()
-    }
-
-    /// Returns the partition of the record for which this thread is running this group's hook.
-    pub(crate) fn partition_in_hook(&self) -> Option<u32> {
-        let (config, partition) = RUNNING_HOOK.get()?;
-        ptr::eq(config, self).then_some(partition)
-    }
-
     /// Builds a dead letter and passes it to the hook. Both run user code, so hold no lock.
     pub(super) fn build(&self, reader: &Reader, details: Details) -> AnyDeadLetter {
         let copy = || (self.copy_payload)(reader, details.position.offset);
         let payload = unwind::contain(copy).flatten().map(Into::into);
         let dead_letter = AnyDeadLetter { payload, details };
         if let Some(hook) = &self.hook {
-            let partition = dead_letter.details.position.partition;
-            let outer = RUNNING_HOOK.replace(Some((self, partition)));
             unwind::contain(|| hook(dead_letter.clone()));
-            RUNNING_HOOK.set(outer);
         }
         dead_letter
     }

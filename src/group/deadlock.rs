@@ -79,10 +79,10 @@ enum HoldKind {
 }
 
 thread_local! {
-    /// The dead letter that this thread is building. It has no destructor, so a thread can still
-    /// use it while it is exiting.
+    /// The dead letters that this thread is building, innermost first, because a hook can fail
+    /// another record. It has no destructor, so a thread can still use it while it is exiting.
     #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
-    static DEAD_LETTER: Cell<ManuallyDrop<Option<Hold>>> = Cell::default();
+    static DEAD_LETTERS: Cell<ManuallyDrop<Vec<Hold>>> = Cell::default();
 }
 
 thread_local! {
@@ -111,32 +111,53 @@ pub(crate) fn polled_record() -> Option<HeldRecord> {
     HANDLER.with(Cell::get).map(|(record, _)| record)
 }
 
-fn replace_dead_letter(hold: Option<Hold>) -> Option<Hold> {
-    ManuallyDrop::into_inner(DEAD_LETTER.with(|slot| slot.replace(ManuallyDrop::new(hold))))
+fn replace_dead_letters(holds: Vec<Hold>) -> Vec<Hold> {
+    ManuallyDrop::into_inner(DEAD_LETTERS.with(|slot| slot.replace(ManuallyDrop::new(holds))))
+}
+
+/// Returns the holds of the dead letters that this thread is building.
+fn dead_letter_holds() -> Vec<Hold> {
+    let holds = replace_dead_letters(Vec::new());
+    replace_dead_letters(holds.clone());
+    holds
 }
 
 /// Runs `build`, which builds the dead letter of `record` and must not unwind.
 pub(super) fn while_building<R>(group: &Group, record: HeldRecord, build: impl FnOnce() -> R) -> R {
-    let hold = group.this.upgrade().map(|group| Hold { group, kind: HoldKind::DeadLetter(record) });
-    let outer = replace_dead_letter(hold);
+    let kind = HoldKind::DeadLetter(record);
+    let hold = group.this.upgrade().map(|group| Hold { group, kind });
+    let outer = replace_dead_letters(hold.into_iter().chain(dead_letter_holds()).collect());
 
     let result = build();
-    replace_dead_letter(outer);
+    replace_dead_letters(outer);
     result
+}
+
+/// Returns `true` if this thread is running the dead-letter hook or the payload copy of any group.
+pub(crate) fn is_building_dead_letter() -> bool {
+    !dead_letter_holds().is_empty()
+}
+
+/// Returns the partitions of `group` for which this thread is building a dead letter.
+pub(crate) fn partitions_in_hook(group: &Group) -> Vec<u32> {
+    let partition_of = |hold: Hold| match hold.kind {
+        HoldKind::DeadLetter(record) if std::ptr::eq(&*hold.group, group) => {
+            Some(record.position.partition)
+        }
+        _ => None,
+    };
+    dead_letter_holds().into_iter().filter_map(partition_of).collect()
 }
 
 impl Hold {
     /// Returns what a call on this thread holds up, if it blocks the thread. `worker` is the worker
     /// whose handler the thread is running.
     pub(crate) fn of_thread(worker: Option<Arc<Worker>>) -> Vec<Self> {
-        let dead_letter = replace_dead_letter(None);
-        replace_dead_letter(dead_letter.clone());
-
         let worker = worker.and_then(|worker| {
             let group = worker.group.get()?.upgrade()?;
             Some(Self { group, kind: HoldKind::Worker(worker) })
         });
-        dead_letter.into_iter().chain(worker).collect()
+        dead_letter_holds().into_iter().chain(worker).collect()
     }
 
     /// Returns what the async handler that this thread is polling holds up while it is suspended.
