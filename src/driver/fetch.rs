@@ -757,7 +757,15 @@ impl PartitionReader {
                 }
                 Some(Acquired::Exhausted(record)) => {
                     let failure = Failure::lease_expired();
-                    self.group.dead_letter(self.partition, &[record], failure, moment.now, None);
+                    let receiver = Some(self.worker.member.id);
+                    self.group.dead_letter(
+                        self.partition,
+                        &[record],
+                        failure,
+                        moment.now,
+                        None,
+                        receiver,
+                    );
                 }
                 Some(Acquired::Unchecked { id, offset, check }) => {
                     let is_retry = check == Check::Repeat;

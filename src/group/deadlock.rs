@@ -26,7 +26,8 @@
 //!
 //! Only what the library runs is known to be blocked: push handlers, the handlers of
 //! `Consumer::run` and dead-letter hooks. A consumer's batch or receipt can be settled by any
-//! thread, so it never counts.
+//! thread, so it never counts. But a consumer cannot receive while a hook runs in one of its
+//! receives, or in a call on its batch.
 //!
 //! A call with a shorter time limit does not count either, because it ends the cycle by itself. Nor
 //! does a record whose lease is running, if another member could take it over.
@@ -41,11 +42,12 @@ use std::time::Duration;
 #[cfg(ringlog_loom)]
 use loom::thread_local;
 
-use super::membership::{Member, Worker};
+use super::membership::{Member, MemberKind, Worker};
 use super::{Group, TopicLogs};
 use crate::log::{Deadlock, QueueId};
 use crate::sync::Mutex;
 use crate::types::error::Error;
+use crate::types::stats::PartitionStatus;
 use crate::types::{MemberId, Position};
 use crate::wait::{Parker, Sleep, Wait};
 use crate::window::{DeliveryId, Window};
@@ -74,8 +76,8 @@ enum HoldKind {
     /// One of up to `concurrency` async handlers of a worker cannot settle its record.
     #[cfg_attr(not(feature = "async"), expect(dead_code))]
     Handler { worker: Arc<Worker>, record: HeldRecord, concurrency: usize },
-    /// The record's dead letter cannot be finished.
-    DeadLetter(HeldRecord),
+    /// The record's dead letter cannot be finished, and the `receiver` cannot acquire records.
+    DeadLetter { record: HeldRecord, receiver: Option<MemberId> },
 }
 
 thread_local! {
@@ -122,9 +124,15 @@ fn dead_letter_holds() -> Vec<Hold> {
     holds
 }
 
-/// Runs `build`, which builds the dead letter of `record` and must not unwind.
-pub(super) fn while_building<R>(group: &Group, record: HeldRecord, build: impl FnOnce() -> R) -> R {
-    let kind = HoldKind::DeadLetter(record);
+/// Runs `build`, which builds the dead letter of `record` and must not unwind. `receiver` is the
+/// member that the calling thread has borrowed, in a receive or through a batch.
+pub(super) fn while_building<R>(
+    group: &Group,
+    record: HeldRecord,
+    receiver: Option<MemberId>,
+    build: impl FnOnce() -> R,
+) -> R {
+    let kind = HoldKind::DeadLetter { record, receiver };
     let hold = group.this.upgrade().map(|group| Hold { group, kind });
     let outer = replace_dead_letters(hold.into_iter().chain(dead_letter_holds()).collect());
 
@@ -141,7 +149,7 @@ pub(crate) fn is_building_dead_letter() -> bool {
 /// Returns the partitions of `group` for which this thread is building a dead letter.
 pub(crate) fn partitions_in_hook(group: &Group) -> Vec<u32> {
     let partition_of = |hold: Hold| match hold.kind {
-        HoldKind::DeadLetter(record) if std::ptr::eq(&*hold.group, group) => {
+        HoldKind::DeadLetter { record, .. } if std::ptr::eq(&*hold.group, group) => {
             Some(record.position.partition)
         }
         _ => None,
@@ -165,7 +173,7 @@ impl Hold {
     /// Returns `None` if the thread is not polling such a handler.
     #[cfg(feature = "async")]
     pub(crate) fn of_async_handler(worker: Option<Arc<Worker>>) -> Option<Vec<Self>> {
-        let worker = worker.filter(|worker| worker.member.kind == super::MemberKind::Pull)?;
+        let worker = worker.filter(|worker| worker.member.kind == MemberKind::Pull)?;
         let (record, concurrency) = HANDLER.with(Cell::get)?;
         let group = worker.group.get()?.upgrade()?;
 
@@ -175,8 +183,16 @@ impl Hold {
     fn worker(&self) -> Option<&Arc<Worker>> {
         match &self.kind {
             HoldKind::Worker(worker) | HoldKind::Handler { worker, .. } => Some(worker),
-            HoldKind::DeadLetter(_) => None,
+            HoldKind::DeadLetter { .. } => None,
         }
+    }
+
+    /// Returns `true` if this is a dead letter that keeps the consumer `worker` from receiving.
+    fn borrows(&self, worker: &Worker) -> bool {
+        let HoldKind::DeadLetter { receiver, .. } = self.kind else { return false };
+
+        // A push member can have other workers, and the calling one has a hold of its own.
+        worker.member.kind == MemberKind::Pull && receiver == Some(worker.member.id)
     }
 
     /// Returns `true` if this keeps a delivery of `member` in flight, and no lease will end that.
@@ -186,7 +202,7 @@ impl Hold {
             HoldKind::Handler { record, .. } => {
                 record.position.partition == partition && record.id == id
             }
-            HoldKind::DeadLetter(_) => false,
+            HoldKind::DeadLetter { .. } => false,
         };
         is_held && !window.is_lease_running(id)
     }
@@ -203,7 +219,7 @@ impl Hold {
         };
 
         match &self.kind {
-            HoldKind::DeadLetter(record) => prevents_commit(record),
+            HoldKind::DeadLetter { record, .. } => prevents_commit(record),
             HoldKind::Handler { record, .. } if window.is_lease_running(record.id) => false,
             HoldKind::Handler { record, .. } => {
                 prevents_commit(record)
@@ -228,6 +244,9 @@ fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
     let mut records = Vec::new();
 
     for (_, hold) in holds {
+        if hold.borrows(worker) {
+            return true;
+        }
         if !hold.worker().is_some_and(|held| Arc::ptr_eq(held, worker)) {
             continue;
         }
@@ -369,7 +388,15 @@ impl BlockedCall {
 
             // A member that no longer reads the partition may still acknowledge what it has.
             let is_reader = |holder| readers.iter().any(|reader| reader.member.id == holder);
-            if needed.acquire || (needed.commit && window.holders().all(is_reader)) {
+            let is_borrowed = |reader: &Arc<Worker>| holds.iter().any(|(_, h)| h.borrows(reader));
+            let commit_needs_reader = if readers.iter().any(is_borrowed) {
+                // So may the threads that have a consumer's receipts.
+                window.status() != PartitionStatus::InFlight
+            } else {
+                window.holders().all(is_reader)
+            };
+
+            if needed.acquire || (needed.commit && commit_needs_reader) {
                 return holds.iter().map(|&(index, _)| index).collect();
             }
             Vec::new()

@@ -701,7 +701,14 @@ impl Group {
             }
         };
         let (moment, first) = (self.membership.moment(partition), offsets.start);
-        let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
+        let mut receiver = None;
+        let result = self.update(partition, |window| {
+            // A member cannot receive while its reader is in use, which a hook's publish must know.
+            if reader.is_some() && matches!(outcome, Outcome::Nack(_) | Outcome::Reject) {
+                receiver = window.holder_of(id);
+            }
+            window.settle(id, offsets, outcome, moment)
+        });
         if let Some(member) = member_to_stop {
             self.stop_member(&member);
         }
@@ -711,7 +718,14 @@ impl Group {
         }
         match (action, &result) {
             (Action::Fail(failure), Ok(settled)) if !settled.exhausted.is_empty() => {
-                self.dead_letter(partition, &settled.exhausted, failure, moment.now, reader);
+                self.dead_letter(
+                    partition,
+                    &settled.exhausted,
+                    failure,
+                    moment.now,
+                    reader,
+                    receiver,
+                );
             }
             (Action::Fail(failure), Ok(_)) if matches!(outcome, Outcome::Nack(_)) => {
                 trace::retry(self.membership.origin(partition), first, &failure);
@@ -747,6 +761,8 @@ impl Group {
 
     /// Builds and stores the dead letters of exhausted records, and commits those records. This
     /// must not unwind, because no other thread would finish them.
+    ///
+    /// `receiver` is the member that cannot receive until this returns, if there is one.
     pub(crate) fn dead_letter(
         &self,
         partition: u32,
@@ -754,6 +770,7 @@ impl Group {
         failure: Failure,
         failed_at: Timestamp,
         reader: Option<&Reader>,
+        receiver: Option<MemberId>,
     ) {
         let (kind, error) = failure.into_parts();
         let log = self.log(partition);
@@ -781,7 +798,7 @@ impl Group {
             };
             let held = HeldRecord { position: details.position, id: record.id };
             let build = || self.settings.dead_letters.build(reader, details);
-            let dead_letter = deadlock::while_building(self, held, build);
+            let dead_letter = deadlock::while_building(self, held, receiver, build);
             // The dead letter is stored in the critical section that commits the record, so a
             // thread that sees the commit also finds the dead letter.
             let (is_stored, discarded) =
