@@ -238,7 +238,7 @@ impl Hold {
     }
 }
 
-/// Returns `true` if `holds` leave `worker` unable to acquire a record.
+/// Returns `true` if `holds` leave `worker` unable to acquire a record. This locks windows.
 fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
     // One handler can wait for several publishes at once.
     let mut records = Vec::new();
@@ -253,7 +253,11 @@ fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
         let HoldKind::Handler { record, concurrency, .. } = hold.kind else { return true };
 
         // The end of a lease drops the handler, which frees its place.
-        if hold.group.settings.window.lease.is_none() && !records.contains(&record) {
+        let cursor = hold.group.cursor(record.position.partition);
+        let will_expire = hold.group.settings.window.lease.is_some()
+            && cursor.inspect(|window| window.is_lease_running(record.id));
+
+        if !will_expire && !records.contains(&record) {
             records.push(record);
         }
         if records.len() >= concurrency.max(1) {
@@ -460,6 +464,12 @@ fn address<T>(value: &Arc<T>) -> usize {
 #[derive(Default)]
 pub(crate) struct BlockedCalls(Mutex<BTreeMap<usize, Arc<BlockedCall>>>);
 
+impl BlockedCalls {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+}
+
 /// Keeps a call registered as blocked until it is dropped.
 pub(crate) struct Blocked(Arc<BlockedCall>);
 
@@ -522,7 +532,7 @@ impl Blocked {
             let Some(mut calls) = self.collect() else { return Deadlock::No };
             calls.retain(|call| call.time_limit >= self.0.time_limit);
 
-            // A rebalance or a release can complete the cycle without waking any of its calls.
+            // A rebalance can complete the cycle without waking any of its calls.
             if !self.is_on_cycle(&mut calls) {
                 return Deadlock::Possible;
             }

@@ -712,8 +712,11 @@ impl Group {
         if let Some(member) = member_to_stop {
             self.stop_member(&member);
         }
-        if matches!(action, Action::Release | Action::Fail(_)) && self.is_lossy() {
-            // A record that has left the log can be skipped now that it is no longer in flight.
+        if matches!(action, Action::Release | Action::Fail(_))
+            && (self.is_lossy() || !self.topic.blocked_calls.is_empty())
+        {
+            // A record that has left the log can be skipped now that it is no longer in flight. And
+            // if only a blocked member can receive the record again, that may complete a deadlock.
             self.log(partition).wake_commit_waiters();
         }
         match (action, &result) {
