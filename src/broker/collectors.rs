@@ -6,16 +6,17 @@
 //!
 //! A consumer whose records are being processed on other tasks makes exactly the same calls, and
 //! must receive its whole backlog. Only time distinguishes the two, so a close compares two
-//! snapshots, and stops the consumers that have settled nothing between them.
+//! snapshots, and stops the consumers that have settled nothing between them. `run` and
+//! `until_settled` declare that a consumer collects nothing, so such a consumer is never stopped.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::context::Context;
 use super::topic_state::TopicState;
-use crate::group::{Collected, Group, Member, MemberKind};
+use crate::group::{Collected, Group, Member};
 
-/// The state of every consumer at one time.
+/// The state of every consumer that may collect records, at one time.
 pub(super) struct Snapshot(Vec<ConsumerState>);
 
 struct ConsumerState {
@@ -35,7 +36,7 @@ impl Snapshot {
         for topic in topics {
             for group in topic.groups() {
                 let members = group.membership.members();
-                for member in members.into_iter().filter(|m| m.kind == MemberKind::Pull) {
+                for member in members.into_iter().filter(|m| m.may_collect()) {
                     consumers.push(ConsumerState {
                         topic: topic.clone(),
                         group: group.clone(),

@@ -485,7 +485,8 @@ impl Broker {
     /// A consumer that asks for more records, but neither receives nor settles any for half of the
     /// timeout, may be waiting for its own acks. If the timeout is finite and at least a second,
     /// such a consumer is closed after three quarters of it, so that it can settle what it has. So
-    /// are the idle consumers, which its task may have merged with it.
+    /// are the idle consumers, which its task may have merged with it. None of this applies to
+    /// `Consumer::run`, or after [`Consumer::until_settled`](crate::Consumer::until_settled).
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
     /// records as unacknowledged. It publishes the [delayed](Topic::publish_after) records that are

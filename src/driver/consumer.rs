@@ -91,6 +91,38 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         self
     }
 
+    /// Declares that this consumer's receipts are settled while it waits for more records, for
+    /// example by other threads.
+    ///
+    /// Otherwise a [close](crate::Broker::close_timeout) must assume that the consumer collects
+    /// receipts until it is [closed](RecvError::Closed). After this call, it is closed only when
+    /// they are settled, however long that takes, so it also receives the retries of the last ones.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// let mut consumer = workers.consumer("dispatcher")?.until_settled();
+    /// jobs.publish(7)?;
+    /// let receipt = consumer.recv(1)?.detach();
+    ///
+    /// broker.close_timeout(Duration::ZERO);
+    /// assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+    ///
+    /// receipt.ack()?;
+    /// assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+    /// # Ok::<(), Error>(())
+    /// ```
+    #[must_use]
+    pub fn until_settled(mut self) -> Self {
+        self.fetcher.settle_while_waiting();
+        self
+    }
+
     /// Returns the member's name.
     pub fn name(&self) -> &str {
         &self.fetcher.member().name

@@ -9,6 +9,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
 
 use super::caller;
@@ -79,8 +80,6 @@ pub(crate) struct Fetcher {
     has_poll_deadline: bool,
     /// Whether the broker is closing, and the caller may hold records until it is closed.
     may_collect: bool,
-    /// Whether the caller settles its records while it waits for more, as `Consumer::run` does.
-    settles_while_waiting: bool,
     /// Whether the worker stays in the group, after this is dropped, until its receipts are gone.
     pub(super) keeps_receipts: bool,
     presence: Arc<Presence>,
@@ -108,7 +107,6 @@ impl Fetcher {
             is_final: false,
             has_poll_deadline: false,
             may_collect: false,
-            settles_while_waiting: worker.member.kind != MemberKind::Pull,
             keeps_receipts: false,
             presence: Presence::new(group.clone(), worker.clone()),
             ends_at_failure: false,
@@ -129,9 +127,8 @@ impl Fetcher {
     }
 
     /// Declares that the caller does not wait to be closed before it settles its records.
-    #[cfg(feature = "async")]
     pub(super) fn settle_while_waiting(&mut self) {
-        self.settles_while_waiting = true;
+        self.worker.member.never_collects.store(true, Relaxed);
         self.may_collect = false;
     }
 
@@ -461,7 +458,7 @@ impl Fetcher {
         let assignment = self.group.membership.assignment(&self.worker);
         self.is_final = assignment.is_final;
         self.has_poll_deadline = assignment.has_poll_deadline;
-        self.may_collect = assignment.is_closing && !self.settles_while_waiting;
+        self.may_collect = assignment.is_closing && self.worker.member.may_collect();
         self.partitions
             .retain(|reader| assignment.partitions.binary_search(&reader.partition).is_ok());
         self.partitions.reserve_exact(assignment.partitions.len() - self.partitions.len());

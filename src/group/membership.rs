@@ -66,9 +66,17 @@ pub(crate) struct Member {
     /// Set when a handler's publish has failed because the member or the broker is stopping. The
     /// record is not to blame for the failure that follows, so it is released.
     pub(crate) interrupted: AtomicBool,
+    /// Set if a consumer has declared that it settles its records while it waits for more. It
+    /// synchronizes nothing, so loom need not see it.
+    pub(crate) never_collects: std::sync::atomic::AtomicBool,
 }
 
 impl Member {
+    /// Returns `true` if the member may keep its records unsettled until it is closed.
+    pub(crate) fn may_collect(&self) -> bool {
+        self.kind == MemberKind::Pull && !self.never_collects.load(Relaxed)
+    }
+
     /// Returns `true` unless the member has asked for other partitions.
     pub(crate) fn may_read(&self, partition: u32) -> bool {
         self.fixed.as_ref().is_none_or(|fixed| fixed.binary_search(&partition).is_ok())
@@ -570,6 +578,7 @@ impl Membership {
                 unsubscribe_ends: OnceLock::new(),
                 finished: CancellationToken::new(),
                 interrupted: AtomicBool::new(false),
+                never_collects: false.into(),
             });
 
             let new_worker = |partition| {
