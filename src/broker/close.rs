@@ -32,8 +32,8 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
 /// The time that offset stores get even if delivery has used the whole timeout.
 const MIN_SAVE_TIME: Duration = Duration::from_millis(100);
 
-/// The shortest timeout with which a close stops stalled consumers. Under a shorter one, it could
-/// mistake a delay in scheduling for a stall.
+/// The shortest timeout with which a close stops stalled consumers before its deadline. Under a
+/// shorter one, a delay in scheduling could look like a stall, and fail a close that would succeed.
 const MIN_TIMEOUT_FOR_STALLS: Duration = Duration::from_secs(1);
 
 /// How a call that has a blocking and an async version waits.
@@ -267,35 +267,54 @@ async fn drain_for_close(
 }
 
 /// Does what [`drain_for_close`] does, and stops the consumers that stall for half of the timeout;
-/// see [`super::collectors`]. That leaves them a quarter of it to settle what they have collected.
+/// see [`super::collectors`].
+///
+/// The first check leaves them a quarter of the timeout to settle what they have collected. The
+/// second is at the deadline, and only keeps them from waiting forever.
 async fn drain_and_stop_stalled(
     context: &Context,
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
     is_stuck: impl Fn(&Group, u32) -> bool + Copy,
 ) -> bool {
-    if (MIN_TIMEOUT_FOR_STALLS..Duration::MAX).contains(&waits.timeout) {
-        let mut snapshot: Option<Snapshot> = None;
+    if waits.timeout.is_zero() || waits.timeout == Duration::MAX {
+        return drain_for_close(context, topics, waits, is_stuck).await;
+    }
 
-        for time in [waits.timeout / 4, waits.timeout / 2] {
-            let Some(part) = waits.shortened_to(time) else { break };
-            if drain_for_close(context, topics, part, is_stuck).await {
-                return true;
-            }
+    let mut for_first_check = None;
+    let mut for_second_check = None;
 
-            // A wait also ends if its thread may not block, which shows nothing about a consumer.
-            if !part.has_expired() {
-                break;
-            }
+    for quarter in 1..=3 {
+        let Some(part) = waits.shortened_to(waits.timeout / 4) else { break };
+        if drain_for_close(context, topics, part, is_stuck).await {
+            return true;
+        }
 
-            match snapshot.take() {
-                None => snapshot = Some(Snapshot::take(topics)),
-                Some(snapshot) => snapshot.stop_stalled(context),
+        // A wait also ends if its thread may not block, which shows nothing about a consumer.
+        if !part.has_expired() {
+            break;
+        }
+
+        if quarter == 1 {
+            for_first_check = Some(Snapshot::take(topics));
+        } else if quarter == 2 {
+            for_second_check = Some(Snapshot::take(topics));
+        } else if let Some(snapshot) = &for_first_check {
+            if waits.timeout >= MIN_TIMEOUT_FOR_STALLS {
+                snapshot.stop_stalled(context);
             }
         }
     }
 
-    drain_for_close(context, topics, waits, is_stuck).await
+    if drain_for_close(context, topics, waits, is_stuck).await {
+        return true;
+    }
+
+    // If a delay has used up the second quarter, the first snapshot is the only one.
+    if let Some(snapshot) = for_second_check.or(for_first_check).filter(|_| waits.has_expired()) {
+        snapshot.stop_stalled_with_backlog();
+    }
+    false
 }
 
 /// Returns the topics that must be sealed for consumers to settle their collected records.

@@ -51,9 +51,9 @@ impl Snapshot {
     }
 
     /// Stops the consumers that still hold exactly what they had collected at the snapshot.
-    pub(super) fn stop_stalled(self, context: &Context) {
+    pub(super) fn stop_stalled(&self, context: &Context) {
         let (stalled, others): (Vec<_>, Vec<_>) =
-            self.0.into_iter().partition(ConsumerState::is_stalled);
+            self.0.iter().partition(|consumer| consumer.is_stalled());
         if stalled.is_empty() {
             return;
         }
@@ -71,12 +71,30 @@ impl Snapshot {
             group.stop_member(member);
         }
     }
+
+    /// Stops the stalled consumers that sealing their topics would not close, because they have yet
+    /// to receive some records.
+    pub(super) fn stop_stalled_with_backlog(self) {
+        for consumer in self.0.iter().filter(|c| c.is_stalled() && c.has_backlog()) {
+            consumer.group.membership.outlive_members();
+            consumer.group.stop_member(&consumer.member);
+        }
+    }
 }
 
 impl ConsumerState {
     fn is_stalled(&self) -> bool {
         let has_collected = self.collected.as_ref().is_some_and(|records| !records.is_empty());
         has_collected && self.collected == self.group.collected_by(self.member.id)
+    }
+
+    fn has_backlog(&self) -> bool {
+        let group = &self.group;
+
+        group.partitions().any(|partition| {
+            let undelivered = group.cursor(partition).inspect(|window| window.first_undelivered());
+            undelivered < group.log(partition).ring().end()
+        })
     }
 
     /// Returns `true` if the group has committed everything, and its topic has not grown.

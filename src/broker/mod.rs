@@ -483,9 +483,10 @@ impl Broker {
     /// stays paused, so resume it first.
     ///
     /// A consumer that asks for more records, but neither receives nor settles any for half of the
-    /// timeout, may be waiting for its own acks. If the timeout is finite and at least a second,
-    /// such a consumer is closed after three quarters of it, so that it can settle what it has. So
-    /// are the idle consumers, which its task may have merged with it. None of this applies to
+    /// timeout, may be waiting for its own acks. It is closed so that it can settle what it has:
+    /// after three quarters of a timeout of at least a second, together with the idle consumers,
+    /// which its task may have merged with it, and otherwise when the timeout ends. This does not
+    /// apply to a timeout of zero or [`Duration::MAX`], to
     /// `Consumer::run`, or after [`Consumer::until_settled`](crate::Consumer::until_settled).
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
