@@ -356,3 +356,80 @@ async fn close_does_not_end_a_stream_that_keeps_settling_its_records() -> TestRe
     assert!(report.is_drained(), "{report}");
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn close_that_times_out_ends_a_stream_that_waits_for_its_partial_chunk() -> TestResult {
+    // Either the timeout is too short for an earlier check, or the stream stalls too late for it.
+    for (timeout, start) in [(millis(400), Duration::ZERO), (secs(60), secs(20))] {
+        let broker = paused_broker();
+        let topic = topic(&broker, "t", 1);
+        let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+        let deliveries = group.consumer("m")?.into_stream();
+        topic.publish_batch(&mut vec![0, 1, 0])?;
+
+        let task = tokio::spawn(async move {
+            sleep(start).await;
+            ack_in_chunks(deliveries).await.unwrap()
+        });
+        let report = broker.close_timeout_async(timeout).await;
+        assert!(!report.is_drained(), "{report}");
+
+        let acked = tokio::time::timeout(secs(1), task).await.expect("the stream has ended");
+        assert_eq!(acked.unwrap(), 2);
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_does_not_stop_an_idle_run_because_another_consumer_is_slow() -> TestResult {
+    let broker = paused_broker();
+    let [slow, source, sink] = ["slow", "source", "sink"].map(|name| topic(&broker, name, 1));
+
+    let deliveries = slow.consumer(GroupConfig::earliest())?.into_stream();
+    tokio::spawn(deliveries.for_each_concurrent(8, async |delivery| {
+        sleep(secs(50)).await;
+        delivery.ack().unwrap();
+    }));
+
+    let results = sink.group("g", GroupConfig::earliest())?;
+    tokio::spawn(results.consumer("m")?.run(1, async |_| Ok(())));
+    tokio::spawn(source.consumer(GroupConfig::earliest())?.run(1, move |record| {
+        let sink = sink.clone();
+        async move {
+            sleep(secs(50)).await;
+            Ok(sink.publish_async(*record).await.map(drop)?)
+        }
+    }));
+
+    slow.publish(0)?;
+    source.publish(0)?;
+    let report = broker.close_timeout_async(secs(60)).await;
+
+    assert!(report.is_drained(), "{report}");
+    assert_eq!(results.stats().counters.acked, 1);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_does_not_stop_a_slow_consumer_that_receives_until_settled() -> TestResult {
+    let broker = paused_broker();
+    let topic = topic(&broker, "t", 1);
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+    let mut consumer = group.consumer("m")?.until_settled();
+
+    tokio::spawn(async move {
+        while let Ok(batch) = consumer.recv_async(1).await {
+            let time = if batch.offsets().start == 0 { secs(50) } else { secs(1) };
+            let receipt = batch.detach();
+            tokio::spawn(async move {
+                sleep(time).await;
+                receipt.ack().unwrap();
+            });
+        }
+    });
+    topic.publish_batch(&mut vec![7; 3])?;
+
+    let report = broker.close_timeout_async(secs(60)).await;
+    assert!(report.is_drained(), "{report}");
+    Ok(())
+}

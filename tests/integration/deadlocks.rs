@@ -2,16 +2,17 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Barrier, OnceLock, mpsc};
+use std::thread;
 use std::time::Duration;
 
-use ringlog::config::{BrokerConfig, WaitStrategy};
+use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::Pool;
 use ringlog::stats::BrokerState;
 use ringlog::testing::Simulator;
 use ringlog::time::{ManualClock, Timestamp};
 use ringlog::{
     Broker, Error, Failure, GroupConfig, Order, Overflow, Position, PublishError, Record,
-    Subscription, Topic, TopicConfig,
+    RetryPolicy, Subscription, Topic, TopicConfig,
 };
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -179,6 +180,148 @@ fn hook_that_publishes_to_its_own_full_topic_gets_would_deadlock() {
         assert!(result.get().is_some_and(is_deadlock), "{result:?}");
         group.delete()?;
         Ok(())
+    });
+}
+
+/// Adds a dead-letter hook that publishes 1 to `target`, and returns a receiver of its results.
+fn with_publishing_hook(
+    config: GroupConfig<u64>,
+    target: &Topic<u64>,
+) -> (GroupConfig<u64>, mpsc::Receiver<PublishResult>) {
+    let target = target.clone();
+    let (sender, results) = mpsc::channel();
+
+    (config.on_dead_letter(move |_| _ = sender.send(target.publish(1))), results)
+}
+
+#[test]
+fn hook_of_an_expired_lease_that_publishes_to_its_own_full_topic_gets_would_deadlock() -> TestResult
+{
+    for order in ORDERS {
+        for has_push_member in [false, true] {
+            let simulator = Simulator::new(0);
+            let topic = simulator.broker().create_topic("t", unlimited(1).block(secs(60)))?;
+            let config = GroupConfig::latest().order(order).retry(RetryPolicy::immediate(1));
+            let (config, results) = with_publishing_hook(config.lease(secs(1)), &topic);
+            let group = topic.group("g", config)?;
+
+            let mut consumer = group.consumer("hung")?;
+            topic.publish(0)?;
+            let _receipt = consumer.try_recv(1)?.detach();
+            if has_push_member {
+                group.subscribe("push", |_| Ok(()))?;
+            }
+            simulator.advance(secs(1));
+            if !has_push_member {
+                assert!(consumer.try_recv(1).is_err());
+            }
+
+            let result = results.try_recv().unwrap();
+            assert!(is_deadlock(&result), "{order:?} order: {result:?}");
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn hook_that_waits_for_its_own_consumer_to_receive_gets_would_deadlock() -> TestResult {
+    for order in ORDERS {
+        for ending in ["batch", "lease", "receipt"] {
+            println!("{order:?} order, {ending}");
+            let simulator = Simulator::new(0);
+            let topic = simulator.broker().create_topic("t", unlimited(8).block(secs(60)))?;
+            let config = GroupConfig::latest().order(order).retry(RetryPolicy::immediate(1));
+            let config = config.lease(secs(1)).overflow(Overflow::Block(1));
+            let (config, results) = with_publishing_hook(config, &topic);
+            let mut consumer = topic.group("g", config)?.consumer("m")?;
+
+            topic.publish(0)?;
+            let batch = consumer.try_recv(1)?;
+            topic.publish(2)?;
+            match ending {
+                "batch" => batch.nack("failed")?,
+                "receipt" => batch.detach().nack("failed")?,
+                _ => {
+                    let _receipt = batch.detach();
+                    simulator.advance(secs(1));
+                    consumer.try_recv(1)?.ack()?;
+                }
+            }
+
+            // A receipt does not borrow its consumer, which could receive on another thread.
+            let result = results.try_recv().unwrap();
+            if ending == "receipt" {
+                assert!(matches!(result, Err(PublishError::Full { .. })), "{result:?}");
+            } else {
+                assert!(is_deadlock(&result), "{result:?}");
+            }
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn hook_waits_for_an_earlier_record_only_if_another_thread_could_settle_it() -> TestResult {
+    for is_in_flight in [true, false] {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", unlimited(2).block(secs(60)))?;
+        let config = GroupConfig::latest().order(Order::Shared);
+        let (config, results) = with_publishing_hook(config, &topic);
+        let mut consumer = topic.group("g", config)?.consumer("m")?;
+
+        topic.publish_batch(&mut vec![0, 2])?;
+        let earlier = consumer.try_recv(1)?.detach();
+        let batch = consumer.try_recv(1)?;
+        if !is_in_flight {
+            earlier.release()?;
+        }
+        batch.nack(Failure::reject("malformed"))?;
+
+        let result = results.try_recv().unwrap();
+        assert!(result.is_err());
+        assert_eq!(is_deadlock(&result), !is_in_flight, "{result:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn nested_hook_that_publishes_to_the_full_topic_of_the_outer_one_gets_would_deadlock() -> TestResult
+{
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 2, &unlimited(1).block(secs(60)));
+
+    let (config, results) = with_publishing_hook(GroupConfig::latest(), &topics[0]);
+    let inner = std::sync::Mutex::new(topics[1].consumer(config)?);
+    let mut outer = topics[0].consumer(GroupConfig::latest().on_dead_letter(move |_| {
+        inner.lock().unwrap().try_recv(1).unwrap().nack(Failure::reject("inner")).unwrap();
+    }))?;
+
+    topics[0].publish(0)?;
+    topics[1].publish(0)?;
+    outer.try_recv(1)?.nack(Failure::reject("outer"))?;
+
+    let result = results.try_recv().unwrap();
+    assert!(is_deadlock(&result), "{result:?}");
+    Ok(())
+}
+
+#[test]
+fn consumer_waits_for_its_own_batch_because_another_thread_can_settle_it() {
+    with_watchdog(WATCHDOG, || {
+        let broker = threaded_broker();
+        let topic = broker.create_topic("t", unlimited(1))?;
+        let mut consumer = topic.consumer(GroupConfig::latest())?;
+
+        topic.publish(0)?;
+        let batch = consumer.try_recv(1)?;
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                wait_until(|| topic.stats().partitions[0].blocked == 1);
+                batch.ack().unwrap();
+            });
+            assert_eq!(topic.publish(1), Ok(at(0, 1)));
+        });
+        Ok(consumer.try_recv(1)?.ack()?)
     });
 }
 
@@ -393,6 +536,61 @@ async fn cycle_is_found_although_one_handler_has_a_lease_that_its_wait_suspends(
 
     broker.drain_async(secs(60)).await?;
     assert_eq!(results.try_iter().filter(is_deadlock).count(), 1);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn cycle_is_found_when_handlers_with_suspended_leases_occupy_their_member() -> TestResult {
+    for order in ORDERS {
+        let broker = paused_broker();
+        let topics = create_topics(&broker, 2, &unlimited(8));
+        let config = GroupConfig::latest().order(order).overflow(Overflow::Block(1));
+        let (sender, results) = mpsc::channel();
+        run_forwarder(&topics[0], (config.clone().lease(secs(10)), 1), &topics[1], &sender)?;
+        run_forwarder(&topics[1], (config, 1), &topics[0], &sender)?;
+
+        for topic in &topics {
+            topic.publish_async(0).await?;
+            topic.publish_async(2).await?;
+            sleep(millis(1)).await;
+        }
+
+        broker.drain_async(secs(60)).await?;
+        assert_eq!(results.try_iter().filter(is_deadlock).count(), 1, "{order:?} order");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn async_handler_gets_would_deadlock_when_a_release_completes_its_cycle() -> TestResult {
+    let broker = paused_broker();
+    let topic = broker.create_topic("t", unlimited(1).partitions(2))?;
+    let group = topic.group("g", GroupConfig::latest())?;
+
+    let mut previous_owner = group.consumer("previous")?;
+    topic.publish_to(1, 2)?;
+    let receipt = previous_owner.try_recv(1)?.detach();
+
+    let own = topic.clone();
+    let (sender, results) = mpsc::channel();
+    let consumer = group.consumer(MemberConfig::new("m").partitions([0, 1]))?;
+    tokio::spawn(consumer.run(1, move |record| {
+        let own = own.clone();
+        let sender = sender.clone();
+        async move {
+            if *record == 0 {
+                sender.send(own.publish_to_async(1, 1).await)?;
+            }
+            Ok(())
+        }
+    }));
+    topic.publish_to(0, 0)?;
+    sleep(secs(1)).await;
+    assert!(results.try_recv().is_err());
+
+    receipt.release()?;
+    sleep(secs(1)).await;
+    assert!(results.try_recv().is_ok_and(|result| is_deadlock(&result)));
     Ok(())
 }
 
