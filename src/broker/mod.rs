@@ -486,8 +486,8 @@ impl Broker {
     /// timeout, may be waiting for its own acks. It is closed so that it can settle what it has:
     /// after three quarters of a timeout of at least a second, together with the idle consumers,
     /// which its task may have merged with it, and otherwise when the timeout ends. This does not
-    /// apply to a timeout of zero or [`Duration::MAX`], to
-    /// `Consumer::run`, or after [`Consumer::until_settled`](crate::Consumer::until_settled).
+    /// apply to a timeout of zero or [`Duration::MAX`], to `Consumer::run`, or after
+    /// [`Consumer::until_settled`](crate::Consumer::until_settled).
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
     /// records as unacknowledged. It publishes the [delayed](Topic::publish_after) records that are

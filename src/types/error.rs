@@ -248,9 +248,8 @@ pub enum PublishError<T> {
     /// To break the cycle, give one of its groups an [overflow policy](crate::Overflow) that drops
     /// records.
     ///
-    /// A batch or a receipt can be settled by another thread, so a publish that only those
-    /// hold up never gets this error. It waits for the topic's
-    /// [time limit](crate::TopicConfig::block).
+    /// A batch or a receipt can be settled by another thread, so a publish that only those hold up
+    /// never gets this error. It waits for the topic's [time limit](crate::TopicConfig::block).
     #[non_exhaustive]
     WouldDeadlock {
         /// The value that was not published.
