@@ -54,9 +54,9 @@ impl Broker {
     /// Closes the broker as [`close_timeout`](Self::close_timeout) does.
     ///
     /// Tasks are pull consumers. Keep them running during the close, which waits for them to settle
-    /// their records. If it times out, they can continue with their backlog, but can no longer
-    /// publish. To be able to wait longer, stop your publishers and [drain](Self::drain_async)
-    /// first.
+    /// their records. If it times out, they can no longer publish, and can continue with their
+    /// backlog only if their group is not stored. To be able to wait longer, stop your publishers
+    /// and [drain](Self::drain_async) first.
     ///
     /// Close the broker before you drop its last clone. Dropping an open broker blocks the thread
     /// for push members, and does not wait for tasks.

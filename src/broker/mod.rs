@@ -478,9 +478,9 @@ impl Broker {
     ///    passed.
     ///
     /// Pull consumers can still read their backlog afterwards, and then get
-    /// [`RecvError::Closed`](crate::RecvError::Closed). On a durable topic they receive only the
-    /// records that are still in memory, and their acknowledgements are not stored. A paused group
-    /// stays paused, so resume it first.
+    /// [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused, so resume it
+    /// first. A group that a durable topic stores delivers nothing more, and its deliveries in
+    /// flight are [fenced](crate::SettleError::Fenced). It receives its backlog after a restart.
     ///
     /// A consumer that asks for more records, but neither receives nor settles any for half of the
     /// timeout, may be waiting for its own acks. It is closed so that it can settle what it has:

@@ -25,7 +25,8 @@ pub enum BrokerState {
     /// The broker is closing. It delivers what it has accepted, and only handlers, dead-letter
     /// hooks and outputs can publish.
     Draining,
-    /// The broker is closed. Pull consumers can still read the backlog that is in memory.
+    /// The broker is closed. Pull consumers can still read the backlog that is in memory, unless
+    /// their group is stored.
     Stopped,
 }
 
