@@ -99,10 +99,13 @@ impl<K: Hash + Eq> Deduplicator<K> {
     /// Returns the failure of `operation`. The key is then not remembered, so a retry runs again.
     ///
     /// Returns a retryable failure of the kind `InProgress` if another call is running an operation
-    /// for `key`. This happens when a lease expires and the record is redelivered while the fenced
-    /// handler is still running. The record must not be acknowledged yet, because that handler can
-    /// still fail. The failure uses an attempt, so give the group a
-    /// [`RetryPolicy`](crate::RetryPolicy) whose backoff outlasts a slow handler.
+    /// for `key`. The record must not be acknowledged yet, because that operation can still fail.
+    /// The failure uses an attempt, so give the group a [`RetryPolicy`](crate::RetryPolicy) whose
+    /// backoff outlasts a slow operation. There are two causes:
+    ///
+    /// - A lease expires, and the record is redelivered while the fenced handler is still running.
+    /// - A value was published twice, and both records are handled at once. To prevent that, give
+    ///   the topic a [key](crate::TopicConfig::key), and use partition order or key order.
     ///
     /// # Panics
     ///
