@@ -1081,7 +1081,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     }
 
     /// Sets how many dead letters the group keeps. The default is 1,024. A full queue evicts its
-    /// oldest dead letter and counts the eviction.
+    /// oldest dead letter and counts the eviction. A durable topic also removes it from disk.
     ///
     /// The dead letters that a group restores from a durable topic do not count towards the
     /// capacity. They stay until they are taken or redriven.

@@ -56,6 +56,10 @@
 //! error of a restored dead letter is only a message. If its payload cannot be decoded, the
 //! dead letter has none and its message says so, but the bytes stay on disk.
 //!
+//! Until a stored group is declared again with [`Topic::group`](crate::Topic::group), it is only on
+//! disk. `find_group` does not find it, and the stats, a drain and a close do not count its
+//! records.
+//!
 //! A group that falls behind the ring reads from disk until it has caught up, so it does not make
 //! publishers wait unless it has [`Overflow::Block`](crate::Overflow::Block). Its members read and
 //! decode about 64 KiB at a time on their own threads, even in `try_recv` and in async code.
