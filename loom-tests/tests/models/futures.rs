@@ -203,7 +203,8 @@ fn drain_against_ack() {
 fn close_against_ack() {
     check(2, ready_or_woken(true), || {
         let (fixture, _group, mut consumer) = full_topic(Producers::Multi);
-        let close = fixture.broker.close_timeout_async(Duration::MAX);
+        // This future is large, and a loom thread has a stack of only 32 KiB.
+        let close = Box::pin(fixture.broker.close_timeout_async(Duration::MAX));
         wait_against_ack(&fixture, &mut consumer, async { close.await.is_drained() })
     });
 }
