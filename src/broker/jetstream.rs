@@ -343,8 +343,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
         let waker = (mode != Mode::Block).then_some(&waker);
         if context.closing.is_cancelled() && !is_processing(context, waker) {
-            caller::note_refusal(&context.runtime);
-            return Err(PublishError::Closed { value: () });
+            return Err(caller::refuse_for_shutdown(&context.runtime));
         }
         let mut pushed = outbox.try_push(record, &mut None, None);
         if let Poll::Ready(Some(confirmation)) = pushed {
@@ -386,11 +385,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
                 })
             }
             _ => {
-                if context.closing.is_cancelled() {
-                    caller::note_refusal(&context.runtime);
-                }
                 member.inspect(|member| member.interrupted.store(true, Relaxed));
-                Err(PublishError::Closed { value: () })
+                Err(caller::refuse_for_shutdown(&context.runtime))
             }
         }
     }

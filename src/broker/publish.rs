@@ -25,7 +25,7 @@ use crate::types::Position;
 use crate::types::error::PublishError;
 use crate::types::partitioner::{Partitioner, RecordKey, xxh3_partition};
 use crate::types::policy::WhenFull;
-use crate::types::refusal::Backpressure;
+use crate::types::refusal::{Backpressure, Closed};
 use crate::wait::{CancellationToken, Wait};
 
 /// Returns `true` if this thread is running a dead-letter hook, or a handler of this broker.
@@ -577,6 +577,12 @@ impl Publisher {
             }
             AppendError::Cancelled | AppendError::Sealed => PublishErrorKind::Closed,
         };
+
+        // The handler may still be able to publish to other topics.
+        if self.state.deletion.get().is_some() {
+            return kind;
+        }
+
         if let Some(member) =
             member.filter(|m| m.stopping.is_cancelled() || self.closing.is_cancelled())
         {
@@ -632,12 +638,10 @@ impl Publisher {
             PublishErrorKind::DelayNotDurable => PublishError::DelayNotDurable { value: () },
             PublishErrorKind::Closed => match self.logs[0].storage_failure() {
                 Some(error) => PublishError::Storage { value: (), error: error.clone() },
-                None => {
-                    if self.closing.is_cancelled() {
-                        caller::note_refusal(&self.state.context.runtime);
-                    }
-                    PublishError::Closed { value: () }
+                None if self.state.deletion.get().is_some() => {
+                    PublishError::Closed { value: (), source: Closed::TOPIC_DELETED }
                 }
+                None => caller::refuse_for_shutdown(&self.state.context.runtime),
             },
             PublishErrorKind::Cancelled => {
                 PublishError::Cancelled { value: (), source: Backpressure::new(&self.state) }

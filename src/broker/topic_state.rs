@@ -26,6 +26,8 @@ pub(super) struct TopicState {
     pub(super) single_producer: bool,
     pub(super) delay_capacity: usize,
     pub(super) stored: Option<StoredTopic>,
+    /// Set before a deletion seals the topic. Publishers read it, so it needs no lock.
+    pub(super) deletion: OnceLock<()>,
     /// It is set under the lock on `groups`, so that `seal` cannot miss it.
     delay_queue: OnceLock<Arc<DelayQueue>>,
     groups: Mutex<Groups>,
@@ -138,6 +140,7 @@ impl TopicState {
             single_producer,
             delay_capacity,
             stored,
+            deletion: OnceLock::new(),
             delay_queue,
             groups,
         });
@@ -308,6 +311,7 @@ impl TopicState {
 
     /// Seals the topic and deletes its groups.
     pub(super) fn delete(&self) {
+        self.deletion.get_or_init(|| ());
         self.seal();
         self.groups().iter().for_each(|group| self.delete_group(group));
 

@@ -357,7 +357,7 @@ impl<'a, T: 'static> Batch<'a, T> {
         }
 
         unwind::drop_contained(failure);
-        Action::Fail(Failure::closed())
+        Action::Fail(self.source.group.shutdown_failure())
     }
 
     /// Fails all records that are not settled yet. Each uses an attempt and is retried as the

@@ -19,7 +19,8 @@ use loom::thread_local;
 use crate::executor::Runtime;
 use crate::group::{Group, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock};
 use crate::sync::ArcCell;
-use crate::types::refusal::Backpressure;
+use crate::types::error::PublishError;
+use crate::types::refusal::{Backpressure, Closed};
 
 /// The id that no thread has.
 const NO_THREAD: usize = 0;
@@ -59,9 +60,14 @@ pub(super) fn note_async_receive(worker: &Worker) {
     worker.thread.store(NO_THREAD, Relaxed);
 }
 
-/// Notes that a publish of this thread has failed because the broker is closing.
-pub(crate) fn note_refusal(runtime: &Arc<Runtime>) {
-    THREAD.with(|thread| thread.refused_by.set(Some(Arc::as_ptr(runtime).addr())));
+/// Returns the error of a publish that fails because the broker or the caller's member is shutting
+/// down. If it is the broker, this also notes the refusal for this thread.
+pub(crate) fn refuse_for_shutdown(runtime: &Arc<Runtime>) -> PublishError<()> {
+    if runtime.closing.is_cancelled() {
+        THREAD.with(|thread| thread.refused_by.set(Some(Arc::as_ptr(runtime).addr())));
+    }
+
+    PublishError::Closed { value: (), source: Closed::by_shutdown(runtime) }
 }
 
 /// Returns `true` if the broker's close has refused a publish since this thread last received.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use super::{Action, Group, Member, Worker};
 use crate::types::failure::{Disposition, Failure};
-use crate::types::refusal::{Backpressure, Refusal};
+use crate::types::refusal::{Backpressure, Closed, Refusal};
 use crate::types::{MemberId, Position};
 use crate::window::{DeliveryId, Outcome, Resume, Window};
 
@@ -53,13 +53,14 @@ impl Group {
                     return (Outcome::Defer(delay.unwrap_or(DEFAULT_DELAY).max(MIN_DELAY)), None);
                 }
             }
-            Some(Refusal::Closed) => {
+            Some(Refusal::Closed(closed)) if closed.is_shutdown_of(self.runtime()) => {
                 // No later record could be published either, so the member must not continue.
                 if let Some(member) = self.holder_in_shutdown(last.partition, id) {
                     return (Outcome::Release, Some(member));
                 }
             }
-            None => {}
+            // A deleted topic, or one of another broker, says nothing about the other records.
+            Some(Refusal::Closed(_)) | None => {}
         }
 
         (Outcome::Nack(delay), None)
@@ -73,7 +74,12 @@ impl Group {
     pub(crate) fn action_after_refusal(&self, first: Position) -> Action {
         let is_first_time = self.dropped_after_refusal.lock().insert(first);
 
-        if is_first_time { Action::Release } else { Action::Fail(Failure::closed()) }
+        if is_first_time { Action::Release } else { Action::Fail(self.shutdown_failure()) }
+    }
+
+    /// Returns the failure of a handler whose publish has been refused because of a shutdown.
+    pub(crate) fn shutdown_failure(&self) -> Failure {
+        Failure::from(Closed::by_shutdown(self.runtime()))
     }
 
     /// Returns the member of a delivery, if that member is stopping or its broker is closing.

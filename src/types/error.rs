@@ -263,9 +263,12 @@ pub enum PublishError<T> {
     },
     /// The broker is closing or closed, or the topic has been deleted. An
     /// [`Output`](crate::Output) also returns this when its stage stops while it waits.
+    #[non_exhaustive]
     Closed {
         /// The value that was not published.
         value: T,
+        #[doc(hidden)]
+        source: refusal::Closed,
     },
     /// The partition is full and the handle's token has been cancelled.
     #[non_exhaustive]
@@ -370,7 +373,7 @@ impl<T> PublishError<T> {
             }
             Spawn { value: old } => (Spawn { value }, old),
             OutOfMemory { value: old } => (OutOfMemory { value }, old),
-            Closed { value: old } => (Closed { value }, old),
+            Closed { value: old, source } => (Closed { value, source }, old),
             Cancelled { value: old, source } => (Cancelled { value, source }, old),
             PartitionNotFound { value: old, partition } => {
                 (PartitionNotFound { value, partition }, old)
@@ -461,7 +464,7 @@ impl<T> error::Error for PublishError<T> {
             Self::Full { source, .. }
             | Self::DelayQueueFull { source, .. }
             | Self::Cancelled { source, .. } => Some(source),
-            Self::Closed { .. } => Some(&refusal::Closed),
+            Self::Closed { source, .. } => Some(source),
             _ => None,
         }
     }

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::refusal::{self, Refusal};
+use super::refusal::Refusal;
 use crate::sync::unwind;
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -33,7 +33,7 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// | Error | Result |
 /// |---|---|
 /// | `Full`, `DelayQueueFull`, `Cancelled` | The record is delivered again, alone, after 100 ms or the given delay. |
-/// | `Closed`, while the broker closes or the member stops | The record is released, and the member stops. |
+/// | `Closed`, because the member's own broker closes or the member stops | The record is released, and the member stops. |
 ///
 /// The error is also recognized as the [`source`](Error::source) of another, but not after a
 /// conversion to a string. Backpressure does use an attempt if the full topic is itself waiting for
@@ -108,11 +108,6 @@ impl Failure {
     pub(crate) fn internal(kind: &'static str, message: &str) -> Failure {
         let disposition = Disposition::Retry;
         Self(Box::new(Inner { disposition, refusal: None, kind, error: message.into() }))
-    }
-
-    /// Creates the failure of a handler whose publish has been refused because of a shutdown.
-    pub(crate) fn closed() -> Failure {
-        Self::from(refusal::Closed)
     }
 
     pub(crate) fn lease_expired() -> Failure {

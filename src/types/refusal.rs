@@ -7,7 +7,7 @@
 use std::any::Any;
 use std::error::Error;
 use std::sync::{Arc, Weak};
-use std::{fmt, iter};
+use std::{fmt, iter, ptr};
 
 /// The number of sources that are searched. A faulty error type could be its own source.
 const MAX_SOURCES: usize = 64;
@@ -16,7 +16,7 @@ const MAX_SOURCES: usize = 64;
 #[derive(Clone, Debug)]
 pub(crate) enum Refusal {
     Backpressure(Backpressure),
-    Closed,
+    Closed(Closed),
 }
 
 impl Refusal {
@@ -26,8 +26,8 @@ impl Refusal {
             if let Some(backpressure) = error.downcast_ref::<Backpressure>() {
                 return Some(Self::Backpressure(backpressure.clone()));
             }
-            if error.is::<Closed>() {
-                return Some(Self::Closed);
+            if let Some(closed) = error.downcast_ref::<Closed>() {
+                return Some(Self::Closed(closed.clone()));
             }
         }
         None
@@ -86,8 +86,37 @@ impl fmt::Display for Backpressure {
 impl Error for Backpressure {}
 
 /// The source of [`PublishError::Closed`](crate::PublishError::Closed).
-#[derive(Debug)]
-pub(crate) struct Closed;
+#[derive(Clone, Debug)]
+#[allow(unreachable_pub, reason = "it is the type of a hidden field of `PublishError`")]
+pub struct Closed {
+    /// The runtime of the topic's broker, unless the topic has been deleted. Its type belongs to a
+    /// higher layer.
+    runtime: Option<Weak<dyn Any + Send + Sync>>,
+}
+
+impl Closed {
+    pub(crate) const TOPIC_DELETED: Self = Self { runtime: None };
+
+    /// Returns the source for a shutdown of the broker that has `runtime`, or of a member of it.
+    pub(crate) fn by_shutdown<R: Any + Send + Sync>(runtime: &Arc<R>) -> Self {
+        let runtime: Weak<R> = Arc::downgrade(runtime);
+        Self { runtime: Some(runtime) }
+    }
+
+    /// Returns `true` if the cause is a shutdown in the broker that has `runtime`.
+    pub(crate) fn is_shutdown_of<R>(&self, runtime: &Arc<R>) -> bool {
+        self.runtime.as_ref().is_some_and(|own| ptr::addr_eq(own.as_ptr(), Arc::as_ptr(runtime)))
+    }
+}
+
+// Publish errors are compared by their visible fields.
+impl PartialEq for Closed {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Closed {}
 
 impl fmt::Display for Closed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

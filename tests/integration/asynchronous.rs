@@ -181,7 +181,8 @@ mod publishing {
             match (event, poll_with(&mut publish, &new)) {
                 ("ack", Poll::Ready(Ok(_)))
                 | ("cancel", Poll::Ready(Err(PublishError::Cancelled { value: 2, .. })))
-                | ("close" | "delete", Poll::Ready(Err(PublishError::Closed { value: 2 }))) => {}
+                | ("close" | "delete", Poll::Ready(Err(PublishError::Closed { value: 2, .. }))) => {
+                }
                 unexpected => panic!("{unexpected:?}"),
             }
             assert_eq!(Arc::strong_count(&new), 1, "a completed publish keeps no waker");

@@ -389,7 +389,7 @@ mod leases {
                 output.publish_async(**delivery).await.unwrap();
                 delivery.ack().unwrap();
             };
-            deliveries.for_each_concurrent(3, forward).await;
+            deliveries.map(forward).buffer_unordered(3).collect::<()>().await;
         });
         assert_no_attempt_used(&group, 3);
         Ok(())
@@ -537,6 +537,89 @@ mod shutdown {
         let is_drained = close_during(&broker, || runtime.block_on(task).unwrap());
         assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
         assert!(is_drained);
+        Ok(())
+    }
+
+    /// Returns a deleted topic of `broker`, and a topic of a broker that has closed.
+    fn unavailable_topics(broker: &Broker) -> Result<[Topic<u64>; 2], Error> {
+        let deleted = broker.create_topic("deleted", TopicConfig::new())?;
+        broker.delete_topic("deleted")?;
+
+        let other = Broker::new();
+        let foreign = other.create_topic("foreign", TopicConfig::new())?;
+        other.close();
+        Ok([deleted, foreign])
+    }
+
+    #[test]
+    fn closed_from_an_unavailable_topic_does_not_stop_a_handler_during_a_close() -> TestResult {
+        for index in 0..2 {
+            let simulator = Simulator::new(0);
+            let target = unavailable_topics(simulator.broker())?[index].clone();
+            let group = source(simulator.broker(), strict(), 3)?;
+            group.subscribe("m", move |record| match *record {
+                0 => Ok(target.publish(0).map(drop)?),
+                _ => Ok(()),
+            })?;
+
+            let report = simulator.broker().close();
+            assert!(report.is_drained(), "{report}");
+            assert_eq!((group.stats().counters.acked, group.dead_letters().len()), (2, 1));
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn closed_from_an_unavailable_topic_does_not_stop_a_consumer_during_a_close() -> TestResult {
+        for (index, drops_batch) in [(0, false), (0, true), (1, false), (1, true)] {
+            let broker = Broker::new();
+            let target = unavailable_topics(&broker)?[index].clone();
+            let group = source(&broker, strict(), 3)?;
+            let mut consumer = group.consumer("m")?;
+
+            let is_drained = close_during(&broker, || {
+                while let Ok(batch) = consumer.recv(1) {
+                    let error = target.publish(0).unwrap_err();
+                    if !drops_batch {
+                        batch.nack(error).unwrap();
+                    }
+                }
+            });
+            assert!(is_drained);
+            assert_eq!(group.dead_letters().len(), 3);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn collector_whose_target_has_been_sealed_for_another_uses_no_attempt() -> TestResult {
+        let broker = Broker::new();
+        let target = broker.create_topic("target", TopicConfig::new())?;
+        let sink = target.group("sink", strict())?.consumer("m")?.into_stream();
+        target.publish(FILLER)?;
+        let group = source(&broker, strict(), 3)?;
+        let deliveries = group.consumer("m")?.into_stream();
+
+        let forward = async {
+            for delivery in deliveries.collect::<Vec<_>>().await {
+                let result = target.publish_async(**delivery).await;
+                let _ = delivery.settle(result.map(drop).map_err(Failure::from));
+            }
+        };
+        let acknowledge = async {
+            for delivery in sink.collect::<Vec<_>>().await {
+                delivery.ack().unwrap();
+            }
+        };
+
+        // Without an output, nothing tells the close which of the two must end first.
+        let close = broker.close_timeout_async(WATCHDOG);
+        let ((), (), report) =
+            futures::executor::block_on(async { futures::join!(forward, acknowledge, close) });
+
+        assert!(!report.is_drained(), "{report}");
+        assert_no_attempt_used(&group, 0);
+        assert_eq!(group.stats().unacked, 3);
         Ok(())
     }
 

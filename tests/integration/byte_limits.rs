@@ -213,7 +213,10 @@ fn waiting_or_failed_publish_holds_no_reservation() -> TestResult {
     let mut waiting = pin!(topic.publish_async(9));
     assert!(waiting.as_mut().poll(&mut cx).is_pending());
     broker.close_timeout(Duration::ZERO);
-    assert!(matches!(waiting.poll(&mut cx), Poll::Ready(Err(PublishError::Closed { value: 9 }))));
+    assert!(matches!(
+        waiting.poll(&mut cx),
+        Poll::Ready(Err(PublishError::Closed { value: 9, .. }))
+    ));
     assert_eq!(retained(&topic), (2, 5));
     Ok(())
 }

@@ -98,7 +98,7 @@ fn close_delivers_accepted_records_and_refuses_new_work() {
         assert!(broker.close().is_drained());
         assert_eq!((recorder.len(), broker.state()), (100, BrokerState::Stopped));
         assert!(group.stats().members.is_empty());
-        assert_eq!(topic.publish(7), Err(PublishError::Closed { value: 7 }));
+        assert!(matches!(topic.publish(7), Err(PublishError::Closed { value: 7, .. })));
         assert!(matches!(
             broker.create_topic("u", TopicConfig::<u8>::new().key_with(|value| *value)),
             Err(Error::Closed)

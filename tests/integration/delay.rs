@@ -174,7 +174,10 @@ fn close_delivers_due_records_and_reports_the_others() -> TestResult {
         assert_eq!((report.is_drained(), report.unacked()), (false, 0));
         assert_eq!(report.delayed, [("second".into(), 3)]);
         assert!(report.to_string().ends_with("\nsecond: 3 delayed and not published"));
-        assert_eq!(second.publish_after(1, secs(0)), Err(PublishError::Closed { value: 1 }));
+        assert!(matches!(
+            second.publish_after(1, secs(0)),
+            Err(PublishError::Closed { value: 1, .. })
+        ));
         simulator.advance(secs(60));
         assert_eq!(second.take_delayed(), [(time(1), 7), (time(2), 11), (time(2), 10)]);
         assert_eq!(second.stats().delayed, 0);
@@ -207,7 +210,10 @@ fn deleted_topic_keeps_its_delayed_records_for_the_caller() -> TestResult {
     topic.publish_after(1, secs(1))?;
     for topic in [&topic, &unused] {
         broker.delete_topic(topic.name())?;
-        assert_eq!(topic.publish_after(2, secs(1)), Err(PublishError::Closed { value: 2 }));
+        assert!(matches!(
+            topic.publish_after(2, secs(1)),
+            Err(PublishError::Closed { value: 2, .. })
+        ));
     }
     simulator.advance(secs(2));
     assert_eq!((topic.take_delayed(), unused.take_delayed()), (vec![(time(1), 1)], vec![]));

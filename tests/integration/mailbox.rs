@@ -273,7 +273,10 @@ fn close_fails_a_blocked_publish_and_delivers_the_accepted_records() {
             let publisher = scope.spawn(|| orders.publish(3));
             wait_for_blocked(orders, 1);
             let closer = scope.spawn(|| broker.close());
-            assert_eq!(publisher.join().unwrap(), Err(PublishError::Closed { value: 3 }));
+            assert!(matches!(
+                publisher.join().unwrap(),
+                Err(PublishError::Closed { value: 3, .. })
+            ));
             stuck.handler.release();
             assert!(closer.join().unwrap().is_drained());
         });

@@ -94,7 +94,7 @@ fn every_producer_method_publishes_in_order() -> TestResult {
             producer.publish_batch(&mut (5..2000).collect())?;
             assert_eq!(topic.publish(9), Err(PublishError::SingleProducer { value: 9 }));
             assert!(simulator.broker().close().is_drained());
-            assert_eq!(producer.publish(9), Err(PublishError::Closed { value: 9 }));
+            assert!(matches!(producer.publish(9), Err(PublishError::Closed { value: 9, .. })));
             assert_eq!(recorder.payloads(), Vec::from_iter(0..2000));
         }
     }
@@ -115,7 +115,7 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
 
     broker.close();
     let result = producer.publish_in_place(0, |_| unreachable!());
-    assert_eq!(result, Err(PublishError::Closed { value: () }));
+    assert!(matches!(result, Err(PublishError::Closed { value: (), .. })));
     Ok(())
 }
 

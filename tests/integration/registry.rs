@@ -108,7 +108,7 @@ fn deleting_a_topic_closes_its_handles_and_frees_its_name() {
         old.publish(0)?;
         broker.delete_topic("events")?;
         assert!(matches!(broker.delete_topic("events"), Err(Error::TopicNotFound(_))));
-        assert_eq!(old.publish(1), Err(PublishError::Closed { value: 1 }));
+        assert!(matches!(old.publish(1), Err(PublishError::Closed { value: 1, .. })));
         assert_eq!(f.topic(TopicConfig::new()).publish(2)?, at(0, 0));
         f.run();
         assert!(member.values().is_empty());
@@ -131,7 +131,7 @@ fn deleting_a_topic_fails_a_blocked_publisher_and_refuses_groups_and_members() {
         broker.delete_topic("t")?;
 
         // Deleting the group frees capacity, which the publisher must not use.
-        assert_eq!(publisher.join().unwrap(), Err(PublishError::Closed { value: 1 }));
+        assert!(matches!(publisher.join().unwrap(), Err(PublishError::Closed { value: 1, .. })));
         assert!(matches!(topic.group("h", GroupConfig::earliest()), Err(Error::Closed)));
         assert!(matches!(group.consumer("m"), Err(Error::Closed)));
         Ok(())

@@ -158,7 +158,7 @@ fn publish_trims_expired_records_before_it_checks_for_capacity() -> TestResult {
     simulator.advance(secs(11));
     assert_eq!(topic.try_publish(1)?, at(0, 1));
     simulator.broker().close();
-    assert_eq!(topic.try_publish(2), Err(PublishError::Closed { value: 2 }));
+    assert!(matches!(topic.try_publish(2), Err(PublishError::Closed { value: 2, .. })));
     Ok(())
 }
 

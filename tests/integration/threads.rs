@@ -158,7 +158,7 @@ fn close_fails_a_parked_publisher_without_appending() -> TestResult {
     clock.wait_for_sleepers(1);
     broker.close();
     wait_until(|| publisher.is_finished());
-    assert_eq!(publisher.join().unwrap(), Err(PublishError::Closed { value: 1 }));
+    assert!(matches!(publisher.join().unwrap(), Err(PublishError::Closed { value: 1, .. })));
     assert_eq!(broker.stats().topics[0].partitions[0].end, 1);
     Ok(())
 }
@@ -174,7 +174,7 @@ fn draining_broker_refuses_publishes_and_finishes_its_backlog() -> TestResult {
     thread::scope(|scope| {
         let closer = scope.spawn(|| broker.close());
         wait_until(|| broker.state() == BrokerState::Draining);
-        assert_eq!(topic.publish(2), Err(PublishError::Closed { value: 2 }));
+        assert!(matches!(topic.publish(2), Err(PublishError::Closed { value: 2, .. })));
         drop(release);
         assert!(closer.join().unwrap().is_drained());
     });

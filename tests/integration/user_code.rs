@@ -468,7 +468,7 @@ fn destructor_of_a_handler_can_drain_close_or_drop_the_broker() {
             let subscription = group.subscribe("m", move |_| Err(captured.clone().into()))?;
             subscription.stop();
 
-            assert_eq!(topic.publish(1), Err(PublishError::Closed { value: 1 }));
+            assert!(matches!(topic.publish(1), Err(PublishError::Closed { value: 1, .. })));
         }
         Ok(())
     });

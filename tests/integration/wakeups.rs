@@ -76,11 +76,13 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
 
         let mut full = FullTopic::new(config.clone())?;
         let topic = full.topic.clone();
-        let expected = match name {
-            "delete the topic" => Err(PublishError::Closed { value: 1 }),
-            _ => Ok(at(0, 1)),
-        };
-        assert_eq!(full.wake(move || topic.publish(1), event), expected, "{name}");
+        let result = full.wake(move || topic.publish(1), event);
+        match name {
+            "delete the topic" => {
+                assert!(matches!(result, Err(PublishError::Closed { value: 1, .. })));
+            }
+            _ => assert_eq!(result, Ok(at(0, 1)), "{name}"),
+        }
 
         let mut full = FullTopic::new(config.clone())?;
         let broker = full.broker.clone();

@@ -796,7 +796,10 @@ async fn publish_errors_return_value(fixture: &Fixture) -> TestResult {
         topic.publish_timeout(event(2), WATCHDOG).unwrap_err(),
         topic.publish_async(event(2)).await.unwrap_err(),
     ]) {
-        assert!(matches!(error, PublishError::Closed { value } if value == event(2)), "{error}");
+        assert!(
+            matches!(error, PublishError::Closed { value, .. } if value == event(2)),
+            "{error}"
+        );
     }
     Ok(())
 }

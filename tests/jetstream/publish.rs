@@ -197,7 +197,9 @@ fn close_wakes_blocked_publisher_and_returns_unconfirmed() {
         assert!(futures::poll!(&mut blocked).is_pending());
 
         let report = fixture.broker.close_timeout_async(millis(100)).await;
-        assert!(matches!(blocked.await, Err(PublishError::Closed { value }) if value == event(3)));
+        assert!(
+            matches!(blocked.await, Err(PublishError::Closed { value, .. }) if value == event(3))
+        );
         assert!(!report.store_errors.is_empty(), "{report}");
         assert!(matches!(confirmation.await, Err(Error::Closed)));
         assert!(matches!(fixture.topic.flush().await, Err(Error::Closed)));
