@@ -16,7 +16,7 @@ use super::{Action, Group, Member, Worker};
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Closed, Refusal};
 use crate::types::{MemberId, Position};
-use crate::window::{DeliveryId, Outcome, Resume, Window};
+use crate::window::{DeliveryId, Outcome, Resume, Suspension, Window};
 
 /// The delay of a deferred record whose failure has none.
 const DEFAULT_DELAY: Duration = Duration::from_millis(100);
@@ -197,8 +197,7 @@ pub(crate) struct SuspendedLeases(Vec<SuspendedPartition>);
 struct SuspendedPartition {
     group: Arc<Group>,
     partition: u32,
-    ids: Vec<DeliveryId>,
-    resume: Resume,
+    suspensions: Vec<Suspension>,
     /// The holders of the deliveries, whose poll deadlines are suspended too.
     consumers: Vec<Arc<Worker>>,
 }
@@ -225,17 +224,18 @@ impl SuspendedLeases {
                 return;
             }
 
-            let (mut ids, holders): (Vec<_>, Vec<_>) =
-                found.into_iter().map(|(id, member, _)| (id, member)).unzip();
+            let mut ids = Vec::from_iter(found.into_iter().map(|(id, _, _)| id));
             ids.sort_unstable();
             let moment = group.membership.moment(partition);
-            group.update(partition, |window| window.suspend_leases(&ids, moment));
+            let suspensions = group.update(partition, |window| {
+                window.suspend_leases(&ids, deliveries.resume(), moment)
+            });
 
+            let holders = Vec::from_iter(suspensions.iter().map(|suspension| suspension.member));
             self.0.push(SuspendedPartition {
                 group: group.clone(),
                 partition,
-                ids,
-                resume: deliveries.resume(),
+                suspensions,
                 consumers: group.membership.suspend_poll_deadlines(&holders),
             });
         }
@@ -244,9 +244,9 @@ impl SuspendedLeases {
 
 impl Drop for SuspendedLeases {
     fn drop(&mut self) {
-        for SuspendedPartition { group, partition, ids, resume, consumers } in &self.0 {
+        for SuspendedPartition { group, partition, suspensions, consumers } in &self.0 {
             let now = group.runtime().clock.now();
-            group.update(*partition, |window| window.resume_leases(ids, *resume, now));
+            group.update(*partition, |window| window.resume_leases(suspensions, now));
             group.membership.resume_poll_deadlines(consumers, now);
         }
     }

@@ -283,17 +283,19 @@ struct Eligible {
     until: Timestamp,
 }
 
-/// The waits for capacity that keep a lease from expiring.
+/// A lease that one wait for capacity keeps from expiring.
 #[derive(Clone, Copy, Debug)]
-struct Suspension {
-    waits: u32,
-    since: Timestamp,
+pub(crate) struct Suspension {
+    id: DeliveryId,
+    pub(crate) member: MemberId,
+    /// The time that the lease has left when the wait ends.
+    time_left: Duration,
 }
 
 /// What the end of a suspension does to a lease.
 #[derive(Clone, Copy)]
 pub(crate) enum Resume {
-    /// The lease starts again.
+    /// The lease starts again, unless it had more time left than that.
     Renew,
     /// The lease has the time left that it had before.
     Continue,
@@ -327,7 +329,7 @@ pub(crate) struct Window {
     /// Whether an `acquire` has been refused for a reason that an ack could remove.
     awaiting_ack: bool,
     /// The deliveries whose leases cannot expire, each with its number of suspensions.
-    suspended: BTreeMap<DeliveryId, Suspension>,
+    suspended: BTreeMap<DeliveryId, u32>,
     counters: Counters,
     notifications: Notifications,
 }
@@ -1076,43 +1078,63 @@ impl Window {
         self.suspended.contains_key(&id)
     }
 
-    /// Keeps the leases of `ids` from expiring until they are [resumed](Self::resume_leases). It is
-    /// too late for a lease whose deadline has passed.
-    pub(crate) fn suspend_leases(&mut self, ids: &[DeliveryId], moment: Moment) {
+    /// Keeps the leases of `ids`, which must be sorted, from expiring until the result is passed to
+    /// [`resume_leases`](Self::resume_leases). It is too late for a lease that has expired.
+    pub(crate) fn suspend_leases(
+        &mut self,
+        ids: &[DeliveryId],
+        how: Resume,
+        moment: Moment,
+    ) -> Vec<Suspension> {
+        debug_assert!(ids.is_sorted());
         self.expire(moment);
-        for &id in ids {
-            let first = Suspension { waits: 0, since: moment.now };
-            self.suspended.entry(id).or_insert(first).waits += 1;
+
+        let mut suspensions = Vec::new();
+        for (_, delivery) in self.spans.in_flight() {
+            if ids.binary_search(&delivery.id).is_err() {
+                continue;
+            }
+
+            let deadline = match how {
+                Resume::Renew => delivery.deadline.max(self.deadline(moment.now)),
+                // Only an earlier wait keeps this lease. If that wait is the delivery's own, this
+                // one is not, and otherwise the lease has run out. Without this rule, waits that
+                // overlap would keep the lease of a hung call for as long as they continue.
+                Resume::Continue if delivery.is_overdue(moment.now) => continue,
+                Resume::Continue => delivery.deadline,
+            };
+            let time_left = deadline.saturating_duration_since(moment.now);
+            suspensions.push(Suspension { id: delivery.id, member: delivery.member, time_left });
         }
+
+        // A delivery can have several spans, and expires with the first of them.
+        suspensions.sort_unstable_by_key(|suspension| (suspension.id, suspension.time_left));
+        suspensions.dedup_by_key(|suspension| suspension.id);
+
+        for suspension in &suspensions {
+            *self.suspended.entry(suspension.id).or_default() += 1;
+        }
+        suspensions
     }
 
-    /// Ends one suspension of each of `ids`, which must be sorted.
-    pub(crate) fn resume_leases(&mut self, ids: &[DeliveryId], how: Resume, now: Timestamp) {
-        debug_assert!(ids.is_sorted());
-
-        // Waits can overlap, so only the last one accounts for the time.
-        let mut pauses = vec![Duration::ZERO; ids.len()];
-        for (id, pause) in ids.iter().zip(&mut pauses) {
-            let suspension = self.suspended.get_mut(id).expect("the lease is suspended");
-            suspension.waits -= 1;
-            if suspension.waits == 0 {
-                *pause = now.saturating_duration_since(suspension.since);
+    /// Ends the suspensions of one call of [`suspend_leases`](Self::suspend_leases).
+    pub(crate) fn resume_leases(&mut self, suspensions: &[Suspension], now: Timestamp) {
+        for Suspension { id, .. } in suspensions {
+            let waits = self.suspended.get_mut(id).expect("the lease is suspended");
+            *waits -= 1;
+            if *waits == 0 {
                 self.suspended.remove(id);
             }
         }
 
-        let renewed = self.deadline(now);
         for span in self.spans.iter_mut() {
-            if let State::InFlight(delivery) = &mut span.state {
-                let Ok(index) = ids.binary_search(&delivery.id) else { continue };
-                let deadline = match how {
-                    Resume::Renew => renewed,
-                    Resume::Continue => {
-                        renewed.min(delivery.deadline.saturating_add(pauses[index]))
-                    }
-                };
-                delivery.deadline = delivery.deadline.max(deadline);
-            }
+            let State::InFlight(delivery) = &mut span.state else { continue };
+            let Ok(index) = suspensions.binary_search_by_key(&delivery.id, |s| s.id) else {
+                continue;
+            };
+
+            let deadline = now.saturating_add(suspensions[index].time_left);
+            delivery.deadline = delivery.deadline.max(deadline);
         }
         self.extend_common_deadline(now);
     }

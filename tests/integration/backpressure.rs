@@ -396,6 +396,55 @@ mod leases {
     }
 
     #[test]
+    fn extension_of_a_lease_outlasts_a_blocked_publish() -> TestResult {
+        let simulator = Simulator::new(0);
+        let (target, _) = slow_topic(simulator.broker())?;
+        let group = source(simulator.broker(), strict().lease(secs(1)), 1)?;
+        let mut consumer = group.consumer("m")?;
+        let batch = consumer.recv(1)?;
+        batch.extend(secs(10))?;
+
+        target.publish(0)?;
+        simulator.advance(secs(9));
+        batch.ack()?;
+        assert_no_attempt_used(&group, 1);
+        Ok(())
+    }
+
+    #[test]
+    fn hung_lease_expires_although_the_waits_of_unknown_callers_overlap() -> TestResult {
+        for order in [Order::Shared, Order::Partition] {
+            let simulator = Simulator::new(0);
+            let target = full_topic(simulator.broker(), "target")?;
+            let config = GroupConfig::earliest().order(order).lease(secs(1));
+            let group = source(simulator.broker(), config, 1)?;
+            let output = group.output(&target)?;
+            let mut hung = group.consumer("hung")?;
+            let _batch = hung.recv_async(1).now_or_never().unwrap()?;
+
+            let begin_wait = || {
+                let mut publish = output.publish_async(0);
+                let waker = Waker::from(Arc::<CountingWaker>::default());
+                assert!(publish.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+                publish
+            };
+
+            // The first wait could be that of the record. The second begins too late for that.
+            let first = begin_wait();
+            simulator.advance(secs(5));
+            let _second = begin_wait();
+            simulator.advance(secs(5));
+            drop(first);
+
+            simulator.advance(millis(999));
+            assert_eq!(group.stats().counters.retried, 0);
+            simulator.advance(millis(1));
+            assert_eq!(group.stats().counters.retried, 1);
+        }
+        Ok(())
+    }
+
+    #[test]
     fn hung_lease_expires_between_the_waits_of_an_unknown_caller() -> TestResult {
         for order in [Order::Shared, Order::Partition] {
             let simulator = Simulator::new(0);
