@@ -524,7 +524,6 @@ impl<T> fmt::Debug for Topic<T> {
 ///
 /// - It publishes on another thread or task, or inside an adapter that has wakers of its own, such
 ///   as `for_each_concurrent` or `buffered`.
-/// - It has moved to another thread since its first blocking receive.
 /// - It collects records until it is closed, and so does a consumer of the topic that it publishes
 ///   to. The output tells a close which of the two must end first.
 ///

@@ -4,8 +4,8 @@
 //! capacity. The library calls push handlers and the handlers of `run`, so it knows them. A pull
 //! consumer is recognized by the thread that receives its records, or by the waker of its task.
 //!
-//! The thread is noted only by a receive that takes a lock, which keeps the fast path free of it. A
-//! consumer's first receive does, and so does the first after a failure or the start of a close.
+//! Each receive notes the thread if the group has a lease. Otherwise the thread matters only to a
+//! close, and is noted only by a receive that takes a lock, as the first one during a close does.
 
 use std::cell::Cell;
 use std::sync::atomic::AtomicUsize;

@@ -78,6 +78,8 @@ pub(crate) struct Fetcher {
     is_final: bool,
     /// Whether each fetch must renew the worker's poll deadline.
     has_poll_deadline: bool,
+    /// Whether each fetch must call [`note_fetch`](Self::note_fetch).
+    notes_fetches: bool,
     /// Whether the broker is closing, and the caller may hold records until it is closed.
     may_collect: bool,
     /// Whether the worker stays in the group, after this is dropped, until its receipts are gone.
@@ -106,6 +108,7 @@ impl Fetcher {
             levels: FairQueue::new(&group.topic.priority_weights),
             is_final: false,
             has_poll_deadline: false,
+            notes_fetches: false,
             may_collect: false,
             keeps_receipts: false,
             presence: Presence::new(group.clone(), worker.clone()),
@@ -206,7 +209,7 @@ impl Fetcher {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
         if let [only] = &mut self.partitions[..] {
             if !self.worker.has_changed()
-                && (only.is_unchecked || (!self.has_poll_deadline && !only.may_be_out_of_bounds()))
+                && (only.is_unchecked || (!self.notes_fetches && !only.may_be_out_of_bounds()))
             {
                 if let Some(result) = only.acquire_fast(max, 0) {
                     return result.map(|()| 0);
@@ -229,8 +232,8 @@ impl Fetcher {
     ) -> Result<usize, NoRecords> {
         if self.worker.has_changed() {
             self.update_assignment();
-        } else if self.has_poll_deadline {
-            self.renew_poll_deadline();
+        } else if self.notes_fetches {
+            self.note_fetch();
         }
         if !self.levels.is_empty() {
             return self.fetch_by_weight(max, is_busy);
@@ -438,7 +441,17 @@ impl Fetcher {
         Error::require_settled(unacked)
     }
 
+    /// Records when and on which thread a member of a group with a lease asks for records.
     #[inline(never)]
+    fn note_fetch(&self) {
+        if self.has_poll_deadline {
+            self.renew_poll_deadline();
+        }
+        if self.worker.member.kind == MemberKind::Pull {
+            caller::note_receive(&self.worker);
+        }
+    }
+
     fn renew_poll_deadline(&self) {
         if let Some(deadline) = &self.worker.poll_deadline {
             deadline.renew();
@@ -451,13 +464,18 @@ impl Fetcher {
         self.renew_poll_deadline();
 
         // The consumer may have moved to another thread. A close always makes it come here.
-        if self.worker.member.kind == MemberKind::Pull {
+        let is_consumer = self.worker.member.kind == MemberKind::Pull;
+        if is_consumer {
             caller::note_receive(&self.worker);
         }
+
+        // A publish that waits must find the leases of the consumer, even if that has just moved.
+        let must_note_thread = is_consumer && self.group.settings.window.lease.is_some();
 
         let assignment = self.group.membership.assignment(&self.worker);
         self.is_final = assignment.is_final;
         self.has_poll_deadline = assignment.has_poll_deadline;
+        self.notes_fetches = assignment.has_poll_deadline || must_note_thread;
         self.may_collect = assignment.is_closing && self.worker.member.may_collect();
         self.partitions
             .retain(|reader| assignment.partitions.binary_search(&reader.partition).is_ok());
@@ -472,7 +490,7 @@ impl Fetcher {
         let max = self.prefetch.unwrap_or(default).min(self.group.settings.window.max_in_flight);
         for partition in &mut self.partitions {
             partition.max_batch = max;
-            partition.is_unchecked = !partition.has_bounds && !self.has_poll_deadline;
+            partition.is_unchecked = !partition.has_bounds && !self.notes_fetches;
         }
     }
 }

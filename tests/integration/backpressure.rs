@@ -396,6 +396,23 @@ mod leases {
     }
 
     #[test]
+    fn lease_of_a_consumer_that_has_changed_threads_outlasts_a_blocked_publish() -> TestResult {
+        let simulator = Simulator::new(0);
+        let (target, _) = slow_topic(simulator.broker())?;
+        let group = source(simulator.broker(), strict().lease(secs(1)), 3)?;
+        let mut consumer = group.consumer("m")?;
+        thread::scope(|scope| {
+            scope.spawn(|| (0..2).for_each(|_| consumer.try_recv(1).unwrap().ack().unwrap()));
+        });
+
+        let batch = consumer.try_recv(1)?;
+        target.publish(0)?;
+        batch.ack()?;
+        assert_no_attempt_used(&group, 3);
+        Ok(())
+    }
+
+    #[test]
     fn extension_of_a_lease_outlasts_a_blocked_publish() -> TestResult {
         let simulator = Simulator::new(0);
         let (target, _) = slow_topic(simulator.broker())?;
