@@ -523,7 +523,7 @@ impl<T> fmt::Debug for Topic<T> {
 /// needs an output in these cases:
 ///
 /// - It publishes on another thread or task, or inside an adapter that has wakers of its own, such
-///   as `for_each_concurrent` or `buffered`.
+///   as `buffered`. The stream's own `for_each_concurrent` needs none.
 /// - It collects records until it is closed, and so does a consumer of the topic that it publishes
 ///   to. The output tells a close which of the two must end first.
 ///

@@ -575,6 +575,11 @@ impl Receipt {
     }
 
     #[cfg(feature = "async")]
+    pub(super) fn worker(&self) -> &Arc<crate::group::Worker> {
+        &self.presence.worker
+    }
+
+    #[cfg(feature = "async")]
     pub(super) fn first_record(&self) -> crate::group::deadlock::HeldRecord {
         let position = Position { partition: self.partition(), offset: self.offsets().start };
         crate::group::deadlock::HeldRecord { position, id: self.delivery.id }

@@ -3,6 +3,7 @@
 //! Such a caller may publish while the broker drains, and keeps its leases while it waits for
 //! capacity. The library calls push handlers and the handlers of `run`, so it knows them. A pull
 //! consumer is recognized by the thread that receives its records, or by the waker of its task.
+//! The calls of `Deliveries::for_each_concurrent` have their own wakers, and identify themselves.
 //!
 //! Each receive notes the thread if the group has a lease. Otherwise the thread matters only to a
 //! close, and is noted only by a receive that takes a lock, as the first one during a close does.
@@ -17,6 +18,7 @@ use std::task::Waker;
 use loom::thread_local;
 
 use crate::executor::Runtime;
+use crate::group::deadlock::HeldRecord;
 use crate::group::{Group, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock};
 use crate::sync::ArcCell;
 use crate::types::error::PublishError;
@@ -30,6 +32,27 @@ struct ThreadState {
     id: Cell<usize>,
     /// The address of the runtime whose close has refused a publish since the last receive.
     refused_by: Cell<Option<usize>>,
+    /// The call of `for_each_concurrent` that the thread is polling.
+    stream_call: Cell<Option<StreamCall>>,
+}
+
+/// A future that processes one delivery of a stream.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "async"), allow(dead_code, reason = "only a stream creates one"))]
+struct StreamCall {
+    /// The address of the stream's worker.
+    worker: usize,
+    record: HeldRecord,
+}
+
+impl StreamCall {
+    fn current() -> Option<Self> {
+        THREAD.with(|thread| thread.stream_call.get())
+    }
+
+    fn is_of(&self, worker: &Arc<Worker>) -> bool {
+        self.worker == Arc::as_ptr(worker).addr()
+    }
 }
 
 thread_local! {
@@ -37,6 +60,7 @@ thread_local! {
     static THREAD: ThreadState = ThreadState {
         id: Cell::new(NO_THREAD),
         refused_by: Cell::new(None),
+        stream_call: Cell::new(None),
     };
 }
 
@@ -58,6 +82,27 @@ pub(super) fn note_receive(worker: &Worker) {
 #[inline]
 pub(super) fn note_async_receive(worker: &Worker) {
     worker.thread.store(NO_THREAD, Relaxed);
+}
+
+/// Runs `poll`, which polls the future that processes `record` for the stream of `worker`.
+#[cfg(feature = "async")]
+pub(super) fn while_processing<R>(
+    worker: &Arc<Worker>,
+    record: HeldRecord,
+    poll: impl FnOnce() -> R,
+) -> R {
+    /// Restores the outer call, even if the future panics.
+    struct Restore(Option<StreamCall>);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            THREAD.with(|thread| thread.stream_call.set(self.0));
+        }
+    }
+
+    let call = StreamCall { worker: Arc::as_ptr(worker).addr(), record };
+    let _restore = Restore(THREAD.with(|thread| thread.stream_call.replace(Some(call))));
+    poll()
 }
 
 /// Returns the error of a publish that fails because the broker or the caller's member is shutting
@@ -107,11 +152,13 @@ impl Consumers {
     /// Returns the consumers that receive on this thread, or on the task of `waker`.
     fn of_caller(&self, waker: Option<&Waker>) -> Vec<Arc<Worker>> {
         let thread = THREAD.with(|thread| thread.id.get());
-        if thread == NO_THREAD && waker.is_none() {
+        let call = StreamCall::current();
+        if thread == NO_THREAD && waker.is_none() && call.is_none() {
             return Vec::new();
         }
 
         let is_caller = |worker: &Arc<Worker>| match worker.thread.load(Relaxed) {
+            _ if call.is_some_and(|call| call.is_of(worker)) => true,
             NO_THREAD => waker.is_some_and(|waker| worker.is_woken_by(waker)),
             receiver => receiver == thread,
         };
@@ -137,15 +184,17 @@ impl Consumers {
         output: Option<Arc<Group>>,
         topic: &Backpressure,
     ) -> SuspendedLeases {
-        // A blocking wait stops every call of `run`, and an async one stops only its own.
+        // A blocking wait stops every call of a task, and an async one stops only its own.
         let polled = waker.and_then(|_| deadlock::polled_record());
+        let stream_call = waker.and_then(|_| StreamCall::current());
         let workers = handler.map_or_else(|| self.of_caller(waker), |worker| vec![worker]);
 
         let mut leases = SuspendedLeases::default();
         let mut unattributed_output = output;
         for worker in &workers {
             let Some(group) = group_of(worker) else { continue };
-            let deliveries = match polled {
+            let own_call = stream_call.filter(|call| call.is_of(worker));
+            let deliveries = match own_call.map(|call| call.record).or(polled) {
                 Some(record) => WaitingDeliveries::One(record.position.partition, record.id),
                 None => WaitingDeliveries::Of(worker),
             };

@@ -1,15 +1,17 @@
 //! A stream of owned records, each with its own receipt.
 
 use std::fmt;
+use std::future::poll_fn;
 use std::ops::Deref;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use futures_util::stream::{FusedStream, Stream};
+use futures_util::stream::{FusedStream, Stream, StreamExt};
 
 use super::batch::{Batch, Receipt};
+use super::caller;
 use super::consumer::Consumer;
 use super::fetch::Fetcher;
 use super::push;
@@ -146,6 +148,58 @@ impl<T> Deliveries<T> {
             consumer.fetcher.settle_while_waiting();
         }
         self
+    }
+}
+
+impl<T: Clone + Send + Sync + 'static> Deliveries<T> {
+    /// Calls `process` for each delivery, with up to `limit` calls running at once. `None` and 0
+    /// mean no limit.
+    ///
+    /// This takes the place of the `StreamExt` method of the same name, and differs only in that a
+    /// publish knows which delivery its caller is processing. That delivery alone keeps its lease
+    /// while the publish waits for capacity, and the call can publish while the broker drains.
+    /// Behind another adapter, such as `take`, the calls need an [`Output`](crate::Output).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let workers = jobs.group("workers", GroupConfig::earliest().order(Order::Shared))?;
+    /// let deliveries = workers.consumer("worker")?.into_stream().until_settled();
+    /// tokio::spawn(deliveries.for_each_concurrent(8, |job| async move {
+    ///     println!("job {}", job.value());
+    ///     job.ack().unwrap();
+    /// }));
+    ///
+    /// jobs.publish_async(7).await?;
+    /// assert!(broker.close_timeout_async(std::time::Duration::from_secs(60)).await.is_drained());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn for_each_concurrent<F, Fut>(
+        self,
+        limit: impl Into<Option<usize>>,
+        mut process: F,
+    ) -> impl Future<Output = ()>
+    where
+        F: FnMut(Delivery<T>) -> Fut,
+        Fut: Future<Output = ()>,
+    {
+        StreamExt::for_each_concurrent(self, limit, move |delivery| {
+            let worker = delivery.receipt.worker().clone();
+            let record = delivery.receipt.first_record();
+            let call = caller::while_processing(&worker, record, || process(delivery));
+
+            async move {
+                let mut call = pin!(call);
+                poll_fn(|cx| caller::while_processing(&worker, record, || call.as_mut().poll(cx)))
+                    .await;
+            }
+        })
     }
 }
 

@@ -396,6 +396,37 @@ mod leases {
     }
 
     #[test]
+    fn for_each_concurrent_keeps_only_the_leases_of_calls_that_wait_to_publish() -> TestResult {
+        for uses_output in [false, true] {
+            let simulator = Simulator::new(0);
+            let (target, _) = slow_topic(simulator.broker())?;
+            let config = strict().order(Order::Shared).lease(secs(1));
+            let group = source(simulator.broker(), config, 2)?;
+            let output = group.output(&target)?;
+            let deliveries = group.consumer("m")?.into_stream();
+            let start = simulator.now();
+
+            simulate(&simulator, async move {
+                let forward = async |delivery: ringlog::Delivery<u64>| {
+                    match **delivery {
+                        0 => pending().await,
+                        value if uses_output => output.publish_async(value).await.unwrap(),
+                        value => target.publish_async(value).await.unwrap(),
+                    };
+                    delivery.ack().unwrap();
+                };
+                deliveries.for_each_concurrent(3, forward).await;
+            });
+
+            assert_eq!(group.stats().counters.acked, 1);
+            let dead_letters = group.dead_letters();
+            assert_eq!(dead_letters.len(), 1);
+            assert_eq!(dead_letters[0].failed_at(), start.saturating_add(secs(1)));
+        }
+        Ok(())
+    }
+
+    #[test]
     fn lease_of_a_consumer_that_has_changed_threads_outlasts_a_blocked_publish() -> TestResult {
         let simulator = Simulator::new(0);
         let (target, _) = slow_topic(simulator.broker())?;
@@ -602,6 +633,26 @@ mod shutdown {
         });
         let is_drained = close_during(&broker, || runtime.block_on(task).unwrap());
         assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
+        assert!(is_drained);
+        Ok(())
+    }
+
+    #[test]
+    fn for_each_concurrent_forwards_its_records_during_a_close() -> TestResult {
+        let broker = Broker::new();
+        let (target, recorder) = recorded_topic(&broker)?;
+        let deliveries = source(&broker, strict(), 15)?.consumer("m")?.into_stream();
+
+        let forward = deliveries.for_each_concurrent(4, async |delivery| {
+            crate::tasks::yield_now().await;
+            let result = target.publish_async(**delivery).await;
+            let _ = delivery.settle(result.map(drop).map_err(Failure::from));
+        });
+        let is_drained = close_during(&broker, || futures::executor::block_on(forward));
+
+        let mut payloads = recorder.payloads();
+        payloads.sort_unstable();
+        assert_eq!(payloads, Vec::from_iter(0..15));
         assert!(is_drained);
         Ok(())
     }
