@@ -49,9 +49,19 @@
 //! A stage may hold its own lock at that point. The groups form no cycle, so neither do the locks.
 //!
 //! On a durable or remote topic, the log's high watermark limits every group in the same way.
+//!
+//! # Closing
+//!
+//! During a close, a consumer may publish only while it has records in flight, and a publish takes
+//! no lock. [`Cursor::begin_close`] therefore gives each consumer a [`Holding`], which every locked
+//! operation updates. The consumer has acquired its records before it publishes, so it sees that
+//! update or a later one without any further ordering.
 
 use std::ops::Range;
-use std::sync::{Arc, Weak};
+use std::sync::atomic::AtomicU8;
+use std::sync::{Arc, OnceLock, Weak};
+
+use rustc_hash::FxHashSet;
 
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, UNLIMITED};
 use crate::sync::atomic::AtomicU64;
@@ -83,7 +93,23 @@ pub(crate) struct Cursor {
     high_watermark: Option<Arc<GatingSequence>>,
     /// No committed record from this offset on is withheld. It is raised under the lock.
     withheld_end: AtomicU64,
+    /// What each consumer has in flight. It is set when the broker begins to close.
+    holdings: OnceLock<Box<[Holding]>>,
     state: Mutex<State>,
+}
+
+/// Whether a member has records in flight.
+struct Holding {
+    member: MemberId,
+    /// One of the constants below. It synchronizes nothing, so loom need not see it.
+    state: AtomicU8,
+}
+
+impl Holding {
+    const NOTHING: u8 = 0;
+    const RECORDS: u8 = 1;
+    /// The member is on the fast path, so the cursor's word has the answer.
+    const FAST_PATH: u8 = 2;
 }
 
 /// What the upstream groups have done with the records from some offset up to the given end.
@@ -114,9 +140,9 @@ struct State {
     permit_taken: bool,
     /// When the timer will next check the lease, or `Timestamp::MAX`.
     timer: Timestamp,
-    /// The last result of [`Window::collected_end`]. It is updated only if `has_collected` is set.
+    /// The last result of [`Window::collected_end`]. It is updated only if `is_closing` is set.
     collected_end: Option<u64>,
-    has_collected: bool,
+    is_closing: bool,
 }
 
 /// One member's state for a cursor. The member must pass it to [`Cursor::leave`] before dropping
@@ -293,7 +319,7 @@ impl Cursor {
             permit_taken: false,
             timer: Timestamp::MAX,
             collected_end: None,
-            has_collected: false,
+            is_closing: false,
         };
         Self {
             sequence: sequence(role, capacity),
@@ -303,6 +329,7 @@ impl Cursor {
             upstream,
             high_watermark,
             withheld_end: AtomicU64::new(start),
+            holdings: OnceLock::new(),
             state: Mutex::new(state),
         }
     }
@@ -497,6 +524,9 @@ impl Cursor {
         let mut effects = self.finish(&mut state, committed);
         (state.fast_path, state.permit_taken) = (Some((id, caller.member)), true);
         self.sequence.word.fetch_or(FAST, Relaxed);
+        if state.is_closing {
+            self.update_holdings(&state);
+        }
         // The fast path sets no timer, so one check is scheduled now for the first possible expiry.
         let deadline = state.window.deadline(moment.now);
         effects.timer = state.schedule(deadline);
@@ -518,7 +548,7 @@ impl Cursor {
         let committed = self.revoke(&mut state);
 
         state.window.mark_collected(member);
-        state.has_collected = true;
+        state.is_closing = true;
         self.finish(&mut state, committed)
     }
 
@@ -530,14 +560,43 @@ impl Cursor {
         (result, self.finish(&mut state, committed))
     }
 
-    /// Returns `false` if `member` has no record in flight. Publishers call this, so it does not
-    /// wait for the lock, and returns `true` if that is taken.
+    /// Makes [`may_have_in_flight`](Self::may_have_in_flight) recognize these members.
+    pub(crate) fn begin_close(&self, consumers: &[MemberId]) {
+        let new_holding = |&member| Holding { member, state: AtomicU8::new(Holding::NOTHING) };
+        let holdings = consumers.iter().map(new_holding).collect();
+
+        let mut state = self.state.lock();
+        self.holdings.get_or_init(|| holdings);
+        state.is_closing = true;
+        self.update_holdings(&state);
+    }
+
+    #[cold]
+    fn update_holdings(&self, state: &State) {
+        let Some(holdings) = self.holdings.get() else { return };
+        let holders: FxHashSet<_> = state.window.holders().collect();
+
+        for holding in holdings {
+            let new = match state.fast_path {
+                Some((_, member)) if member == holding.member => Holding::FAST_PATH,
+                _ if holders.contains(&holding.member) => Holding::RECORDS,
+                _ => Holding::NOTHING,
+            };
+            holding.state.store(new, Relaxed);
+        }
+    }
+
+    /// Returns `false` if `member` has no record in flight, or was not passed to
+    /// [`begin_close`](Self::begin_close). This takes no lock.
     pub(crate) fn may_have_in_flight(&self, member: MemberId) -> bool {
-        let Some(state) = self.state.try_lock() else { return true };
-        match state.fast_path {
+        let mut holdings = self.holdings.get().into_iter().flatten();
+        let Some(holding) = holdings.find(|holding| holding.member == member) else { return false };
+
+        match holding.state.load(Relaxed) {
+            // If `fast` is clear, a revoke has not updated the holding yet, and may find a batch.
             // Relaxed: the result matters only to the thread or the task that sets `busy`.
-            Some((_, holder)) => holder == member && self.sequence.word.load(Relaxed) & BUSY != 0,
-            None => state.window.holders().any(|holder| holder == member),
+            Holding::FAST_PATH => self.sequence.word.load(Relaxed) & (FAST | BUSY) != FAST,
+            state => state == Holding::RECORDS,
         }
     }
 
@@ -628,7 +687,8 @@ impl Cursor {
             }
             QueueLimit::DropNewest { end, .. } => end.store(window.accepted_end(), Relaxed),
         }
-        if state.has_collected {
+        if state.is_closing {
+            self.update_holdings(state);
             sequence_moved |= state.update_collected_end();
         }
         let notifications = state.window.take_notifications();

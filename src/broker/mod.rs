@@ -626,9 +626,7 @@ impl Inner {
         // This precedes the cancellation, so that no publish of a consumer is refused in between.
         if !self.context.closing.is_cancelled() {
             let groups = self.topics().into_iter().flat_map(|topic| topic.groups());
-            let without_lease = groups.filter(|group| group.settings.window.lease.is_none());
-            let workers: Vec<_> = without_lease.flat_map(|g| g.membership.workers()).collect();
-            self.context.consumers.add(&workers);
+            self.context.consumers.begin_close(groups);
         }
         self.context.closing.cancel();
         if is_first {

@@ -10,7 +10,7 @@ use super::topic::Topic;
 use crate::executor::Step;
 use crate::sync::LOCKS_TAKEN;
 use crate::time::ManualClock;
-use crate::types::policy::RetentionPolicy;
+use crate::types::policy::{Order, RetentionPolicy};
 
 const CAPACITY: usize = 300;
 
@@ -78,6 +78,46 @@ fn try_publish_to_a_full_partition_with_expired_records_takes_no_lock() {
     assert!(topic.try_publish(1).is_ok());
     assert!(topic.try_publish(2).is_err());
     assert_eq!(LOCKS_TAKEN.get(), before);
+}
+
+#[test]
+fn publish_of_a_consumer_during_a_close_takes_no_lock() {
+    let latest = GroupConfig::<u64>::latest;
+
+    for config in [latest(), latest().order(Order::Shared), latest().lease(Duration::MAX)] {
+        let broker = Broker::new();
+        let input = broker.create_topic("input", TopicConfig::new()).unwrap();
+        let output = broker.create_topic("output", TopicConfig::new()).unwrap();
+        let mut consumer = input.consumer(config).unwrap();
+        input.publish_batch(&mut vec![0; 4]).unwrap();
+
+        let may_publish = || {
+            let before = LOCKS_TAKEN.get();
+            let result = output.try_publish(0);
+            assert_eq!(LOCKS_TAKEN.get(), before);
+            result.is_ok()
+        };
+
+        for round in 0..4 {
+            let batch = consumer.try_recv(1).unwrap();
+            if round == 0 {
+                broker.0.begin_close();
+            }
+            assert!(may_publish());
+
+            if round == 2 {
+                let receipt = batch.detach();
+                assert!(may_publish());
+                receipt.ack().unwrap();
+            } else {
+                batch.ack().unwrap();
+            }
+            assert!(!may_publish());
+        }
+
+        // The close has no caller that would finish it, so the drop must not wait for one.
+        broker.0.stopped.cancel();
+    }
 }
 
 #[test]

@@ -41,8 +41,6 @@ use crate::wait::CancellationToken;
 ///   for it. One that is about to overwrite records that a group
 ///   [keeps](crate::Overflow::DropNewest) clones them. Both can take that group's locks. If another
 ///   publisher is still writing a record that they need, the partition is full until it finishes.
-/// - **A close.** While the broker closes, the publish of a pull consumer takes its group's lock if
-///   that is free.
 ///
 /// The guarantee does not cover a [delayed](Self::publish_after) publish, which locks the topic's
 /// delay queue, or a publish to a remote topic, which locks its outbox.

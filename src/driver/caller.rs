@@ -144,6 +144,32 @@ impl Consumers {
         });
     }
 
+    /// Lets publishes recognize the consumers of `groups`, and find out without a lock whether
+    /// those have records in flight.
+    pub(crate) fn begin_close(&self, groups: impl Iterator<Item = Arc<Group>>) {
+        let mut without_lease = Vec::new();
+
+        for group in groups {
+            let mut consumers = group.membership.workers();
+            consumers.retain(|worker| worker.member.kind == MemberKind::Pull);
+            if consumers.is_empty() {
+                continue;
+            }
+
+            let members: Vec<_> = consumers.iter().map(|worker| worker.member.id).collect();
+            for partition in group.partitions() {
+                group.cursor(partition).begin_close(&members);
+            }
+
+            // The others were added when they joined.
+            if group.settings.window.lease.is_none() {
+                without_lease.append(&mut consumers);
+            }
+        }
+
+        self.add(&without_lease);
+    }
+
     /// Removes all consumers, because the broker has closed.
     pub(crate) fn clear(&self) {
         self.0.update(|_| (Vec::new(), ()));
@@ -165,7 +191,7 @@ impl Consumers {
         self.0.read(|workers| workers.iter().filter_map(Weak::upgrade).filter(is_caller).collect())
     }
 
-    /// Returns `true` if the caller is a consumer that has records in flight.
+    /// Returns `true` if the caller is a consumer that has records in flight during a close.
     pub(crate) fn caller_has_records(&self, waker: Option<&Waker>) -> bool {
         self.of_caller(waker).iter().any(|worker| {
             let Some(group) = group_of(worker) else { return false };

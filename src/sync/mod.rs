@@ -57,13 +57,15 @@ impl<T> Mutex<T> {
     }
 
     pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
+        #[cfg(test)]
+        LOCKS_TAKEN.set(LOCKS_TAKEN.get() + 1);
         self.0.try_lock().ok()
     }
 }
 
 #[cfg(test)]
 thread_local! {
-    /// The number of times that this thread has locked a [`Mutex`].
+    /// The number of times that this thread has locked a [`Mutex`], or tried to.
     pub(crate) static LOCKS_TAKEN: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 

@@ -31,7 +31,7 @@ impl fmt::Display for Position {
 }
 
 /// Identifies a member within its group. Ids are never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct MemberId(pub(crate) u64);
 
 /// The oldest record that a log retains, and the reason why older ones are gone.
