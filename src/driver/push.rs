@@ -187,9 +187,11 @@ where
         &mut self,
         batch: Batch<'_, T>,
         member: &Member,
-        _: Option<&mut Turn<'_>>,
+        turn: Option<&mut Turn<'_>>,
         on_failure: impl Fn(Failure) -> Action,
     ) {
+        let timed_turn = turn.map(|turn| (turn, member.runtime.clock.now()));
+
         let first = || batch.iter().next().expect("a batch has a record");
         let span = trace::Span::new(|| describe(member, first(), batch.len()));
         // If the batch is fenced, the group has already decided what happens to its records.
@@ -197,6 +199,10 @@ where
             Ok(()) => batch.ack(),
             Err(failure) => batch.settle_rest(on_failure(failure)),
         };
+
+        if let Some((turn, start)) = timed_turn {
+            turn.end_batch_call(start, &*member.runtime.clock);
+        }
     }
 }
 

@@ -57,9 +57,9 @@ const POLLS_PER_TURN: u32 = 2;
 ///
 /// While another member waits, a turn has at most two batches. A per-record handler also gives back
 /// the rest of its batch after about half a millisecond on the broker's clock, so a slow one makes
-/// two or three calls in a turn. A call is never interrupted, so limit the
-/// [prefetch](crate::config::MemberConfig::prefetch) of a batch handler that is slow for each
-/// record.
+/// two or three calls in a turn. A call of a batch handler that takes that long ends the turn. A
+/// call is never interrupted, so limit the [prefetch](crate::config::MemberConfig::prefetch) of a
+/// batch handler that is slow for each record.
 ///
 /// Clones refer to the same pool, and several brokers can share one. The threads are named
 /// `ringlog-pool-N`. They exit when all members have stopped and all clones have been dropped,

@@ -60,7 +60,15 @@ impl<'a> Turn<'a> {
         !self.is_over()
     }
 
-    /// Returns `true` if [`may_continue`](Self::may_continue) has ended the turn.
+    /// Notes the end of a call that has handled a whole batch, and began at `start`. Timing every
+    /// such call is cheap, so a slow one ends the turn even if the other task arrived during it.
+    pub(crate) fn end_batch_call(&mut self, start: Timestamp, clock: &dyn Clock) {
+        if self.scheduler.has_waiting_task() && clock.now() >= start.saturating_add(TIME_SLICE) {
+            self.state = State::Over;
+        }
+    }
+
+    /// Returns `true` if the task has used up its time.
     pub(super) fn is_over(&self) -> bool {
         matches!(self.state, State::Over)
     }

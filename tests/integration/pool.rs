@@ -306,6 +306,28 @@ fn slow_handler_ends_its_turn_within_a_batch() {
 }
 
 #[test]
+fn slow_batch_handler_ends_its_turn_after_one_call() -> TestResult {
+    let (broker, clock) = manual_broker(Pool::new(1)?);
+    let (sender, calls) = mpsc::channel();
+
+    let quiet = topic(&broker, "quiet", 8);
+    let report = sender.clone();
+    quiet.subscribe(move |_| Ok(report.send('q')?))?;
+
+    let busy = topic(&broker, "busy", 8);
+    publish(&busy, 0..8);
+    let member = MemberConfig::new("m").prefetch(2);
+    busy.group("g", GroupConfig::earliest())?.subscribe_batch(member, move |_| {
+        quiet.publish(0)?;
+        clock.advance(Duration::from_millis(1));
+        Ok(sender.send('b')?)
+    })?;
+
+    assert_eq!((0..8).map(|_| next(&calls)).collect::<String>(), "bq".repeat(4));
+    Ok(())
+}
+
+#[test]
 fn handler_that_becomes_slow_ends_its_turn_within_eight_calls() {
     for first_slow in [1, 5, 50, 57] {
         let member = MemberConfig::new("m");
