@@ -192,6 +192,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
 
     /// Blocks for at most `timeout` on the broker's clock; see [`recv`](Self::recv).
     ///
+    /// If the group has a long backlog to filter or conflate, this checks the time after every 1,024
+    /// records of a partition, and the next call continues there. With a timeout of zero it examines
+    /// the whole backlog, as [`try_recv`](Self::try_recv) does.
+    ///
     /// # Errors
     ///
     /// Returns [`RecvError::TimedOut`], or an error of [`recv`](Self::recv).
@@ -232,10 +236,17 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         let wait = Wait { tokens: [self.token.as_ref(), None, None], ..wait };
         let worker = self.fetcher.worker().clone();
         let result = group.membership.while_blocked(&worker, || {
-            wait.block_on(&mut self.parker, |waker| {
-                match self.fetcher.fetch_without_yielding(max, waker) {
-                    Err(NoRecords::Empty(sleep)) => Err(sleep),
-                    result => Ok(result.map_err(RecvError::from)),
+            wait.block_on_steps(&mut self.parker, |waker| {
+                let fetched = if timeout.is_zero() {
+                    self.fetcher.fetch_without_yielding(max, waker)
+                } else {
+                    self.fetcher.fetch(max, waker)
+                };
+
+                match fetched {
+                    Err(NoRecords::Unfinished) => None,
+                    Err(NoRecords::Empty(sleep)) => Some(Err(sleep)),
+                    result => Some(Ok(result.map_err(RecvError::from))),
                 }
             })
         });
@@ -268,6 +279,15 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     pub(crate) fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool> {
         let fetched = self.fetcher.fetch_without_yielding(0, Some(waker));
         self.readiness(fetched, waker)
+    }
+
+    /// Does what [`poll_has_records`](Self::poll_has_records) does, but returns `None` after a part
+    /// of a long backlog. Nothing then wakes `waker`.
+    pub(crate) fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<bool>> {
+        match self.fetcher.fetch(0, Some(waker)) {
+            Err(NoRecords::Unfinished) => None,
+            fetched => Some(self.readiness(fetched, waker)),
+        }
     }
 
     /// Converts the result of a fetch of no records, and arranges for a wake-up if it is pending.

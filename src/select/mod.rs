@@ -28,7 +28,8 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrat
 /// thread can take the records or pause the group in between.
 ///
 /// Ready consumers are returned in turn, so a busy one cannot starve the others. For that, reuse
-/// one `Select` and pass the consumers in the same order. Closed consumers are skipped.
+/// one `Select` and pass the consumers in the same order. Closed consumers are skipped. A consumer
+/// with a long backlog to filter or conflate examines 1,024 records of a partition in each turn.
 ///
 /// A blocked `Select` parks its thread at once, unless consumers have a
 /// [wait strategy](crate::config::MemberConfig::wait_strategy) of their own. It then uses the one
@@ -107,7 +108,7 @@ impl Select {
     ///
     /// Returns [`RecvError::Empty`], or [`RecvError::Closed`] as [`ready`](Self::ready) does.
     pub fn try_ready(&mut self, consumers: &mut [&mut dyn Selectable]) -> Result<usize, RecvError> {
-        poll_in_turn(consumers, &mut self.next, self.parker.waker())
+        poll_without_yielding(consumers, &mut self.next, self.parker.waker())
     }
 
     /// Blocks for at most `timeout`, on the clock of the first consumer's broker; see
@@ -131,48 +132,79 @@ impl Select {
         let mut tokens: Vec<_> = tokens.map(|token| (token, None)).collect();
 
         let waker = self.parker.waker().clone();
-        let mut poll = || match poll_in_turn(consumers, &mut self.next, &waker) {
-            // Each consumer's own broker wakes the waker when a backoff or a lease ends.
-            Err(RecvError::Empty) => Err(Sleep::UNTIL_WOKEN),
-            result => Ok(result),
-        };
-        let poll_unless_cancelled = |_: Option<&Waker>| {
+        let step = |_: Option<&Waker>| {
             for (token, registration) in &mut tokens {
                 if token.check(registration, Some(&waker)) {
-                    return Ok(poll().unwrap_or(Err(RecvError::Cancelled)));
+                    return Some(Ok(Err(RecvError::Cancelled)));
                 }
             }
-            poll()
+
+            let result = if timeout.is_zero() {
+                poll_without_yielding(consumers, &mut self.next, &waker)
+            } else {
+                poll_in_turn(consumers, &mut self.next, |consumer| consumer.poll_one_step(&waker))?
+            };
+
+            Some(match result {
+                // Each consumer's own broker wakes the waker when a backoff or a lease ends.
+                Err(RecvError::Empty) => Err(Sleep::UNTIL_WOKEN),
+                result => Ok(result),
+            })
         };
 
-        match wait.block_on(&mut self.parker, poll_unless_cancelled) {
+        match wait.block_on_steps(&mut self.parker, step) {
+            // A record can have been published after the last check and before the cancellation.
+            Ok(Err(RecvError::Cancelled)) | Err(Interrupted::Cancelled) => {
+                match poll_without_yielding(consumers, &mut self.next, &waker) {
+                    Err(RecvError::Empty) => Err(RecvError::Cancelled),
+                    result => result,
+                }
+            }
             Ok(result) => result,
             Err(Interrupted::TimedOut) => Err(RecvError::TimedOut),
-            // A record can have been published after the last check and before the cancellation.
-            Err(Interrupted::Cancelled) => poll().unwrap_or(Err(RecvError::Cancelled)),
         }
     }
 }
 
-/// Returns the first ready consumer from `next` on. If the result is `Empty`, all consumers that
-/// are not closed will wake `waker`.
-fn poll_in_turn(
+/// Returns the first ready consumer from `next` on, and examines whole backlogs only if there is
+/// none. If the result is `Empty`, all consumers that are not closed will wake `waker`.
+fn poll_without_yielding(
     consumers: &mut [&mut dyn Selectable],
     next: &mut usize,
     waker: &Waker,
 ) -> Result<usize, RecvError> {
-    let (len, mut error) = (consumers.len(), RecvError::Closed);
+    if let Some(result) = poll_in_turn(consumers, next, |consumer| consumer.poll_one_step(waker)) {
+        return result;
+    }
+
+    poll_in_turn(consumers, next, |consumer| Some(consumer.poll_has_records(waker)))
+        .expect("every consumer has examined its whole backlog")
+}
+
+/// Returns the first consumer from `next` on that `poll` finds ready. Returns `None` if there is
+/// none, and `poll` has returned `None` for a consumer because that needs another step.
+fn poll_in_turn(
+    consumers: &mut [&mut dyn Selectable],
+    next: &mut usize,
+    poll: impl Fn(&mut dyn Selectable) -> Option<Poll<bool>>,
+) -> Option<Result<usize, RecvError>> {
+    let len = consumers.len();
+    let mut error = RecvError::Closed;
+    let mut is_finished = true;
+
     for index in (*next..*next + len).map(|index| index % len) {
-        match consumers[index].poll_has_records(waker) {
-            Poll::Ready(true) => {
+        match poll(&mut *consumers[index]) {
+            Some(Poll::Ready(true)) => {
                 *next = index + 1;
-                return Ok(index);
+                return Some(Ok(index));
             }
-            Poll::Ready(false) => {}
-            Poll::Pending => error = RecvError::Empty,
+            Some(Poll::Ready(false)) => {}
+            Some(Poll::Pending) => error = RecvError::Empty,
+            None => is_finished = false,
         }
     }
-    Err(error)
+
+    is_finished.then_some(Err(error))
 }
 
 impl fmt::Debug for Select {
@@ -205,6 +237,7 @@ mod sealed {
 
     pub trait Sealed {
         fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool>;
+        fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<bool>>;
         fn clock(&self) -> Arc<dyn Clock>;
         fn own_strategy(&self) -> Option<WaitStrategy>;
         fn token(&self) -> Option<&CancellationToken>;
@@ -213,6 +246,10 @@ mod sealed {
     impl<T: Send + Sync + 'static> Sealed for Consumer<T> {
         fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool> {
             Consumer::poll_has_records(self, waker)
+        }
+
+        fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<bool>> {
+            Consumer::poll_one_step(self, waker)
         }
 
         fn clock(&self) -> Arc<dyn Clock> {

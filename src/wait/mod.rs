@@ -174,6 +174,26 @@ impl<'a> Wait<'a> {
         Ok(())
     }
 
+    /// Does what [`block_on`](Self::block_on) does, for a check that works in steps. It returns
+    /// `None` if it needs another step, which follows at once unless the wait must end.
+    #[inline]
+    pub(crate) fn block_on_steps<R>(
+        &self,
+        parker: &mut Parker,
+        mut step: impl FnMut(Option<&Waker>) -> Option<Result<R, Sleep>>,
+    ) -> Result<R, Interrupted> {
+        self.block_on(parker, |waker| {
+            loop {
+                if let Some(result) = step(waker) {
+                    return result.map(Ok);
+                }
+                if let Err(interrupted) = self.check_interrupted(&mut [const { None }; 3], None) {
+                    return Ok(Err(interrupted));
+                }
+            }
+        })?
+    }
+
     /// Calls `check` until it succeeds.
     ///
     /// When `check` receives a waker and fails, it must have arranged for the waker to be woken

@@ -9,7 +9,10 @@ use futures::StreamExt;
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::select::Select;
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::{CancellationToken, Consumer, Error, Group, GroupConfig, Topic, TopicConfig};
+use ringlog::time::ManualClock;
+use ringlog::{
+    Broker, CancellationToken, Consumer, Error, Group, GroupConfig, RecvError, Topic, TopicConfig,
+};
 
 use crate::support::{CountingWaker, TestResult, consume, each_driver_with, secs};
 
@@ -126,8 +129,11 @@ fn push_member_yields() {
 
 #[test]
 fn calls_that_cannot_yield_find_the_record() {
-    let calls: [fn(&mut Consumer<u64>) -> bool; 3] = [
+    let calls: [fn(&mut Consumer<u64>) -> bool; 6] = [
         |consumer| consumer.try_recv(1).is_ok(),
+        |consumer| consumer.recv(1).is_ok(),
+        |consumer| Select::new().ready(&mut [consumer]).is_ok(),
+        |consumer| Select::new().ready_timeout(&mut [consumer], secs(0)).is_ok(),
         |consumer| consumer.recv_timeout(1, secs(0)).is_ok(),
         |consumer| Select::new().try_ready(&mut [consumer]).is_ok(),
     ];
@@ -138,6 +144,48 @@ fn calls_that_cannot_yield_find_the_record() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn blocking_calls_time_out_within_a_backlog_and_continue_later() -> TestResult {
+    type Call = fn(&mut Consumer<u64>) -> Option<RecvError>;
+
+    let calls: [Call; 2] = [
+        |consumer| consumer.recv_timeout(1, secs(1)).err(),
+        |consumer| Select::new().ready_timeout(&mut [consumer], secs(1)).err(),
+    ];
+
+    for call in calls {
+        let clock = ManualClock::new();
+        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+        let topic = broker.create_topic("t", TopicConfig::new())?;
+        let mut consumer = topic.consumer(GroupConfig::latest().filter(move |&value: &u64| {
+            clock.advance(secs(1));
+            value == LAST
+        }))?;
+        topic.publish_batch(&mut (0..BACKLOG).collect())?;
+
+        assert_eq!(call(&mut consumer), Some(RecvError::TimedOut));
+        assert!((0..BACKLOG / MAX_CALLS_PER_POLL).any(|_| call(&mut consumer).is_none()));
+    }
+    Ok(())
+}
+
+#[test]
+fn backlog_of_one_consumer_starves_neither_it_nor_the_others_of_a_select() {
+    each_backlog(|backlog| {
+        let mut filtered = backlog.group.consumer("m")?;
+        let mut ready = backlog.topic.consumer(GroupConfig::earliest())?;
+        let mut select = Select::new();
+
+        assert_eq!(select.ready(&mut [&mut filtered, &mut ready])?, 1);
+        assert_eq!(select.try_ready(&mut [&mut filtered, &mut ready])?, 1);
+        assert!(backlog.filter_calls.load(SeqCst) <= 2 * MAX_CALLS_PER_POLL);
+
+        let mut turns = 0..BACKLOG / MAX_CALLS_PER_POLL;
+        assert!(turns.any(|_| select.ready(&mut [&mut filtered, &mut ready]) == Ok(0)));
+        Ok(())
+    });
 }
 
 #[test]
