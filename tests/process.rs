@@ -622,6 +622,36 @@ mod large_payloads {
     }
 
     #[test]
+    fn small_stack_of_a_runtime_or_a_close_does_not_hold_delayed_payloads() {
+        with_large_stack(|| {
+            for closes in [false, true] {
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+                let runtime = runtime.unwrap();
+                let config = BrokerConfig::new().tokio_clock(runtime.handle().clone());
+                let broker = Broker::with_config(config);
+                let topic = topic_with_copies(&broker)?;
+                for _ in 0..8 {
+                    topic.publish_after([7; SIZE], Duration::ZERO)?;
+                }
+
+                let append_due_records = || {
+                    if closes {
+                        broker.close_timeout(Duration::ZERO);
+                        return;
+                    }
+                    while topic.stats().delayed > 0 {
+                        runtime.block_on(tokio::task::yield_now());
+                    }
+                };
+                thread::scope(|scope| _ = scope.spawn(append_due_records));
+
+                assert_eq!(topic.stats().partitions[0].end, 8);
+            }
+            Ok(())
+        });
+    }
+
+    #[test]
     fn handler_publishes_and_copies() {
         fn forward_on(executor: impl Executor) -> Result<(), Error> {
             let broker = Broker::with_config(BrokerConfig::new().executor(executor));

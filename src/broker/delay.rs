@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 
 use super::publish::{MultiWriter, PendingValues, PublishErrorKind};
-use crate::executor::{Job, Runtime, Step};
+use crate::executor::{Job, Runtime, Step, with_stack_for};
 use crate::log::{AppendError, Log, NewRecord};
 use crate::sync::{Mutex, try_box, unwind};
 use crate::time::{Clock, Timestamp};
@@ -99,6 +99,7 @@ impl State {
 pub(super) struct DelayQueue {
     logs: Arc<[Arc<Log>]>,
     clock: Arc<dyn Clock>,
+    payload_size: usize,
     state: Mutex<State>,
     /// The job, which is woken when another thread changes the first record of a partition.
     job: Arc<WaitList>,
@@ -113,9 +114,15 @@ impl DelayQueue {
         runtime: &Runtime,
         payload_size: usize,
     ) -> Result<Arc<Self>, PublishErrorKind> {
-        let (clock, state) = (runtime.clock.clone(), Mutex::default());
-        let new =
-            Arc::new(Self { logs, clock, state, job: Arc::default(), waiters: Arc::default() });
+        let new = Arc::new(Self {
+            logs,
+            clock: runtime.clock.clone(),
+            payload_size,
+            state: Mutex::default(),
+            job: Arc::default(),
+            waiters: Arc::default(),
+        });
+
         let queue = Arc::downgrade(&new);
         let job = DelayJob { queue, payload_size, registration: None, full: HashMap::new() };
         runtime.spawn(DELAY_THREAD, job).map(|()| new).map_err(|_| PublishErrorKind::Spawn)
@@ -191,7 +198,8 @@ impl DelayQueue {
     /// Returns a condition that holds once it has appended the due records that fit.
     pub(super) fn flush(&self) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
         self.condition(|| {
-            let is_done = self.pass(&mut HashMap::new(), None).is_some();
+            let pass = || self.pass(&mut HashMap::new(), None);
+            let is_done = with_stack_for(self.payload_size, pass).is_some();
             if is_done {
                 // The job may have found this pass in progress.
                 self.job.wake();

@@ -59,7 +59,7 @@ pub(crate) use turn::Turn;
 
 use crate::sync::yield_now;
 use crate::time::Clock;
-use crate::trace::TIMER_THREAD;
+use crate::trace::{DELAY_THREAD, TIMER_THREAD};
 use crate::types::error::Error;
 use crate::wait::{CancellationToken, Parker, Wait, WaitStrategy};
 use timer::Timer;
@@ -214,6 +214,22 @@ fn thread_builder(name: String, payload_size: usize) -> thread::Builder {
 
     let payloads = payload_size.saturating_mul(PAYLOADS_ON_STACK);
     builder.stack_size(payloads.saturating_add(DEFAULT_STACK_SIZE))
+}
+
+/// Calls `f`, which moves payloads of this size, from a thread whose stack the library has not
+/// chosen. If the payloads are large, `f` runs on a temporary thread while the caller waits.
+pub(crate) fn with_stack_for<R: Send>(payload_size: usize, mut f: impl FnMut() -> R + Send) -> R {
+    if payload_size <= MAX_SMALL_PAYLOAD_SIZE {
+        return f();
+    }
+
+    let builder = thread_builder(DELAY_THREAD.to_owned(), payload_size);
+    match thread::scope(|scope| builder.spawn_scoped(scope, &mut f).map(|thread| thread.join())) {
+        Ok(Ok(result)) => result,
+        Ok(Err(panic)) => std::panic::resume_unwind(panic),
+        // No thread can start, so the caller's own stack is the only one.
+        Err(_) => f(),
+    }
 }
 
 #[cfg(ringlog_loom)]

@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Executor, Sleep, Step, Task};
+use super::{Executor, Sleep, Step, Task, with_stack_for};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::{Mutex, unwind};
 use crate::time::{Clock, SystemClock, Timestamp};
@@ -110,7 +110,13 @@ impl TokioClock {
         let mut timer = pin!(sleep_until(self.origin.0));
 
         poll_fn(|cx| {
-            let may_sleep = match task.poll(Some(cx.waker())) {
+            let waker = cx.waker();
+            let step = with_stack_for(task.payload_size, || {
+                let _context = self.handle.enter();
+                task.poll(Some(waker))
+            });
+
+            let may_sleep = match step {
                 Step::Done => return Poll::Ready(()),
                 // A recheck is due after a millisecond of real time, which tokio cannot measure.
                 Step::Idle(sleep) if !sleep.recheck => {
