@@ -12,16 +12,17 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use futures_util::task::AtomicWaker;
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::{Executor, Sleep, Step, Task, with_stack_for};
-use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{Mutex, unwind};
 use crate::time::{Clock, SystemClock, Timestamp};
 use crate::trace::{DELAY_THREAD, TIMER_THREAD};
@@ -141,9 +142,8 @@ impl TokioClock {
             let Ok(Some(until)) = turn.await else { return };
 
             let mut timer = pin!(sleep_until(self.origin.0));
-            let mut woken = pin!(signal.task.notified());
             poll_fn(|cx| {
-                if woken.as_mut().poll(cx).is_ready() {
+                if signal.poll_woken(cx).is_ready() {
                     return Poll::Ready(());
                 }
                 self.poll_time(until, timer.as_mut(), cx)
@@ -176,7 +176,11 @@ impl Executor for TokioClock {
         }
 
         let mut parker = Parker::default();
-        let signal = Arc::new(Signal { thread: parker.waker().clone(), task: Notify::new() });
+        let signal = Arc::new(Signal {
+            thread: parker.waker().clone(),
+            task: AtomicWaker::new(),
+            is_woken: AtomicBool::new(false),
+        });
 
         let builder = task.thread_builder();
         let job =
@@ -224,10 +228,23 @@ impl BlockingJob {
     }
 }
 
-/// Wakes both the thread and the task of a [`BlockingJob`].
+/// Wakes both the thread and the task of a [`BlockingJob`]. Publishers do that, so this cannot use
+/// tokio's `Notify`, which has a lock.
 struct Signal {
     thread: Waker,
-    task: Notify,
+    task: AtomicWaker,
+    /// Whether the task has been woken since it last began a turn.
+    is_woken: AtomicBool,
+}
+
+impl Signal {
+    fn poll_woken(&self, cx: &Context<'_>) -> Poll<()> {
+        // Either a later wake-up finds the waker, or this call finds the flag.
+        self.task.register(cx.waker());
+
+        // Acquire: the next turn sees what the task was woken for. Pairs with `wake_by_ref`.
+        if self.is_woken.swap(false, Acquire) { Poll::Ready(()) } else { Poll::Pending }
+    }
 }
 
 impl Wake for Signal {
@@ -236,7 +253,9 @@ impl Wake for Signal {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.task.notify_one();
+        // Release: pairs with `poll_woken`.
+        self.is_woken.swap(true, Release);
+        self.task.wake();
         self.thread.wake_by_ref();
     }
 }
