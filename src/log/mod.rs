@@ -26,6 +26,7 @@
 //! `removing_end` and starts after the record.
 
 mod external;
+mod memory;
 mod new_record;
 
 use std::sync::{Arc, OnceLock, Weak};
@@ -35,11 +36,13 @@ use std::time::Duration;
 pub(crate) use external::ExternalLog;
 #[cfg(feature = "durable")]
 pub(crate) use external::LogSource;
+pub(crate) use memory::check_memory;
+use memory::not_enough_memory;
 pub(crate) use new_record::{NewRecord, Pending, QueueId};
 
 use crate::ring::{
     Advance, AdvanceSequence, Capacity, GatingRole, GatingSequence, Permit, Ring, RingConfig,
-    ScanStart, SequenceList, SlotLayout, UNLIMITED, initial_bytes,
+    ScanStart, SequenceList, SlotLayout, UNLIMITED,
 };
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
@@ -104,39 +107,6 @@ pub(crate) struct GatingGroup {
 /// `max_age` old is kept.
 pub(crate) fn expiry(time: Timestamp, max_age: Duration) -> Timestamp {
     time.saturating_add(max_age).saturating_add(Duration::from_nanos(1))
-}
-
-/// The most bytes that the page tables of a topic with several producers may take.
-///
-/// Such a topic allocates its pages as it fills, but writes its tables at once. A system that
-/// overcommits memory would grant tables of almost any size, and then kill the process.
-const MAX_TABLE_BYTES: usize = 1 << 30;
-
-/// Checks that the memory which the logs of a new topic allocate in advance is available.
-///
-/// One request for all of it fails at once and touches nothing. Allocating pages until one fails
-/// would exhaust the memory, so that an allocation on any other thread could abort the process.
-pub(crate) fn check_memory(
-    config: &LogConfig,
-    layout: &SlotLayout,
-    single_producer: bool,
-    partitions: u32,
-) -> Result<(), Error> {
-    let bytes_per_log = initial_bytes(layout, config.capacity, single_producer);
-    let bytes = bytes_per_log.saturating_mul(partitions as usize);
-
-    let reason = "the page tables of all partitions would take more than 1 GiB";
-    Error::require(single_producer || bytes <= MAX_TABLE_BYTES, "capacity", reason)?;
-
-    let mut probe = Vec::<u8>::new();
-    probe.try_reserve_exact(bytes).map_err(|_| not_enough_memory())?;
-    // The compiler may otherwise remove the allocation, and assume that it succeeds.
-    std::hint::black_box(&mut probe);
-    Ok(())
-}
-
-fn not_enough_memory() -> Error {
-    Error::invalid("capacity", "there is not enough memory for the topic's partitions")
 }
 
 pub(crate) struct Log {

@@ -76,13 +76,20 @@ fn dimensions(layout: &SlotLayout, capacity: usize, single_producer: bool) -> (u
     (slots, capacity.div_ceil(slots) + 1)
 }
 
-/// Returns a lower bound of the bytes that creating a ring allocates.
-pub(crate) fn initial_bytes(layout: &SlotLayout, capacity: usize, single_producer: bool) -> usize {
+/// Returns a lower bound of the bytes that creating a ring allocates. `words_per_slot` counts the
+/// timestamp and the weight, if the ring has them.
+pub(crate) fn initial_bytes(
+    layout: &SlotLayout,
+    words_per_slot: usize,
+    capacity: usize,
+    single_producer: bool,
+) -> usize {
     let (slots, entries) = dimensions(layout, capacity, single_producer);
 
     let mut bytes_per_entry = size_of::<*mut Page>();
     if single_producer {
-        bytes_per_entry += size_of::<Page>() + slots * layout.size();
+        bytes_per_entry +=
+            size_of::<Page>() + slots * (layout.size() + words_per_slot * size_of::<u64>());
     }
     entries.saturating_mul(bytes_per_entry)
 }
