@@ -63,10 +63,10 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use rustc_hash::FxHashSet;
 
-use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, UNLIMITED};
+use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, SettledRecords, UNLIMITED};
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use crate::sync::{Mutex, preemption_point};
+use crate::sync::{ArcCell, Mutex, preemption_point};
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::policy::Overflow;
@@ -96,6 +96,16 @@ pub(crate) struct Cursor {
     /// What each consumer has in flight. It is set when the broker begins to close.
     holdings: OnceLock<Box<[Holding]>>,
     state: Mutex<State>,
+}
+
+/// The limits of a log that concern one of its cursors.
+pub(crate) struct LogLimits {
+    /// How far publishers may get ahead of the committed offset.
+    pub(crate) capacity: u64,
+    /// The end of the stored records, if the topic is durable or remote.
+    pub(crate) high_watermark: Option<Arc<GatingSequence>>,
+    /// Whether the log itself removes records by age.
+    pub(crate) has_max_age: bool,
 }
 
 /// Whether a member has records in flight.
@@ -143,6 +153,8 @@ struct State {
     /// The last result of [`Window::collected_end`]. It is updated only if `is_closing` is set.
     collected_end: Option<u64>,
     is_closing: bool,
+    /// Whether [`Cursor::share_state`] may have work to do. One flag is cheaper to test.
+    shares_state: bool,
 }
 
 /// One member's state for a cursor. The member must pass it to [`Cursor::leave`] before dropping
@@ -289,17 +301,23 @@ impl Available for Source<'_> {
 }
 
 impl Cursor {
-    /// Creates a cursor that lets publishers get `capacity` records ahead of its committed offset.
-    /// They can call `selector` to advance the gating sequence of a blocking overflow policy.
+    /// Creates a cursor at `start`. Publishers can call `selector` to advance its gating sequences.
     pub(crate) fn new(
         group: &Arc<str>,
         config: Arc<WindowConfig>,
         start: u64,
-        capacity: u64,
+        limits: LogLimits,
         upstream: Box<[Arc<Cursor>]>,
-        high_watermark: Option<Arc<GatingSequence>>,
         selector: Option<Weak<dyn AdvanceSequence>>,
     ) -> Self {
+        let LogLimits { capacity, high_watermark, has_max_age } = limits;
+
+        let can_block_on_expired = has_max_age && capacity != UNLIMITED;
+        let settled = can_block_on_expired.then(|| match &selector {
+            Some(selector) => Box::new(SettledRecords::Unlisted(selector.clone())),
+            None => Box::new(SettledRecords::Listed(ArcCell::default())),
+        });
+
         let sequence = |role, capacity| GatingSequence::new(role, group.clone(), start, capacity);
         let queue = match config.overflow {
             Some(Overflow::Block(n)) => {
@@ -311,7 +329,7 @@ impl Cursor {
             _ => QueueLimit::None,
         };
         let depths = upstream.iter().map(|cursor| cursor.depth() + 1);
-        let role = GatingRole::Committed { depth: depths.max().unwrap_or(0) };
+        let role = GatingRole::Committed { depth: depths.max().unwrap_or(0), settled };
         let window = Window::new(config, start);
         let state = State {
             window,
@@ -320,6 +338,7 @@ impl Cursor {
             timer: Timestamp::MAX,
             collected_end: None,
             is_closing: false,
+            shares_state: can_block_on_expired,
         };
         Self {
             sequence: sequence(role, capacity),
@@ -337,7 +356,7 @@ impl Cursor {
     /// Returns the length of the longest chain of groups that this one runs after.
     pub(crate) fn depth(&self) -> usize {
         match self.sequence.role {
-            GatingRole::Committed { depth } => depth,
+            GatingRole::Committed { depth, .. } => depth,
             _ => 0,
         }
     }
@@ -548,7 +567,7 @@ impl Cursor {
         let committed = self.revoke(&mut state);
 
         state.window.mark_collected(member);
-        state.is_closing = true;
+        state.begin_close();
         self.finish(&mut state, committed)
     }
 
@@ -567,7 +586,7 @@ impl Cursor {
 
         let mut state = self.state.lock();
         self.holdings.get_or_init(|| holdings);
-        state.is_closing = true;
+        state.begin_close();
         self.update_holdings(&state);
     }
 
@@ -662,6 +681,24 @@ impl Cursor {
         window.resume_from_fast_path(id, member, batch, since);
     }
 
+    /// Updates what publishers and a close know about the window, apart from its offsets. Returns
+    /// `true` if a close must check again.
+    #[cold]
+    fn share_state(&self, state: &mut State) -> bool {
+        if let Some(SettledRecords::Listed(list)) = self.sequence.settled() {
+            let settled = || state.window.settled_behind_waiting();
+            if !list.read(|listed| listed.iter().cloned().eq(settled())) {
+                list.update(|_| (settled().collect(), ()));
+            }
+        }
+
+        if !state.is_closing {
+            return false;
+        }
+        self.update_holdings(state);
+        state.update_collected_end()
+    }
+
     /// Copies the window's offsets to the gating sequences, and collects the effects.
     #[inline(always)]
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
@@ -687,9 +724,8 @@ impl Cursor {
             }
             QueueLimit::DropNewest { end, .. } => end.store(window.accepted_end(), Relaxed),
         }
-        if state.is_closing {
-            self.update_holdings(state);
-            sequence_moved |= state.update_collected_end();
+        if state.shares_state {
+            sequence_moved |= self.share_state(state);
         }
         let notifications = state.window.take_notifications();
         Effects {
@@ -703,6 +739,11 @@ impl Cursor {
 }
 
 impl State {
+    fn begin_close(&mut self) {
+        self.is_closing = true;
+        self.shares_state = true;
+    }
+
     /// Returns `true` if `collected_end` has changed.
     #[cold]
     fn update_collected_end(&mut self) -> bool {

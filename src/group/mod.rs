@@ -28,7 +28,7 @@ pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use selector::{AnyFilter, ComputeVerdicts};
 
-use crate::cursor::{Cursor, Effects, KeyHashes, UpstreamState};
+use crate::cursor::{Cursor, Effects, KeyHashes, LogLimits, UpstreamState};
 use crate::executor::Runtime;
 use crate::log::{Log, expiry};
 use crate::ring::{Reader, UNLIMITED};
@@ -229,8 +229,12 @@ impl GroupPartition {
                 let upstream =
                     settings.upstream.iter().map(|group| group.cursor(partition).clone());
                 let (window, upstream) = (settings.window.clone(), upstream.collect());
-                let stored = log.external().map(|external| external.high_watermark.clone());
-                Arc::new(Cursor::new(name, window, start, capacity, upstream, stored, selector))
+                let limits = LogLimits {
+                    capacity,
+                    high_watermark: log.external().map(|external| external.high_watermark.clone()),
+                    has_max_age: log.config().max_age.is_some(),
+                };
+                Arc::new(Cursor::new(name, window, start, limits, upstream, selector))
             };
             let history = History::new(log);
             let selector = settings.select.clone().map(|select| {

@@ -188,13 +188,17 @@ impl AdvanceSequence for Selector {
     fn advance(&self, end: u64) -> Advance {
         // The sequence is not the offset of the oldest queued record, so the log cannot tell which
         // capacity an expiry has freed.
-        self.trim(|effects| self.apply_as_publisher(effects));
+        self.skip_expired();
         let examined_end = self.examine_as_publisher(end);
         let sequence = self.cursor.queue_sequence().expect("the group's overflow policy blocks");
         match sequence.offset() + sequence.capacity > end {
             true => Advance::Done,
             false => self.obstacle(examined_end, end),
         }
+    }
+
+    fn skip_expired(&self) {
+        self.trim(|effects| self.apply_as_publisher(effects));
     }
 
     fn has_exemptions(&self) -> bool {

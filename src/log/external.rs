@@ -75,7 +75,7 @@ impl ExternalLog {
         end: u64,
         ring_capacity: usize,
     ) -> Box<Self> {
-        let role = GatingRole::Committed { depth: 0 };
+        let role = GatingRole::Committed { depth: 0, settled: None };
         let high_watermark = GatingSequence::new(role, "".into(), end, ring_capacity as u64);
         high_watermark.set_status(PartitionStatus::WaitingForStorage);
         Box::new(Self {

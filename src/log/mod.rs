@@ -42,7 +42,7 @@ pub(crate) use new_record::{NewRecord, Pending, QueueId};
 
 use crate::ring::{
     Advance, AdvanceSequence, Capacity, GatingRole, GatingSequence, Permit, Ring, RingConfig,
-    ScanStart, SequenceList, SlotLayout, UNLIMITED,
+    ScanStart, SequenceList, SettledRecords, SlotLayout, UNLIMITED,
 };
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicU64, fence};
@@ -375,7 +375,7 @@ impl Log {
     /// Makes the groups skip their expired records. Returns `false` if no group has any.
     ///
     /// An expired record uses no capacity. But until its group skips it, that group cannot commit
-    /// the later records that it has settled, and those do.
+    /// the later records that it has settled, so its stages cannot receive them.
     fn skip_expired(&self) -> bool {
         let Some(trim_groups) = self.trim_groups.get() else { return false };
         let Some(last_removed) = self.ring.retention_start().checked_sub(1) else { return false };
@@ -398,6 +398,40 @@ impl Log {
             return Ok(Err(AppendError::TooLarge));
         }
 
+        let result = self.append_within_limits(record, synchronize);
+        if result.is_err() && self.skip_expired_of_filtering_groups(record.weight) {
+            return self.append_within_limits(record, synchronize);
+        }
+        result
+    }
+
+    /// Makes a group that filters or conflates skip its expired records, if it has any and keeps a
+    /// record of this weight out of the log. Returns `false` if there is no such group.
+    fn skip_expired_of_filtering_groups(&self, weight: Option<u64>) -> bool {
+        if self.config.max_age.is_none() {
+            return false;
+        }
+
+        let mut owners = Vec::new();
+        self.gating.for_each(|sequence| {
+            let Some(SettledRecords::Unlisted(owner)) = sequence.settled() else { return };
+            let has_expired = sequence.offset() < self.ring.retention_start();
+            if has_expired && (self.is_limited_by(sequence) || self.lacks_bytes(sequence, weight)) {
+                owners.push(owner.clone());
+            }
+        });
+
+        for owner in owners.iter().filter_map(Weak::upgrade) {
+            owner.skip_expired();
+        }
+        !owners.is_empty()
+    }
+
+    fn append_within_limits(
+        &self,
+        record: &mut NewRecord<'_>,
+        synchronize: bool,
+    ) -> Result<Result<u64, AppendError>, Sleep> {
         loop {
             let mut to_advance = None;
             let capacity = if record.has_exemptions() {
@@ -533,10 +567,14 @@ impl Log {
     /// offset that is at most `floor`. Returns `None` if nothing applies backpressure.
     fn first_retained(&self, floor: u64, synchronize: bool) -> Option<u64> {
         let first = self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
-            sequence.retains_bytes().then(|| match sequence.offset() {
+            if !sequence.retains_bytes() {
+                return None;
+            }
+
+            Some(sequence.settled_end(floor).unwrap_or_else(|| match sequence.offset() {
                 offset if synchronize && offset <= floor => sequence.synchronize(),
                 offset => offset,
-            })
+            }))
         });
         let keeps_backlog = self.config.retention == RetentionPolicy::Backlog
             && self.gating_capacity() != UNLIMITED
@@ -583,6 +621,7 @@ impl Log {
                 return None;
             }
 
+            let start = sequence.settled_end(start).unwrap_or(start);
             let mut offset = sequence.offset().max(start);
             if synchronize && offset + sequence.capacity <= end {
                 offset = sequence.synchronize().max(start);
@@ -633,7 +672,10 @@ impl Log {
     }
 
     fn limit_of(&self, sequence: &GatingSequence) -> u64 {
-        sequence.offset().max(self.retention_start()) + sequence.capacity
+        let start = self.retention_start();
+        let start = sequence.settled_end(start).unwrap_or(start);
+
+        sequence.offset().max(start) + sequence.capacity
     }
 
     /// Runs `check`. If that fails, `waker` will be woken when a group commits, joins or leaves and
@@ -783,8 +825,13 @@ impl Log {
             return;
         }
         // A log that is not lossy only needs to know whether there is a group.
-        let consumed = match self.min_committed(if self.lossy { counted } else { u64::MAX }) {
-            Some(committed) if self.lossy => committed,
+        let floor = if self.lossy { counted } else { u64::MAX };
+        let first_needed = self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
+            let is_committed = matches!(sequence.role, GatingRole::Committed { .. });
+            is_committed.then(|| sequence.settled_end(counted).unwrap_or(0).max(sequence.offset()))
+        });
+        let consumed = match first_needed {
+            Some(offset) if self.lossy => offset,
             Some(_) => start,
             None => self.counters.consumed_end.load(Relaxed),
         };
@@ -813,7 +860,7 @@ impl Log {
             let is_copies = matches!(sequence.role, GatingRole::Copies(_));
             // A stage that has caught up with its upstream group is waiting for that group.
             let depth = match sequence.role {
-                GatingRole::Committed { depth } => depth,
+                GatingRole::Committed { depth, .. } => depth,
                 _ => 0,
             };
             // A record may pass the full queue of a group that filters, but no other limit.

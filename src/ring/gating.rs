@@ -27,6 +27,7 @@
 //!    exactly when it would have invalidated a cached limit.
 
 use std::any::Any;
+use std::ops::Range;
 // These atomics hold only hints that order nothing, so loom does not model them.
 use std::sync::atomic::{AtomicU8, AtomicUsize};
 use std::sync::{Arc, Weak};
@@ -54,7 +55,8 @@ pub(crate) struct GatingSequence {
 /// What the offset of a gating sequence means.
 pub(crate) enum GatingRole {
     /// The group's committed offset, with the length of the longest chain of its upstream groups.
-    Committed { depth: usize },
+    /// `settled` is present if records can expire.
+    Committed { depth: usize, settled: Option<Box<SettledRecords>> },
     /// The target of a join or a seek that is in progress.
     Target,
     /// The start of the queue of a group that has its own blocking capacity. It has an owner if the
@@ -64,10 +66,26 @@ pub(crate) enum GatingRole {
     Copies(Weak<dyn AdvanceSequence>),
 }
 
+/// How producers get past the records that a group has settled, but cannot commit until it skips an
+/// expired record before them. An idle group never skips that record.
+pub(crate) enum SettledRecords {
+    /// The group lists them in order, so producers need no lock.
+    ///
+    /// A seek replaces the list before it removes its [`Target`](GatingRole::Target) sequence. A
+    /// scan that sees that removal therefore sees the new list, as it sees the new offset.
+    Listed(ArcCell<Vec<Range<u64>>>),
+    /// The group filters or conflates, so a list would change with every record. Producers call
+    /// [`AdvanceSequence::skip_expired`] instead.
+    Unlisted(Weak<dyn AdvanceSequence>),
+}
+
 /// The owner of a gating sequence that a producer can advance.
 pub(crate) trait AdvanceSequence: Send + Sync {
     /// Examines or copies the records below `end`, and advances the sequence as far as possible.
     fn advance(&self, end: u64) -> Advance;
+
+    /// Makes the group skip its expired records.
+    fn skip_expired(&self) {}
 
     /// Returns `true` if the sequence does not limit every record.
     fn has_exemptions(&self) -> bool {
@@ -103,6 +121,22 @@ impl GatingSequence {
     pub(crate) fn retains_bytes(&self) -> bool {
         self.capacity != super::UNLIMITED
             && matches!(self.role, GatingRole::Committed { .. } | GatingRole::Target)
+    }
+
+    pub(crate) fn settled(&self) -> Option<&SettledRecords> {
+        match &self.role {
+            GatingRole::Committed { settled, .. } => settled.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// If the record at `offset` is [listed](SettledRecords::Listed) as settled, returns the end of
+    /// its range. Call this before loading the sequence's offset, which a commit raises before it
+    /// shortens the list.
+    #[inline]
+    pub(crate) fn settled_end(&self, offset: u64) -> Option<u64> {
+        let SettledRecords::Listed(list) = self.settled()? else { return None };
+        list.read(|ranges| ranges.iter().find(|range| range.contains(&offset)).map(|r| r.end))
     }
 
     pub(crate) fn set_status(&self, status: PartitionStatus) {
@@ -167,6 +201,10 @@ impl<S: Send + Sync + 'static> SequenceList<S> {
 
     pub(crate) fn remove(&self, key: usize) {
         self.0.update(|list| (list.remove(key), ()));
+    }
+
+    pub(crate) fn for_each(&self, mut f: impl FnMut(&S)) {
+        self.0.read(|list| list.iter().for_each(|sequence| f(sequence)));
     }
 
     /// Returns the lowest value that `f` gives for any sequence.

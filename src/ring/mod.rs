@@ -53,6 +53,7 @@ use std::sync::Arc;
 pub(crate) use copy::CopiedRecords;
 pub(crate) use gating::{
     Advance, AdvanceSequence, GatingRole, GatingSequence, Permit, ScanStart, SequenceList,
+    SettledRecords,
 };
 pub(crate) use page::SlotLayout;
 pub(crate) use reader::{Reader, Records};

@@ -1263,6 +1263,15 @@ impl Window {
         unsettled.map(|span| span.offsets.clone()).chain(queued).chain([new]).collect()
     }
 
+    /// Returns the settled records that [`trim`](Self::trim) could commit, in order: those that only
+    /// waiting records precede.
+    pub(crate) fn settled_behind_waiting(&self) -> impl Iterator<Item = Range<u64>> {
+        let spans = self.spans.iter();
+        let reachable = spans.take_while(|s| s.state.is_waiting() || s.state == State::Done);
+
+        reachable.filter(|span| span.state == State::Done).map(|span| span.offsets.clone())
+    }
+
     /// Returns the number of failed attempts of a record that is not settled.
     pub(crate) fn failed_attempts(&self, offset: u64) -> u32 {
         self.spans.span_of(offset).map_or(0, |span| span.attempts)

@@ -414,6 +414,66 @@ fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() ->
 }
 
 #[test]
+fn try_publish_replaces_the_settled_records_behind_an_expired_one_of_an_idle_group() -> TestResult {
+    let limits = [TopicConfig::<u64>::new().capacity(4), TopicConfig::new().max_bytes(4, |_| 1)];
+    let shared = GroupConfig::latest().order(Order::Shared);
+    let filtered = GroupConfig::latest().filter(|value: &u64| ![1, 2].contains(value));
+
+    for (limit, filters) in limits.iter().flat_map(|limit| [(limit, false), (limit, true)]) {
+        let simulator = Simulator::new(0);
+        let topic = simulator.broker().create_topic("t", limit.clone().max_age(secs(10)))?;
+        let group = topic.group("g", if filters { filtered.clone() } else { shared.clone() })?;
+        let mut consumer = group.consumer("m")?;
+
+        // Records 1 and 2 are acknowledged or filtered, and records 0 and 3 keep waiting.
+        topic.publish(0)?;
+        simulator.advance(secs(5));
+        topic.publish_batch(&mut vec![1, 2, 3])?;
+        let oldest = consumer.try_recv(1)?.detach();
+        if !filters {
+            consumer.try_recv(2)?.ack()?;
+        }
+        oldest.release()?;
+        assert!(matches!(topic.try_publish(6), Err(PublishError::Full { .. })));
+
+        simulator.advance(secs(6));
+        let accepted = (0..4).take_while(|_| topic.try_publish(6).is_ok()).count();
+        assert_eq!(accepted, 3, "{limit:?}, filters: {filters}");
+
+        let stats = &topic.stats().partitions[0];
+        assert_eq!((stats.expired, stats.dropped), (1, 0));
+        assert_eq!(consume(&mut consumer), [3, 6, 6, 6]);
+        let counters = group.stats().counters;
+        assert_eq!((counters.expired, counters.skipped), (1, 0));
+    }
+    Ok(())
+}
+
+#[test]
+fn seek_back_protects_the_settled_records_behind_an_expired_one_again() -> TestResult {
+    let simulator = Simulator::new(0);
+    let config = TopicConfig::<u64>::new().capacity(2).max_age(secs(10));
+    let topic = simulator.broker().create_topic("t", config)?;
+    let group = topic.group("g", GroupConfig::latest().order(Order::Shared))?;
+    let mut consumer = group.consumer("m")?;
+
+    topic.publish(0)?;
+    simulator.advance(secs(5));
+    topic.publish(1)?;
+    let oldest = consumer.try_recv(1)?.detach();
+    consumer.try_recv(1)?.ack()?;
+    oldest.release()?;
+
+    simulator.advance(secs(6));
+    topic.try_publish(2)?;
+    group.seek(0, ringlog::StartAt::Earliest)?;
+
+    assert!(matches!(topic.try_publish(3), Err(PublishError::Full { .. })));
+    assert_eq!(consume(&mut consumer), [1, 2]);
+    Ok(())
+}
+
+#[test]
 fn expired_record_uses_none_of_the_capacity_of_an_idle_group() -> TestResult {
     let simulator = Simulator::new(0);
     let topic =
