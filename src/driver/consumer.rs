@@ -192,9 +192,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
 
     /// Blocks for at most `timeout` on the broker's clock; see [`recv`](Self::recv).
     ///
-    /// If the group has a long backlog to filter or conflate, this checks the time after every 1,024
-    /// records of a partition, and the next call continues there. With a timeout of zero it examines
-    /// the whole backlog, as [`try_recv`](Self::try_recv) does.
+    /// If the group has a long backlog to filter or conflate, this checks the time after every
+    /// 1,024 records of a partition, and the next call continues there. With a timeout of zero it
+    /// examines the whole backlog, as [`try_recv`](Self::try_recv) does.
     ///
     /// # Errors
     ///

@@ -1263,8 +1263,8 @@ impl Window {
         unsettled.map(|span| span.offsets.clone()).chain(queued).chain([new]).collect()
     }
 
-    /// Returns the settled records that [`trim`](Self::trim) could commit, in order: those that only
-    /// waiting records precede.
+    /// Returns the settled records that [`trim`](Self::trim) could commit, in order: those that
+    /// only waiting records precede.
     pub(crate) fn settled_behind_waiting(&self) -> impl Iterator<Item = Range<u64>> {
         let spans = self.spans.iter();
         let reachable = spans.take_while(|s| s.state.is_waiting() || s.state == State::Done);
