@@ -52,6 +52,10 @@ use crate::types::{MemberId, Position};
 use crate::wait::{Parker, Sleep, Wait};
 use crate::window::{DeliveryId, Window};
 
+/// The longest `max_age` that is left to end a cycle. It is as long as a publish waits by default.
+/// A retention of hours or days would end one too, but much too late to be of use.
+const MAX_WAIT_FOR_EXPIRY: Duration = Duration::from_secs(30);
+
 /// The lock of step 4. A cycle can include topics of several brokers.
 static REPORTING: std::sync::Mutex<()> = std::sync::Mutex::new(());
 
@@ -440,8 +444,9 @@ impl BlockedCall {
         }
 
         // Expiry by age frees capacity without the help of any handler.
-        let has_max_age = self.topic.logs[self.partition as usize].config().max_age.is_some();
-        if has_max_age && matches!(self.awaited, Awaited::Capacity { .. }) {
+        let max_age = self.topic.logs[self.partition as usize].config().max_age;
+        let expires_soon = max_age.is_some_and(|max_age| max_age <= MAX_WAIT_FOR_EXPIRY);
+        if expires_soon && matches!(self.awaited, Awaited::Capacity { .. }) {
             return Vec::new();
         }
 

@@ -243,7 +243,8 @@ pub enum PublishError<T> {
     },
     /// The partition stays full until the calling handler or dead-letter hook returns. Either the
     /// caller's own group fills it, or a group whose handler is waiting for the caller's group in
-    /// turn. One publish in such a cycle fails, and the others continue to wait.
+    /// turn. One publish in such a cycle fails, and the others continue to wait. None fails if a
+    /// [`max_age`](crate::TopicConfig::max_age) of at most 30 seconds will free the capacity.
     ///
     /// To break the cycle, give one of its groups an [overflow policy](crate::Overflow) that drops
     /// records.
