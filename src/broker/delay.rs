@@ -11,9 +11,9 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
-use std::mem;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
+use std::{iter, mem};
 
 use super::publish::{MultiWriter, PendingValues, PublishErrorKind};
 use crate::executor::{Job, Runtime, Step, with_stack_for};
@@ -130,6 +130,15 @@ impl DelayQueue {
 
     pub(super) fn len(&self) -> u64 {
         self.state.lock().len as u64
+    }
+
+    /// Returns `true` if a record is due, other than one that a pass is trying to append.
+    pub(super) fn has_due_record(&self) -> bool {
+        let now = self.clock.now();
+        let state = self.state.lock();
+
+        let next_partition = |key: &Key| state.first_from(key.partition + 1);
+        iter::successors(state.first_from(0), next_partition).any(|key| key.due <= now)
     }
 
     /// Moves the value from `value` to the queue, unless that has `capacity` records or is sealed.

@@ -630,7 +630,12 @@ impl Publisher {
             }
             PublishErrorKind::DelayQueueFull => {
                 let (topic, capacity) = (self.state.topic.name.clone(), self.state.delay_capacity);
-                let source = Backpressure::new(&self.state);
+
+                // Until one of its records is due, the queue waits for the clock and for no group.
+                let source = match self.state.delay_queue() {
+                    Some(queue) if queue.has_due_record() => Backpressure::new(&self.state),
+                    _ => Backpressure::UNKNOWN_TOPIC,
+                };
                 PublishError::DelayQueueFull { value: (), topic, capacity: capacity as u64, source }
             }
             PublishErrorKind::OutOfMemory => PublishError::OutOfMemory { value: () },

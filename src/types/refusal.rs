@@ -43,7 +43,7 @@ pub struct Backpressure {
 }
 
 impl Backpressure {
-    #[cfg(feature = "jetstream")]
+    /// Backpressure that no local group is known to cause.
     pub(crate) const UNKNOWN_TOPIC: Self = Self { topic: None };
 
     pub(crate) fn new<S: Any + Send + Sync>(topic: &Arc<S>) -> Self {
