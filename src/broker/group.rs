@@ -1113,7 +1113,9 @@ impl Subscription {
     /// Describes a wait of the calling thread, which the member may be waiting for in turn.
     fn blocked_call(&self, partition: u32, awaited: Awaited, time_limit: Duration) -> BlockedCall {
         let holds = Hold::of_thread(push::running_worker());
-        BlockedCall { topic: self.group.topic.clone(), partition, awaited, time_limit, holds }
+        let topic = self.group.topic.clone();
+
+        BlockedCall { topic, partition, awaited, time_limit, holds, backpressure: None }
     }
 }
 

@@ -555,6 +555,7 @@ impl Publisher {
             awaited,
             time_limit: self.max_wait(&self.logs[partition as usize], timeout),
             holds,
+            backpressure: Some(Backpressure::new(&self.state)),
         }))
     }
 

@@ -4,7 +4,8 @@
 //! attempt. That could last forever if the full topic is waiting for the record's own group. Each
 //! group therefore lists the topics that it waits for, and a group that finds itself by following
 //! those lists treats the backpressure as an ordinary failure. A group extends its list before it
-//! searches, so the last one to join a cycle finds it.
+//! searches, so the last one to join a cycle finds it. The search also follows the publishes that
+//! are [blocked](super::deadlock). One of those may join last, and the next deferral then finds it.
 //!
 //! While a handler waits in a publish, its leases are suspended, unless the full topic is waiting
 //! for its group in the same way.
@@ -49,7 +50,7 @@ impl Group {
         match failure.refusal() {
             Some(Refusal::Backpressure(topic)) => {
                 self.await_topic(topic, Some(last));
-                if !self.is_awaited_by(topic) {
+                if !self.is_awaited_by(topic, Self::listed_and_blocking_topics) {
                     return (Outcome::Defer(delay.unwrap_or(DEFAULT_DELAY).max(MIN_DELAY)), None);
                 }
             }
@@ -116,8 +117,28 @@ impl Group {
         entry.record.is_none_or(|record| self.committed(record.partition) <= record.offset)
     }
 
-    /// Returns `true` if `topic` may stay full until this group commits.
-    fn is_awaited_by(&self, topic: &Backpressure) -> bool {
+    /// Returns the topics on the group's list that it still waits for.
+    fn listed_topics(&self) -> Vec<Backpressure> {
+        let awaited = self.awaited_topics.lock();
+        let current = awaited.iter().filter(|entry| self.is_still_awaited(entry));
+
+        current.map(|entry| entry.topic.clone()).collect()
+    }
+
+    /// Returns the listed topics, and those in which the group's handlers or hooks are blocked.
+    fn listed_and_blocking_topics(&self) -> Vec<Backpressure> {
+        let mut topics = self.listed_topics();
+        topics.extend(self.topic.blocked_calls.full_topics_of(self));
+        topics
+    }
+
+    /// Returns `true` if `topic` may stay full until this group commits. `topics_of` returns the
+    /// topics that a group waits for.
+    fn is_awaited_by(
+        &self,
+        topic: &Backpressure,
+        topics_of: fn(&Self) -> Vec<Backpressure>,
+    ) -> bool {
         if !self.may_block_publishers() {
             return false;
         }
@@ -135,9 +156,7 @@ impl Group {
                     return true;
                 }
                 if group.may_block_publishers() {
-                    let awaited = group.awaited_topics.lock();
-                    let current = awaited.iter().filter(|entry| group.is_still_awaited(entry));
-                    frontier.extend(current.map(|entry| entry.topic.clone()));
+                    frontier.extend(topics_of(&group));
                 }
             }
             visited.push(topic);
@@ -145,8 +164,24 @@ impl Group {
         false
     }
 
+    /// Returns `false` if the group is certainly not what keeps its topic full.
     fn may_block_publishers(&self) -> bool {
-        self.partitions().any(|p| self.log(p).may_wait_for(self.cursor(p).sequence()))
+        let may_fill_log = |p| self.log(p).may_wait_for(self.cursor(p).sequence());
+        if self.partitions().any(may_fill_log) || self.has_full_queue() {
+            return true;
+        }
+
+        // A stage cannot empty its queue until this group commits.
+        let stages = self.list.upgrade().map(|list| list.downstream_of(self));
+        stages.iter().flatten().any(|stage| stage.has_full_queue())
+    }
+
+    /// Returns `true` if the group has reached the limit of a blocking overflow policy.
+    fn has_full_queue(&self) -> bool {
+        self.partitions().any(|partition| {
+            let queue = self.cursor(partition).queue_sequence();
+            queue.is_some_and(|queue| self.log(partition).is_limited_by(queue))
+        })
     }
 }
 
@@ -218,9 +253,10 @@ impl SuspendedLeases {
             let found = deliveries.find(group, partition);
             let Some(&(_, _, offset)) = found.last() else { continue };
 
-            // In a cycle, an expiry may be the only way to free the capacity.
+            // In a cycle, an expiry may be the only way to free the capacity. A cycle of blocked
+            // publishes needs none, because one of them fails.
             group.await_topic(topic, Some(Position { partition, offset }));
-            if group.is_awaited_by(topic) {
+            if group.is_awaited_by(topic, Group::listed_topics) {
                 return;
             }
 

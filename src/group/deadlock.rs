@@ -47,6 +47,7 @@ use super::{Group, TopicLogs};
 use crate::log::{Deadlock, QueueId};
 use crate::sync::Mutex;
 use crate::types::error::Error;
+use crate::types::refusal::Backpressure;
 use crate::types::stats::PartitionStatus;
 use crate::types::{MemberId, Position};
 use crate::wait::{Parker, Sleep, Wait};
@@ -307,6 +308,8 @@ pub(crate) struct BlockedCall {
     pub(crate) awaited: Awaited,
     pub(crate) time_limit: Duration,
     pub(crate) holds: Vec<Hold>,
+    /// Identifies `topic` in the search for a cycle of full topics, if the call is a publish.
+    pub(crate) backpressure: Option<Backpressure>,
 }
 
 impl BlockedCall {
@@ -473,6 +476,15 @@ impl BlockedCalls {
     pub(super) fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
+
+    /// Returns the topic of each blocked publish that holds up `group`.
+    pub(super) fn full_topics_of(&self, group: &Group) -> Vec<Backpressure> {
+        let is_of_group = |hold: &Hold| std::ptr::eq(&*hold.group, group);
+        let calls = self.0.lock();
+
+        let of_group = calls.values().filter(|call| call.holds.iter().any(is_of_group));
+        of_group.filter_map(|call| call.backpressure.clone()).collect()
+    }
 }
 
 /// Keeps a call registered as blocked until it is dropped.
@@ -523,6 +535,7 @@ impl Blocked {
             awaited: Awaited::commit(&group, group.log(partition).ring().end()),
             time_limit: Duration::ZERO,
             holds,
+            backpressure: None,
         });
         matches!(call.check(), Deadlock::Certain)
     }

@@ -651,24 +651,21 @@ impl Log {
         self.limit_of(sequence) <= end
     }
 
-    /// Returns `false` if the group whose committed offset is `sequence` is certainly not what
-    /// keeps the log full.
+    /// Returns `false` if `sequence`, which is a group's committed offset, is certainly not the
+    /// first one that must advance for the log to have capacity.
     pub(crate) fn may_wait_for(&self, sequence: &GatingSequence) -> bool {
         if self.is_limited_by(sequence) {
             return true;
         }
-
-        // Whether the next record fits depends on its weight.
-        if self.config.max_bytes.is_some() && sequence.retains_bytes() {
-            return true;
+        if self.config.max_bytes.is_none() || !sequence.retains_bytes() {
+            return false;
         }
 
-        // A full queue may be the group's own, or that of a stage which waits for the group.
-        let lowest_queue_limit = self.gating.min(|other| match other.role {
-            GatingRole::Queue(_) => Some(self.limit_of(other)),
-            _ => None,
-        });
-        lowest_queue_limit.is_some_and(|limit| limit <= self.ring.end())
+        // Whether the next record fits depends on its weight, but only the slowest groups can free
+        // any bytes. Expired records have none.
+        let offset = sequence.offset().max(self.retention_start());
+        let slowest = self.first_retained(0, false).unwrap_or(offset).max(self.retention_start());
+        offset <= slowest && offset < self.ring.end()
     }
 
     fn limit_of(&self, sequence: &GatingSequence) -> u64 {
