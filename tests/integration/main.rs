@@ -20,6 +20,7 @@ mod filter_capacity;
 mod filter_failures;
 mod filters;
 mod fixtures;
+mod full_cycles;
 mod lapping;
 mod layering;
 mod leases;
