@@ -429,7 +429,7 @@ impl<T: Send + Sync + 'static> Group<T> {
             self.inner.membership.join(config.name.clone(), kind, config.partitions.clone());
         let workers = workers.map_err(|error| self.topic.explain_closed(error))?;
         if self.inner.settings.window.lease.is_some() {
-            self.topic.context.consumers.add(&workers);
+            self.topic.context.consumers.add(&self.inner, &workers);
         }
         // An `unsubscribe` may be waiting for a partition that has now moved to the new member.
         self.inner.topic.logs.iter().for_each(|log| log.wake_commit_waiters());

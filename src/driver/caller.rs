@@ -19,7 +19,9 @@ use loom::thread_local;
 
 use crate::executor::Runtime;
 use crate::group::deadlock::HeldRecord;
-use crate::group::{Group, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock};
+use crate::group::{
+    Group, GroupWorker, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock,
+};
 use crate::sync::ArcCell;
 use crate::types::error::PublishError;
 use crate::types::refusal::{Backpressure, Closed};
@@ -120,26 +122,38 @@ pub(super) fn was_refused(runtime: &Arc<Runtime>) -> bool {
     THREAD.with(|thread| thread.refused_by.get() == Some(Arc::as_ptr(runtime).addr()))
 }
 
-fn group_of(worker: &Worker) -> Option<Arc<Group>> {
-    worker.group.get()?.upgrade()
+/// A pull consumer, which may have been dropped.
+#[derive(Clone)]
+struct WeakConsumer {
+    group: Weak<Group>,
+    worker: Weak<Worker>,
+}
+
+impl WeakConsumer {
+    fn new(group: &Arc<Group>, worker: &Arc<Worker>) -> Self {
+        Self { group: Arc::downgrade(group), worker: Arc::downgrade(worker) }
+    }
 }
 
 /// The pull consumers that a publish must recognize: those that have a lease, and all of them once
 /// the broker is closing.
 #[derive(Default)]
-pub(crate) struct Consumers(ArcCell<Vec<Weak<Worker>>>);
+pub(crate) struct Consumers(ArcCell<Vec<WeakConsumer>>);
 
 impl Consumers {
     /// Adds those of `workers` that are pull consumers.
-    pub(crate) fn add(&self, workers: &[Arc<Worker>]) {
+    pub(crate) fn add(&self, group: &Arc<Group>, workers: &[Arc<Worker>]) {
         let consumers = workers.iter().filter(|worker| worker.member.kind == MemberKind::Pull);
-        let added: Vec<_> = consumers.map(Arc::downgrade).collect();
+        self.extend(consumers.map(|worker| WeakConsumer::new(group, worker)).collect());
+    }
+
+    fn extend(&self, added: Vec<WeakConsumer>) {
         if added.is_empty() {
             return;
         }
 
         self.0.update(|old| {
-            let live = old.iter().filter(|worker| worker.strong_count() > 0);
+            let live = old.iter().filter(|consumer| consumer.worker.strong_count() > 0);
             (live.chain(&added).cloned().collect(), ())
         });
     }
@@ -163,11 +177,11 @@ impl Consumers {
 
             // The others were added when they joined.
             if group.settings.window.lease.is_none() {
-                without_lease.append(&mut consumers);
+                without_lease.extend(consumers.iter().map(|w| WeakConsumer::new(&group, w)));
             }
         }
 
-        self.add(&without_lease);
+        self.extend(without_lease);
     }
 
     /// Removes all consumers, because the broker has closed.
@@ -176,7 +190,7 @@ impl Consumers {
     }
 
     /// Returns the consumers that receive on this thread, or on the task of `waker`.
-    fn of_caller(&self, waker: Option<&Waker>) -> Vec<Arc<Worker>> {
+    fn of_caller(&self, waker: Option<&Waker>) -> Vec<GroupWorker> {
         let thread = THREAD.with(|thread| thread.id.get());
         let call = StreamCall::current();
         if thread == NO_THREAD && waker.is_none() && call.is_none() {
@@ -188,13 +202,17 @@ impl Consumers {
             NO_THREAD => waker.is_some_and(|waker| worker.is_woken_by(waker)),
             receiver => receiver == thread,
         };
-        self.0.read(|workers| workers.iter().filter_map(Weak::upgrade).filter(is_caller).collect())
+        let if_caller = |consumer: &WeakConsumer| {
+            let worker = consumer.worker.upgrade().filter(is_caller)?;
+            Some(GroupWorker { group: consumer.group.clone(), worker })
+        };
+        self.0.read(|consumers| consumers.iter().filter_map(if_caller).collect())
     }
 
     /// Returns `true` if the caller is a consumer that has records in flight during a close.
     pub(crate) fn caller_has_records(&self, waker: Option<&Waker>) -> bool {
-        self.of_caller(waker).iter().any(|worker| {
-            let Some(group) = group_of(worker) else { return false };
+        self.of_caller(waker).iter().any(|GroupWorker { group, worker }| {
+            let Some(group) = group.upgrade() else { return false };
             group.partitions().any(|p| group.cursor(p).may_have_in_flight(worker.member.id))
         })
     }
@@ -205,7 +223,7 @@ impl Consumers {
     /// and `output` is the group whose output the caller is using.
     pub(crate) fn suspend_leases(
         &self,
-        handler: Option<Arc<Worker>>,
+        handler: Option<GroupWorker>,
         waker: Option<&Waker>,
         output: Option<Arc<Group>>,
         topic: &Backpressure,
@@ -217,8 +235,8 @@ impl Consumers {
 
         let mut leases = SuspendedLeases::default();
         let mut unattributed_output = output;
-        for worker in &workers {
-            let Some(group) = group_of(worker) else { continue };
+        for GroupWorker { group, worker } in &workers {
+            let Some(group) = group.upgrade() else { continue };
             let own_call = stream_call.filter(|call| call.is_of(worker));
             let deliveries = match own_call.map(|call| call.record).or(polled) {
                 Some(record) => WaitingDeliveries::One(record.position.partition, record.id),

@@ -18,7 +18,7 @@ use super::presence::Presence;
 use super::priorities::FairQueue;
 use crate::cursor::{Cursor, MemberState, UpstreamState};
 use crate::executor::{Scheduler, Waiter};
-use crate::group::{Action, Group, Member, MemberKind, Worker};
+use crate::group::{Action, Group, GroupWorker, Member, MemberKind, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::time::{Clock, Timestamp};
@@ -100,7 +100,6 @@ pub(crate) struct Fetcher {
 
 impl Fetcher {
     pub(crate) fn new(group: Arc<Group>, worker: Arc<Worker>) -> Self {
-        worker.group.get_or_init(|| Arc::downgrade(&group));
         let (partitions, prefetch) = (Vec::new(), Some(u64::MAX));
         Self {
             partitions,
@@ -127,6 +126,11 @@ impl Fetcher {
 
     pub(crate) fn worker(&self) -> &Arc<Worker> {
         &self.worker
+    }
+
+    /// Returns what identifies this worker to the calls that its handlers make.
+    pub(super) fn group_worker(&self) -> Arc<GroupWorker> {
+        Arc::new(GroupWorker { group: Arc::downgrade(&self.group), worker: self.worker.clone() })
     }
 
     /// Declares that the caller does not wait to be closed before it settles its records.

@@ -11,7 +11,7 @@ use super::batch::Batch;
 use super::fetch::{Fetcher, NoRecords};
 use super::record::Record;
 use crate::executor::{Job, Runtime, Scheduler, Step, Turn};
-use crate::group::{Action, Group, Member, Worker};
+use crate::group::{Action, Group, GroupWorker, Member, Worker};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::trace::{self, Origin};
@@ -19,7 +19,7 @@ use crate::types::failure::Failure;
 use crate::wait::Sleep;
 
 /// A worker, or none. It has no destructor, so using it in a thread-local variable needs no checks.
-type Slot = Cell<ManuallyDrop<Option<Arc<Worker>>>>;
+type Slot = Cell<ManuallyDrop<Option<Arc<GroupWorker>>>>;
 
 #[cfg(not(ringlog_loom))]
 thread_local! {
@@ -32,20 +32,23 @@ loom::thread_local! {
 }
 
 #[inline(always)]
-fn replace_current(worker: Option<Arc<Worker>>) -> Option<Arc<Worker>> {
+fn replace_current(worker: Option<Arc<GroupWorker>>) -> Option<Arc<GroupWorker>> {
     ManuallyDrop::into_inner(CURRENT.with(|current| current.replace(ManuallyDrop::new(worker))))
 }
 
 /// Returns the worker of any broker whose handler is running on the calling thread, if any.
-pub(crate) fn running_worker() -> Option<Arc<Worker>> {
+pub(crate) fn running_worker() -> Option<GroupWorker> {
     let worker = replace_current(None);
-    replace_current(worker.clone());
-    worker
+    let copy = worker.as_deref().cloned();
+
+    replace_current(worker);
+    copy
 }
 
 /// Returns the worker of this broker whose handler is running on the calling thread, if any.
 pub(crate) fn current_worker(runtime: &Arc<Runtime>) -> Option<Arc<Worker>> {
-    running_worker().filter(|worker| Arc::ptr_eq(&worker.member.runtime, runtime))
+    let worker = running_worker()?.worker;
+    Arc::ptr_eq(&worker.member.runtime, runtime).then_some(worker)
 }
 
 /// Returns the member of the [current worker](current_worker).
@@ -54,11 +57,11 @@ pub(crate) fn current_member(runtime: &Arc<Runtime>) -> Option<Arc<Member>> {
 }
 
 /// Makes a worker the current one for as long as it lives.
-pub(super) struct Scope<'a>(&'a mut Option<Arc<Worker>>);
+pub(super) struct Scope<'a>(&'a mut Option<Arc<GroupWorker>>);
 
 impl<'a> Scope<'a> {
     #[inline(always)]
-    pub(super) fn enter(worker: &'a mut Option<Arc<Worker>>) -> Self {
+    pub(super) fn enter(worker: &'a mut Option<Arc<GroupWorker>>) -> Self {
         *worker = replace_current(worker.take());
         Self(worker)
     }
@@ -234,7 +237,7 @@ pub(crate) struct PushJob<T, H> {
     group: Arc<Group>,
     member: Arc<Member>,
     /// The worker, to be swapped with the current one without changing a reference count.
-    scope: Option<Arc<Worker>>,
+    scope: Option<Arc<GroupWorker>>,
     payload: PhantomData<fn(&T)>,
 }
 
@@ -251,7 +254,7 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
             None => (settings.window.lease.is_some() || !settings.window.is_plain()).then_some(1),
         };
         let (group, member) = (fetcher.group.clone(), fetcher.member().clone());
-        let scope = Some(fetcher.worker().clone());
+        let scope = Some(fetcher.group_worker());
         Self { handler: Some(handler), fetcher, group, member, scope, payload: PhantomData }
     }
 

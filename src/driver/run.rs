@@ -104,7 +104,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         self.fetcher.settle_while_waiting();
 
         let (group, worker) = (self.fetcher.group.clone(), self.fetcher.worker().clone());
-        let (mut scope, window) = (Some(worker.clone()), &group.settings.window);
+        let (mut scope, window) = (Some(self.fetcher.group_worker()), &group.settings.window);
         let mut is_busy = vec![false; group.partitions().len()];
         let mut calls = FuturesUnordered::<Call<Fut>>::new();
         let mut end = None;

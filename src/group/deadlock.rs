@@ -43,7 +43,7 @@ use std::time::Duration;
 use loom::thread_local;
 
 use super::membership::{Member, MemberKind, Worker};
-use super::{Group, TopicLogs};
+use super::{Group, GroupWorker, TopicLogs};
 use crate::log::{Deadlock, QueueId};
 use crate::sync::Mutex;
 use crate::types::error::Error;
@@ -165,10 +165,9 @@ pub(crate) fn partitions_in_hook(group: &Group) -> Vec<u32> {
 impl Hold {
     /// Returns what a call on this thread holds up, if it blocks the thread. `worker` is the worker
     /// whose handler the thread is running.
-    pub(crate) fn of_thread(worker: Option<Arc<Worker>>) -> Vec<Self> {
-        let worker = worker.and_then(|worker| {
-            let group = worker.group.get()?.upgrade()?;
-            Some(Self { group, kind: HoldKind::Worker(worker) })
+    pub(crate) fn of_thread(worker: Option<GroupWorker>) -> Vec<Self> {
+        let worker = worker.and_then(|GroupWorker { group, worker }| {
+            Some(Self { group: group.upgrade()?, kind: HoldKind::Worker(worker) })
         });
         dead_letter_holds().into_iter().chain(worker).collect()
     }
@@ -177,10 +176,11 @@ impl Hold {
     ///
     /// Returns `None` if the thread is not polling such a handler.
     #[cfg(feature = "async")]
-    pub(crate) fn of_async_handler(worker: Option<Arc<Worker>>) -> Option<Vec<Self>> {
-        let worker = worker.filter(|worker| worker.member.kind == MemberKind::Pull)?;
+    pub(crate) fn of_async_handler(running: Option<GroupWorker>) -> Option<Vec<Self>> {
+        let GroupWorker { group, worker } =
+            running.filter(|running| running.worker.member.kind == MemberKind::Pull)?;
         let (record, concurrency) = HANDLER.with(Cell::get)?;
-        let group = worker.group.get()?.upgrade()?;
+        let group = group.upgrade()?;
 
         Some(vec![Self { group, kind: HoldKind::Handler { worker, record, concurrency } }])
     }

@@ -101,8 +101,6 @@ pub(crate) struct Worker {
     /// Present in partition order, if the group has a lease.
     pub(crate) poll_deadline: Option<Box<PollDeadline>>,
     waker: ArcCell<Option<Waker>>,
-    /// The worker's group. It is set before the worker first acquires records.
-    pub(crate) group: OnceLock<Weak<super::Group>>,
     /// The id of the thread that receives the worker's records, or zero if a task does. It is a
     /// hint that synchronizes nothing, so loom need not see it.
     pub(crate) thread: std::sync::atomic::AtomicUsize,
@@ -592,7 +590,6 @@ impl Membership {
                     stalled: AtomicBool::new(false),
                     poll_deadline: self.max_poll_interval.map(new_deadline),
                     waker: ArcCell::default(),
-                    group: OnceLock::new(),
                     thread: Default::default(),
                 })
             };

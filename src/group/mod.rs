@@ -302,6 +302,13 @@ pub(crate) struct Collected {
     len: u64,
 }
 
+/// A worker and its group. The worker itself does not refer to the group, which contains it.
+#[derive(Clone)]
+pub(crate) struct GroupWorker {
+    pub(crate) group: Weak<Group>,
+    pub(crate) worker: Arc<Worker>,
+}
+
 pub(crate) struct Group {
     pub(crate) name: Arc<str>,
     pub(crate) topic: Arc<TopicLogs>,
