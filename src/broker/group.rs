@@ -19,7 +19,7 @@ use crate::driver::redrive::Redrive;
 use crate::driver::unacked;
 use crate::executor::Task;
 use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
-use crate::group::{self, GroupList, Member, MemberKind};
+use crate::group::{self, Frozen, GroupList, Member, MemberKind};
 use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
@@ -540,7 +540,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn seek(&self, partition: u32, to: StartAt) -> Result<u64, Error> {
-        self.inner.seek(partition, to)
+        self.inner.seek(partition, to).map_err(|error| self.topic.explain_closed(error))
     }
 
     /// [Seeks](Self::seek) in every partition, one after another.
@@ -578,8 +578,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Returns [`Error::OffsetOutOfRange`] if `new` is not in the log,
     /// [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the group cannot seek or runs
-    /// [after](GroupConfig::after) other groups, or [`Error::Closed`] if the group is deleted or a
-    /// close has stored it.
+    /// [after](GroupConfig::after) other groups, [`Error::Storage`] if its storage has failed, or
+    /// [`Error::Closed`] if the group is deleted or a close has stored it.
     ///
     /// # Examples
     ///
@@ -595,7 +595,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
-        self.inner.commit(partition, expected, new)
+        let result = self.inner.commit(partition, expected, new);
+        result.map_err(|error| self.topic.explain_closed(error))
     }
 
     /// Stops delivering records. Members can still settle what they have, and a push handler
@@ -699,10 +700,22 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// A durable topic also removes them from disk, so a crash can then lose them. It keeps each
     /// one during a [`redrive`](Self::redrive).
-    pub fn take_dead_letters(&self) -> Vec<DeadLetter<T>> {
-        let dead_letters = self.inner.dead_letters.take_all();
+    ///
+    /// # Errors
+    ///
+    /// Fails, and removes nothing, if a durable topic stores the group but can no longer store the
+    /// removal. The error is [`Error::Storage`] after a failure of storage, and [`Error::Closed`]
+    /// after the broker has closed or the group's wildcard subscription has stopped.
+    pub fn take_dead_letters(&self) -> Result<Vec<DeadLetter<T>>, Error> {
+        let dead_letters = self.inner.dead_letters.take_all().map_err(|Frozen| self.frozen())?;
         self.inner.notify_storage();
-        dead_letters.into_iter().map(AnyDeadLetter::downcast).collect()
+
+        Ok(dead_letters.into_iter().map(AnyDeadLetter::downcast).collect())
+    }
+
+    /// Returns the reason why the group's dead letters can no longer be changed.
+    fn frozen(&self) -> Error {
+        self.topic.explain_closed(Error::Closed)
     }
 
     /// Calls `handler` once for each queued dead letter, on the calling thread, and returns the
@@ -712,6 +725,11 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// the call fails or panics, and unchanged if it [cannot publish](Failure). Dead letters
     /// without a payload stay in the queue.
     /// [`Record::attempt`] continues from the attempts that have already failed.
+    ///
+    /// # Errors
+    ///
+    /// Fails as [`take_dead_letters`](Self::take_dead_letters) does. If that happens during a call,
+    /// its dead letter stays in the queue, whatever the handler has returned.
     ///
     /// # Examples
     ///
@@ -724,22 +742,32 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// orders.publish(7)?;
     /// billing.consumer("worker")?.recv(1)?.nack(Failure::reject("unknown customer"))?;
     ///
-    /// assert_eq!(billing.redrive(|order| Ok(println!("billing {order}"))), 1);
+    /// assert_eq!(billing.redrive(|order| Ok(println!("billing {order}")))?, 1);
     /// assert!(billing.dead_letters().is_empty());
     /// # Ok::<(), ringlog::Error>(())
     /// ```
-    pub fn redrive(&self, mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>) -> usize {
+    pub fn redrive(
+        &self,
+        mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,
+    ) -> Result<usize, Error> {
+        let frozen = |Frozen| self.frozen();
+
         let mut succeeded = 0;
-        for redrive in Redrive::all(&self.inner) {
+        for _ in 0..self.inner.dead_letters.redrivable().map_err(frozen)? {
+            let Some(redrive) = Redrive::begin(&self.inner).map_err(frozen)? else { break };
             let Some(record) = redrive.record::<T>() else { continue };
             let result = push::call(|| handler(record));
-            succeeded += usize::from(redrive.finish(result));
+            succeeded += usize::from(redrive.finish(result).map_err(frozen)?);
         }
-        succeeded
+        Ok(succeeded)
     }
 
     /// Does what [`redrive`](Self::redrive) does with an async handler, such as the one given to
     /// [`Consumer::run`]. The calls run one after another. This needs the `async` feature.
+    ///
+    /// # Errors
+    ///
+    /// See [`redrive`](Self::redrive).
     ///
     /// # Cancel safety
     ///
@@ -758,25 +786,28 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # let mut consumer = workers.consumer("worker")?;
     /// jobs.publish_async(7).await?;
     /// consumer.recv_async(1).await?.nack(Failure::reject("unknown job"))?;
-    /// assert_eq!(workers.redrive_async(async |job| Ok(println!("{job}"))).await, 1);
+    /// assert_eq!(workers.redrive_async(async |job| Ok(println!("{job}"))).await?, 1);
     /// # Ok(())
     /// # }
     /// ```
     #[cfg(feature = "async")]
-    pub async fn redrive_async<F, Fut>(&self, mut handler: F) -> usize
+    pub async fn redrive_async<F, Fut>(&self, mut handler: F) -> Result<usize, Error>
     where
         T: Clone,
         F: FnMut(crate::driver::stream::OwnedRecord<T>) -> Fut,
         Fut: Future<Output = Result<(), Failure>>,
     {
+        let frozen = |Frozen| self.frozen();
+
         let mut succeeded = 0;
-        for redrive in Redrive::all(&self.inner) {
+        for _ in 0..self.inner.dead_letters.redrivable().map_err(frozen)? {
+            let Some(redrive) = Redrive::begin(&self.inner).map_err(frozen)? else { break };
             let Some(record) = redrive.record::<T>() else { continue };
             let call = async { handler(record.into()).await };
             let result = crate::driver::redrive::call_async(call).await;
-            succeeded += usize::from(redrive.finish(result));
+            succeeded += usize::from(redrive.finish(result).map_err(frozen)?);
         }
-        succeeded
+        Ok(succeeded)
     }
 
     /// Writes the committed offsets to the group's

@@ -345,7 +345,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// jobs.publish(7)?;
     /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
     ///
-    /// jobs.redrive(&mut workers.take_dead_letters())?;
+    /// jobs.redrive(&mut workers.take_dead_letters()?)?;
     /// assert_eq!(consumer.recv(1)?.offsets(), 1..2);
     /// # Ok::<(), Error>(())
     /// ```

@@ -277,6 +277,14 @@ impl TopicState {
     /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
     /// their state is on disk, from which later groups with their names resume.
     pub(super) fn save_and_delete_group(&self, group: &Arc<Group>) -> Result<(), Error> {
+        // A later group would restore a dead letter that is removed after the save.
+        if self.stored.is_some() && !group.deleted.is_cancelled() {
+            let downstream = self.downstream_of(group);
+            for saved in downstream.iter().chain([group]).filter(|g| g.settings.is_stored()) {
+                saved.dead_letters.freeze();
+            }
+        }
+
         #[cfg(feature = "durable")]
         let saved = self.save_group(group);
         #[cfg(not(feature = "durable"))]

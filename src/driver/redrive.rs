@@ -1,7 +1,7 @@
 //! Passing dead letters to a handler again.
 
 use super::record::Record;
-use crate::group::Group;
+use crate::group::{Frozen, Group};
 use crate::types::dead_letter::{AnyDeadLetter, Details};
 use crate::types::failure::Failure;
 
@@ -27,20 +27,15 @@ pub(crate) async fn call_async(
 pub(crate) struct Redrive<'a> {
     group: &'a Group,
     id: u64,
-    /// `None` once the handler has succeeded.
+    /// `None` once the redrive has finished.
     dead_letter: Option<AnyDeadLetter>,
 }
 
 impl<'a> Redrive<'a> {
-    /// Takes the dead letters one at a time, and at most as many as are queued now.
-    pub(crate) fn all(group: &'a Group) -> impl Iterator<Item = Self> + Send {
-        let queue = &group.dead_letters;
-        let dead_letters = (0..queue.counts().0).map_while(|_| queue.begin_redrive());
-        dead_letters.map(move |(id, dead_letter)| Self {
-            group,
-            id,
-            dead_letter: Some(dead_letter),
-        })
+    /// Takes the oldest dead letter, if there is one.
+    pub(crate) fn begin(group: &'a Group) -> Result<Option<Self>, Frozen> {
+        let Some((id, dead_letter)) = group.dead_letters.begin_redrive()? else { return Ok(None) };
+        Ok(Some(Self { group, id, dead_letter: Some(dead_letter) }))
     }
 
     pub(crate) fn record<T: 'static>(&self) -> Option<Record<'_, T>> {
@@ -48,29 +43,44 @@ impl<'a> Redrive<'a> {
     }
 
     /// Records the result of the attempt, and returns `true` if it has succeeded.
-    pub(crate) fn finish(mut self, result: Result<(), Failure>) -> bool {
-        let (Err(failure), Some(AnyDeadLetter { details, .. })) = (result, &mut self.dead_letter)
-        else {
-            self.dead_letter = None;
-            return true;
-        };
+    pub(crate) fn finish(mut self, result: Result<(), Failure>) -> Result<bool, Frozen> {
+        let has_succeeded = result.is_ok();
+        if let Err(failure) = result {
+            self.record_failure(failure);
+        }
+
+        let failed = self.dead_letter.take().filter(|_| !has_succeeded);
+        self.end(failed)?;
+        Ok(has_succeeded)
+    }
+
+    fn record_failure(&mut self, failure: Failure) {
         if failure.refusal().is_some() {
             // The record is not to blame, so its dead letter keeps its attempts and its error.
             crate::sync::unwind::drop_contained(failure);
-            return false;
+            return;
         }
 
+        let details = &mut self.dead_letter.as_mut().expect("the redrive is running").details;
         let (kind, error) = failure.into_parts();
-        (details.kind, details.error) = (kind, error.into());
+        details.kind = kind;
+        details.error = error.into();
         details.attempts = details.attempts.saturating_add(1);
         details.failed_at = self.group.runtime().clock.now();
-        false
+    }
+
+    fn end(&self, failed: Option<AnyDeadLetter>) -> Result<(), Frozen> {
+        self.group.dead_letters.end_redrive(self.id, failed)?;
+        self.group.notify_storage();
+        Ok(())
     }
 }
 
 impl Drop for Redrive<'_> {
     fn drop(&mut self) {
-        self.group.dead_letters.end_redrive(self.id, self.dead_letter.take());
-        self.group.notify_storage();
+        if let Some(unchanged) = self.dead_letter.take() {
+            // A frozen queue takes the dead letter back too.
+            let _ = self.end(Some(unchanged));
+        }
     }
 }

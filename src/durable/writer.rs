@@ -164,6 +164,14 @@ impl TopicWriter {
     pub(super) fn fail(&self, error: &StorageError) {
         self.partitions.iter().for_each(|partition| partition.fail(error));
         self.host.seal();
+
+        // A close or a deletion has already stopped the groups. After a failure, an ack or a seek
+        // would succeed, although it can never be stored.
+        if error.kind() != StorageErrorKind::Closed {
+            for group in self.host.groups().iter().filter(|group| group.settings.is_stored()) {
+                group.freeze();
+            }
+        }
     }
 }
 

@@ -65,7 +65,12 @@ struct State {
     /// The dead letters that a redrive has taken. A durable topic keeps them on disk meanwhile.
     in_redrive: BTreeMap<u64, (AnyDeadLetter, Origin)>,
     evicted: u64,
+    /// Whether removals are refused, because a restart would undo them.
+    is_frozen: bool,
 }
+
+/// The error of a removal from a queue that has been [frozen](DeadLetterQueue::freeze).
+pub(crate) struct Frozen;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Origin {
@@ -128,22 +133,44 @@ impl DeadLetterQueue {
         state.remove(oldest)
     }
 
+    /// Refuses all later removals. Call it before the queue is stored for the last time.
+    pub(crate) fn freeze(&self) {
+        self.state.lock().is_frozen = true;
+    }
+
+    /// Returns the number of dead letters that a redrive can take.
+    pub(crate) fn redrivable(&self) -> Result<usize, Frozen> {
+        let state = self.state.lock();
+        if state.is_frozen { Err(Frozen) } else { Ok(state.queue.len()) }
+    }
+
     /// Takes the oldest dead letter. The caller must pass its id to
     /// [`end_redrive`](Self::end_redrive).
-    pub(crate) fn begin_redrive(&self) -> Option<(u64, AnyDeadLetter)> {
+    pub(crate) fn begin_redrive(&self) -> Result<Option<(u64, AnyDeadLetter)>, Frozen> {
         let mut state = self.state.lock();
-        let (id, dead_letter) = state.queue.pop_first()?;
+        if state.is_frozen {
+            return Err(Frozen);
+        }
+
+        let Some((id, dead_letter)) = state.queue.pop_first() else { return Ok(None) };
         let origin = if state.evictable.remove(&id) { Origin::New } else { Origin::Restored };
 
         state.in_redrive.insert(id, (dead_letter.clone(), origin));
-        Some((id, dead_letter))
+        Ok(Some((id, dead_letter)))
     }
 
     /// Removes the dead letter that a redrive has taken. If the redrive has not succeeded, `failed`
-    /// replaces it at the end of the queue.
-    pub(crate) fn end_redrive(&self, id: u64, failed: Option<AnyDeadLetter>) {
+    /// replaces it at the end of the queue. A frozen queue takes it back unchanged.
+    pub(crate) fn end_redrive(&self, id: u64, failed: Option<AnyDeadLetter>) -> Result<(), Frozen> {
         let mut state = self.state.lock();
         let (taken, origin) = state.in_redrive.remove(&id).expect("the redrive has begun");
+
+        if state.is_frozen {
+            state.queue.insert(id, taken);
+            drop(state);
+            return Err(Frozen);
+        }
+
         state.ids.present.remove(id..id + 1);
 
         if let Some(dead_letter) = failed {
@@ -154,6 +181,7 @@ impl DeadLetterQueue {
         // Dropping a payload runs user code.
         drop(state);
         drop((taken, evicted));
+        Ok(())
     }
 
     /// Returns the ids of all dead letters, and the dead letters from `first_id` on.
@@ -183,10 +211,14 @@ impl DeadLetterQueue {
     }
 
     /// Removes the queued dead letters and returns them, oldest first.
-    pub(crate) fn take_all(&self) -> Vec<AnyDeadLetter> {
+    pub(crate) fn take_all(&self) -> Result<Vec<AnyDeadLetter>, Frozen> {
         let mut state = self.state.lock();
+        if state.is_frozen {
+            return Err(Frozen);
+        }
+
         let ids = Vec::from_iter(state.queue.keys().copied());
-        ids.into_iter().filter_map(|id| state.remove(id)).collect()
+        Ok(ids.into_iter().filter_map(|id| state.remove(id)).collect())
     }
 
     /// Returns the number of dead letters in the queue, and the number evicted so far.

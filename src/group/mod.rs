@@ -24,7 +24,7 @@ pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
 pub(crate) use copies::CopyRecords;
 #[cfg(feature = "durable")]
 pub(crate) use dead_letters::DeadLetterIds;
-pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig};
+pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, Frozen};
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use selector::{AnyFilter, ComputeVerdicts};
 
@@ -450,7 +450,11 @@ impl Group {
 
     /// Returns the failure that keeps the group from advancing in a partition.
     pub(crate) fn storage_error(&self, partition: u32) -> Option<StorageError> {
-        let error = self.storage_error_at(partition, self.committed(partition));
+        let error = match self.log(partition).storage_failure() {
+            // Such a group is frozen, because it can no longer store its offsets.
+            Some(failure) if self.settings.is_stored() => Some(failure.clone()),
+            _ => self.storage_error_at(partition, self.committed(partition)),
+        };
         error.filter(|_| !self.deleted.is_cancelled())
     }
 
@@ -1064,9 +1068,11 @@ impl Group {
         self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
     }
 
-    /// Fences all deliveries and refuses every later change of the offsets, because those are about
-    /// to be stored for the last time. The unsettled records stay readable.
+    /// Fences all deliveries and refuses every later change of the offsets and the dead letters,
+    /// because it would not be stored. The unsettled records stay readable.
     pub(crate) fn freeze(&self) {
+        self.dead_letters.freeze();
+
         for partition in self.partitions() {
             let end = self.trim(partition);
             self.update(partition, |window| window.delete(end));

@@ -518,8 +518,8 @@ impl error::Error for RecvError {}
 #[non_exhaustive]
 pub enum SettleError {
     /// The group has taken the records back. Their lease expired, an earlier record was nacked or
-    /// released, the group was moved by a seek or deleted, the member left, or a close has stored
-    /// the group for the last time. A receipt also gets this error after
+    /// released, the group was moved by a seek or deleted, the member left, or the group can no
+    /// longer be stored after a close or a failure of storage. A receipt also gets this error after
     /// [`Consumer::ack_through`](crate::Consumer::ack_through) has covered it.
     Fenced,
     /// The offset is already settled, or was not part of this delivery.

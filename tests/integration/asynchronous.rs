@@ -789,7 +789,7 @@ mod run {
         assert_eq!(dead_letters(&group), expected);
 
         let redrive = tokio::spawn(async move { group.redrive_async(handler).await });
-        assert_eq!(finish(redrive).await.unwrap(), 2);
+        assert_eq!(finish(redrive).await.unwrap()?, 2);
         Ok(())
     }
 

@@ -250,7 +250,7 @@ fn redrive_into_a_full_topic_leaves_the_dead_letter_unchanged() -> TestResult {
     let group = source(&broker, strict(), 1)?;
     group.consumer("m")?.recv(1)?.nack("malformed")?;
 
-    assert_eq!(group.redrive(|record| Ok(target.try_publish(*record).map(drop)?)), 0);
+    assert_eq!(group.redrive(|record| Ok(target.try_publish(*record).map(drop)?))?, 0);
     let dead_letter = &group.dead_letters()[0];
     assert_eq!((dead_letter.attempts(), dead_letter.kind()), (1, "Error"));
     Ok(())

@@ -165,7 +165,7 @@ fn record_that_the_group_did_not_acknowledge_is_not_reported_as_acked() {
 
         let rejecting = topic.group("rejecting", earliest())?;
         rejecting.consumer("m")?.try_recv(1)?.nack(Failure::reject("malformed"))?;
-        assert_eq!(rejecting.take_dead_letters().len(), 1);
+        assert_eq!(rejecting.take_dead_letters()?.len(), 1);
 
         for group in [&overwritten, &late, &dropping, &filtering, &conflating, &seeking, &rejecting]
         {

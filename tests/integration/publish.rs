@@ -215,7 +215,7 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
             let batch = consumer.try_recv(9)?;
             batch.iter().try_for_each(check).unwrap();
             batch.nack(Failure::reject("malformed"))?;
-            assert_eq!(group.redrive(check), 4);
+            assert_eq!(group.redrive(check)?, 4);
         }
     }
     Ok(())

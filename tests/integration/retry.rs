@@ -221,7 +221,7 @@ fn group_redrive_keeps_the_dead_letters_that_fail_again() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     let group = rejecting_group(&topic)?;
-    assert_eq!(group.redrive(|record| if *record == 2 { Err("again".into()) } else { Ok(()) }), 2);
+    assert_eq!(group.redrive(|record| if *record == 2 { Err("again".into()) } else { Ok(()) })?, 2);
     let [without_payload, failed] = &group.dead_letters()[..] else { panic!("expected two") };
     assert_eq!((without_payload.payload(), failed.payload()), (None, Some(&2)));
     assert_eq!((failed.attempts(), failed.error().to_string()), (2, "again".into()));
@@ -235,7 +235,7 @@ fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
     let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(2))?;
     let group = rejecting_group(&topic)?;
     let mut other = topic.group("other", GroupConfig::latest())?.consumer("m")?;
-    let mut dead_letters = group.take_dead_letters();
+    let mut dead_letters = group.take_dead_letters()?;
     assert!(matches!(topic.redrive(&mut dead_letters), Err(PublishError::Full { .. })));
     assert!(dead_letters.iter().map(|d| d.payload()).eq([None, Some(&3)]));
     assert_eq!((consume(&mut other), group.lag()), (vec![1, 2], 2));
@@ -285,7 +285,7 @@ fn simulator_reports_endless_immediate_retries() {
 fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> TestResult {
     let broker = Broker::new();
     let group = rejecting_group(&broker.create_topic("t", TopicConfig::new())?)?;
-    let mut dead_letters = group.take_dead_letters();
+    let mut dead_letters = group.take_dead_letters()?;
     let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
     assert_eq!(single.redrive(&mut dead_letters), Err(PublishError::SingleProducer { value: () }));
     assert_eq!(dead_letters.len(), 4);
@@ -305,13 +305,13 @@ fn redrive_ends_although_its_handler_adds_and_takes_dead_letters() -> TestResult
     let succeeded = group.redrive(|record| {
         topic.publish(*record + 10)?;
         Ok(group.consumer("m")?.try_recv(1)?.nack(Failure::reject("malformed"))?)
-    });
+    })?;
     assert_eq!((succeeded, dead_payloads(&group)), (3, vec![11, 12, 13]));
 
     let succeeded = group.redrive(|_| {
-        group.take_dead_letters();
+        group.take_dead_letters()?;
         Err("unavailable".into())
-    });
+    })?;
     assert_eq!((succeeded, dead_payloads(&group)), (0, vec![11]));
     Ok(())
 }

@@ -176,7 +176,7 @@ fn dead_letters_whose_payload_and_error_panic_on_drop_are_dropped_once() -> Test
     simulator.run_until_idle();
     assert_eq!(group.stats().dead_letters_evicted, 3);
 
-    let redriven = group.redrive(|record| if record.0.id() == 3 { Ok(()) } else { panic!() });
+    let redriven = group.redrive(|record| if record.0.id() == 3 { Ok(()) } else { panic!() })?;
     assert_eq!((redriven, group.stats().dead_letters), (1, 2));
     drop((simulator, topic, group));
     counts.assert_all_dropped_once();

@@ -217,8 +217,8 @@ impl AnyGroup {
         fn replay(from: StartAt) -> () = std::convert::identity;
         fn lag() -> u64 = Ok;
         fn dead_letters() -> Vec<DeadLetter<Event>> = Ok;
-        fn take_dead_letters() -> Vec<DeadLetter<Event>> = Ok;
-        fn redrive(handler: impl Handler) -> usize = Ok;
+        fn take_dead_letters() -> Vec<DeadLetter<Event>> = std::convert::identity;
+        fn redrive(handler: impl Handler) -> usize = std::convert::identity;
     }
 
     fn subscribe(&self, name: &str, handler: impl Handler) -> Result<Subscription, Error> {
@@ -608,7 +608,7 @@ async fn redrive_keeps_failures(fixture: &Fixture) -> TestResult {
         Ok(())
     };
     let redriven = match &group {
-        Local(group) => group.redrive_async(handler).await,
+        Local(group) => group.redrive_async(handler).await?,
         Remote(group) => group.redrive_async(handler).await?,
     };
     assert_eq!((redriven, group.dead_letters().await?.len()), (1, 0));

@@ -165,7 +165,11 @@ fn publish_and_consume(
             for record in batch.iter() {
                 report(Event::Received(GroupId::Late, record.0, record.offset()));
             }
-            batch.ack()?;
+            if let Err(fenced) = batch.ack() {
+                // Only a failure of storage may fence the batch.
+                inputs.flush()?;
+                return Err(fenced.into());
+            }
         }
     })
 }

@@ -1,19 +1,21 @@
-//! Declaring a group again removes and changes none of its stored dead letters.
+//! Stored dead letters are removed only by a call that asks for it and that can store the removal.
 
+use std::io::ErrorKind;
 use std::ops::Range;
 
+use futures::FutureExt;
 use ringlog::durable::{Codec, CodecError};
 use ringlog::testing::{SimulatedDisk, Simulator};
-use ringlog::{Failure, Group, GroupConfig, Topic, TopicConfig};
+use ringlog::{Error, Failure, Group, GroupConfig, StorageErrorKind, Topic, TopicConfig};
 
-use super::{config, simulator_on, store};
+use super::{config, simulator_on, storage_kind, store};
 use crate::support::TestResult;
 
 /// One run of a program that declares the topic and the group. Dropping it closes the broker.
 struct Run {
     topic: Topic<u64>,
     group: Group<u64>,
-    _simulator: Simulator,
+    simulator: Simulator,
 }
 
 impl Run {
@@ -26,7 +28,7 @@ impl Run {
         let simulator = simulator_on(disk);
         let topic = simulator.broker().create_topic("t", config()).unwrap();
         let group = topic.group("g", group).unwrap();
-        Self { topic, group, _simulator: simulator }
+        Self { topic, group, simulator }
     }
 
     fn reject(&self, values: Range<u64>) {
@@ -80,7 +82,7 @@ fn restored_dead_letter_is_not_evicted_after_a_failed_redrive() {
 
         let run = Run::start(&disk, Some(capacity as usize));
         run.topic.flush().unwrap();
-        run.group.redrive(|value| if *value == 2 { Ok(()) } else { Err("no".into()) });
+        run.group.redrive(|value| if *value == 2 { Ok(()) } else { Err("no".into()) }).unwrap();
         run.reject(4..8);
         drop(run);
 
@@ -123,4 +125,72 @@ impl Codec<u8> for FirstByte {
     fn decode(&self, bytes: &[u8]) -> Result<u8, CodecError> {
         Ok(bytes[0])
     }
+}
+
+/// Returns the errors of all calls that remove dead letters.
+fn removal_errors(group: &Group<u64>) -> [Error; 3] {
+    [
+        group.take_dead_letters().unwrap_err(),
+        group.redrive(|_| Ok(())).unwrap_err(),
+        group.redrive_async(async |_| Ok(())).now_or_never().unwrap().unwrap_err(),
+    ]
+}
+
+#[test]
+fn removing_dead_letters_fails_after_a_close() {
+    let run = Run::start(&SimulatedDisk::new(1), None);
+    run.reject(0..2);
+    run.simulator.broker().close();
+
+    assert!(removal_errors(&run.group).iter().all(|error| matches!(error, Error::Closed)));
+    assert_eq!(run.group.dead_letters().len(), 2);
+}
+
+#[test]
+fn removing_dead_letters_fails_after_a_write_error() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let run = Run::start(&disk, None);
+    run.reject(0..2);
+
+    disk.fail_with(ErrorKind::StorageFull);
+    run.topic.publish(2)?;
+    assert!(run.topic.flush().is_err());
+
+    for error in removal_errors(&run.group) {
+        assert_eq!(storage_kind::<()>(Err(error)), StorageErrorKind::DiskFull);
+    }
+    assert_eq!(run.group.dead_letters().len(), 2);
+    Ok(())
+}
+
+#[test]
+fn removing_dead_letters_fails_after_their_wildcard_has_stopped() -> TestResult {
+    let simulator = simulator_on(&SimulatedDisk::new(1));
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", config())?;
+    let wildcard = broker.group_matching("*", "g", GroupConfig::<u64>::earliest(), |_| Ok(()))?;
+    let group = topic.find_group("g")?;
+    store(&topic, 0..2);
+    group.consumer("m")?.try_recv(2)?.nack(Failure::reject("no"))?;
+    wildcard.stop()?;
+
+    assert!(removal_errors(&group).iter().all(|error| matches!(error, Error::Closed)));
+    assert_eq!(topic.group("g", GroupConfig::earliest())?.take_dead_letters()?.len(), 2);
+    Ok(())
+}
+
+#[test]
+fn redrive_fails_if_the_broker_closes_during_its_last_call() {
+    let disk = SimulatedDisk::new(1);
+    let run = Run::start(&disk, None);
+    run.reject(0..1);
+
+    let result = run.group.redrive(|_| {
+        run.simulator.broker().close();
+        Ok(())
+    });
+
+    assert!(matches!(result, Err(Error::Closed)));
+    assert_eq!(run.group.dead_letters().len(), 1);
+    assert_eq!(Run::start(&disk, None).group.dead_letters().len(), 1);
 }

@@ -13,12 +13,12 @@ use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
 use ringlog::time::Timestamp;
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, PublishError, RecvError, RetryPolicy, StartAt,
-    StorageErrorKind, Topic, TopicConfig,
+    Broker, Error, Failure, GroupConfig, Order, PublishError, RecvError, RetryPolicy, SettleError,
+    StartAt, StorageErrorKind, Topic, TopicConfig,
 };
 
 use super::{config, open, simulator, simulator_on, storage_kind, store, take};
-use crate::support::{ORDERS, TestResult, WATCHDOG, at, consume, each_driver_on, secs};
+use crate::support::{ORDERS, TestResult, WATCHDOG, at, consume, each_driver_on, each_order, secs};
 
 /// Postcard, except that it calls a function first.
 struct Checked<E, D>(E, D);
@@ -88,6 +88,57 @@ fn write_error_reaches_every_caller_and_damages_nothing() -> TestResult {
         assert_eq!(consume(&mut topic.consumer(GroupConfig::earliest())?), [0, 1, 2]);
     }
     Ok(())
+}
+
+#[test]
+fn stored_group_accepts_no_change_after_a_write_error() {
+    each_order(|order| {
+        let disk = SimulatedDisk::new(1);
+        let simulator = simulator_on(&disk);
+        let topic = simulator.broker().create_topic("t", config().key_with(|value| *value))?;
+        let group = topic.group("g", GroupConfig::earliest().order(order))?;
+        let mut consumer = group.consumer("m")?;
+        let mut ephemeral = topic.consumer(GroupConfig::earliest())?;
+        store(&topic, 0..4);
+        let receipt = consumer.try_recv(1)?.detach();
+        let batch = consumer.try_recv(1)?;
+
+        let kind = StorageErrorKind::DiskFull;
+        disk.fail_with(ErrorKind::StorageFull);
+        topic.publish(4)?;
+        assert_eq!(storage_kind(topic.flush()), kind);
+
+        assert_eq!(batch.ack(), Err(SettleError::Fenced));
+        assert_eq!(receipt.nack(Failure::reject("no")), Err(SettleError::Fenced));
+        assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Storage(kind));
+        assert_eq!(storage_kind(group.seek(0, StartAt::Latest)), kind);
+        assert_eq!(storage_kind(group.commit(0, 0, 1)), kind);
+        assert_eq!(group.diagnose(0)?.status, PartitionStatus::StorageFailed);
+
+        // A group that is not stored loses nothing by continuing.
+        assert_eq!(consume(&mut ephemeral), [0, 1, 2, 3]);
+        Ok(())
+    });
+}
+
+#[test]
+fn write_error_stops_every_driver_of_a_stored_group() {
+    each_driver_on(simulator, &ORDERS, &[8], |fixture| {
+        let topic = fixture.durable_topic(config().durable_with(Checked(refuse_3, accept)));
+        let group = fixture.group(&topic, "g", GroupConfig::earliest())?;
+        let member = fixture.join(&group, "m");
+        group.pause();
+        topic.publish_batch(&mut (0..4).collect())?;
+        assert_eq!(storage_kind(topic.flush()), StorageErrorKind::Encode);
+
+        group.resume();
+        fixture.run();
+        assert_eq!((member.values(), group.lag()), (vec![], 4));
+
+        let drained = fixture.simulator.broker().drain(secs(1));
+        assert_eq!(storage_kind(drained), StorageErrorKind::Encode);
+        Ok(())
+    });
 }
 
 #[test]
@@ -223,7 +274,7 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
         dead_letter.error().to_string(),
         "no (the payload cannot be decoded: unknown field)"
     );
-    assert_eq!(group.redrive(|_| Ok(())), 0);
+    assert_eq!(group.redrive(|_| Ok(()))?, 0);
     simulator.broker().close();
     assert_eq!(open_group(config()).0?.dead_letters()[0].payload(), Some(&3));
     Ok(())

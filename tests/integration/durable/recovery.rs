@@ -168,8 +168,8 @@ fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
         assert_eq!((describe(&group), group.lag()), (expected, 0));
         topic.flush()?;
         match step {
-            0 => _ = group.redrive(|value| if *value == 11 { Ok(()) } else { Err("no".into()) }),
-            _ => _ = group.take_dead_letters(),
+            0 => _ = group.redrive(|value| if *value == 11 { Ok(()) } else { Err("no".into()) })?,
+            _ => _ = group.take_dead_letters()?,
         }
         expected = describe(&group);
         assert_eq!(expected.len(), if step == 0 { 2 } else { 0 });
@@ -191,7 +191,7 @@ fn crash_during_redrive_keeps_the_dead_letter() -> TestResult {
         topic.flush()?;
         survivor = Some(disk.restart());
         Ok(())
-    });
+    })?;
 
     let broker = open(&survivor.unwrap());
     let group = broker.create_topic("t", config())?.group("g", GroupConfig::earliest())?;
