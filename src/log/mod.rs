@@ -24,6 +24,10 @@
 //!
 //! Either the remover sees the sequence and keeps the record, or the join or seek sees
 //! `removing_end` and starts after the record.
+//!
+//! A remover that keeps the record does not lower `removing_end` again. So a join or a seek ignores
+//! it for the records that a group still retains when it reads that group's offset after its fence.
+//! A remover whose first scan sees a later offset executes its fence later, and so sees the target.
 
 mod external;
 mod memory;
@@ -904,8 +908,11 @@ impl Log {
             // Pairs with the fences in `try_remove` and `reclaim_committed`; see the module's
             // documentation.
             fence(SeqCst);
-            start = start.max(self.counters.removing_end.load(Relaxed));
-            end = end.max(start);
+            let removing_end = self.counters.removing_end.load(Relaxed);
+            if removing_end > start {
+                start = start.max(removing_end.min(self.first_unremovable()));
+                end = end.max(start);
+            }
         }
         self.count_dropped(start);
 
@@ -914,6 +921,17 @@ impl Log {
         self.reclaim();
         self.wake_commit_waiters();
         result
+    }
+
+    /// Returns the oldest offset that a group keeps both the byte limit and `Unacked` retention
+    /// from removing, or `u64::MAX`.
+    fn first_unremovable(&self) -> u64 {
+        let first = self.gating.min(|sequence| {
+            let is_group = matches!(sequence.role, GatingRole::Committed { .. });
+            let retains = self.config.max_bytes.is_none() || sequence.retains_bytes();
+            (is_group && retains).then(|| sequence.offset())
+        });
+        first.unwrap_or(u64::MAX)
     }
 
     /// Adds one of a group's gating sequences and returns its key. Call it inside
@@ -981,5 +999,40 @@ impl Log {
             blocked: self.counters.blocked.load(Relaxed),
             rejected: self.counters.rejected.load(Relaxed),
         }
+    }
+}
+
+#[cfg(all(test, not(ringlog_loom)))]
+mod tests {
+    use super::*;
+    use crate::time::ManualClock;
+
+    /// A remover has raised `removing_end`, and has then found the group that has just joined.
+    #[test]
+    fn earliest_target_includes_a_record_whose_removal_was_abandoned() {
+        let config = LogConfig {
+            capacity: 4,
+            max_bytes: None,
+            when_full: WhenFull::Block(Duration::ZERO),
+            retention: RetentionPolicy::Unacked,
+            max_age: None,
+            timestamps: false,
+        };
+        let clock = Arc::new(ManualClock::new());
+        let log = Log::new(config, SlotLayout::of::<u64>(), None, clock, None).unwrap();
+        let name = Arc::from("g");
+        let earliest = || log.with_retained(&name, 4, |start, _| start, |offset, _| offset);
+
+        let role = GatingRole::Committed { depth: 0, settled: None };
+        let group = GatingSequence::new(role, name.clone(), 0, 4);
+        log.add_sequence(&group);
+        log.refresh_limit();
+        assert_eq!(log.ring().push::<u64>(&mut Some(7_u64), 1, None, None), Some(0));
+        log.counters.removing_end.store(1, Relaxed);
+        assert_eq!(earliest(), 0);
+
+        // Without the group's protection, the removal may still be in progress.
+        group.set(1);
+        assert_eq!(earliest(), 1);
     }
 }

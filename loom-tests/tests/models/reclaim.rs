@@ -198,6 +198,20 @@ fn earliest_join_against_single_producer() {
     earliest_join_against_publish(Producers::Single);
 }
 
+/// The publisher can begin to remove the record that the new group then retains. A later seek must
+/// not skip it.
+#[test]
+fn seek_after_a_join_against_publish() {
+    check(2, [(0, vec![0]), (1, vec![])], || {
+        let fixture = Fixture::new(eager(1));
+        let (_, group) = race(|| fixture.publish(0), || fixture.group("group"));
+
+        let start = group.stats().partitions[0].start;
+        assert_eq!(group.seek(0, StartAt::Earliest).unwrap(), start);
+        (start, consume_all(&mut group.consumer("first").unwrap()))
+    });
+}
+
 /// A seek that returns offset 0 must keep that record, although the last other group acks it.
 #[test]
 fn backward_seek_against_ack() {
