@@ -44,6 +44,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// Returns [`Error::InvalidConfig`] for an empty name, a bad setting, or a setting that differs
     /// from that of the existing group or cannot be compared with it. Returns
+    /// [`Error::OffsetOutOfRange`] if a new group would start beyond the end of a partition,
     /// [`Error::Closed`] if the broker is closing or the topic is deleted, [`Error::Store`] if the
     /// offset store fails, [`Error::Storage`] if the group cannot be restored, and [`Error::Spawn`]
     /// if the timer for a lease cannot start.

@@ -106,6 +106,8 @@ impl Broker {
         let GroupSettings { start, store, .. } = &config.settings;
         let reason = "`StartAt::Committed` needs an offset store";
         Error::require(*start != StartAt::Committed || store.is_some(), "start", reason)?;
+        let reason = "a matching topic that is created later has no offset above 0";
+        Error::require(!matches!(start, StartAt::Offset(1..)), "start", reason)?;
 
         let shared = Arc::new(Shared {
             pattern: pattern.into(),

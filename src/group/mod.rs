@@ -357,7 +357,10 @@ impl Group {
                 }
                 Some((offset, withheld)) => (StartAt::Offset(offset), Some(withheld)),
                 None if is_committed => (StartAt::Earliest, None),
-                None => (prepare(settings.start)?, None),
+                None => {
+                    check_start(settings.start, &topic.logs[partition as usize])?;
+                    (prepare(settings.start)?, None)
+                }
             })
         };
         let starts =
@@ -1227,6 +1230,18 @@ fn call_store<R>(call: impl FnOnce() -> Result<R, StoreError>) -> Result<R, Erro
     let result = unwind::contain_with_message(call)
         .unwrap_or_else(|message| Err(format!("the store panicked: {message}").into()));
     result.map_err(|error| Error::Store(error.into()))
+}
+
+/// Rejects a start beyond the end of the log. Unlike a seek, the creation of a group has no result
+/// that would show that it receives earlier records than it has asked for.
+fn check_start(start: StartAt, log: &Log) -> Result<(), Error> {
+    match start {
+        StartAt::Offset(offset) if offset > log.ring().end() => {
+            let (start, end) = log.bounds();
+            Err(Error::OffsetOutOfRange { offset, valid: start.offset..=end })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Validates a start or seek target, and replaces `Committed` with what the store has.

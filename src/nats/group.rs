@@ -19,6 +19,7 @@ use crate::group::Group;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::types::Extent;
+use crate::types::error::Error;
 use crate::types::policy::StartAt;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
@@ -58,10 +59,25 @@ impl Coordinator {
         streams: &Streams,
         name: &str,
         start: StartAt,
-    ) -> Result<(), StorageError> {
+    ) -> Result<(), Error> {
+        let partitions = 0..streams.partitions.len() as u32;
+
+        // A start that is rejected must create no entry, so all partitions are checked first.
+        if let StartAt::Offset(offset) = start {
+            let read = |index| {
+                streams.server.retry(move || Partition::bounds_if_new(streams, name, index))
+            };
+            let all_bounds = try_join_all(partitions.clone().map(read)).await?;
+
+            if let Some(bounds) = all_bounds.iter().flatten().find(|bounds| offset > bounds.end) {
+                return Err(Error::OffsetOutOfRange { offset, valid: bounds.start..=bounds.end });
+            }
+        }
+
         let create =
             |index| streams.server.retry(move || Partition::create(streams, name, index, start));
-        try_join_all((0..streams.partitions.len() as u32).map(create)).await.map(drop)
+        try_join_all(partitions.map(create)).await?;
+        Ok(())
     }
 
     /// Creates the coordinator of a local group whose logs read from `buffers`.

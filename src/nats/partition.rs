@@ -137,6 +137,19 @@ impl Partition {
         self.commit_error.get().into_iter().chain(fetch_error).chain(self.obsolete.get().cloned())
     }
 
+    /// Returns the offsets of the stored records, or `None` if the group has an entry.
+    pub(super) async fn bounds_if_new(
+        streams: &Streams,
+        group: &str,
+        index: u32,
+    ) -> Result<Option<Range<u64>>, StorageError> {
+        let (_, entry) = streams.read::<Entry>(&streams.key(group, index)).await?;
+        if entry.is_some() {
+            return Ok(None);
+        }
+        streams.partitions[index as usize].bounds().await.map(Some)
+    }
+
     /// Creates the partition's entry, unless it has one for the current stream.
     pub(super) async fn create(
         streams: &Streams,
@@ -152,7 +165,13 @@ impl Partition {
                 (revision, Some(_)) => (revision, StartAt::Earliest),
                 (revision, None) => (revision, start),
             };
-            let (committed, log_id) = (stream.resolve(start).await?, stream.log_id().into());
+            let committed = match start {
+                // If the stream has lost these records, the first owner counts them as a gap.
+                StartAt::Offset(offset) => offset.min(stream.bounds().await?.end),
+                _ => stream.resolve(start).await?,
+            };
+
+            let log_id = stream.log_id().into();
             let entry = Entry { owner: None, committed, epoch: unique_id(), log_id };
             if streams.write(&key, revision, &entry).await?.is_some() {
                 return Ok(());

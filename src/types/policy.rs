@@ -6,7 +6,8 @@ use crate::time::Timestamp;
 
 /// Where a group starts reading, or where a seek takes it.
 ///
-/// A target outside the retained records is clamped to the oldest record or to the end of the log.
+/// A target outside the retained records is clamped to the oldest record or to the end of the log,
+/// except that a new group cannot start at an [`Offset`](Self::Offset) beyond the end.
 ///
 /// # Examples
 ///
@@ -26,8 +27,10 @@ pub enum StartAt {
     Earliest,
     /// The end of the log, so that only records published later are delivered.
     Latest,
-    /// This offset. If it is no longer retained, a new group of a local topic counts the records
-    /// that it has missed as a [gap](crate::Record::gap).
+    /// This offset. If it is no longer retained, a new group counts the records that it has missed
+    /// as a [gap](crate::Record::gap). If it is beyond the end of any partition, creating the group
+    /// fails with [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange). A wildcard
+    /// subscription also covers future topics, so it rejects every offset but 0.
     Offset(u64),
     /// This many records before the end of each partition.
     LastN(u64),

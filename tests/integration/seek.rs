@@ -27,7 +27,7 @@ fn start_and_seek_targets_are_clamped_to_the_log() -> TestResult {
         (StartAt::Latest, 6),
         (StartAt::Offset(0), 2),
         (StartAt::Offset(3), 3),
-        (StartAt::Offset(u64::MAX), 6),
+        (StartAt::Offset(6), 6),
         (StartAt::LastN(1), 5),
         (StartAt::LastN(u64::MAX), 2),
         (time(secs(0)), 2),
@@ -40,6 +40,7 @@ fn start_and_seek_targets_are_clamped_to_the_log() -> TestResult {
         assert_eq!(seeking.seek(0, target)?, offset, "{target:?}");
         assert_eq!(consume(&mut consumer), Vec::from_iter(offset..6), "{target:?}");
     }
+    assert_eq!(seeking.seek(0, StartAt::Offset(u64::MAX))?, 6);
     assert!(matches!(seeking.seek(1, StartAt::Earliest), Err(Error::PartitionNotFound(1))));
     Ok(())
 }
@@ -242,5 +243,27 @@ fn new_group_counts_the_records_that_are_gone_from_its_start_offset() -> TestRes
 
     assert_eq!((batch.offsets(), batch.gap()), (6..7, 4));
     assert_eq!(group.stats().counters.skipped, 4);
+    Ok(())
+}
+
+#[test]
+fn new_group_cannot_start_beyond_the_end_of_a_partition() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
+    topic.publish_to(0, 7)?;
+
+    let config = GroupConfig::new(StartAt::Offset(1));
+    let error = topic.group("g", config.clone()).unwrap_err();
+    assert!(matches!(error, Error::OffsetOutOfRange { offset: 1, valid } if valid == (0..=0)));
+    assert!(matches!(topic.consumer(config.clone()), Err(Error::OffsetOutOfRange { .. })));
+    assert!(topic.group_names().is_empty());
+
+    // A wildcard would otherwise make the creation of every matching topic fail.
+    let wildcard = simulator.broker().group_matching("new.*", "g", config.clone(), |_| Ok(()));
+    assert_eq!(invalid_field(wildcard), "start");
+
+    // The start does not apply to an existing group.
+    topic.group("g", GroupConfig::earliest())?;
+    assert_eq!(topic.group("g", config)?.lag(), 1);
     Ok(())
 }

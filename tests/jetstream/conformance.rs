@@ -427,12 +427,17 @@ async fn groups_are_independent(fixture: &Fixture) -> TestResult {
 /// A-21, B-14, B-20: a group's start is fixed when it is created, before it has members.
 async fn start_positions(fixture: &Fixture) -> TestResult {
     let (topic, _) = fixture.filled(10, Config::earliest()).await?;
+
+    // This creates nothing, so the first group below can have the same name and another start.
+    let beyond = topic.group("g0", Config::new(StartAt::Offset(11))).await.map(drop);
+    assert!(matches!(beyond, Err(Error::OffsetOutOfRange { offset: 11, .. })), "{beyond:?}");
+
     let mut groups = Vec::new();
     for (start, first) in [
         (StartAt::Earliest, 0),
         (StartAt::Latest, 10),
         (StartAt::Offset(4), 4),
-        (StartAt::Offset(99), 10),
+        (StartAt::Offset(10), 10),
         (StartAt::LastN(3), 7),
         (StartAt::LastN(99), 0),
     ] {

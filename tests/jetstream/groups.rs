@@ -480,3 +480,23 @@ fn expired_records_are_skipped() {
         Ok(())
     });
 }
+
+#[test]
+fn new_group_counts_the_records_that_are_gone_from_its_start_offset() {
+    run(async {
+        let server = Server::start();
+        let process = Process::new(&server.url(), settings("a"), 1).await?;
+        publish(&process.topic, 0..8).await?;
+        let stream = Admin::connect(&server).await?.context.get_stream("ringlog_t_0").await?;
+        stream.purge().keep(2).await?;
+
+        let group = process.topic.group("late", GroupConfig::new(StartAt::Offset(2))).await?;
+        let mut consumer = group.consumer("m")?;
+        let batch = consumer.recv_async(1).await?;
+
+        assert_eq!((batch.offsets(), batch.gap()), (6..7, 4));
+        batch.ack()?;
+        consume(&mut consumer, 1).await?;
+        Ok(())
+    });
+}

@@ -29,8 +29,8 @@ use ringlog::stats::{GroupStats, PartitionStats};
 use ringlog::testing::Simulator;
 use ringlog::{
     Batch, Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Position, Producer,
-    PublishError, Receipt, Record, RecvError, RetryPolicy, SettleError, Subscription, Topic,
-    TopicConfig,
+    PublishError, Receipt, Record, RecvError, RetryPolicy, SettleError, StartAt, Subscription,
+    Topic, TopicConfig,
 };
 use self_cell::{MutBorrow, self_cell};
 
@@ -684,6 +684,12 @@ impl Harness {
         if spec.after != 0 && spec.selects() && spec.problem(&self.model.spec).is_none() {
             spec.policy = None;
         }
+
+        // A start beyond the end is rejected, which would leave the scenario with fewer groups.
+        if let StartAt::Offset(offset) = &mut spec.start {
+            *offset = self.model.logs.iter().map(|log| log.end()).fold(*offset, u64::min);
+        }
+
         let config = self.with_exclusions(spec, group_config(spec));
         let group = self.new_group(spec, config);
         let actual = group.map(|group| self.groups.push(group));

@@ -5,7 +5,7 @@
 
 use std::sync::mpsc::{Receiver, channel};
 
-use ringlog::{Broker, Error, Group, GroupConfig, WildcardSubscription};
+use ringlog::{Broker, Error, Group, GroupConfig, StartAt, WildcardSubscription};
 
 use super::super::model::{BatchSize, Event};
 use super::super::scenario::{Driver, GroupSpec, Operation, Scenario};
@@ -35,9 +35,15 @@ impl Wildcard {
         let is_plain = !spec.selects() && spec.after == 0;
         let applies = scenario.topic.wildcards & 3 == 3
             && is_plain
+            && suits_new_topics(spec)
             && spec.problem(&scenario.topic).is_none();
         applies.then(|| Self::new(broker, 0, group_config(spec)).unwrap())
     }
+}
+
+/// Returns whether a wildcard subscription accepts the start of a group.
+fn suits_new_topics(spec: GroupSpec) -> bool {
+    !matches!(spec.start, StartAt::Offset(1..))
 }
 
 impl Harness {
@@ -50,8 +56,8 @@ impl Harness {
         let index = self.groups.len();
         // A closed broker refuses a wildcard before it compares the settings with the topic's.
         let has_two_errors = self.model.closed && spec.problem(&self.model.spec).is_some();
-        if (self.model.spec.wildcards >> (index % 8)) & 1 == 0 || has_two_errors || spec.after != 0
-        {
+        let is_chosen = (self.model.spec.wildcards >> (index % 8)) & 1 == 1;
+        if !is_chosen || has_two_errors || spec.after != 0 || !suits_new_topics(spec) {
             return self.topic.group(&format!("g{index}"), config);
         }
         if !self.wildcards.contains_key(&index) {
