@@ -15,7 +15,7 @@ use crate::driver::push::{current_member, current_worker, running_worker};
 use crate::executor::Runtime;
 use crate::group::deadlock::{self, Awaited, Blocked, BlockedCall, Hold};
 use crate::group::{HashKeys, Member, SuspendedLeases};
-use crate::log::{AppendError, Deadlock, Log, NewRecord, Pending};
+use crate::log::{AppendError, Deadlock, Log, NewRecord, Obstacle, Pending};
 use crate::ring::{Permit, Reader, ValueBatch, Values};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
@@ -241,7 +241,7 @@ impl Pending for UnblockOnPush<'_> {
 /// The reason why a publish failed. It is small, so that returning it costs a success nothing.
 #[derive(Clone, Copy)]
 pub(super) enum PublishErrorKind {
-    Full,
+    Full(Obstacle),
     TooLarge,
     OutOfMemory,
     Closed,
@@ -381,7 +381,11 @@ impl Publisher {
         result.map_err(|mut kind| {
             if matches!(kind, PublishErrorKind::Closed) {
                 let member = current_member(&self.state.context.runtime);
-                kind = self.on_append_error(AppendError::Sealed, member.as_deref());
+                kind = self.on_append_error(
+                    AppendError::Sealed,
+                    Obstacle::Capacity,
+                    member.as_deref(),
+                );
             }
             let value = value.expect("a failed publish does not take the value");
             self.error(kind, partition, weight, Duration::ZERO).replace_value(value).0
@@ -484,9 +488,10 @@ impl Publisher {
     }
 
     /// Reports that a publish begins to wait for capacity.
-    pub(super) fn trace_blocked(&self, partition: u32) {
+    pub(super) fn trace_blocked(&self, partition: u32, obstacle: Obstacle) {
         trace::publisher_blocked(&self.state.topic.name, partition, || {
-            self.logs[partition as usize].gating_group().map(|group| (group.name, group.status))
+            let group = self.logs[partition as usize].gating_group(obstacle);
+            group.map(|group| (group.name, group.status))
         });
     }
 
@@ -506,9 +511,9 @@ impl Publisher {
         // A close can make a consumer wait twice. Both waits share one suspension and one deadline.
         let leases = OnceCell::new();
         let deadline = OnceCell::new();
-        let wait = || {
+        let wait = |obstacle| {
             let wait = self.wait(log, timeout, member, None)?;
-            self.trace_blocked(partition);
+            self.trace_blocked(partition, obstacle);
             leases.get_or_init(|| self.suspend_leases(None));
             Some(Wait { deadline: *deadline.get_or_init(|| wait.deadline), ..wait })
         };
@@ -534,7 +539,7 @@ impl Publisher {
         if result.is_err_and(|error| self.must_wait_again(error, None)) {
             result = log.append_slow(&mut record, wait, check_deadlock);
         }
-        result.map_err(|error| self.on_append_error(error, member))
+        result.map_err(|error| self.on_append_error(error, record.obstacle, member))
     }
 
     /// Registers a call that waits for capacity, if it has `holds` and so could deadlock.
@@ -564,11 +569,12 @@ impl Publisher {
     pub(super) fn on_append_error(
         &self,
         error: AppendError,
+        obstacle: Obstacle,
         member: Option<&Member>,
     ) -> PublishErrorKind {
         let kind = match error {
             AppendError::WouldDeadlock => return PublishErrorKind::WouldDeadlock,
-            AppendError::Full => return PublishErrorKind::Full,
+            AppendError::Full => return PublishErrorKind::Full(obstacle),
             AppendError::TooLarge => return PublishErrorKind::TooLarge,
             AppendError::OutOfMemory => return PublishErrorKind::OutOfMemory,
             AppendError::Cancelled
@@ -601,9 +607,10 @@ impl Publisher {
         timeout: Duration,
     ) -> PublishError<()> {
         match kind {
-            PublishErrorKind::Full => {
+            PublishErrorKind::Full(obstacle) => {
                 let log = &self.logs[partition as usize];
-                let (gating, max_bytes) = (log.gating_group(), log.exhausted_byte_limit());
+                let gating = log.gating_group(obstacle);
+                let max_bytes = log.config().max_bytes.filter(|_| obstacle == Obstacle::Bytes);
                 let capacity = gating.as_ref().map_or(log.ring().capacity(), |g| g.capacity);
                 PublishError::Full {
                     value: (),

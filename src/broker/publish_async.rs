@@ -271,7 +271,7 @@ fn poll_capacity(
     if result == Err(AppendError::Full) && waiting.is_none() {
         *waiting = publisher.wait(log, Duration::MAX, member.as_deref(), Some(waker)).map(|wait| {
             log.count_blocked();
-            publisher.trace_blocked(partition);
+            publisher.trace_blocked(partition, record.obstacle);
             Box::new(Waiting {
                 wait: TaskWait::new(runtime, wait),
                 registration: None,
@@ -300,7 +300,7 @@ fn poll_capacity(
     *waiting = None;
     Poll::Ready(result.map_err(|error| {
         log.count_failure(error);
-        publisher.on_append_error(error, member.as_deref())
+        publisher.on_append_error(error, record.obstacle, member.as_deref())
     }))
 }
 

@@ -42,7 +42,7 @@ pub(crate) use external::ExternalLog;
 pub(crate) use external::LogSource;
 pub(crate) use memory::check_memory;
 use memory::not_enough_memory;
-pub(crate) use new_record::{NewRecord, Pending, QueueId};
+pub(crate) use new_record::{NewRecord, Obstacle, Pending, QueueId};
 
 use crate::ring::{
     Advance, AdvanceSequence, Capacity, GatingRole, GatingSequence, Permit, Ring, RingConfig,
@@ -320,11 +320,12 @@ impl Log {
     pub(crate) fn append_slow<'a>(
         &self,
         record: &mut NewRecord<'_>,
-        wait: impl FnOnce() -> Option<Wait<'a>>,
+        wait: impl FnOnce(Obstacle) -> Option<Wait<'a>>,
         check_deadlock: impl Fn(&NewRecord<'_>) -> Deadlock,
     ) -> Result<u64, AppendError> {
         let mut result = self.try_append(record, false).unwrap_or(Err(AppendError::Full));
-        if let Some(wait) = (result == Err(AppendError::Full)).then(wait).flatten() {
+        let is_full = result == Err(AppendError::Full);
+        if let Some(wait) = is_full.then(|| wait(record.obstacle)).flatten() {
             self.count_blocked();
             let mut check = |synchronize| {
                 self.retry_append(record, synchronize).or_else(|sleep| {
@@ -463,7 +464,13 @@ impl Log {
                 Capacity::Sealed => return Ok(Err(AppendError::Sealed)),
                 Capacity::Full => {}
             }
-            let (owner, end) = to_advance.ok_or(Sleep::UNTIL_WOKEN)?;
+
+            let Some((owner, end)) = to_advance else {
+                record.obstacle = Obstacle::Capacity;
+                return Err(Sleep::UNTIL_WOKEN);
+            };
+            record.obstacle = Obstacle::Queue(QueueId::of_owner(&owner));
+
             let result = owner.upgrade().map_or(Advance::Done, |owner| owner.advance(end));
             // The owner's borrow may have kept acknowledged records alive.
             self.reclaim();
@@ -499,7 +506,11 @@ impl Log {
         let Some((weight, max)) = record.weight.zip(self.config.max_bytes) else {
             return Ok(record.push(permit));
         };
-        self.reserve(weight, max, synchronize)?;
+        if let Err(sleep) = self.reserve(weight, max, synchronize) {
+            record.obstacle = Obstacle::Bytes;
+            return Err(sleep);
+        }
+
         let offset = record.push(permit);
         match offset {
             Some(offset) => {
@@ -592,12 +603,6 @@ impl Log {
         weight.zip(self.config.max_bytes).is_some_and(|(weight, max)| {
             sequence.retains_bytes() && self.ring.weight_from(sequence.offset()) + weight > max
         })
-    }
-
-    /// Returns the byte limit if it, and not a capacity, is the reason why the log is full.
-    pub(crate) fn exhausted_byte_limit(&self) -> Option<u64> {
-        let end = self.ring.end();
-        self.config.max_bytes.filter(|_| self.claim_limit(end, false, &mut None) > end)
     }
 
     /// Returns the first offset that producers may not claim. If the caller can advance the
@@ -852,9 +857,9 @@ impl Log {
         self.min_committed(u64::MAX).is_some()
     }
 
-    /// Returns the group that allows the fewest claims.
-    pub(crate) fn gating_group(&self) -> Option<GatingGroup> {
-        let lacks_bytes = self.exhausted_byte_limit().is_some();
+    /// Returns the group that a record waits for, after `obstacle` has refused it.
+    pub(crate) fn gating_group(&self, obstacle: Obstacle) -> Option<GatingGroup> {
+        let lacks_bytes = obstacle == Obstacle::Bytes;
         let end = self.ring.end();
         let slowest = self.gating.min(|sequence| {
             // Publishers can advance such a sequence themselves, so it ranks after all others.
@@ -867,9 +872,12 @@ impl Log {
             // A record may pass the full queue of a group that filters, but no other limit.
             let limit = self.limit_of(sequence);
             let has_room = limit > end;
-            let may_pass = !has_room && QueueId::of_sequence(sequence).is_some();
+            let full_queue = QueueId::of_sequence(sequence).filter(|_| !has_room);
+            let may_pass = full_queue.is_some();
+            let has_not_refused = full_queue.is_some_and(|id| obstacle != Obstacle::Queue(id));
 
-            let rank = (is_copies, has_room, may_pass, limit, depth, sequence.group.clone());
+            let name = sequence.group.clone();
+            let rank = (is_copies, has_room, may_pass, has_not_refused, limit, depth, name);
             Some((rank, sequence.capacity, sequence.status() as u8))
                 .filter(|_| sequence.capacity != UNLIMITED)
                 .filter(|_| !lacks_bytes || sequence.retains_bytes())

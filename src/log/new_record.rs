@@ -24,6 +24,18 @@ pub(crate) struct NewRecord<'a> {
     exemptions: Vec<Weak<dyn AdvanceSequence>>,
     /// The queue whose owner has last refused an exemption, so that the record waits for it.
     pub(crate) needed_queue: Option<QueueId>,
+    /// What has refused the record in the last attempt that failed.
+    pub(crate) obstacle: Obstacle,
+}
+
+/// The limit that keeps a record out of a full log. A record may pass the queue of a group that
+/// filters, so the log alone cannot tell.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Obstacle {
+    /// A limit on the number of records that applies to every record.
+    Capacity,
+    Queue(QueueId),
+    Bytes,
 }
 
 /// Identifies the queue of a group that filters or conflates, by the address of its owner.
@@ -48,7 +60,14 @@ impl<'a> NewRecord<'a> {
         timestamp: Option<Timestamp>,
         weight: Option<u64>,
     ) -> Self {
-        Self { pending, timestamp, weight, exemptions: Vec::new(), needed_queue: None }
+        Self {
+            pending,
+            timestamp,
+            weight,
+            exemptions: Vec::new(),
+            needed_queue: None,
+            obstacle: Obstacle::Capacity,
+        }
     }
 
     pub(super) fn push(&mut self, permit: Option<&Permit>) -> Option<u64> {

@@ -149,3 +149,44 @@ fn full_error_names_the_group_that_a_rejected_record_waits_for() -> TestResult {
     assert_eq!((gating_group.as_deref(), capacity), (Some("all"), 3));
     Ok(())
 }
+
+/// Returns the group that a `Full` error names, its limit, and whether that is the byte limit.
+fn cause<T, V>(result: Result<T, PublishError<V>>) -> (String, u64, bool) {
+    let Err(PublishError::Full { gating_group, capacity, is_byte_limit, .. }) = result else {
+        panic!("the topic is not full");
+    };
+    (gating_group.unwrap().to_string(), capacity, is_byte_limit)
+}
+
+#[test]
+fn full_error_names_the_filtering_group_that_accepts_the_record() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().block(secs(0)))?;
+    multiples_of(&topic, 2)?;
+    multiples_of(&topic, 3)?;
+    topic.publish_batch(&mut vec![0, 6])?;
+
+    for value in [2, 3] {
+        let expected = (value.to_string(), 2, false);
+        assert_eq!(cause(topic.try_publish(value)), expected);
+        assert_eq!(cause(topic.publish_batch(&mut vec![value])), expected);
+        assert_eq!(cause(topic.publish_async(value).now_or_never().unwrap()), expected);
+    }
+    Ok(())
+}
+
+#[test]
+fn full_error_names_the_byte_limit_that_a_rejected_record_waits_for() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().max_bytes(10, |_| 5))?;
+    topic.group("slow", GroupConfig::latest())?;
+    topic.publish(1)?;
+
+    let config = GroupConfig::<u64>::latest().filter(|value| *value == 0);
+    topic.group("filter", config.overflow(Overflow::Block(1)))?;
+    topic.publish(0)?;
+
+    assert_eq!(cause(topic.try_publish(1)), ("slow".into(), 10, true));
+    assert_eq!(cause(topic.try_publish(0)), ("filter".into(), 1, false));
+    Ok(())
+}
