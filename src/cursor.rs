@@ -420,7 +420,13 @@ impl Cursor {
     /// Returns what the upstream groups have done with the records from `offset` on.
     #[inline]
     pub(crate) fn upstream_state(&self, offset: u64) -> UpstreamState {
-        let mut end = self.high_watermark.as_ref().map_or(u64::MAX, |sequence| sequence.offset());
+        let end = self.high_watermark.as_ref().map_or(u64::MAX, |sequence| sequence.offset());
+        self.upstream_state_below(offset, end)
+    }
+
+    /// Does what [`upstream_state`](Self::upstream_state) does, with `end` as the high watermark.
+    #[inline(always)]
+    pub(crate) fn upstream_state_below(&self, offset: u64, mut end: u64) -> UpstreamState {
         let mut withheld_end = 0;
         for upstream in &self.upstream {
             end = end.min(upstream.sequence.offset());

@@ -877,8 +877,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     ///
     /// The upstream groups must exist on the same topic. They must not be
     /// [ephemeral](Self::ephemeral), conflate, or have an overflow policy that drops records. A
-    /// stage cannot drop its newest records. On a topic that drops its oldest records, it also
-    /// cannot combine an overflow policy with a filter or conflation.
+    /// stage cannot drop its newest records, or combine [`Overflow::Block`] with a filter. On a
+    /// topic that drops its oldest records, it cannot combine any overflow policy with a filter or
+    /// conflation.
     ///
     /// # Examples
     ///
@@ -917,7 +918,8 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// A filtered record uses none of the group's [own capacity](Self::overflow) and evicts
     /// nothing, so publishers also call the filter when they reach that limit. A blocking group
     /// that is full makes only the publishers of matching records wait. A [stage](Self::after)
-    /// filters a record only after its upstream groups, so every publisher waits for a full stage.
+    /// filters a record only after its upstream groups, so it cannot also have
+    /// [`Overflow::Block`].
     ///
     /// # Examples
     ///
@@ -1154,6 +1156,15 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             Some(Overflow::Block(_)) => {
                 let reason = "a group cannot block a topic that drops its oldest records";
                 Error::require(log.when_full != WhenFull::DropOldest, "overflow", reason)?;
+
+                // The filter may read what the upstream handlers write to the payload, so it cannot
+                // run in time to keep a record from using the group's capacity.
+                let reason = "a group that runs after another group cannot both filter and block";
+                Error::require(
+                    self.after.is_empty() || self.filters.is_empty(),
+                    "overflow",
+                    reason,
+                )?;
             }
             Some(Overflow::DropNewest(_)) => {
                 let reason = "a drop-newest group must start at `StartAt::Latest`";

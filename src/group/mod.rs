@@ -241,9 +241,7 @@ impl GroupPartition {
                 Arc::new_cyclic(|this: &Weak<Selector>| {
                     let (cursor, membership) = (new_cursor(Some(this.clone())), OnceLock::new());
                     let (log, history) = (log.clone(), history.clone());
-                    // The filter of a stage may read what upstream handlers write to the payload.
-                    let early_filter =
-                        settings.filter.clone().filter(|_| settings.upstream.is_empty());
+                    let early_filter = settings.filter.clone();
                     Selector { select, early_filter, cursor, log, history, partition, membership }
                 })
             });

@@ -56,7 +56,7 @@ pub(super) fn limit_nesting<R>(f: impl FnOnce(bool) -> R) -> R {
 
 pub(super) struct Selector {
     pub(super) select: Arc<ComputeVerdicts>,
-    /// The group's filter, if a publisher may apply it to a record that is not published yet.
+    /// The group's filter, which a blocked publisher applies to a record that is not published yet.
     pub(super) early_filter: Option<Arc<AnyFilter>>,
     pub(super) cursor: Arc<Cursor>,
     pub(super) log: Arc<Log>,
@@ -78,6 +78,18 @@ impl Selector {
         budget: &mut u64,
         apply: impl Fn(Effects),
     ) -> u64 {
+        self.examine_with(|offset| self.cursor.upstream_state(offset), reader, end, budget, apply)
+    }
+
+    /// Does what [`examine`](Self::examine) does, for the records that `upstream_state` allows.
+    fn examine_with(
+        &self,
+        upstream_state: impl Fn(u64) -> UpstreamState,
+        reader: &mut Reader,
+        end: u64,
+        budget: &mut u64,
+        apply: impl Fn(Effects),
+    ) -> u64 {
         let mut verdicts = Vec::new();
         // A group can be far behind in an external log. Its queue must not grow with its lag.
         let max_queued = self.history.as_ref().map_or(u64::MAX, |_| self.log.ring().capacity());
@@ -88,7 +100,7 @@ impl Selector {
         let mut offsets = self.cursor.inspect(unexamined);
         while !offsets.is_empty() && *budget > 0 {
             let first = offsets.start;
-            match self.cursor.upstream_state(first) {
+            match upstream_state(first) {
                 UpstreamState::Withheld(_) => {
                     self.trim(&apply);
                     verdicts.push(Verdict::Withheld);
@@ -158,7 +170,12 @@ impl Selector {
     fn examine_as_publisher(&self, end: u64) -> u64 {
         let mut reader = Reader::new(self.log.ring().clone());
         let mut budget = u64::MAX;
-        self.examine(&mut reader, end, &mut budget, |effects| self.apply_as_publisher(effects))
+
+        // A record that the filter rejects must use no capacity while it waits to be stored. The
+        // ring still has it, and members acquire only stored records, whatever the verdicts are.
+        let upstream_state = |offset| self.cursor.upstream_state_below(offset, u64::MAX);
+        let apply = |effects| self.apply_as_publisher(effects);
+        self.examine_with(upstream_state, &mut reader, end, &mut budget, apply)
     }
 
     fn apply_as_publisher(&self, effects: Effects) {

@@ -190,3 +190,36 @@ fn full_error_names_the_byte_limit_that_a_rejected_record_waits_for() -> TestRes
     assert_eq!(cause(topic.try_publish(0)), ("filter".into(), 1, false));
     Ok(())
 }
+
+// X35
+#[test]
+fn rejected_records_use_no_capacity_before_they_are_stored() -> TestResult {
+    let simulator = Simulator::open(0, SimulatedDisk::new(0).storage(), BrokerConfig::new())?;
+    let topic = simulator.broker().create_topic("t", TopicConfig::new().durable())?;
+    let group = multiples_of(&topic, 10)?;
+    let mut consumer = group.consumer("m")?;
+
+    // The simulator stores nothing until the flush.
+    for value in [1, 2, 3, 10, 4, 20] {
+        topic.try_publish(value)?;
+    }
+    assert!(is_full(topic.try_publish(30)));
+    assert!(consume(&mut consumer).is_empty());
+
+    topic.flush()?;
+    assert_eq!(consume(&mut consumer), [10, 20]);
+    assert_eq!(group.stats().counters.filtered, 4);
+    Ok(())
+}
+
+// X35
+#[test]
+fn stage_with_a_filter_cannot_block_publishers() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+    topic.group("first", GroupConfig::latest())?;
+
+    let stage = GroupConfig::latest().after(["first"]).filter(|_| false);
+    assert_eq!(invalid_field(topic.group("g", stage.overflow(Overflow::Block(2)))), "overflow");
+    Ok(())
+}

@@ -344,16 +344,17 @@ fn conflating_drop_oldest_stage_never_limits_publishers() {
 }
 
 #[test]
-fn filtering_stage_frees_its_capacity_when_its_upstream_group_commits() {
+fn conflating_stage_frees_its_capacity_when_its_upstream_group_commits() {
     each_driver(|f| {
-        let topic = f.topic(TopicConfig::new());
+        let topic = f.topic(TopicConfig::new().key_with(|_| 0_u64));
         let first = f.group(&topic, "first", GroupConfig::earliest())?;
-        let config = after(["first"]).filter(|value| *value == 9).overflow(Overflow::Block(2));
+        let config = after(["first"]).conflate().overflow(Overflow::Block(2));
         let second = f.group(&topic, "second", config)?;
         f.publish(&topic, 0..2);
         assert!(matches!(topic.try_publish(2), Err(PublishError::Full { .. })));
         f.join(&first, "m");
         f.publish(&topic, 2..10);
+        f.run();
         let member = f.join(&second, "m");
         f.run();
         assert_eq!(member.values(), [9]);

@@ -74,15 +74,16 @@ impl Model {
     /// Returns the first offset that an upstream group has not committed or that the disk does not
     /// have, or `u64::MAX`.
     pub(in super::super) fn upstream_limit(&self, group: usize, partition: usize) -> u64 {
+        self.upstream_committed(group, partition).min(self.stored_limit(partition))
+    }
+
+    fn upstream_committed(&self, group: usize, partition: usize) -> u64 {
         let committed = |up: usize| self.groups[up].partitions[partition].committed();
-        let stored_end = self.spec.is_durable.then_some(self.logs[partition].stored_end);
-        self.groups[group]
-            .spec
-            .upstream()
-            .map(committed)
-            .chain(stored_end)
-            .min()
-            .unwrap_or(u64::MAX)
+        self.groups[group].spec.upstream().map(committed).min().unwrap_or(u64::MAX)
+    }
+
+    fn stored_limit(&self, partition: usize) -> u64 {
+        if self.spec.is_durable { self.logs[partition].stored_end } else { u64::MAX }
     }
 
     /// Returns the end of the records that the group may deliver, or drop by its overflow policy.
@@ -126,11 +127,17 @@ impl Model {
         })
     }
 
+    /// Examines the records below `end` that a member must examine. Unlike a publisher, it sees
+    /// only those that are stored.
+    pub(super) fn examine_as_member(&mut self, group: usize, partition: usize, end: u64) {
+        self.examine_ahead(group, partition, end.min(self.stored_limit(partition)));
+    }
+
     /// Examines the records below `end` that a member or a publisher must examine.
     ///
     /// On a durable topic, that ends once the queue has as many records as the ring. The broker may
     /// continue to the end of a page, which the calls of the filter show.
-    pub(super) fn examine_ahead(&mut self, group: usize, partition: usize, end: u64) {
+    fn examine_ahead(&mut self, group: usize, partition: usize, end: u64) {
         if !self.spec.is_durable || !self.groups[group].spec.selects() {
             return self.examine(group, partition, end);
         }
@@ -152,7 +159,7 @@ impl Model {
             return;
         }
         let new =
-            partitions[partition].examined_end..end.min(self.upstream_limit(group, partition));
+            partitions[partition].examined_end..end.min(self.upstream_committed(group, partition));
         let offsets = partitions[partition].queue.iter().copied().filter(|at| new.contains(at));
         for offset in Vec::from_iter(offsets) {
             let record = &self.logs[partition].records[offset as usize];

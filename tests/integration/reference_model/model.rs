@@ -1077,7 +1077,7 @@ impl Model {
         end: u64,
     ) -> Option<Vec<u64>> {
         if self.groups[group].reads(member, partition) {
-            self.examine_ahead(group, partition, end);
+            self.examine_as_member(group, partition, end);
         }
         let (spec, progress) = (self.groups[group].spec, &self.groups[group].partitions[partition]);
         let is_handing_over =
@@ -1100,7 +1100,7 @@ impl Model {
             let Some(batch) = batch else {
                 // The records that wait for their keys have made room in the queue.
                 let examined_end = self.groups[group].partitions[partition].examined_end;
-                self.examine_ahead(group, partition, end);
+                self.examine_as_member(group, partition, end);
                 if self.groups[group].partitions[partition].examined_end == examined_end {
                     return None;
                 }
