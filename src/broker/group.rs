@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use super::config::{GroupConfig, MemberConfig, validate_name};
 use super::context::OutputStage;
+#[cfg(feature = "jetstream")]
+use super::remote_backlog::RemoteBacklog;
 use super::topic::{Output, Topic};
 use super::topic_state::{TopicState, unknown_upstream};
 use crate::driver::Fetcher;
@@ -474,7 +476,12 @@ impl<T: Send + Sync + 'static> Group<T> {
         }
 
         group.confirm_join();
-        Ok(Subscription { group: group.clone(), member })
+        Ok(Subscription {
+            group: group.clone(),
+            member,
+            #[cfg(feature = "jetstream")]
+            remote_backlog: None,
+        })
     }
 
     /// Declares that this group publishes to `topic`, and returns the handle to do so with. See
@@ -989,6 +996,9 @@ impl<T> fmt::Debug for Group<T> {
 pub struct Subscription {
     group: Arc<group::Group>,
     member: Arc<Member>,
+    /// Present if the topic is remote.
+    #[cfg(feature = "jetstream")]
+    remote_backlog: Option<RemoteBacklog>,
 }
 
 impl Subscription {
@@ -1027,9 +1037,70 @@ impl Subscription {
     ///
     /// Called from another handler, it returns [`Error::WouldDeadlock`] if the member is waiting
     /// for that handler, for example as a later stage.
+    ///
+    /// On a remote topic, the call first waits until the process has claimed its share of the
+    /// partitions, and succeeds only once the server has their offsets. A partition that moves to
+    /// another process before its records are settled therefore leads to [`Error::Incomplete`]. It
+    /// returns [`Error::Closed`] after a close, and [`Error::WouldDeadlock`] on the thread of a
+    /// current-thread runtime.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
+        let wait = self.group.runtime().wait(timeout);
+
+        #[cfg(feature = "jetstream")]
+        if let Some(backlog) = self.remote_backlog.as_ref().filter(|_| !self.is_current()) {
+            let result = self.unsubscribe_remote(backlog, wait, timeout);
+
+            // A request may have failed before the member was stopped.
+            self.group.stop_member(&self.member);
+            return result;
+        }
+
+        self.settle_and_stop(wait, timeout)
+    }
+
+    #[cfg(feature = "jetstream")]
+    pub(super) fn with_remote_backlog(self, backlog: RemoteBacklog) -> Self {
+        Self { remote_backlog: Some(backlog), ..self }
+    }
+
+    #[cfg(feature = "jetstream")]
+    fn unsubscribe_remote(
+        &self,
+        backlog: &RemoteBacklog,
+        wait: Wait<'_>,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        use super::close::{Mode, Waits};
+
+        let waits = Waits::new(self.group.runtime(), Mode::Block, timeout);
+        if self.group.deleted.is_cancelled() {
+            return Err(Error::Closed);
+        }
+
+        if self.member.unsubscribe_ends.get().is_none() {
+            let ends = backlog.ends(waits, &self.member.stopping)?;
+            self.member.unsubscribe_ends.get_or_init(|| ends.into());
+        }
+
+        match self.settle_and_stop(wait, timeout) {
+            // Only the server knows how many records remain.
+            Ok(()) | Err(Error::Incomplete { .. }) => {}
+            Err(error) => return Err(error),
+        }
+
+        let starts = backlog.starts(waits)?;
+        let mut unacked = 0;
+        for (partition, (end, start)) in (0..).zip(self.backlog_ends().iter().zip(starts)) {
+            if self.is_responsible_for(partition) {
+                unacked += end.saturating_sub(start);
+            }
+        }
+        Error::require_settled(unacked)
+    }
+
+    /// Waits until the member's backlog is settled in this process, and stops the member.
+    fn settle_and_stop(&self, wait: Wait<'_>, timeout: Duration) -> Result<(), Error> {
         let group = &self.group;
-        let wait = group.runtime().wait(timeout);
 
         let mut in_time = true;
         let mut failure = None;

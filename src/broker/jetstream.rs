@@ -12,6 +12,7 @@ use super::config::{GroupConfig, MemberConfig, TopicConfig};
 use super::context::Context;
 use super::group::{Group, Subscription};
 use super::publish::{Publisher, Router, is_processing};
+use super::remote_backlog::RemoteBacklog;
 use super::topic::{Output, Topic};
 use super::topic_state::TopicState;
 use super::{Broker, Entry, Registry};
@@ -586,6 +587,17 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
         join(member).inspect(|_| self.coordinator.wake())
     }
 
+    fn join_push(
+        &self,
+        member: impl Into<MemberConfig>,
+        join: impl FnOnce(MemberConfig) -> Result<Subscription, Error>,
+    ) -> Result<Subscription, Error> {
+        let context = self.topic.state().context.clone();
+        let backlog = RemoteBacklog::new(context, self.coordinator.clone());
+
+        Ok(self.join(member, join)?.with_remote_backlog(backlog))
+    }
+
     /// Adds a push member; see [`Group::subscribe`].
     ///
     /// # Errors
@@ -597,7 +609,7 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
         member: impl Into<MemberConfig>,
         handler: impl FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
     ) -> Result<Subscription, Error> {
-        self.join(member, |member| self.local.subscribe(member, handler))
+        self.join_push(member, |member| self.local.subscribe(member, handler))
     }
 
     /// Adds a push member that receives batches; see [`Group::subscribe_batch`]. It fails as
@@ -607,7 +619,7 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
         member: impl Into<MemberConfig>,
         handler: impl FnMut(&Batch<'_, T>) -> Result<(), Failure> + Send + 'static,
     ) -> Result<Subscription, Error> {
-        self.join(member, |member| self.local.subscribe_batch(member, handler))
+        self.join_push(member, |member| self.local.subscribe_batch(member, handler))
     }
 
     /// Adds a push member with a handler for each partition; see [`Group::subscribe_with`]. It
@@ -620,7 +632,7 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     where
         H: FnMut(Record<'_, T>) -> Result<(), Failure> + Send + 'static,
     {
-        self.join(member, |member| self.local.subscribe_with(member, factory))
+        self.join_push(member, |member| self.local.subscribe_with(member, factory))
     }
 
     /// Adds a pull member, which can also run async handlers; see [`Group::consumer`]. It fails as
@@ -693,7 +705,8 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     /// partitions. This first commits what this process has settled, for which it waits up to the
     /// request timeout.
     pub async fn lag(&self) -> Result<u64, Error> {
-        Ok(self.coordinator.lag().await?)
+        let backlogs = self.coordinator.clone().backlogs().await?;
+        Ok(backlogs.into_iter().map(|offsets| offsets.end.saturating_sub(offsets.start)).sum())
     }
 
     /// Returns the owner and the committed offset of each partition, in the order of the

@@ -19,6 +19,8 @@ pub(crate) mod presets;
 mod publish;
 #[cfg(feature = "async")]
 pub(crate) mod publish_async;
+#[cfg(feature = "jetstream")]
+mod remote_backlog;
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests;
 pub(crate) mod topic;

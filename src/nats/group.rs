@@ -1,6 +1,7 @@
 //! One process's part in a group: its session, and the operations that span the partitions.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -277,14 +278,51 @@ impl Coordinator {
         Ok(offset)
     }
 
-    /// Commits what this process has settled, if it can, and then returns the group's lag.
-    pub(crate) async fn lag(self: &Arc<Self>) -> Result<u64, StorageError> {
+    /// Commits what this process has settled, if it can, and then returns the offsets of the stored
+    /// records that the group has not committed in each partition.
+    pub(crate) async fn backlogs(self: Arc<Self>) -> Result<Vec<Range<u64>>, StorageError> {
         let this = self.clone();
         let flush = async move { Ok(join_all(this.partitions.iter().map(Partition::flush)).await) };
         run_in_task(&self.shared.runtime, flush).await?;
+
         let read = || try_join_all(self.partitions.iter().map(Partition::backlog));
-        let backlogs = self.shared.streams.server.retry(read).await?;
-        Ok(backlogs.into_iter().map(|offsets| offsets.end.saturating_sub(offsets.start)).sum())
+        self.shared.streams.server.retry(read).await
+    }
+
+    /// Returns the end of each stream, once it has the records that this process has published.
+    pub(crate) async fn stream_ends(self: Arc<Self>) -> Result<Vec<u64>, StorageError> {
+        self.flush_publishes().await?;
+
+        let read = || try_join_all(self.partitions.iter().map(|p| p.stream().bounds()));
+        let all_bounds = self.shared.streams.server.retry(read).await?;
+        Ok(all_bounds.into_iter().map(|bounds| bounds.end).collect())
+    }
+
+    /// Waits until the process owns the partitions that are assigned to it, and their local logs
+    /// end where the streams do. Returns whether each partition is assigned to it.
+    pub(crate) async fn claim_assigned(self: Arc<Self>) -> Result<Vec<bool>, StorageError> {
+        let server = &self.shared.streams.server;
+        server.retry(|| self.heartbeat()).await?;
+
+        loop {
+            server.retry(|| self.reconcile(false)).await?;
+
+            let is_assigned: Vec<_> = self.partitions.iter().map(Partition::is_assigned).collect();
+            let awaits_claim = |(partition, &is_assigned): (&Partition, &bool)| {
+                is_assigned && !partition.is_owned()
+            };
+            if !self.partitions.iter().zip(&is_assigned).any(awaits_claim) {
+                let update = || try_join_all(self.partitions.iter().map(Partition::update_end));
+                server.retry(update).await?;
+                return Ok(is_assigned);
+            }
+
+            // A process that is closing claims no partitions.
+            if self.shared.group.log(0).ring().is_sealed() {
+                return Err(StorageError::new(StorageErrorKind::Closed, "the broker is closing"));
+            }
+            sleep(POLL_INTERVAL / 5).await;
+        }
     }
 
     pub(crate) async fn owners(&self) -> Result<Vec<PartitionOwner>, StorageError> {

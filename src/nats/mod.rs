@@ -31,7 +31,7 @@ mod sessions;
 mod streams;
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
@@ -226,6 +226,21 @@ impl Connection {
     pub(crate) fn errors(&self) -> Vec<StorageError> {
         let sends = self.outboxes.all().into_iter().filter_map(|outbox| outbox.error());
         sends.chain(self.groups().iter().flat_map(|group| group.errors())).collect()
+    }
+
+    /// Starts a task that stores the output of `operation` in `output`. It cancels `ended` even if
+    /// the runtime shuts down first.
+    pub(crate) fn spawn<T: Send + Sync + 'static>(
+        &self,
+        operation: impl Future<Output = T> + Send + 'static,
+        output: Arc<OnceLock<T>>,
+        ended: CancellationToken,
+    ) -> AbortOnDrop {
+        let guard = OnDrop(move || ended.cancel());
+        AbortOnDrop(self.runtime.spawn(async move {
+            let _guard = guard;
+            let _ = output.set(operation.await);
+        }))
     }
 
     /// Starts a task that waits for all publishes, synchronizes the groups, and cancels `done`.

@@ -123,6 +123,10 @@ impl Partition {
         *self.stored.lock()
     }
 
+    pub(super) fn is_assigned(&self) -> bool {
+        self.assignment.borrow().is_assigned
+    }
+
     pub(super) fn is_owned(&self) -> bool {
         self.stored().is_some()
     }

@@ -710,10 +710,6 @@ async fn next_member_resumes(fixture: &Fixture) -> TestResult {
     let (topic, group) = fixture.filled(5, Config::earliest()).await?;
     let inbox = RecordingHandler::new();
     let first = group.subscribe("first", inbox.handler())?;
-    if fixture.backend == Backend::JetStream {
-        // `unsubscribe` waits only for the partitions that the process has already claimed.
-        assert!(inbox.wait_for(1, WATCHDOG));
-    }
     first.unsubscribe(WATCHDOG)?;
     assert_eq!(inbox.payloads(), events(0..5));
     topic.publish_all(5..8).await?;

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use futures::StreamExt;
 use ringlog::jetstream::{JetStreamConfig, RemoteGroup, RemoteTopic};
 use ringlog::testing::RecordingHandler;
-use ringlog::{Broker, Failure, GroupConfig, Order, RecvError, SettleError, StartAt};
+use ringlog::{Broker, Error, Failure, GroupConfig, Order, RecvError, SettleError, StartAt};
 use ringlog::{Subscription, TopicConfig};
 use serde_json::Value;
 
@@ -497,6 +497,66 @@ fn new_group_counts_the_records_that_are_gone_from_its_start_offset() {
         assert_eq!((batch.offsets(), batch.gap()), (6..7, 4));
         batch.ack()?;
         consume(&mut consumer, 1).await?;
+        Ok(())
+    });
+}
+
+#[test]
+fn unsubscribe_waits_for_records_that_the_process_has_not_heard_of() {
+    run(async {
+        let server = Server::start();
+        let process = Process::new(&server.url(), settings("a"), 4).await?;
+        for id in 0..50 {
+            drop(process.topic.publish_async(event(id)).await?);
+        }
+
+        let inbox = RecordingHandler::new();
+        let subscription = process.join(&inbox)?;
+        subscription.unsubscribe(WATCHDOG)?;
+
+        assert_once_in_key_order(&inbox.payloads(), 50);
+        let owners = process.group.owners().await?;
+        assert_eq!(owners.iter().map(|owner| owner.committed).sum::<u64>(), 50);
+
+        // A later call concerns the same records.
+        publish(&process.topic, 50..60).await?;
+        subscription.unsubscribe(WATCHDOG)?;
+        Ok(())
+    });
+}
+
+#[test]
+fn unsubscribe_does_not_wait_for_the_partitions_of_another_process() {
+    run(async {
+        let server = Server::start();
+        let idle = Process::new(&server.url(), settings("idle"), 2).await?;
+        let _consumer = idle.group.consumer("m")?;
+        idle.wait_for_spread(&["idle"]).await;
+        for partition in 0..2 {
+            idle.topic.publish_to(partition, event(0))?.await?;
+        }
+
+        let process = Process::new(&server.url(), settings("a"), 2).await?;
+        let inbox = RecordingHandler::new();
+        process.join(&inbox)?.unsubscribe(WATCHDOG)?;
+
+        assert_eq!((inbox.len(), process.group.lag().await?), (1, 1));
+        idle.broker.close_timeout_async(millis(0)).await;
+        Ok(())
+    });
+}
+
+#[test]
+fn unsubscribe_counts_the_records_of_partitions_that_the_process_has_given_up() {
+    run(async {
+        let server = Server::start();
+        let process = Process::new(&server.url(), settings("a"), 2).await?;
+        let subscription = process.join(&RecordingHandler::new())?;
+        subscription.stop();
+        publish(&process.topic, 0..5).await?;
+
+        let result = subscription.unsubscribe(WATCHDOG);
+        assert!(matches!(result, Err(Error::Incomplete { unacked: 5 })), "{result:?}");
         Ok(())
     });
 }
