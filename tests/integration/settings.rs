@@ -2,12 +2,16 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use ringlog::config::{Assignor, BrokerConfig, MemberConfig, WaitStrategy, lease};
 use ringlog::executor::{Pool, Threads};
 use ringlog::select::Select;
 use ringlog::testing::Simulator;
+use ringlog::time::{Clock, Timestamp};
 use ringlog::{Broker, CancellationToken, GroupConfig, Order, Overflow, RecvError, TopicConfig};
 
 use crate::support::*;
@@ -159,6 +163,44 @@ fn async_receive_keeps_checking_if_its_member_never_parks() -> TestResult {
         let receive = pin!(consumer.recv_async(1));
         assert!(receive.poll(&mut Context::from_waker(&waker)).is_pending());
         assert_eq!(wakes.take(), keeps_checking);
+    }
+    Ok(())
+}
+
+/// A clock that advances by a millisecond whenever it is read, and notes when a thread parks.
+#[derive(Clone, Default)]
+struct TickingClock {
+    reads: Arc<AtomicU64>,
+    has_parked: Arc<AtomicBool>,
+}
+
+impl Clock for TickingClock {
+    fn now(&self) -> Timestamp {
+        Timestamp::ZERO.saturating_add(millis(self.reads.fetch_add(1, Relaxed)))
+    }
+
+    fn wake_at(&self, _: Timestamp, _: &Waker) -> Option<Duration> {
+        self.has_parked.store(true, Relaxed);
+        Some(Duration::ZERO)
+    }
+}
+
+#[test]
+fn select_parks_unless_a_member_never_parks() -> TestResult {
+    let cases =
+        [(WaitStrategy::Park, true), (WaitStrategy::Yield, false), (WaitStrategy::BusySpin, false)];
+
+    for (strategy, parks) in cases {
+        let clock = TickingClock::default();
+        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
+        let topic = keyed_topic(&broker);
+        let mut plain = topic.consumer(GroupConfig::latest())?;
+        let group = topic.group("g", GroupConfig::latest())?;
+        let mut own = group.consumer(MemberConfig::new("m").wait_strategy(strategy))?;
+
+        let result = Select::new().ready_timeout(&mut [&mut plain, &mut own], millis(100));
+        assert_eq!(result, Err(RecvError::TimedOut));
+        assert_eq!(clock.has_parked.load(Relaxed), parks, "{strategy:?}");
     }
     Ok(())
 }

@@ -1,10 +1,13 @@
 //! Groups whose members are in several processes (A-E7).
 
-use std::sync::mpsc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, mpsc};
 
 use futures::StreamExt;
 use ringlog::jetstream::{JetStreamConfig, RemoteGroup, RemoteTopic};
 use ringlog::testing::RecordingHandler;
+use ringlog::time::{Clock, SystemClock, Timestamp};
 use ringlog::{Broker, Error, Failure, GroupConfig, Order, RecvError, SettleError, StartAt};
 use ringlog::{Subscription, TopicConfig};
 use serde_json::Value;
@@ -13,6 +16,7 @@ use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
 use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, assert_clean, at};
 use crate::support::{assert_once_in_key_order, connect, consume, event, events, keyed, millis};
+use crate::support::{broker_config, client};
 use crate::support::{open, publish, receive, run, settings, short_timeouts, wait_until};
 
 /// A broker with the topic `t` and its group `g`.
@@ -557,6 +561,63 @@ fn unsubscribe_counts_the_records_of_partitions_that_the_process_has_given_up() 
 
         let result = subscription.unsubscribe(WATCHDOG);
         assert!(matches!(result, Err(Error::Incomplete { unacked: 5 })), "{result:?}");
+        Ok(())
+    });
+}
+
+/// The system clock, which can be set a day ahead of the server's.
+struct SkewedClock {
+    system: SystemClock,
+    is_ahead: Arc<AtomicBool>,
+}
+
+impl Clock for SkewedClock {
+    fn now(&self) -> Timestamp {
+        let skew = if self.is_ahead.load(Relaxed) { 24 * 3_600_000 } else { 0 };
+        self.system.now().saturating_add(millis(skew))
+    }
+}
+
+#[test]
+fn record_that_is_too_old_is_not_delivered_although_the_server_has_it() {
+    run(async {
+        let server = Server::start();
+        let is_ahead = Arc::new(AtomicBool::new(false));
+        let clock = SkewedClock { system: SystemClock::new(), is_ahead: is_ahead.clone() };
+        let broker = Broker::with_config(broker_config().clock(clock));
+        broker.connect(client(&server.url()).await?, settings("a")).await?;
+
+        let topic = open(&broker, keyed(1).max_age(millis(3_600_000))).await?;
+        publish(&topic, 0..3).await?;
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let mut consumer = group.consumer("m")?;
+        consume(&mut consumer, 1).await?;
+
+        is_ahead.store(true, Relaxed);
+        wait_until("the other records expire", async || {
+            assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Empty));
+            group.stats().counters.expired == 2
+        })
+        .await;
+        Ok(())
+    });
+}
+
+#[test]
+fn group_keeps_all_dead_letters_or_none_with_a_capacity_of_zero() {
+    run(async {
+        let server = Server::start();
+        let process = Process::new(&server.url(), settings("a"), 1).await?;
+        publish(&process.topic, 0..3).await?;
+        let config = GroupConfig::earliest().dead_letter_capacity(0);
+        let keeps_none = process.topic.group("none", config).await?;
+
+        for (group, kept) in [(&process.group, 3), (&keeps_none, 0)] {
+            group.subscribe("m", |_| Err(Failure::reject("invalid")))?.unsubscribe(WATCHDOG)?;
+
+            assert_eq!(group.stats().counters.dead_lettered, 3);
+            assert_eq!(group.dead_letters().await?.len(), kept);
+        }
         Ok(())
     });
 }
