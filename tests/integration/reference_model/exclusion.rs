@@ -238,15 +238,22 @@ impl Model {
         (0..self.groups.len()).filter(is_at_limit).collect()
     }
 
-    /// Lets a record pass a capacity that is used up, if that is the own capacity of a group whose
-    /// filter rejects the record. Returns whether it is.
-    pub(super) fn exempt(&mut self, group: Option<usize>, capacity: u64, payload: usize) -> bool {
-        let Some(group) = group.map(|group| &mut self.groups[group]) else { return false };
+    /// Returns whether a capacity is the own capacity of a group whose filter rejects the record.
+    pub(in super::super) fn may_pass(
+        &self,
+        group: Option<usize>,
+        capacity: u64,
+        payload: usize,
+    ) -> bool {
         let is_own = capacity < self.spec.capacity;
+        is_own && group.is_some_and(|group| !self.groups[group].spec.accepts(payload))
+    }
 
-        let is_exempt = is_own && group.spec.after == 0 && !group.spec.accepts(payload);
-        if is_exempt {
-            group.exempted.insert(payload);
+    /// Lets a record pass a capacity that is used up, if it may. Returns whether it does.
+    pub(super) fn exempt(&mut self, group: Option<usize>, capacity: u64, payload: usize) -> bool {
+        let is_exempt = self.may_pass(group, capacity, payload);
+        if let Some(group) = group.filter(|_| is_exempt) {
+            self.groups[group].exempted.insert(payload);
         }
         is_exempt
     }
