@@ -841,7 +841,7 @@ impl Group {
     /// log's stats are updated first, so the caller may skip to it.
     pub(crate) fn log_bounds(&self, partition: u32) -> (LogStart, u64) {
         let log = self.log(partition);
-        let (mut start, end) = log.bounds();
+        let (mut start, end) = log.bounds_for(self.cursor(partition).sequence());
         if self.committed(partition) < start.offset {
             log.count_dropped(start.offset);
             if let Some((offset, _)) = self.expire_copies(partition) {

@@ -160,7 +160,7 @@ impl Selector {
 
     /// Skips the records that the log has lost.
     fn trim(&self, apply: impl Fn(Effects)) {
-        let (start, _) = self.log.bounds();
+        let (start, _) = self.log.bounds_for(self.cursor.sequence());
         if self.cursor.sequence().offset() < start.offset {
             self.log.count_dropped(start.offset);
             apply(self.cursor.update(|window| window.trim(start)).1);

@@ -823,6 +823,20 @@ impl Log {
         (LogStart { offset, expired_end }, end)
     }
 
+    /// Returns the bounds of the log for the group whose committed offset is `sequence`.
+    ///
+    /// One claim that is concurrent with a join or a seek can pass a sequence that applies
+    /// backpressure; see [`Ring::invalidate_limit`]. The records that it pushes out stay readable,
+    /// so such a group must skip only what the log has removed.
+    pub(crate) fn bounds_for(&self, sequence: &GatingSequence) -> (LogStart, u64) {
+        let (mut start, end) = self.bounds();
+
+        if sequence.capacity != UNLIMITED {
+            start.offset = start.offset.min(self.ring.retention_start()).max(start.expired_end);
+        }
+        (start, end)
+    }
+
     /// Counts the records below `start` that left the log before all groups had committed them. A
     /// group must call this before it skips to `start`.
     pub(crate) fn count_dropped(&self, start: u64) {
@@ -833,8 +847,12 @@ impl Log {
         // A log that is not lossy only needs to know whether there is a group.
         let floor = if self.lossy { counted } else { u64::MAX };
         let first_needed = self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
-            let is_committed = matches!(sequence.role, GatingRole::Committed { .. });
-            is_committed.then(|| sequence.settled_end(counted).unwrap_or(0).max(sequence.offset()))
+            match sequence.role {
+                // A group that applies backpressure loses only expired records.
+                GatingRole::Committed { .. } if sequence.capacity != UNLIMITED => Some(u64::MAX),
+                GatingRole::Committed { .. } => Some(sequence.offset()),
+                _ => None,
+            }
         });
         let consumed = match first_needed {
             Some(offset) if self.lossy => offset,

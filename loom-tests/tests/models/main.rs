@@ -14,6 +14,7 @@ mod byte_limit;
 mod claim_limit;
 mod close;
 mod durable;
+mod expiry;
 mod filter;
 mod fixture;
 mod futex;
