@@ -704,56 +704,71 @@ impl Group {
         action: Action,
         reader: Option<&Reader>,
     ) -> Result<Settled, SettleErrorKind> {
-        let mut member_to_stop = None;
-        let outcome = match &action {
+        let outcome = match action {
             Action::Ack => Outcome::Ack,
             Action::Release => Outcome::Release,
-            Action::Extend(by) => Outcome::Extend(*by),
-            Action::Fail(failure) => {
-                let last = Position { partition, offset: offsets.end - 1 };
-                let (outcome, member) = self.outcome_of(failure, id, last);
-                member_to_stop = member;
-                outcome
-            }
+            Action::Extend(by) => Outcome::Extend(by),
+            Action::Fail(failure) => return self.fail(partition, id, offsets, failure, reader),
         };
-        let (moment, first) = (self.membership.moment(partition), offsets.start);
+
+        let moment = self.membership.moment(partition);
+        let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
+
+        if matches!(outcome, Outcome::Release) {
+            self.after_return(partition);
+        }
+        result
+    }
+
+    /// Does what [`settle`](Self::settle) does for records that have failed.
+    #[cold]
+    fn fail(
+        &self,
+        partition: u32,
+        id: DeliveryId,
+        offsets: Range<u64>,
+        failure: Failure,
+        reader: Option<&Reader>,
+    ) -> Result<Settled, SettleErrorKind> {
+        let first = offsets.start;
+        let last = Position { partition, offset: offsets.end - 1 };
+        let (outcome, member_to_stop) = self.outcome_of(&failure, id, last);
+
+        let moment = self.membership.moment(partition);
         let mut receiver = None;
         let result = self.update(partition, |window| {
             // A member cannot receive while its reader is in use, which a hook's publish must know.
-            if reader.is_some() && matches!(outcome, Outcome::Nack(_) | Outcome::Reject) {
+            if reader.is_some() {
                 receiver = window.holder_of(id);
             }
             window.settle(id, offsets, outcome, moment)
         });
+
         if let Some(member) = member_to_stop {
             self.stop_member(&member);
         }
-        if matches!(action, Action::Release | Action::Fail(_))
-            && (self.is_lossy() || !self.topic.blocked_calls.is_empty())
-        {
-            // A record that has left the log can be skipped now that it is no longer in flight. And
-            // if only a blocked member can receive the record again, that may complete a deadlock.
-            self.log(partition).wake_commit_waiters();
-        }
-        match (action, &result) {
-            (Action::Fail(failure), Ok(settled)) if !settled.exhausted.is_empty() => {
-                self.dead_letter(
-                    partition,
-                    &settled.exhausted,
-                    failure,
-                    moment.now,
-                    reader,
-                    receiver,
-                );
+        self.after_return(partition);
+
+        match &result {
+            Ok(Settled { exhausted, .. }) if !exhausted.is_empty() => {
+                self.dead_letter(partition, exhausted, failure, moment.now, reader, receiver);
             }
-            (Action::Fail(failure), Ok(_)) if matches!(outcome, Outcome::Nack(_)) => {
+            Ok(_) if matches!(outcome, Outcome::Nack(_)) => {
                 trace::retry(self.membership.origin(partition), first, &failure);
                 unwind::drop_contained(failure);
             }
-            (Action::Fail(failure), _) => unwind::drop_contained(failure),
-            (Action::Ack | Action::Release | Action::Extend(_), _) => {}
+            _ => unwind::drop_contained(failure),
         }
         result
+    }
+
+    /// Wakes the publishers whose wait can end because a record has been released or has failed.
+    fn after_return(&self, partition: u32) {
+        // A record that has left the log can be skipped now that it is no longer in flight. And if
+        // only a blocked member can receive the record again, that may complete a deadlock.
+        if self.is_lossy() || !self.topic.blocked_calls.is_empty() {
+            self.log(partition).wake_commit_waiters();
+        }
     }
 
     pub(crate) fn ack_through(
