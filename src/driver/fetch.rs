@@ -430,12 +430,18 @@ impl Fetcher {
                 return Err(error.into());
             }
 
-            let is_cut_short = member.stopping.is_cancelled()
-                || group.cursor(partition).inspect(|window| window.is_deleted())
+            let is_deleted = group.cursor(partition).inspect(|window| window.is_deleted());
+            let is_cut_short = is_deleted
+                || member.stopping.is_cancelled()
                 || group.has_abandoned_upstream(partition);
-            if is_cut_short {
-                unacked += group.partition_stats(partition).unacked;
+            if !is_cut_short {
+                continue;
             }
+
+            // A close ends a consumer that collects records so that they can then be settled.
+            let stats = group.partition_stats(partition);
+            let to_be_settled = if self.may_collect && !is_deleted { stats.in_flight } else { 0 };
+            unacked += stats.unacked - to_be_settled;
         }
 
         // A seek or a deletion may have cleared the failure since the fetch.

@@ -113,6 +113,10 @@ impl<T> Deliveries<T> {
     /// Returns the error with which the stream has ended, if any. The errors are those of
     /// [`Consumer::run`].
     ///
+    /// If a close ends the stream before its deliveries are settled, [`Error::Incomplete`] counts
+    /// the records that are waiting for delivery at that moment. Another member may still receive
+    /// them, and handlers may publish more, so only the close's report has the final number.
+    ///
     /// # Examples
     ///
     /// ```

@@ -9,7 +9,8 @@ use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::select::Select;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{
-    Broker, Delivery, Failure, GroupConfig, Order, RecvError, RetryPolicy, Topic, TopicConfig,
+    Broker, Delivery, Error, Failure, GroupConfig, Order, RecvError, RetryPolicy, Topic,
+    TopicConfig,
 };
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -431,5 +432,69 @@ async fn close_does_not_stop_a_slow_consumer_that_receives_until_settled() -> Te
 
     let report = broker.close_timeout_async(secs(60)).await;
     assert!(report.is_drained(), "{report}");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_of_a_stalled_stream_counts_only_undelivered_records() -> TestResult {
+    let earliest = GroupConfig::earliest;
+    let cases = [
+        (earliest().order(Order::Key), 1),
+        (earliest().order(Order::Shared).max_in_flight(2), 1),
+        (earliest().max_in_flight(1), 2),
+    ];
+
+    for (config, partitions) in cases {
+        let broker = paused_broker();
+        let topic = topic(&broker, "t", partitions);
+        let group = topic.group("g", config)?;
+        let mut first = group.consumer("a")?.into_stream();
+        let mut second = group.consumer("b")?.into_stream();
+
+        topic.publish_to(0, 0)?;
+        topic.publish_to(partitions - 1, 1)?;
+        topic.publish_to(0, 0)?;
+        let collected = [first.next().await.unwrap(), second.next().await.unwrap()];
+
+        let (report, ()) = tokio::join!(broker.close_timeout_async(secs(60)), async {
+            let ends = tokio::join!(first.next(), second.next());
+            assert!(matches!(ends, (None, None)));
+            collected.into_iter().for_each(|delivery| delivery.ack().unwrap());
+        });
+
+        assert_eq!(report.unacked(), 1);
+        for error in [first.error(), second.error()] {
+            assert!(matches!(error, Some(Error::Incomplete { unacked: 1 })), "{error:?}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_stream_that_has_yielded_every_record_has_no_error() -> TestResult {
+    let broker = paused_broker();
+    let topics = ["busy", "quiet"].map(|name| topic(&broker, name, 1));
+    let mut busy = topics[0].consumer(GroupConfig::earliest())?.into_stream();
+    let mut quiet = topics[1].consumer(GroupConfig::earliest())?.into_stream();
+
+    // The first record of this key holds up the second, so the close seals no topic.
+    let keyed = topic(&broker, "keyed", 1);
+    let mut slow = keyed.consumer(GroupConfig::earliest().order(Order::Key))?.until_settled();
+    keyed.publish_batch(&mut vec![7, 7])?;
+    let receipt = slow.try_recv(1)?.detach();
+    topics[0].publish(0)?;
+
+    let (report, result) = tokio::join!(broker.close_timeout_async(secs(60)), async {
+        let chunk: Vec<_> = stream::select(&mut busy, &mut quiet).collect().await;
+        chunk.into_iter().try_for_each(Delivery::ack)?;
+
+        receipt.ack()?;
+        slow.try_recv(1)?.ack()?;
+        TestResult::Ok(())
+    });
+    result?;
+
+    assert!(report.is_drained(), "{report}");
+    assert!(busy.error().or(quiet.error()).is_none(), "{:?}", busy.error());
     Ok(())
 }
