@@ -270,7 +270,8 @@ async fn drain_for_close(
 /// see [`super::collectors`].
 ///
 /// The first check leaves them a quarter of the timeout to settle what they have collected. The
-/// second is at the deadline, and only keeps them from waiting forever.
+/// second is at the deadline, and only keeps them from waiting forever. A timeout below
+/// `MIN_TIMEOUT_FOR_STALLS` has only the second check.
 async fn drain_and_stop_stalled(
     context: &Context,
     topics: &[Arc<TopicState>],

@@ -736,8 +736,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// # Errors
     ///
-    /// Fails as [`take_dead_letters`](Self::take_dead_letters) does. If that happens during a call,
-    /// its dead letter stays in the queue, whatever the handler has returned.
+    /// Fails as [`take_dead_letters`](Self::take_dead_letters) does. If that happens while the
+    /// handler is running, its dead letter stays in the queue, whatever the handler returns.
     ///
     /// # Examples
     ///
@@ -1040,9 +1040,9 @@ impl Subscription {
     ///
     /// On a remote topic, the call first waits until the process has claimed its share of the
     /// partitions, and succeeds only once the server has their offsets. A partition that moves to
-    /// another process before its records are settled therefore leads to [`Error::Incomplete`]. It
-    /// returns [`Error::Closed`] after a close, and [`Error::WouldDeadlock`] on the thread of a
-    /// current-thread runtime.
+    /// another process before its records are settled therefore leads to [`Error::Incomplete`].
+    /// The call returns [`Error::Closed`] after a close, and [`Error::WouldDeadlock`] on the thread
+    /// of a current-thread runtime.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
         let wait = self.group.runtime().wait(timeout);
 

@@ -485,10 +485,11 @@ impl Broker {
     /// flight are [fenced](crate::SettleError::Fenced). It receives its backlog after a restart.
     ///
     /// A consumer that asks for more records, but neither receives nor settles any for half of the
-    /// timeout, may be waiting for its own acks. It is closed so that it can settle what it has:
-    /// after three quarters of a timeout of at least a second, together with the idle consumers,
-    /// which its task may have merged with it, and otherwise when the timeout ends. This does not
-    /// apply to a timeout of zero or [`Duration::MAX`], to `Consumer::run`, or after
+    /// timeout, may be waiting for its own acks. It is closed so that it can settle what it has. If
+    /// the timeout is at least a second, that happens after three quarters of it. The idle
+    /// consumers are then closed too, because its task may have merged them with it. With a shorter
+    /// timeout, or if the consumer stalls later, it happens when the timeout ends. None of this
+    /// applies to a timeout of zero or [`Duration::MAX`], to `Consumer::run`, or after
     /// [`Consumer::until_settled`](crate::Consumer::until_settled).
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's

@@ -30,7 +30,8 @@
 //! receives, or in a call on its batch.
 //!
 //! A call with a shorter time limit does not count either, because it ends the cycle by itself. Nor
-//! does a record whose lease is running, if another member could take it over.
+//! does a record whose lease is running, if another member could take it over. A publish does not
+//! count if a short `max_age` will free the capacity that it waits for.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap};
@@ -53,8 +54,8 @@ use crate::types::{MemberId, Position};
 use crate::wait::{Parker, Sleep, Wait};
 use crate::window::{DeliveryId, Window};
 
-/// The longest `max_age` that is left to end a cycle. It is as long as a publish waits by default.
-/// A retention of hours or days would end one too, but much too late to be of use.
+/// A cycle is not reported if a `max_age` of at most this length will end it. This is as long as a
+/// publish waits by default. A longer `max_age` would end the cycle too late to be of use.
 const MAX_WAIT_FOR_EXPIRY: Duration = Duration::from_secs(30);
 
 /// The lock of step 4. A cycle can include topics of several brokers.
@@ -401,7 +402,7 @@ impl BlockedCall {
             let is_reader = |holder| readers.iter().any(|reader| reader.member.id == holder);
             let is_borrowed = |reader: &Arc<Worker>| holds.iter().any(|(_, h)| h.borrows(reader));
             let commit_needs_reader = if readers.iter().any(is_borrowed) {
-                // So may the threads that have a consumer's receipts.
+                // Other threads may still settle the receipts of a consumer that is in a hook.
                 window.status() != PartitionStatus::InFlight
             } else {
                 window.holders().all(is_reader)

@@ -25,9 +25,10 @@
 //! Either the remover sees the sequence and keeps the record, or the join or seek sees
 //! `removing_end` and starts after the record.
 //!
-//! A remover that keeps the record does not lower `removing_end` again. So a join or a seek ignores
-//! it for the records that a group still retains when it reads that group's offset after its fence.
-//! A remover whose first scan sees a later offset executes its fence later, and so sees the target.
+//! A remover that keeps the record does not lower `removing_end` again, so that counter can be too
+//! high. After its fence, a join or a seek therefore also reads the offsets of the groups, and
+//! ignores `removing_end` for the records that one of them still retains. This is safe: a remover
+//! whose first scan sees a later offset executes its fence later, and so sees the target.
 
 mod external;
 mod memory;
@@ -410,8 +411,8 @@ impl Log {
         result
     }
 
-    /// Makes a group that filters or conflates skip its expired records, if it has any and keeps a
-    /// record of this weight out of the log. Returns `false` if there is no such group.
+    /// Skips the expired records of each filtering or conflating group that keeps a record of this
+    /// weight out of the log. Returns `false` if no such group has expired records.
     fn skip_expired_of_filtering_groups(&self, weight: Option<u64>) -> bool {
         if self.config.max_age.is_none() {
             return false;
@@ -949,8 +950,8 @@ impl Log {
         result
     }
 
-    /// Returns the oldest offset that a group keeps both the byte limit and `Unacked` retention
-    /// from removing, or `u64::MAX`.
+    /// Returns the oldest offset that a group protects from both the byte limit and `Unacked`
+    /// retention, or `u64::MAX` if there is no such group.
     fn first_unremovable(&self) -> u64 {
         let first = self.gating.min(|sequence| {
             let is_group = matches!(sequence.role, GatingRole::Committed { .. });

@@ -55,7 +55,7 @@ pub(crate) struct GatingSequence {
 /// What the offset of a gating sequence means.
 pub(crate) enum GatingRole {
     /// The group's committed offset, with the length of the longest chain of its upstream groups.
-    /// `settled` is present if records can expire.
+    /// `settled` is present if records can expire and the group applies backpressure.
     Committed { depth: usize, settled: Option<Box<SettledRecords>> },
     /// The target of a join or a seek that is in progress.
     Target,

@@ -122,7 +122,8 @@ pub enum Order {
 #[non_exhaustive]
 pub enum Overflow {
     /// Publishers wait, for as long as [the topic allows](crate::TopicConfig::block). The topic
-    /// must not [drop its oldest records](crate::TopicConfig::drop_oldest).
+    /// must not [drop its oldest records](crate::TopicConfig::drop_oldest), and a stage with this
+    /// policy must not have a filter.
     Block(usize),
     /// The oldest waiting record is dropped, so publishers do not wait for this group to receive
     /// records. A record that waits for a retry or for its key is also dropped if the topic

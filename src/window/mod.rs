@@ -1097,9 +1097,9 @@ impl Window {
 
             let deadline = match how {
                 Resume::Renew => delivery.deadline.max(self.deadline(moment.now)),
-                // Only an earlier wait keeps this lease. If that wait is the delivery's own, this
-                // one is not, and otherwise the lease has run out. Without this rule, waits that
-                // overlap would keep the lease of a hung call for as long as they continue.
+                // The deadline has passed, so only an earlier wait keeps this lease. If that wait
+                // is the delivery's own, the lease needs no other. Otherwise the call may be hung,
+                // and this wait must not keep its lease too.
                 Resume::Continue if delivery.is_overdue(moment.now) => continue,
                 Resume::Continue => delivery.deadline,
             };
