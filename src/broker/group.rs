@@ -420,6 +420,10 @@ impl<T: Send + Sync + 'static> Group<T> {
         config.validate_for_consumer()?;
 
         let fetcher = self.join(&config, MemberKind::Pull)?.remove(0);
+        if self.topic.context.consumers.is_closing() {
+            // The close would refuse the publishes of a consumer that it does not know.
+            return Err(Error::Closed);
+        }
         self.inner.confirm_join();
 
         Ok(Consumer::new(fetcher, config.strategy))

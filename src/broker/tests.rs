@@ -121,6 +121,20 @@ fn publish_of_a_consumer_during_a_close_takes_no_lock() {
 }
 
 #[test]
+fn consumer_cannot_join_after_a_close_has_listed_the_consumers() {
+    let broker = Broker::new();
+    let topic = broker.create_topic("input", TopicConfig::<u64>::new()).unwrap();
+    let group = topic.group("g", GroupConfig::latest()).unwrap();
+
+    // A close takes this step before it refuses calls.
+    let groups = broker.0.topics().into_iter().flat_map(|topic| topic.groups());
+    broker.0.context.consumers.begin_close(groups);
+
+    assert!(matches!(group.consumer("late"), Err(crate::Error::Closed)));
+    assert!(group.stats().members.is_empty());
+}
+
+#[test]
 fn join_or_seek_in_progress_protects_only_the_records_from_its_target() {
     let broker = Broker::new();
     let accepts = |retention, target: fn(u64, u64) -> u64| {

@@ -9,8 +9,8 @@
 //! close, and is noted only by a receive that takes a lock, as the first one during a close does.
 
 use std::cell::Cell;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
@@ -138,7 +138,11 @@ impl WeakConsumer {
 /// The pull consumers that a publish must recognize: those that have a lease, and all of them once
 /// the broker is closing.
 #[derive(Default)]
-pub(crate) struct Consumers(ArcCell<Vec<WeakConsumer>>);
+pub(crate) struct Consumers {
+    list: ArcCell<Vec<WeakConsumer>>,
+    /// Whether a close has begun to list the consumers. The locks of the groups order it.
+    is_closing: AtomicBool,
+}
 
 impl Consumers {
     /// Adds those of `workers` that are pull consumers.
@@ -152,7 +156,7 @@ impl Consumers {
             return;
         }
 
-        self.0.update(|old| {
+        self.list.update(|old| {
             let live = old.iter().filter(|consumer| consumer.worker.strong_count() > 0);
             (live.chain(&added).cloned().collect(), ())
         });
@@ -161,8 +165,10 @@ impl Consumers {
     /// Lets publishes recognize the consumers of `groups`, and find out without a lock whether
     /// those have records in flight.
     pub(crate) fn begin_close(&self, groups: impl Iterator<Item = Arc<Group>>) {
-        let mut without_lease = Vec::new();
+        // Either the loop finds a consumer that is joining, or that consumer finds this flag.
+        self.is_closing.store(true, Relaxed);
 
+        let mut without_lease = Vec::new();
         for group in groups {
             let mut consumers = group.membership.workers();
             consumers.retain(|worker| worker.member.kind == MemberKind::Pull);
@@ -184,9 +190,15 @@ impl Consumers {
         self.extend(without_lease);
     }
 
+    /// Returns `true` if [`begin_close`](Self::begin_close) may have missed a consumer that the
+    /// caller has just added to its group.
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Relaxed)
+    }
+
     /// Removes all consumers, because the broker has closed.
     pub(crate) fn clear(&self) {
-        self.0.update(|_| (Vec::new(), ()));
+        self.list.update(|_| (Vec::new(), ()));
     }
 
     /// Returns the consumers that receive on this thread, or on the task of `waker`.
@@ -206,7 +218,7 @@ impl Consumers {
             let worker = consumer.worker.upgrade().filter(is_caller)?;
             Some(GroupWorker { group: consumer.group.clone(), worker })
         };
-        self.0.read(|consumers| consumers.iter().filter_map(if_caller).collect())
+        self.list.read(|consumers| consumers.iter().filter_map(if_caller).collect())
     }
 
     /// Returns `true` if the caller is a consumer that has records in flight during a close.
