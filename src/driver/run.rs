@@ -103,8 +103,11 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         Error::require(concurrency > 0, "concurrency", "must be at least 1")?;
         self.fetcher.settle_while_waiting();
 
-        let (group, worker) = (self.fetcher.group.clone(), self.fetcher.worker().clone());
-        let (mut scope, window) = (Some(self.fetcher.group_worker()), &group.settings.window);
+        let group = self.fetcher.group.clone();
+        let worker = self.fetcher.worker().clone();
+        let window = &group.settings.window;
+
+        let mut scope = Some(self.fetcher.group_worker());
         let mut is_busy = vec![false; group.partitions().len()];
         let mut calls = FuturesUnordered::<Call<Fut>>::new();
         let mut end = None;
