@@ -174,7 +174,7 @@ impl Harness {
     }
 
     /// Returns the deliveries that a member's handlers are working on.
-    fn deliveries_of(&self, member: usize) -> Vec<usize> {
+    pub(super) fn deliveries_of(&self, member: usize) -> Vec<usize> {
         self.async_calls.iter().filter(|c| c.member == member).map(|c| c.delivery).collect()
     }
 

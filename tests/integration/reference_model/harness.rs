@@ -491,7 +491,14 @@ impl Harness {
                 let Member { id, handle, .. } = &self.members[member];
                 let mut receipts = self.receipts.iter().map(|&(_, d)| &self.model.deliveries[d]);
                 let has_receipts = receipts.any(|delivery| delivery.member == *id);
-                if !(self.model.closed && (has_receipts || matches!(handle, Handle::Busy(..)))) {
+
+                // Aborting a task releases its records instead of failing them if the close has
+                // refused a publish on the same thread. The executor chooses that thread.
+                let drops_records = !self.deliveries_of(*id).is_empty();
+
+                let has_records =
+                    has_receipts || drops_records || matches!(handle, Handle::Busy(..));
+                if !(self.model.closed && has_records) {
                     self.leave(member);
                 }
             }
@@ -545,6 +552,7 @@ impl Harness {
                     self.model.tick();
                     self.run_tasks();
                     self.finish_step(true);
+                    self.model.end_tick();
                 }
             }
             Operation::Close => self.close(),

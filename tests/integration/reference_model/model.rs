@@ -198,6 +198,11 @@ pub(super) struct Member {
     virtual_time: u64,
     /// With priorities, the virtual time at which the last batch of each level ends.
     level_ends: [u64; 3],
+    /// The partitions that a push member had before the current tick, if that tick has changed them
+    /// and the member has not received since.
+    pub(super) former_partitions: Option<Vec<usize>>,
+    /// Whether the model no longer knows the member's virtual times.
+    pub(super) has_unknown_levels: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -847,6 +852,8 @@ impl Model {
                 turn: 0,
                 virtual_time: 0,
                 level_ends: [0; 3],
+                former_partitions: None,
+                has_unknown_levels: false,
             });
             // The deadline of a member that was alone starts now too.
             let first = if group.members.len() == 2 { 0 } else { group.members.len() - 1 };
@@ -1407,7 +1414,37 @@ impl Model {
 
     /// Advances the clock by one millisecond.
     pub(super) fn tick(&mut self) {
+        let before = self.push_assignments();
         self.now += 1;
+        self.apply_deadlines();
+
+        for ((group, id, former), (.., current)) in before.into_iter().zip(self.push_assignments())
+        {
+            self.groups[group].member(id).former_partitions = (former != current).then_some(former);
+        }
+    }
+
+    /// Notes that everything that the last tick has woken has run.
+    pub(super) fn end_tick(&mut self) {
+        for member in self.groups.iter_mut().flat_map(|group| &mut group.members) {
+            member.former_partitions = None;
+        }
+    }
+
+    /// Returns the group, the id and the partitions of each push member.
+    fn push_assignments(&self) -> Vec<(usize, usize, Vec<usize>)> {
+        let mut assignments = Vec::new();
+
+        for (index, group) in self.groups.iter().enumerate() {
+            for member in group.members.iter().filter(|member| member.spec.driver.is_push()) {
+                assignments.push((index, member.id, group.partitions_of(member.id)));
+            }
+        }
+        assignments
+    }
+
+    /// Stalls the members that have missed their poll deadlines, and expires the leases.
+    fn apply_deadlines(&mut self) {
         for group in self.groups.iter_mut().filter(|group| !group.deleted && !self.closed) {
             if group.spec.order == Order::Partition && group.members.len() > 1 {
                 for member in &mut group.members {

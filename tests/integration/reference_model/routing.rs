@@ -92,7 +92,18 @@ impl Harness {
 
     /// Checks that the levels that a member must try before `partition` have no records for it.
     pub(super) fn check_priority(&mut self, group: usize, member: usize, partition: usize) {
-        let driver = self.model.groups[group].member(member).spec.driver;
+        let state = self.model.groups[group].member(member);
+        let driver = state.spec.driver;
+
+        // A member can be woken at the same time as the timer that gives it another level. Either
+        // may run first, and only a member with several levels is charged for a batch.
+        if state.former_partitions.take().is_some_and(|former| former.contains(&partition)) {
+            state.has_unknown_levels = true;
+        }
+        if state.has_unknown_levels {
+            return;
+        }
+
         let Some(levels) = self.model.levels_in_order(group, member) else { return };
         for level in levels.into_iter().take_while(|&level| level != partition) {
             let competes = match driver {
