@@ -11,7 +11,7 @@ use ringlog::{
     Broker, Error, GroupConfig, Output, PublishError, RecvError, RetryPolicy, TopicConfig,
 };
 
-use crate::fixtures::{JoinableThreads, with_watchdog};
+use crate::fixtures::{HandleOwner, JoinableThreads, with_watchdog};
 use crate::support::*;
 
 //
@@ -189,9 +189,10 @@ fn drain_or_close_in_a_dead_letter_hook_does_not_wait_for_its_record() {
     for call in calls {
         each_driver_and_order(|f| {
             let topic = f.topic(TopicConfig::new());
-            let broker = f.simulator.broker().clone();
+            let owner = HandleOwner::new(f.simulator.broker());
+            let broker = owner.getter();
             let (sender, results) = mpsc::channel();
-            let hook = move |_| sender.send(call(&broker)).unwrap();
+            let hook = move |_| sender.send(call(&broker())).unwrap();
             let group = f.group(&topic, "g", GroupConfig::earliest().on_dead_letter(hook))?;
             f.join_with(&group, "m", |_| Err(ringlog::Failure::reject("malformed")));
 
@@ -210,8 +211,9 @@ fn close_in_a_dead_letter_hook_does_not_wait_for_a_close_that_waits_for_the_hook
     with_watchdog(WATCHDOG, || {
         let broker = Broker::with_config(BrokerConfig::new().close_timeout(Duration::MAX));
         let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
-        let own = broker.clone();
-        let config = GroupConfig::earliest().on_dead_letter(move |_| _ = own.close());
+        let owner = HandleOwner::new(&broker);
+        let own = owner.getter();
+        let config = GroupConfig::earliest().on_dead_letter(move |_| _ = own().close());
         let mut consumer = topic.group("g", config)?.consumer("m")?;
         topic.publish(0)?;
 

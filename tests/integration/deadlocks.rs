@@ -17,7 +17,7 @@ use ringlog::{
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
 
-use crate::fixtures::with_watchdog;
+use crate::fixtures::{HandleOwner, with_watchdog};
 use crate::support::*;
 
 type PublishResult = Result<Position, PublishError<u64>>;
@@ -187,11 +187,25 @@ fn hook_that_publishes_to_its_own_full_topic_gets_would_deadlock() {
 fn with_publishing_hook(
     config: GroupConfig<u64>,
     target: &Topic<u64>,
-) -> (GroupConfig<u64>, mpsc::Receiver<PublishResult>) {
-    let target = target.clone();
-    let (sender, results) = mpsc::channel();
+) -> (GroupConfig<u64>, HookResults) {
+    let owner = HandleOwner::new(target);
+    let target = owner.getter();
+    let (sender, receiver) = mpsc::channel();
 
-    (config.on_dead_letter(move |_| _ = sender.send(target.publish(1))), results)
+    let config = config.on_dead_letter(move |_| _ = sender.send(target().publish(1)));
+    (config, HookResults { receiver, _target: owner })
+}
+
+/// The results of a hook's publishes.
+struct HookResults {
+    receiver: mpsc::Receiver<PublishResult>,
+    _target: HandleOwner<Topic<u64>>,
+}
+
+impl HookResults {
+    fn try_recv(&self) -> Result<PublishResult, mpsc::TryRecvError> {
+        self.receiver.try_recv()
+    }
 }
 
 #[test]

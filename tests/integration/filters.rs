@@ -14,6 +14,7 @@ use ringlog::{
     TopicConfig,
 };
 
+use crate::fixtures::HandleOwner;
 use crate::support::*;
 
 fn multiples_of(divisor: u64) -> GroupConfig<u64> {
@@ -127,10 +128,12 @@ fn gap_counts_dropped_records_but_not_filtered_ones() -> TestResult {
 fn filter_can_call_back_into_the_broker() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = by_digit(&simulator, 4)?;
-    let (own, budget) = (topic.clone(), AtomicI64::new(100));
+    let owner = HandleOwner::new(&topic);
+    let own = owner.getter();
+    let budget = AtomicI64::new(100);
     let config = GroupConfig::latest().overflow(Overflow::DropOldest(2)).filter(move |_| {
-        assert!(own.stats().groups[0].is_consistent());
-        budget.fetch_sub(1, Relaxed) > 0 && own.try_publish(0).is_ok()
+        assert!(own().stats().groups[0].is_consistent());
+        budget.fetch_sub(1, Relaxed) > 0 && own().try_publish(0).is_ok()
     });
     let group = topic.group("g", config)?;
     (0..6).try_for_each(|value| topic.try_publish(value).map(drop))?;

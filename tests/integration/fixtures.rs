@@ -1,4 +1,5 @@
-//! A payload that counts its drops, an executor whose threads can be joined, and a watchdog.
+//! A payload that counts its drops, an executor whose threads can be joined, a watchdog, and an
+//! owner for the handles that closures use.
 
 use std::sync::atomic::AtomicI32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,6 +22,22 @@ pub(crate) fn with_watchdog(limit: Duration, test: impl FnOnce() -> TestResult +
         Ok(result) => result.unwrap(),
         Err(RecvTimeoutError::Timeout) => panic!("the test did not finish within {limit:?}"),
         Err(RecvTimeoutError::Disconnected) => panic::resume_unwind(thread.join().unwrap_err()),
+    }
+}
+
+/// Owns a handle that a hook or a filter uses. If the closure owned the handle of its own topic or
+/// broker, the reference cycle would leak, which AddressSanitizer reports.
+pub(crate) struct HandleOwner<T>(Arc<T>);
+
+impl<T: Clone + Send + Sync + 'static> HandleOwner<T> {
+    pub(crate) fn new(handle: &T) -> Self {
+        Self(Arc::new(handle.clone()))
+    }
+
+    /// Returns a function that returns the handle, and panics once the owner has been dropped.
+    pub(crate) fn getter(&self) -> impl Fn() -> Arc<T> + Send + Sync + use<T> {
+        let handle = Arc::downgrade(&self.0);
+        move || handle.upgrade().expect("the owner outlives the calls of the closure")
     }
 }
 
