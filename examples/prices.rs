@@ -60,10 +60,17 @@ fn main() -> Result<(), Error> {
     println!("\n{QUOTES} quotes published");
     for (name, subscription) in [("ledger", ledger), ("screen", screen), ("sampler", sampler)] {
         let counters = subscription.stats().counters;
-        println!("{name:<8} {:>5} handled, {:>5} dropped", counters.acked, counters.dropped);
+        println!(
+            "{name:<8} {:>5} handled, {:>5} dropped",
+            counters.acked, counters.dropped
+        );
         assert_eq!(counters.acked + counters.dropped, QUOTES);
     }
     assert_eq!(recorded.iter().sum::<u64>(), turnover);
-    println!("the ledger matches the feed's turnover of ${}.{:02}", turnover / 100, turnover % 100);
+    println!(
+        "the ledger matches the feed's turnover of ${}.{:02}",
+        turnover / 100,
+        turnover % 100
+    );
     Ok(())
 }

@@ -22,7 +22,10 @@ fn add_up(mut consumer: Consumer<u64>) -> Result<u64, Error> {
 fn main() -> Result<(), Error> {
     let broker = Broker::new();
     // The topic is much smaller than the input, so the publisher waits whenever it gets ahead.
-    let config = TopicConfig::<u64>::new().partitions(2).capacity(128).block(Duration::MAX);
+    let config = TopicConfig::<u64>::new()
+        .partitions(2)
+        .capacity(128)
+        .block(Duration::MAX);
     let numbers = broker.create_topic("numbers", config)?;
 
     // Each consumer is assigned one of the two partitions.

@@ -21,13 +21,19 @@ fn charge(purchase: Record<'_, Purchase>) -> Result<(), Failure> {
         // Any other error is retried. Later records of this partition wait for the retry.
         return Err("the bank did not answer".into());
     }
-    println!("billing: charged {:?} on attempt {}", purchase.value(), purchase.attempt());
+    println!(
+        "billing: charged {:?} on attempt {}",
+        purchase.value(),
+        purchase.attempt()
+    );
     Ok(())
 }
 
 fn main() -> Result<(), ringlog::Error> {
     let broker = Broker::new();
-    let config = TopicConfig::<Purchase>::new().partitions(2).key(|purchase| purchase.customer);
+    let config = TopicConfig::<Purchase>::new()
+        .partitions(2)
+        .key(|purchase| purchase.customer);
     let orders = broker.create_topic("orders", config)?;
 
     // The two members of this group get one partition each.
@@ -37,10 +43,16 @@ fn main() -> Result<(), ringlog::Error> {
     billing.subscribe("second", charge)?;
 
     // Another group receives every record too, regardless of the failures in `billing`.
-    orders.group("audit", GroupConfig::earliest())?.subscribe("logger", |purchase| {
-        println!("audit: {:?} is at {}", purchase.value(), purchase.position());
-        Ok(())
-    })?;
+    orders
+        .group("audit", GroupConfig::earliest())?
+        .subscribe("logger", |purchase| {
+            println!(
+                "audit: {:?} is at {}",
+                purchase.value(),
+                purchase.position()
+            );
+            Ok(())
+        })?;
 
     for (customer, cents) in [("alice", 1250), ("bob", 400), ("carol", -1), ("alice", 99)] {
         orders.publish(Purchase { customer, cents })?;

@@ -152,7 +152,9 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
     }
 
     fn encode(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String> {
-        let value = value.downcast_ref().expect("the value has the topic's payload type");
+        let value = value
+            .downcast_ref()
+            .expect("the value has the topic's payload type");
         buffer.clear();
         call(|| self.0.encode(value, buffer))
     }
@@ -163,7 +165,9 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         offset: u64,
         buffer: &mut Vec<u8>,
     ) -> Result<(), String> {
-        let record = reader.records::<T>().and_then(|records| records.get(offset));
+        let record = reader
+            .records::<T>()
+            .and_then(|records| records.get(offset));
         self.encode(record.expect("the record is borrowed").0, buffer)
     }
 

@@ -223,12 +223,20 @@ impl FastBatch<'_> {
     #[inline(always)]
     pub(crate) fn try_ack(self, offsets: Range<u64>) -> bool {
         let old = (offsets.start << SHIFT) | FAST | BUSY;
-        let new = (offsets.end << SHIFT) | if offsets.end == self.end { FAST } else { FAST | BUSY };
+        let new = (offsets.end << SHIFT)
+            | if offsets.end == self.end {
+                FAST
+            } else {
+                FAST | BUSY
+            };
         preemption_point();
         // Acquire: the caller sees a waiter that registered before it read the word.
         // Release: a drain that sees the offset also sees what the handler did.
         // These pair with `GatingSequence::synchronize` and `GatingSequence::offset`.
-        self.sequence.word.compare_exchange(old, new, AcqRel, Relaxed).is_ok()
+        self.sequence
+            .word
+            .compare_exchange(old, new, AcqRel, Relaxed)
+            .is_ok()
     }
 }
 
@@ -264,7 +272,12 @@ impl Available for Source<'_> {
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
         // The ring of a remote topic would report a record that has not been fetched as lost.
-        if self.cursor.high_watermark.as_ref().is_some_and(|limit| limit.offset() <= offset) {
+        if self
+            .cursor
+            .high_watermark
+            .as_ref()
+            .is_some_and(|limit| limit.offset() <= offset)
+        {
             return Some(0);
         }
         // A record below the start is a copy, which had passed the upstream groups when it was
@@ -290,13 +303,25 @@ impl Available for Source<'_> {
     }
 
     fn key_hash(&self, offset: u64) -> Option<u64> {
-        let KeyHashes { first_offset, hashes, .. } = self.keys?;
-        hashes.get(usize::try_from(offset.checked_sub(*first_offset)?).ok()?).copied()
+        let KeyHashes {
+            first_offset,
+            hashes,
+            ..
+        } = self.keys?;
+        hashes
+            .get(usize::try_from(offset.checked_sub(*first_offset)?).ok()?)
+            .copied()
     }
 
     fn key_failure(&self, offset: u64) -> Option<Arc<str>> {
-        let KeyHashes { first_offset, hashes, failure } = self.keys?;
-        failure.clone().filter(|_| offset == first_offset + hashes.len() as u64)
+        let KeyHashes {
+            first_offset,
+            hashes,
+            failure,
+        } = self.keys?;
+        failure
+            .clone()
+            .filter(|_| offset == first_offset + hashes.len() as u64)
     }
 }
 
@@ -310,7 +335,11 @@ impl Cursor {
         upstream: Box<[Arc<Cursor>]>,
         selector: Option<Weak<dyn AdvanceSequence>>,
     ) -> Self {
-        let LogLimits { capacity, high_watermark, has_max_age } = limits;
+        let LogLimits {
+            capacity,
+            high_watermark,
+            has_max_age,
+        } = limits;
 
         let can_block_on_expired = has_max_age && capacity != UNLIMITED;
         let settled = can_block_on_expired.then(|| match &selector {
@@ -323,13 +352,17 @@ impl Cursor {
             Some(Overflow::Block(n)) => {
                 QueueLimit::Block(sequence(GatingRole::Queue(selector), n as u64))
             }
-            Some(Overflow::DropNewest(n)) => {
-                QueueLimit::DropNewest { end: AtomicU64::new(start), capacity: n as u64 }
-            }
+            Some(Overflow::DropNewest(n)) => QueueLimit::DropNewest {
+                end: AtomicU64::new(start),
+                capacity: n as u64,
+            },
             _ => QueueLimit::None,
         };
         let depths = upstream.iter().map(|cursor| cursor.depth() + 1);
-        let role = GatingRole::Committed { depth: depths.max().unwrap_or(0), settled };
+        let role = GatingRole::Committed {
+            depth: depths.max().unwrap_or(0),
+            settled,
+        };
         let window = Window::new(config, start);
         let state = State {
             window,
@@ -394,12 +427,18 @@ impl Cursor {
     }
 
     fn upstream_sequences(&self) -> impl Iterator<Item = &Arc<GatingSequence>> {
-        self.upstream.iter().map(|cursor| &cursor.sequence).chain(&self.high_watermark)
+        self.upstream
+            .iter()
+            .map(|cursor| &cursor.sequence)
+            .chain(&self.high_watermark)
     }
 
     /// Returns the lowest committed offset of the upstream groups, or `u64::MAX` without any.
     pub(crate) fn upstream_limit(&self) -> u64 {
-        self.upstream_sequences().map(|sequence| sequence.offset()).min().unwrap_or(u64::MAX)
+        self.upstream_sequences()
+            .map(|sequence| sequence.offset())
+            .min()
+            .unwrap_or(u64::MAX)
     }
 
     /// Replaces the status `Pending` if the record at `offset` is not available to the group yet.
@@ -414,13 +453,17 @@ impl Cursor {
     /// Returns `true` if an upstream group has not committed `offset`. Its next commit then wakes
     /// the waiter that the caller has armed; see [`GatingSequence::synchronize`].
     pub(crate) fn awaits_upstream(&self, offset: u64) -> bool {
-        self.upstream_sequences().any(|sequence| sequence.synchronize() <= offset)
+        self.upstream_sequences()
+            .any(|sequence| sequence.synchronize() <= offset)
     }
 
     /// Returns what the upstream groups have done with the records from `offset` on.
     #[inline]
     pub(crate) fn upstream_state(&self, offset: u64) -> UpstreamState {
-        let end = self.high_watermark.as_ref().map_or(u64::MAX, |sequence| sequence.offset());
+        let end = self
+            .high_watermark
+            .as_ref()
+            .map_or(u64::MAX, |sequence| sequence.offset());
         self.upstream_state_below(offset, end)
     }
 
@@ -476,7 +519,10 @@ impl Cursor {
             preemption_point();
             // Release: a revoke that sees `busy` also sees the stores above. Pairs with `revoke`
             // and `fast_path_view`.
-            self.sequence.word.compare_exchange(word, word | BUSY, Release, Relaxed).ok()?;
+            self.sequence
+                .word
+                .compare_exchange(word, word | BUSY, Release, Relaxed)
+                .ok()?;
         }
         Some(first..end)
     }
@@ -484,7 +530,10 @@ impl Cursor {
     /// Returns a handle that acknowledges a batch that was acquired on the fast path.
     #[inline(always)]
     pub(crate) fn fast_batch(&self, batch_end: u64) -> FastBatch<'_> {
-        FastBatch { sequence: &self.sequence, end: batch_end }
+        FastBatch {
+            sequence: &self.sequence,
+            end: batch_end,
+        }
     }
 
     /// Acknowledges one record under the lock with [`Window::try_ack`]. If that succeeds, the
@@ -537,7 +586,9 @@ impl Cursor {
                 unreadable: caller.unreadable,
             };
             let acquired =
-                state.window.acquire(caller.member, &mut source, max, moment, &mut caller.failed);
+                state
+                    .window
+                    .acquire(caller.member, &mut source, max, moment, &mut caller.failed);
             if let Acquired::Records { gap, .. } = acquired {
                 (caller.detached, caller.gap) = (false, gap);
             }
@@ -587,7 +638,10 @@ impl Cursor {
 
     /// Makes [`may_have_in_flight`](Self::may_have_in_flight) recognize these members.
     pub(crate) fn begin_close(&self, consumers: &[MemberId]) {
-        let new_holding = |&member| Holding { member, state: AtomicU8::new(Holding::NOTHING) };
+        let new_holding = |&member| Holding {
+            member,
+            state: AtomicU8::new(Holding::NOTHING),
+        };
         let holdings = consumers.iter().map(new_holding).collect();
 
         let mut state = self.state.lock();
@@ -598,7 +652,9 @@ impl Cursor {
 
     #[cold]
     fn update_holdings(&self, state: &State) {
-        let Some(holdings) = self.holdings.get() else { return };
+        let Some(holdings) = self.holdings.get() else {
+            return;
+        };
         let holders: FxHashSet<_> = state.window.holders().collect();
 
         for holding in holdings {
@@ -615,7 +671,9 @@ impl Cursor {
     /// [`begin_close`](Self::begin_close). This takes no lock.
     pub(crate) fn may_have_in_flight(&self, member: MemberId) -> bool {
         let mut holdings = self.holdings.get().into_iter().flatten();
-        let Some(holding) = holdings.find(|holding| holding.member == member) else { return false };
+        let Some(holding) = holdings.find(|holding| holding.member == member) else {
+            return false;
+        };
 
         match holding.state.load(Relaxed) {
             // If `fast` is clear, a revoke has not updated the holding yet, and may find a batch.
@@ -628,7 +686,11 @@ impl Cursor {
     /// Reads the up-to-date window without revoking the fast path.
     pub(crate) fn inspect<R>(&self, read: impl FnOnce(&Window) -> R) -> R {
         let state = self.state.lock();
-        read(self.fast_path_view(&state).as_ref().unwrap_or(&state.window))
+        read(
+            self.fast_path_view(&state)
+                .as_ref()
+                .unwrap_or(&state.window),
+        )
     }
 
     /// While the fast path is in use, returns the window that a revoke would produce.
@@ -654,10 +716,15 @@ impl Cursor {
             return Effects::default();
         }
         state.timer = Timestamp::MAX;
-        let deadline = self.fast_path_view(&state).map(|window| window.next_deadline());
+        let deadline = self
+            .fast_path_view(&state)
+            .map(|window| window.next_deadline());
         if let Some(deadline) = deadline.filter(|&time| moment.now < time && time < Timestamp::MAX)
         {
-            return Effects { timer: state.schedule(deadline), ..Effects::default() };
+            return Effects {
+                timer: state.schedule(deadline),
+                ..Effects::default()
+            };
         }
         let committed = self.revoke(&mut state);
         state.window.expire(moment);
@@ -679,7 +746,11 @@ impl Cursor {
         let committed = word >> SHIFT;
         // Acquire: if this is the end of a later batch, `fast_path_view` then sees the acks that
         // preceded it. Pairs with `try_acquire`.
-        committed..if word & BUSY == 0 { committed } else { self.batch_end.load(Acquire) }
+        committed..if word & BUSY == 0 {
+            committed
+        } else {
+            self.batch_end.load(Acquire)
+        }
     }
 
     fn resume(&self, window: &mut Window, (id, member): (DeliveryId, MemberId), batch: Range<u64>) {
@@ -721,7 +792,11 @@ impl Cursor {
         match &self.queue {
             QueueLimit::None => {}
             QueueLimit::Block(sequence) => {
-                let offset = if window.is_sealed() { UNLIMITED } else { window.queue_start() };
+                let offset = if window.is_sealed() {
+                    UNLIMITED
+                } else {
+                    window.queue_start()
+                };
                 if offset != sequence.offset() {
                     sequence.set(offset);
                     sequence_moved = true;

@@ -83,9 +83,16 @@ impl<K: Hash + Eq> Deduplicator<K> {
     /// Creates a deduplicator that remembers the `capacity` most recently completed keys, in
     /// addition to those in progress. An older key counts as new again.
     pub fn new(capacity: usize) -> Self {
-        let history =
-            History { entries: BTreeMap::new(), completed: VecDeque::new(), next_sequence: 0 };
-        Self { capacity, hasher: RandomState::new(), history: Arc::new(Mutex::new(history)) }
+        let history = History {
+            entries: BTreeMap::new(),
+            completed: VecDeque::new(),
+            next_sequence: 0,
+        };
+        Self {
+            capacity,
+            hasher: RandomState::new(),
+            history: Arc::new(Mutex::new(history)),
+        }
     }
 
     /// Calls `operation` and returns `true`, or returns `false` if it has already succeeded for
@@ -134,7 +141,9 @@ impl<K: Hash + Eq> Deduplicator<K> {
         key: K,
         operation: impl FnOnce() -> Result<(), Failure>,
     ) -> Result<bool, Failure> {
-        let Some(attempt) = self.begin(key)? else { return Ok(false) };
+        let Some(attempt) = self.begin(key)? else {
+            return Ok(false);
+        };
 
         operation()?;
         attempt.complete();
@@ -173,7 +182,9 @@ impl<K: Hash + Eq> Deduplicator<K> {
     where
         Fut: Future<Output = Result<(), Failure>>,
     {
-        let Some(attempt) = self.begin(key)? else { return Ok(false) };
+        let Some(attempt) = self.begin(key)? else {
+            return Ok(false);
+        };
 
         operation().await?;
         attempt.complete();
@@ -188,12 +199,24 @@ impl<K: Hash + Eq> Deduplicator<K> {
         let mut unvisited = 0;
         loop {
             let mut history = self.history.lock();
-            let candidate = history.entries.range((hash, unvisited)..=(hash, u64::MAX)).next();
+            let candidate = history
+                .entries
+                .range((hash, unvisited)..=(hash, u64::MAX))
+                .next();
             let Some((&(_, sequence), entry)) = candidate else {
                 let id = (hash, history.next_sequence);
                 history.next_sequence += 1;
-                history.entries.insert(id, Entry { key, is_completed: false });
-                return Ok(Some(Attempt { deduplicator: self, id }));
+                history.entries.insert(
+                    id,
+                    Entry {
+                        key,
+                        is_completed: false,
+                    },
+                );
+                return Ok(Some(Attempt {
+                    deduplicator: self,
+                    id,
+                }));
             };
             let (other, is_completed) = (entry.key.clone(), entry.is_completed);
             drop(history);
@@ -220,10 +243,16 @@ impl<K> Attempt<'_, K> {
         let Self { deduplicator, id } = self;
         mem::forget(self);
         let mut history = deduplicator.history.lock();
-        history.entries.entry(id).and_modify(|entry| entry.is_completed = true);
+        history
+            .entries
+            .entry(id)
+            .and_modify(|entry| entry.is_completed = true);
         history.completed.push_back(id);
         if history.completed.len() > deduplicator.capacity {
-            let evicted = history.completed.pop_front().and_then(|id| history.entries.remove(&id));
+            let evicted = history
+                .completed
+                .pop_front()
+                .and_then(|id| history.entries.remove(&id));
             drop(history);
             unwind::drop_contained(evicted);
         }
@@ -239,12 +268,18 @@ impl<K> Drop for Attempt<'_, K> {
 
 impl<K> Clone for Deduplicator<K> {
     fn clone(&self) -> Self {
-        Self { capacity: self.capacity, hasher: self.hasher.clone(), history: self.history.clone() }
+        Self {
+            capacity: self.capacity,
+            hasher: self.hasher.clone(),
+            history: self.history.clone(),
+        }
     }
 }
 
 impl<K> fmt::Debug for Deduplicator<K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Deduplicator").field("capacity", &self.capacity).finish_non_exhaustive()
+        f.debug_struct("Deduplicator")
+            .field("capacity", &self.capacity)
+            .finish_non_exhaustive()
     }
 }

@@ -244,7 +244,10 @@ impl Reporter {
     /// ```
     #[must_use]
     pub fn max_deleted_names(self, max_deleted_names: usize) -> Self {
-        Self { max_deleted_names, ..self }
+        Self {
+            max_deleted_names,
+            ..self
+        }
     }
 
     /// Reads the stats and updates every metric.
@@ -277,7 +280,9 @@ impl Reporter {
 
 impl fmt::Debug for Reporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reporter").field("labels", &self.labels).finish_non_exhaustive()
+        f.debug_struct("Reporter")
+            .field("labels", &self.labels)
+            .finish_non_exhaustive()
     }
 }
 
@@ -305,8 +310,14 @@ impl Key {
     fn labels(&self, extra: &[Label]) -> Arc<[Label]> {
         let topic = Some(Label::new("topic", self.topic.clone()));
         let group = self.group.clone().map(|group| Label::new("group", group));
-        let partition = self.partition.map(|index| Label::new("partition", index.to_string()));
-        extra.iter().cloned().chain([topic, group, partition].into_iter().flatten()).collect()
+        let partition = self
+            .partition
+            .map(|index| Label::new("partition", index.to_string()));
+        extra
+            .iter()
+            .cloned()
+            .chain([topic, group, partition].into_iter().flatten())
+            .collect()
     }
 }
 
@@ -322,8 +333,14 @@ impl Subject {
         let partition = Some(index);
         Self {
             identity: self.identity.clone(),
-            key: Key { partition, ..self.key.clone() },
-            series: Key { partition, ..self.series.clone() },
+            key: Key {
+                partition,
+                ..self.key.clone()
+            },
+            series: Key {
+                partition,
+                ..self.series.clone()
+            },
         }
     }
 }
@@ -357,7 +374,11 @@ impl Names {
             self.labeled.clear();
         }
 
-        let deleted = self.labeled.values().filter(|is_reported| !**is_reported).count();
+        let deleted = self
+            .labeled
+            .values()
+            .filter(|is_reported| !**is_reported)
+            .count();
         self.is_full = deleted > max_deleted;
 
         for is_reported in self.labeled.values_mut() {
@@ -398,10 +419,28 @@ impl State {
     }
 
     fn report_topic(&mut self, topic: TopicSnapshot, extra: &[Label]) {
-        let TopicSnapshot { identity, name, delayed, partitions, groups, time } = topic;
-        let key = Key { topic: name.clone(), group: None, partition: None };
-        let series = Key { topic: self.names.label((name, None)), ..key.clone() };
-        let topic = Subject { identity, key, series };
+        let TopicSnapshot {
+            identity,
+            name,
+            delayed,
+            partitions,
+            groups,
+            time,
+        } = topic;
+        let key = Key {
+            topic: name.clone(),
+            group: None,
+            partition: None,
+        };
+        let series = Key {
+            topic: self.names.label((name, None)),
+            ..key.clone()
+        };
+        let topic = Subject {
+            identity,
+            key,
+            series,
+        };
 
         self.add(&topic, TOPIC, &delayed, extra);
         for (index, log) in partitions.iter().enumerate() {
@@ -421,16 +460,31 @@ impl State {
         time: Timestamp,
         extra: &[Label],
     ) {
-        let GroupSnapshot { identity, has_generated_name, stats, timestamps } = group;
+        let GroupSnapshot {
+            identity,
+            has_generated_name,
+            stats,
+            timestamps,
+        } = group;
         let name = Some(Arc::from(&*stats.name));
         let label = if has_generated_name {
             UNNAMED.into()
         } else {
             self.names.label((topic.series.topic.clone(), name.clone()))
         };
-        let key = Key { group: name, ..topic.key.clone() };
-        let series = Key { group: Some(label), ..topic.series.clone() };
-        let group = Subject { identity, key, series };
+        let key = Key {
+            group: name,
+            ..topic.key.clone()
+        };
+        let series = Key {
+            group: Some(label),
+            ..topic.series.clone()
+        };
+        let group = Subject {
+            identity,
+            key,
+            series,
+        };
 
         self.add(&group, GROUP, &stats, extra);
         for (index, stats) in stats.partitions.into_iter().enumerate() {
@@ -440,11 +494,20 @@ impl State {
                 let sampled = log.and_then(|log| log.samples.first_seen(stats.committed));
 
                 // If the record has been overwritten, the timestamp is that of a later one.
-                since = timestamps[index].into_iter().chain(sampled).min().unwrap_or(time);
+                since = timestamps[index]
+                    .into_iter()
+                    .chain(sampled)
+                    .min()
+                    .unwrap_or(time);
             }
 
             let age = time.saturating_duration_since(since);
-            self.add(&group.partition(index), GROUP_PARTITION, &(stats, age), extra);
+            self.add(
+                &group.partition(index),
+                GROUP_PARTITION,
+                &(stats, age),
+                extra,
+            );
         }
     }
 
@@ -456,14 +519,27 @@ impl State {
         stats: &S,
         extra: &[Label],
     ) -> &mut Entry {
-        let Subject { identity, key, series } = subject;
-        if self.live.get(key).is_some_and(|entry| !entry.identity.ptr_eq(identity)) {
+        let Subject {
+            identity,
+            key,
+            series,
+        } = subject;
+        if self
+            .live
+            .get(key)
+            .is_some_and(|entry| !entry.identity.ptr_eq(identity))
+        {
             self.live.remove(key);
         }
 
         let entry = self.live.entry(key.clone()).or_insert_with(|| {
             let counts = vec![0; metrics.len()];
-            Entry { identity: identity.clone(), report: 0, counts, samples: Samples::default() }
+            Entry {
+                identity: identity.clone(),
+                report: 0,
+                counts,
+                samples: Samples::default(),
+            }
         });
         entry.report = self.reports;
 
@@ -519,7 +595,11 @@ impl Samples {
         if self.0.last().is_some_and(|last| last.end >= end) {
             return;
         }
-        self.0.push(Sample { end, time, is_used: false });
+        self.0.push(Sample {
+            end,
+            time,
+            is_used: false,
+        });
         if self.0.len() > MAX_SAMPLES {
             // The records of a removed sample pass to the next one, so ages remain lower bounds.
             // Remove the sample that causes the least relative error. Prefer one that is not in
@@ -530,7 +610,11 @@ impl Samples {
                 let error = (since(after.time).as_nanos() << 32) / since(time).as_nanos().max(1);
                 (sample.is_used, error)
             };
-            self.0.remove((1..MAX_SAMPLES).min_by_key(cost).expect("the range is not empty"));
+            self.0.remove(
+                (1..MAX_SAMPLES)
+                    .min_by_key(cost)
+                    .expect("the range is not empty"),
+            );
         }
         self.0.iter_mut().for_each(|sample| sample.is_used = false);
     }

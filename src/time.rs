@@ -75,7 +75,10 @@ const NANOS_PER_SEC: u64 = 1_000_000_000;
 
 #[inline]
 const fn saturating_nanos(duration: Duration) -> u64 {
-    duration.as_secs().saturating_mul(NANOS_PER_SEC).saturating_add(duration.subsec_nanos() as u64)
+    duration
+        .as_secs()
+        .saturating_mul(NANOS_PER_SEC)
+        .saturating_add(duration.subsec_nanos() as u64)
 }
 
 /// A source of time.
@@ -160,7 +163,9 @@ impl SystemClock {
         } else {
             SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
         };
-        Self { offset: saturating_nanos(wall).wrapping_sub(monotonic_nanos()) }
+        Self {
+            offset: saturating_nanos(wall).wrapping_sub(monotonic_nanos()),
+        }
     }
 }
 
@@ -254,7 +259,11 @@ impl ManualClock {
     /// computed its deadline. A waker stays registered until the clock reaches its deadline or
     /// its thread stops waiting.
     pub fn wait_for_sleepers(&self, n: usize) {
-        drop(self.shared.sleeper_added.wait_while(self.lock(), |sleepers| sleepers.len() < n));
+        drop(
+            self.shared
+                .sleeper_added
+                .wait_while(self.lock(), |sleepers| sleepers.len() < n),
+        );
     }
 
     fn update(&self, new_time: impl FnOnce(Timestamp) -> Timestamp) {
@@ -263,8 +272,9 @@ impl ManualClock {
         // Release pairs with the load in `now`: a thread that reads the new time also sees what
         // the test did before it advanced the clock.
         self.shared.now.store(now.0, Ordering::Release);
-        let (mut due, waiting): (Vec<_>, Vec<_>) =
-            sleepers.drain(..).partition(|sleeper| sleeper.deadline <= now);
+        let (mut due, waiting): (Vec<_>, Vec<_>) = sleepers
+            .drain(..)
+            .partition(|sleeper| sleeper.deadline <= now);
         *sleepers = waiting;
         drop(sleepers);
 
@@ -275,7 +285,10 @@ impl ManualClock {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Sleeper>> {
-        self.shared.sleepers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared
+            .sleepers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -296,7 +309,10 @@ impl Clock for ManualClock {
         if deadline <= self.now() {
             return Some(Duration::ZERO);
         }
-        if let Some(sleeper) = sleepers.iter_mut().find(|sleeper| sleeper.waker.will_wake(&waker)) {
+        if let Some(sleeper) = sleepers
+            .iter_mut()
+            .find(|sleeper| sleeper.waker.will_wake(&waker))
+        {
             sleeper.deadline = sleeper.deadline.min(deadline);
         } else {
             sleepers.push(Sleeper { deadline, waker });
@@ -307,7 +323,9 @@ impl Clock for ManualClock {
 
     fn cancel_wake(&self, waker: &Waker) {
         let mut sleepers = self.lock();
-        let index = sleepers.iter().position(|sleeper| sleeper.waker.will_wake(waker));
+        let index = sleepers
+            .iter()
+            .position(|sleeper| sleeper.waker.will_wake(waker));
         let removed = index.map(|index| sleepers.remove(index));
 
         // Dropping a waker runs user code.
@@ -350,7 +368,10 @@ mod tests {
 
     fn reporting_waker(clock: &ManualClock) -> (Waker, mpsc::Receiver<(Timestamp, bool)>) {
         let (sender, receiver) = mpsc::channel();
-        (Arc::new(ReportingWaker(clock.clone(), sender)).into(), receiver)
+        (
+            Arc::new(ReportingWaker(clock.clone(), sender)).into(),
+            receiver,
+        )
     }
 
     #[test]
@@ -359,7 +380,10 @@ mod tests {
         assert_eq!(at(1).saturating_add(Duration::MAX), Timestamp::MAX);
         assert_eq!(at(5).saturating_sub(Duration::from_nanos(2)), at(3));
         assert_eq!(at(5).saturating_sub(Duration::MAX), Timestamp::ZERO);
-        assert_eq!(at(5).saturating_duration_since(at(2)), Duration::from_nanos(3));
+        assert_eq!(
+            at(5).saturating_duration_since(at(2)),
+            Duration::from_nanos(3)
+        );
         assert_eq!(at(2).saturating_duration_since(at(5)), Duration::ZERO);
     }
 
@@ -371,7 +395,9 @@ mod tests {
         let start = clock.now();
         let wall = SystemTime::UNIX_EPOCH.elapsed().unwrap();
         assert!(Duration::from_nanos(start.as_nanos()).abs_diff(wall) < Duration::from_secs(3600));
-        let next = std::iter::repeat_with(|| clock.now()).find(|&now| now != start).unwrap();
+        let next = std::iter::repeat_with(|| clock.now())
+            .find(|&now| now != start)
+            .unwrap();
         assert!(next > start);
     }
 
@@ -383,7 +409,10 @@ mod tests {
                 at(10)
             }
         }
-        assert_eq!(Stopped.wake_at(at(25), Waker::noop()), Some(Duration::from_nanos(15)));
+        assert_eq!(
+            Stopped.wake_at(at(25), Waker::noop()),
+            Some(Duration::from_nanos(15))
+        );
         assert_eq!(Stopped.wake_at(at(5), Waker::noop()), Some(Duration::ZERO));
     }
 

@@ -5,7 +5,10 @@
 //!
 //! A subscriber is user code, so callers must hold no lock and no unpublished claim. This module
 //! contains the subscriber's panics, keeps it from recursing, and keeps it off the timer thread.
-#![cfg_attr(not(feature = "tracing"), allow(unused, reason = "the function bodies are absent"))]
+#![cfg_attr(
+    not(feature = "tracing"),
+    allow(unused, reason = "the function bodies are absent")
+)]
 
 use std::error::Error;
 use std::marker::PhantomData;
@@ -64,7 +67,11 @@ impl<T> List<T> {
 
 #[inline]
 pub(crate) fn dead_letter(
-    Origin { topic, group, partition }: Origin<'_>,
+    Origin {
+        topic,
+        group,
+        partition,
+    }: Origin<'_>,
     offset: u64,
     attempts: u32,
     kind: &str,
@@ -87,7 +94,15 @@ pub(crate) fn storage_failed(error: &StorageError) {
 
 /// Reports that the unsettled records from `offset` on have failed and will be retried.
 #[inline]
-pub(crate) fn retry(Origin { topic, group, partition }: Origin<'_>, offset: u64, error: &Failure) {
+pub(crate) fn retry(
+    Origin {
+        topic,
+        group,
+        partition,
+    }: Origin<'_>,
+    offset: u64,
+    error: &Failure,
+) {
     #[cfg(feature = "tracing")]
     emit(|| {
         debug!(
@@ -110,7 +125,11 @@ impl Gaps {
     pub(crate) fn report(&mut self, origin: Origin<'_>, member: &str, offset: u64, count: u64) {
         #[cfg(feature = "tracing")]
         emit(|| {
-            let Origin { topic, group, partition } = origin;
+            let Origin {
+                topic,
+                group,
+                partition,
+            } = origin;
             // A member that is too slow can find a gap before every delivery.
             match std::mem::replace(&mut self.has_warned, true) {
                 false => warn!(
@@ -130,7 +149,11 @@ impl Gaps {
 pub(crate) fn lease_expired(origin: Origin<'_>, member: Option<&str>, offset: u64, count: u64) {
     #[cfg(feature = "tracing")]
     emit_off_timer(Level::WARN, origin, [member], move |origin, [member]| {
-        let Origin { topic, group, partition } = origin;
+        let Origin {
+            topic,
+            group,
+            partition,
+        } = origin;
         warn!(
             target: "ringlog::lease",
             topic, group, partition, member, offset, count, "lease expired"
@@ -144,14 +167,22 @@ pub(crate) fn partition_assigned(origin: Origin<'_>, from: Option<&str>, to: Opt
     #[cfg(feature = "tracing")]
     match from.and(to) {
         Some(_) => emit_off_timer(Level::INFO, origin, [from, to], |origin, [from, to]| {
-            let Origin { topic, group, partition } = origin;
+            let Origin {
+                topic,
+                group,
+                partition,
+            } = origin;
             info!(
                 target: "ringlog::rebalance",
                 topic, group, partition, from, to, "partition reassigned"
             );
         }),
         None => emit_off_timer(Level::DEBUG, origin, [from, to], |origin, [from, to]| {
-            let Origin { topic, group, partition } = origin;
+            let Origin {
+                topic,
+                group,
+                partition,
+            } = origin;
             debug!(
                 target: "ringlog::rebalance",
                 topic, group, partition, from, to, "partition reassigned"
@@ -239,7 +270,11 @@ impl Span {
     pub(crate) fn new<'a>(describe: impl FnOnce() -> Call<'a>) -> Self {
         Self {
             #[cfg(feature = "tracing")]
-            inner: if Self::may_be_enabled() { new_span(describe()) } else { Contained(None) },
+            inner: if Self::may_be_enabled() {
+                new_span(describe())
+            } else {
+                Contained(None)
+            },
         }
     }
 
@@ -254,8 +289,20 @@ impl Span {
 
 #[cfg(feature = "tracing")]
 #[cold]
-fn new_span(Call { origin, member, count, offset, attempt }: Call<'_>) -> Contained<tracing::Span> {
-    let Origin { topic, group, partition } = origin;
+fn new_span(
+    Call {
+        origin,
+        member,
+        count,
+        offset,
+        attempt,
+    }: Call<'_>,
+) -> Contained<tracing::Span> {
+    let Origin {
+        topic,
+        group,
+        partition,
+    } = origin;
     Contained(emit(|| {
         trace_span!(
             target: "ringlog::delivery",
@@ -305,7 +352,11 @@ mod subscriber {
     /// Calls the subscriber, unless the subscriber has itself caused the event.
     #[cold]
     pub(super) fn emit<R>(call: impl FnOnce() -> R) -> Option<R> {
-        if IN_SUBSCRIBER.get() { None } else { contain(call) }
+        if IN_SUBSCRIBER.get() {
+            None
+        } else {
+            contain(call)
+        }
     }
 
     /// Emits an event that can occur on the timer thread, which must not run user code. A timer
@@ -324,9 +375,16 @@ mod subscriber {
             return;
         }
         let (topic, group) = (origin.topic.to_owned(), origin.group.to_owned());
-        let (partition, members) = (origin.partition, members.map(|name| name.map(str::to_owned)));
+        let (partition, members) = (
+            origin.partition,
+            members.map(|name| name.map(str::to_owned)),
+        );
         let event = Box::new(move || {
-            let origin = Origin { topic: &topic, group: &group, partition };
+            let origin = Origin {
+                topic: &topic,
+                group: &group,
+                partition,
+            };
             event(origin, members.each_ref().map(Option::as_deref));
         });
         // If the queue is full, or its thread could not be started, the event is discarded.

@@ -168,10 +168,12 @@ fn pool_delivers_the_records_of_two_publishers() -> TestResult {
     let pool = Pool::new(2)?;
     for name in ["first", "second"] {
         let member = MemberConfig::new("m").executor(pool.clone());
-        topic.group(name, GroupConfig::latest())?.subscribe(member, |record| {
-            assert!(**record.value() < 3);
-            Ok(())
-        })?;
+        topic
+            .group(name, GroupConfig::latest())?
+            .subscribe(member, |record| {
+                assert!(**record.value() < 3);
+                Ok(())
+            })?;
     }
 
     thread::scope(|scope| {

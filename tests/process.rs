@@ -34,15 +34,30 @@ fn run_in_child(body: impl FnOnce()) -> Output {
         println!("the child has finished");
         std::process::exit(0);
     }
-    let test = thread::current().name().expect("a test thread has the test's name").to_owned();
+    let test = thread::current()
+        .name()
+        .expect("a test thread has the test's name")
+        .to_owned();
     let mut child = Command::new(env::current_exe().unwrap());
-    child.args([&test, "--exact", "--nocapture"]).env(IS_CHILD, "1").output().unwrap()
+    child
+        .args([&test, "--exact", "--nocapture"])
+        .env(IS_CHILD, "1")
+        .output()
+        .unwrap()
 }
 
 fn isolated(body: impl FnOnce()) {
-    let Output { status, stdout, stderr } = run_in_child(body);
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = run_in_child(body);
     let finished = String::from_utf8_lossy(&stdout).contains("the child has finished");
-    assert!(status.success() && finished, "{status}\n{}", String::from_utf8_lossy(&stderr));
+    assert!(
+        status.success() && finished,
+        "{status}\n{}",
+        String::from_utf8_lossy(&stderr)
+    );
 }
 
 /// Counts the allocations of each thread, and can call a hook before each of them.
@@ -120,7 +135,9 @@ mod allocation {
                 publish(value);
                 consumer.recv(1).unwrap().ack().unwrap();
                 while let Ok(batch) = consumer.try_recv(64) {
-                    batch.iter().for_each(|record| batch.settle(record.offset(), Ok(())).unwrap());
+                    batch
+                        .iter()
+                        .for_each(|record| batch.settle(record.offset(), Ok(())).unwrap());
                 }
                 for task in &mut tasks {
                     while task.poll(Some(&waker)) == Step::Progress {}
@@ -154,7 +171,10 @@ mod allocation {
             (0..CYCLES).map(in_use).min().unwrap()
         };
         let [_warm_up, early, _, late] = [(); 4].map(|()| least_in_use());
-        assert!(late - early <= bytes_per_cycle * 2 * CYCLES, "{early} bytes grew to {late}");
+        assert!(
+            late - early <= bytes_per_cycle * 2 * CYCLES,
+            "{early} bytes grew to {late}"
+        );
     }
 
     #[test]
@@ -174,7 +194,10 @@ mod allocation {
             // Each consumer waits for a retry, so that it needs the timer as well as its token.
             let [mut first, mut second, streamed, running] = ["a", "b", "c", "d"].map(|name| {
                 let group = topic.group(name, GroupConfig::earliest()).unwrap();
-                let mut consumer = group.consumer("m").unwrap().with_cancellation(token.clone());
+                let mut consumer = group
+                    .consumer("m")
+                    .unwrap()
+                    .with_cancellation(token.clone());
                 consumer.recv(1).unwrap().nack("failed").unwrap();
                 consumer
             });
@@ -193,8 +216,15 @@ mod allocation {
                     second.recv_async(1).map(drop).boxed(),
                 ];
                 let mut cx = Context::from_waker(&waker);
-                assert!(kept.iter_mut().all(|future| future.poll_unpin(&mut cx).is_pending()));
-                assert!(recreated.iter_mut().all(|future| future.poll_unpin(&mut cx).is_pending()));
+                assert!(
+                    kept.iter_mut()
+                        .all(|future| future.poll_unpin(&mut cx).is_pending())
+                );
+                assert!(
+                    recreated
+                        .iter_mut()
+                        .all(|future| future.poll_unpin(&mut cx).is_pending())
+                );
             });
         });
     }
@@ -210,7 +240,9 @@ mod allocation {
             let join_and_leave = |simulator: &Simulator, topic: &Topic<u64>| {
                 let config = GroupConfig::latest().lease(Duration::from_secs(1));
                 let group = topic.group("g", config.dead_letter_capacity(1)).unwrap();
-                let member = group.subscribe("m", |_| Err(Failure::reject("failed"))).unwrap();
+                let member = group
+                    .subscribe("m", |_| Err(Failure::reject("failed")))
+                    .unwrap();
                 topic.publish_to(0, 7).unwrap();
                 simulator.advance(Duration::from_secs(2));
                 member.stop();
@@ -237,7 +269,10 @@ mod allocation {
     fn deleted_groups_leave_no_lease_checks_in_the_timer() {
         isolated(|| {
             let simulator = Simulator::new(0);
-            let topic = simulator.broker().create_topic("t", config().capacity(4)).unwrap();
+            let topic = simulator
+                .broker()
+                .create_topic("t", config().capacity(4))
+                .unwrap();
 
             assert_leaks_nothing(|| {
                 let config = GroupConfig::latest().lease(Duration::from_secs(3600));
@@ -256,7 +291,9 @@ mod allocation {
             let broker = simulator.broker();
             let topic = broker.create_topic("t", config().capacity(4)).unwrap();
             let group = topic.group("g", GroupConfig::latest()).unwrap();
-            broker.subscribe_matching::<u64>("replies.*", |_| Ok(())).unwrap();
+            broker
+                .subscribe_matching::<u64>("replies.*", |_| Ok(()))
+                .unwrap();
 
             let mut names = (0..).map(|index| format!("replies.{index}"));
             assert_leaks_nothing(|| {
@@ -271,7 +308,10 @@ mod allocation {
                     group.consumer(&*name).unwrap(),
                     topic.consumer(GroupConfig::latest()).unwrap(),
                 ));
-                let _ = broker.subscribe_matching::<u64>("t", |_| Ok(())).unwrap().stop();
+                let _ = broker
+                    .subscribe_matching::<u64>("t", |_| Ok(()))
+                    .unwrap()
+                    .stop();
                 simulator.run_until_idle();
             });
         });
@@ -292,7 +332,10 @@ mod allocation {
             let mut names = (0..).map(|index| format!("g{index}"));
             assert_grows_by_at_most(50, || {
                 let (name, config) = (names.next().unwrap(), GroupConfig::<u64>::latest());
-                let _ = broker.group_matching("t", &name, config, |_| Ok(())).unwrap().stop();
+                let _ = broker
+                    .group_matching("t", &name, config, |_| Ok(()))
+                    .unwrap()
+                    .stop();
             });
         });
     }
@@ -301,11 +344,26 @@ mod allocation {
     fn dead_letters_leave_no_withheld_ranges_behind() {
         isolated(|| {
             let simulator = Simulator::new(0);
-            let topic = simulator.broker().create_topic("t", config().capacity(4)).unwrap();
-            let first = topic.group("a", GroupConfig::latest().dead_letter_capacity(1)).unwrap();
-            let stage = topic.group("b", GroupConfig::latest().after(["a"])).unwrap();
-            let reject_one = |value| if value == 1 { Err(Failure::reject("no")) } else { Ok(()) };
-            first.subscribe("m", move |record| reject_one(*record)).unwrap();
+            let topic = simulator
+                .broker()
+                .create_topic("t", config().capacity(4))
+                .unwrap();
+            let first = topic
+                .group("a", GroupConfig::latest().dead_letter_capacity(1))
+                .unwrap();
+            let stage = topic
+                .group("b", GroupConfig::latest().after(["a"]))
+                .unwrap();
+            let reject_one = |value| {
+                if value == 1 {
+                    Err(Failure::reject("no"))
+                } else {
+                    Ok(())
+                }
+            };
+            first
+                .subscribe("m", move |record| reject_one(*record))
+                .unwrap();
             stage.subscribe("m", |_| Ok(())).unwrap();
 
             assert_leaks_nothing(|| {
@@ -328,10 +386,14 @@ mod allocation {
                 topic.publish_batch(&mut values).unwrap();
             });
 
-            let topic = broker.create_topic("keyed", config().partitions(2).key(|v| v)).unwrap();
+            let topic = broker
+                .create_topic("keyed", config().partitions(2).key(|v| v))
+                .unwrap();
             assert_allocates_nothing(&topic, |value| assert!(topic.publish(value).is_ok()));
 
-            let topic = broker.create_topic("keys", config().partitions(2).key(|v| v)).unwrap();
+            let topic = broker
+                .create_topic("keys", config().partitions(2).key(|v| v))
+                .unwrap();
             assert_allocates_nothing(&topic, |value| {
                 values.extend(value..value + 3);
                 topic.publish_batch(&mut values).unwrap();
@@ -420,12 +482,19 @@ mod allocation {
 
         fn publish() -> (u64, u64) {
             let value = NEXT.fetch_add(1, SeqCst) as u64;
-            (TOPIC.get().unwrap().try_publish(value).unwrap().offset, value)
+            (
+                TOPIC.get().unwrap().try_publish(value).unwrap().offset,
+                value,
+            )
         }
 
         let broker = Broker::new();
         let topic = TOPIC.get_or_init(|| broker.create_topic("t", TopicConfig::new()).unwrap());
-        let mut consumer = topic.group("g", GroupConfig::latest()).unwrap().consumer("m").unwrap();
+        let mut consumer = topic
+            .group("g", GroupConfig::latest())
+            .unwrap()
+            .consumer("m")
+            .unwrap();
         let mut published = Vec::with_capacity(1_000);
         HOOK.set(Some(|layout| {
             // Only the slots of a page are this large. Every other call fills more than that page.
@@ -444,7 +513,11 @@ mod allocation {
             batch.ack().unwrap();
         }
         assert!(NESTED.load(SeqCst) >= 2);
-        assert!(published.iter().all(|&(offset, value)| values[offset as usize] == value));
+        assert!(
+            published
+                .iter()
+                .all(|&(offset, value)| values[offset as usize] == value)
+        );
         values.sort_unstable();
         assert_eq!(values, Vec::from_iter(0..NEXT.load(SeqCst) as u64));
     }
@@ -471,22 +544,36 @@ mod out_of_memory {
     #[test]
     fn creating_a_topic_beyond_the_memory_limit_fails() {
         isolated(|| {
-            let limit = libc::rlimit { rlim_cur: 1 << 30, rlim_max: 1 << 30 };
+            let limit = libc::rlimit {
+                rlim_cur: 1 << 30,
+                rlim_max: 1 << 30,
+            };
             // SAFETY: The pointer refers to a valid limit.
             assert_eq!(unsafe { libc::setrlimit(libc::RLIMIT_AS, &limit) }, 0);
             let broker = Broker::new();
 
             for (partitions, capacity) in [(1, 1 << 30), (1 << 16, 1 << 14)] {
-                let config = TopicConfig::<u64>::new().partitions(partitions).capacity(capacity);
+                let config = TopicConfig::<u64>::new()
+                    .partitions(partitions)
+                    .capacity(capacity);
                 let result = broker.create_single_producer("t", config);
                 assert!(matches!(result, Err(Error::InvalidConfig { .. })));
             }
 
             // With several producers, only the page tables are allocated in advance.
-            let config = TopicConfig::<u64>::new().partitions(1 << 16).capacity(1 << 30);
-            assert!(matches!(broker.create_topic("t", config), Err(Error::InvalidConfig { .. })));
+            let config = TopicConfig::<u64>::new()
+                .partitions(1 << 16)
+                .capacity(1 << 30);
+            assert!(matches!(
+                broker.create_topic("t", config),
+                Err(Error::InvalidConfig { .. })
+            ));
 
-            assert!(broker.create_single_producer("t", TopicConfig::<u64>::new()).is_ok());
+            assert!(
+                broker
+                    .create_single_producer("t", TopicConfig::<u64>::new())
+                    .is_ok()
+            );
         });
     }
 
@@ -504,7 +591,10 @@ mod out_of_memory {
                     assert_eq!(topic.try_publish(LARGE), expected);
                     assert_eq!(topic.publish(LARGE), expected);
                     assert_eq!(topic.publish_async(LARGE).now_or_never().unwrap(), expected);
-                    assert_eq!(topic.publish_after(LARGE, Duration::ZERO), expected.map(drop));
+                    assert_eq!(
+                        topic.publish_after(LARGE, Duration::ZERO),
+                        expected.map(drop)
+                    );
 
                     let result = topic.publish_batch(&mut batch);
                     assert_eq!(result, Err(PublishError::OutOfMemory { value: () }));
@@ -539,7 +629,10 @@ mod out_of_memory {
     fn due_record_waits_until_a_page_can_be_allocated() {
         isolated(|| {
             let simulator = Simulator::new(0);
-            let topic = simulator.broker().create_topic("t", TopicConfig::new()).unwrap();
+            let topic = simulator
+                .broker()
+                .create_topic("t", TopicConfig::new())
+                .unwrap();
             let mut consumer = topic.consumer(GroupConfig::latest()).unwrap();
             topic.publish_after(LARGE, Duration::ZERO).unwrap();
 
@@ -584,7 +677,10 @@ mod large_payloads {
     /// Runs `test` on a thread with enough stack to pass the payload by value.
     fn with_large_stack(test: fn() -> Result<(), Error>) {
         isolated(|| {
-            let thread = thread::Builder::new().stack_size(512 << 20).spawn(test).unwrap();
+            let thread = thread::Builder::new()
+                .stack_size(512 << 20)
+                .spawn(test)
+                .unwrap();
             thread.join().unwrap().unwrap();
         });
     }
@@ -592,7 +688,10 @@ mod large_payloads {
     /// Creates a topic whose publishers soon have to clone the first record for an idle group.
     fn topic_with_copies(broker: &Broker) -> Result<Topic<Huge>, Error> {
         let topic = broker.create_topic("copied", TopicConfig::new().capacity(2))?;
-        topic.group("idle", GroupConfig::latest().overflow(Overflow::DropNewest(1)))?;
+        topic.group(
+            "idle",
+            GroupConfig::latest().overflow(Overflow::DropNewest(1)),
+        )?;
         Ok(topic)
     }
 
@@ -625,7 +724,9 @@ mod large_payloads {
     fn small_stack_of_a_runtime_or_a_close_does_not_hold_delayed_payloads() {
         with_large_stack(|| {
             for closes in [false, true] {
-                let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_time()
+                    .build();
                 let runtime = runtime.unwrap();
                 let config = BrokerConfig::new().tokio_clock(runtime.handle().clone());
                 let broker = Broker::with_config(config);
@@ -700,7 +801,10 @@ mod large_payloads {
         with_large_stack(|| {
             let disk = SimulatedDisk::new(0);
             let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new())?;
-            let config = TopicConfig::new().durable_with(Fill).capacity(1).block(Duration::MAX);
+            let config = TopicConfig::new()
+                .durable_with(Fill)
+                .capacity(1)
+                .block(Duration::MAX);
             let topic = broker.create_topic("t", config)?;
             for _ in 0..4 {
                 topic.publish([7; SIZE])?;
@@ -748,8 +852,16 @@ mod suspension {
     /// each time. If `probe` blocks, the process's alarm fails the test.
     fn while_suspended(mut work: impl FnMut() + Send + 'static, mut probe: impl FnMut()) {
         // SAFETY: The handler only uses atomics and sleeps, which is safe in a signal handler.
-        unsafe { libc::signal(libc::SIGUSR1, suspend as extern "C" fn(_) as libc::sighandler_t) };
-        let (done, calls) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        unsafe {
+            libc::signal(
+                libc::SIGUSR1,
+                suspend as extern "C" fn(_) as libc::sighandler_t,
+            )
+        };
+        let (done, calls) = (
+            Arc::new(AtomicBool::new(false)),
+            Arc::new(AtomicUsize::new(0)),
+        );
         let worker = thread::spawn({
             let (done, calls) = (done.clone(), calls.clone());
             move || {
@@ -765,7 +877,10 @@ mod suspension {
             let before = calls.load(SeqCst);
             wait_until(|_| calls.load(SeqCst) > before);
             // SAFETY: The thread has not been joined.
-            assert_eq!(unsafe { libc::pthread_kill(worker.as_pthread_t() as _, libc::SIGUSR1) }, 0);
+            assert_eq!(
+                unsafe { libc::pthread_kill(worker.as_pthread_t() as _, libc::SIGUSR1) },
+                0
+            );
             wait_until(|state| state != RUNNING);
             if STATE.load(SeqCst) == SUSPENDED {
                 probe();
@@ -796,13 +911,20 @@ mod suspension {
     fn try_publish_returns_while_a_waiting_publisher_is_suspended() {
         isolated(|| {
             let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
-            let topic = broker.create_topic("t", TopicConfig::new().capacity(1)).unwrap();
+            let topic = broker
+                .create_topic("t", TopicConfig::new().capacity(1))
+                .unwrap();
             topic.group("idle", GroupConfig::earliest()).unwrap();
             topic.publish(0).unwrap();
             let other = topic.clone();
             while_suspended(
                 move || assert!(other.publish_timeout(1, Duration::from_nanos(1)).is_err()),
-                || assert!(matches!(topic.try_publish(2), Err(PublishError::Full { .. }))),
+                || {
+                    assert!(matches!(
+                        topic.try_publish(2),
+                        Err(PublishError::Full { .. })
+                    ))
+                },
             );
         });
     }
@@ -840,33 +962,58 @@ mod seccomp {
 
     /// Makes the kernel kill the process if this thread, or one that it starts, calls `membarrier`.
     fn forbid_membarrier() {
-        install_filter(libc::SYS_membarrier, SECCOMP_RET_KILL_PROCESS, SECCOMP_RET_ALLOW);
+        install_filter(
+            libc::SYS_membarrier,
+            SECCOMP_RET_KILL_PROCESS,
+            SECCOMP_RET_ALLOW,
+        );
     }
 
     /// Makes the kernel kill the process if this thread makes a system call. Reading the clock is
     /// allowed, because it is a system call on machines without a vDSO clock.
     fn forbid_system_calls() {
-        install_filter(libc::SYS_clock_gettime, SECCOMP_RET_ALLOW, SECCOMP_RET_KILL_PROCESS);
+        install_filter(
+            libc::SYS_clock_gettime,
+            SECCOMP_RET_ALLOW,
+            SECCOMP_RET_KILL_PROCESS,
+        );
     }
 
     /// Applies `action` to one system call of this thread, and `otherwise` to all others.
     fn install_filter(call: libc::c_long, action: u32, otherwise: u32) {
         use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_LD, BPF_RET, BPF_W, c_ulong};
 
-        let step = |code: u32, k, jf| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+        let step = |code: u32, k, jf| libc::sock_filter {
+            code: code as u16,
+            jt: 0,
+            jf,
+            k,
+        };
         let mut filter = [
             step(BPF_LD | BPF_W | BPF_ABS, 0, 0),
             step(BPF_JMP | BPF_JEQ, call as u32, 1),
             step(BPF_RET, action, 0),
             step(BPF_RET, otherwise, 0),
         ];
-        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+        let program = libc::sock_fprog {
+            len: filter.len() as u16,
+            filter: filter.as_mut_ptr(),
+        };
         let (off, on, mode): (c_ulong, c_ulong, c_ulong) = (0, 1, libc::SECCOMP_MODE_FILTER.into());
         // SAFETY: The arguments are those that `setrlimit` and `prctl` document.
         unsafe {
-            libc::setrlimit(libc::RLIMIT_CORE, &libc::rlimit { rlim_cur: 0, rlim_max: 0 });
+            libc::setrlimit(
+                libc::RLIMIT_CORE,
+                &libc::rlimit {
+                    rlim_cur: 0,
+                    rlim_max: 0,
+                },
+            );
             assert_eq!(libc::prctl(libc::PR_SET_NO_NEW_PRIVS, on, off, off, off), 0);
-            assert_eq!(libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program), 0);
+            assert_eq!(
+                libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program),
+                0
+            );
         }
     }
 
@@ -877,11 +1024,18 @@ mod seccomp {
             let broker = Broker::with_config(BrokerConfig::new().wait_strategy(Park));
             let config = TopicConfig::new().capacity(4).block(Duration::MAX);
             let multi = broker.create_topic("multi", config.clone()).unwrap();
-            let (single, mut producer) =
-                broker.create_single_producer("single", config.without_membarrier()).unwrap();
+            let (single, mut producer) = broker
+                .create_single_producer("single", config.without_membarrier())
+                .unwrap();
             for topic in [&multi, &single] {
                 let group = topic.group("g", GroupConfig::earliest()).unwrap();
-                assert!(group.consumer("pull").unwrap().recv_timeout(1, Duration::ZERO).is_err());
+                assert!(
+                    group
+                        .consumer("pull")
+                        .unwrap()
+                        .recv_timeout(1, Duration::ZERO)
+                        .is_err()
+                );
                 group.subscribe("push", |_| Ok(())).unwrap();
                 group.replay(StartAt::Earliest).unwrap();
             }
@@ -1105,7 +1259,9 @@ mod idle {
         let awake_threads = || {
             let tasks = fs::read_dir("/proc/self/task").unwrap();
             let stats = tasks.map(|task| fs::read_to_string(task.unwrap().path().join("stat")));
-            stats.filter(|stat| !stat.as_ref().unwrap().contains(") S ")).count()
+            stats
+                .filter(|stat| !stat.as_ref().unwrap().contains(") S "))
+                .count()
         };
         loop {
             // One scan can miss a thread that another one wakes, but the latter then counts a call.
@@ -1126,8 +1282,9 @@ mod idle {
             let broker = Broker::with_config(config.wait_strategy(WaitStrategy::Park));
             let topic = broker.create_topic("t", TopicConfig::new()).unwrap();
             topic.publish(1).unwrap();
-            let config =
-                GroupConfig::new(StartAt::Committed).lease(lease).offset_store(counting.clone());
+            let config = GroupConfig::new(StartAt::Committed)
+                .lease(lease)
+                .offset_store(counting.clone());
             let mut consumers = Vec::new();
             for index in 0..1_000 {
                 let group = topic.group(&index.to_string(), config.clone()).unwrap();

@@ -100,7 +100,10 @@ impl Clone for Event {
 
 impl Drop for Event {
     fn drop(&mut self) {
-        assert!(LIVE_PAYLOADS.fetch_sub(1, Relaxed) > 0, "a payload was dropped twice");
+        assert!(
+            LIVE_PAYLOADS.fetch_sub(1, Relaxed) > 0,
+            "a payload was dropped twice"
+        );
     }
 }
 
@@ -140,17 +143,32 @@ struct GroupKind {
 impl GroupKind {
     /// Returns each order with each overflow policy, and a plain group, which uses the fast path.
     fn all() -> Vec<Self> {
-        let mut kinds = vec![Self { order: Order::Partition, overflow: None, has_lease: false }];
-        let policies = [Overflow::Block(12), Overflow::DropOldest(8), Overflow::DropNewest(8)];
+        let mut kinds = vec![Self {
+            order: Order::Partition,
+            overflow: None,
+            has_lease: false,
+        }];
+        let policies = [
+            Overflow::Block(12),
+            Overflow::DropOldest(8),
+            Overflow::DropNewest(8),
+        ];
         for order in [Order::Partition, Order::Shared, Order::Key] {
             let policies = policies.map(Some).into_iter().chain([None]);
-            kinds.extend(policies.map(|overflow| Self { order, overflow, has_lease: true }));
+            kinds.extend(policies.map(|overflow| Self {
+                order,
+                overflow,
+                has_lease: true,
+            }));
         }
         kinds
     }
 
     fn is_lossy(self) -> bool {
-        matches!(self.overflow, Some(Overflow::DropOldest(_) | Overflow::DropNewest(_)))
+        matches!(
+            self.overflow,
+            Some(Overflow::DropOldest(_) | Overflow::DropNewest(_))
+        )
     }
 
     /// Returns whether the group can lose a record that it has already delivered.
@@ -190,15 +208,24 @@ impl Checker {
     fn set_flag(&self, trace: &Trace, flag: u8) {
         const FINAL: u8 = ACKED | DEAD_LETTERED;
         let before = trace.flags[self.index].fetch_or(flag, Relaxed);
-        assert!(flag & FINAL == 0 || before & FINAL == 0, "{}: settled twice", self.name);
+        assert!(
+            flag & FINAL == 0 || before & FINAL == 0,
+            "{}: settled twice",
+            self.name
+        );
     }
 
     fn on_dead_letter(&self, dead_letter: &DeadLetter<Event>) {
         if let Some(Event(trace)) = dead_letter.payload() {
             return self.set_flag(trace, DEAD_LETTERED);
         }
-        assert!(self.kind.drops_oldest(), "the payload is missing: {dead_letter}");
-        self.totals.dead_letters_without_payload.fetch_add(1, Relaxed);
+        assert!(
+            self.kind.drops_oldest(),
+            "the payload is missing: {dead_letter}"
+        );
+        self.totals
+            .dead_letters_without_payload
+            .fetch_add(1, Relaxed);
     }
 
     fn add_to_totals(&self, flags: u8) {
@@ -208,7 +235,11 @@ impl Checker {
             &self.totals.acked
         } else {
             let may_be_lost = self.kind.drops_oldest() || (self.kind.is_lossy() && flags == 0);
-            assert!(may_be_lost, "{}: a record with flags {flags:#b} was lost", self.name);
+            assert!(
+                may_be_lost,
+                "{}: a record with flags {flags:#b} was lost",
+                self.name
+            );
             &self.totals.unsettled
         };
         total.fetch_add(1, Relaxed);
@@ -226,10 +257,25 @@ impl Checker {
         assert_eq!(counters.acked, totals.acked.load(Relaxed), "{context}");
         assert_eq!(counters.dead_lettered, dead_lettered, "{context}");
         assert_eq!(counters.dropped, dropped, "{context}");
-        assert_eq!(counters.acked + dead_lettered + dropped, published, "{context}");
-        assert_eq!(stats.dead_letters + stats.dead_letters_evicted, dead_lettered, "{context}");
+        assert_eq!(
+            counters.acked + dead_lettered + dropped,
+            published,
+            "{context}"
+        );
+        assert_eq!(
+            stats.dead_letters + stats.dead_letters_evicted,
+            dead_lettered,
+            "{context}"
+        );
         assert!(totals.gaps.load(Relaxed) <= dropped, "{context}");
-        assert!(if self.kind.is_lossy() { dropped > 0 } else { dead_lettered > 0 }, "{context}");
+        assert!(
+            if self.kind.is_lossy() {
+                dropped > 0
+            } else {
+                dead_lettered > 0
+            },
+            "{context}"
+        );
     }
 }
 
@@ -249,7 +295,10 @@ struct Worker {
 impl Worker {
     fn receive(&self, record: Record<'_, Event>) -> Delivery {
         self.checker.set_flag(&record.0, DELIVERED);
-        Delivery { trace: record.0.clone(), position: record.position() }
+        Delivery {
+            trace: record.0.clone(),
+            position: record.position(),
+        }
     }
 
     /// Processes a record, with a random fault, and passes the result to `settle`. That returns the
@@ -259,7 +308,9 @@ impl Worker {
         Delivery { trace, position }: &Delivery,
         settle: impl FnOnce(Result<(), Failure>) -> Option<Result<(), SettleError>>,
     ) {
-        let Checker { name, kind, totals, .. } = &*self.checker;
+        let Checker {
+            name, kind, totals, ..
+        } = &*self.checker;
         let latest = &self.checker.latest[trace.key];
         let previous = match kind.order {
             Order::Key => latest.fetch_max(trace.sequence, Relaxed),
@@ -290,9 +341,15 @@ impl Worker {
             Some(Err(error)) => panic!("{name}: {position}: {error}"),
             // Order is promised only to a member that still held the record when it settled it.
             Some(Ok(())) => {
-                assert!(!hangs, "{name}: {position} was settled after its lease had expired");
+                assert!(
+                    !hangs,
+                    "{name}: {position} was settled after its lease had expired"
+                );
                 let is_in_order = kind.order == Order::Shared || previous <= trace.sequence;
-                assert!(is_in_order, "{name}: a later record of its key overtook {position}");
+                assert!(
+                    is_in_order,
+                    "{name}: a later record of its key overtook {position}"
+                );
                 if is_ack {
                     self.checker.set_flag(trace, ACKED);
                     latest.fetch_max(trace.sequence, Relaxed);
@@ -314,7 +371,9 @@ impl Worker {
     fn handle_batch(&self, batch: &Batch<'_, Event>) {
         self.checker.totals.gaps.fetch_add(batch.gap(), Relaxed);
         for record in batch {
-            self.process(&self.receive(record), |r| Some(batch.settle(record.offset(), r)));
+            self.process(&self.receive(record), |r| {
+                Some(batch.settle(record.offset(), r))
+            });
         }
     }
 
@@ -323,7 +382,9 @@ impl Worker {
         let deliveries: Vec<_> = batch.iter().map(|record| self.receive(record)).collect();
         let receipt = batch.detach();
         for delivery in deliveries {
-            self.process(&delivery, |r| Some(receipt.settle(delivery.position.offset, r)));
+            self.process(&delivery, |r| {
+                Some(receipt.settle(delivery.position.offset, r))
+            });
         }
     }
 
@@ -333,12 +394,14 @@ impl Worker {
         // A drop-oldest group can drop a record after a fenced ack. The totals are exact only if
         // its members know which of their acks were fenced.
         let subscription = if self.checker.kind.drops_oldest() || fastrand::bool() {
-            self.group.subscribe_batch(member.prefetch(fastrand::usize(1..6)), move |batch| {
-                worker.handle_batch(batch);
-                Ok(())
-            })
+            self.group
+                .subscribe_batch(member.prefetch(fastrand::usize(1..6)), move |batch| {
+                    worker.handle_batch(batch);
+                    Ok(())
+                })
         } else {
-            self.group.subscribe(member, move |record| worker.handle_record(record))
+            self.group
+                .subscribe(member, move |record| worker.handle_record(record))
         };
         subscription.unwrap()
     }
@@ -365,9 +428,16 @@ impl Worker {
 
 /// Creates a topic with a group of each kind.
 fn create_topic(broker: &Broker, retention: RetentionPolicy) -> (Topic<Event>, Vec<Worker>) {
-    let config = TopicConfig::new().partitions(PARTITIONS).capacity(CAPACITY).retention(retention);
-    let config = config.key_with(|event: &Event| event.0.key as u64).block(Duration::MAX);
-    let topic = broker.create_topic(&format!("{retention:?}"), config).unwrap();
+    let config = TopicConfig::new()
+        .partitions(PARTITIONS)
+        .capacity(CAPACITY)
+        .retention(retention);
+    let config = config
+        .key_with(|event: &Event| event.0.key as u64)
+        .block(Duration::MAX);
+    let topic = broker
+        .create_topic(&format!("{retention:?}"), config)
+        .unwrap();
     let create_group = |(index, kind): (usize, GroupKind)| {
         let checker = Arc::new(Checker {
             name: format!("{retention:?}, {kind:?}"),
@@ -389,9 +459,16 @@ fn create_topic(broker: &Broker, retention: RetentionPolicy) -> (Topic<Event>, V
         if kind.has_lease {
             config = config.lease(LEASE);
         }
-        Worker { group: topic.group(&checker.name, config).unwrap(), checker }
+        Worker {
+            group: topic.group(&checker.name, config).unwrap(),
+            checker,
+        }
     };
-    let workers = GroupKind::all().into_iter().enumerate().map(create_group).collect();
+    let workers = GroupKind::all()
+        .into_iter()
+        .enumerate()
+        .map(create_group)
+        .collect();
     (topic, workers)
 }
 
@@ -402,11 +479,19 @@ fn publish(
     round: u64,
     pause: Duration,
 ) {
-    let checkers: Arc<[_]> = workers.iter().map(|worker| worker.checker.clone()).collect();
+    let checkers: Arc<[_]> = workers
+        .iter()
+        .map(|worker| worker.checker.clone())
+        .collect();
     let mut events = (round * ROUND..(round + 1) * ROUND).map(|sequence| {
         let key = publisher * KEYS_PER_PUBLISHER + fastrand::usize(..KEYS_PER_PUBLISHER);
         let flags = checkers.iter().map(|_| AtomicU8::new(0)).collect();
-        Event::new(Arc::new(Trace { key, sequence, flags, checkers: checkers.clone() }))
+        Event::new(Arc::new(Trace {
+            key,
+            sequence,
+            flags,
+            checkers: checkers.clone(),
+        }))
     });
     loop {
         let mut burst: Vec<_> = events.by_ref().take(fastrand::usize(1..20)).collect();
@@ -417,7 +502,9 @@ fn publish(
         if fastrand::bool() {
             topic.publish_batch(&mut burst).unwrap();
         } else {
-            burst.into_iter().for_each(|event| _ = topic.publish(event).unwrap());
+            burst
+                .into_iter()
+                .for_each(|event| _ = topic.publish(event).unwrap());
         }
     }
 }
@@ -425,7 +512,10 @@ fn publish(
 fn check_gauges(broker: &Broker) {
     for topic in broker.stats().topics {
         for log in &topic.partitions {
-            assert!(log.start <= log.end && log.end - log.start <= log.capacity, "{log:?}");
+            assert!(
+                log.start <= log.end && log.end - log.start <= log.capacity,
+                "{log:?}"
+            );
         }
         for group in &topic.groups {
             assert!(group.is_consistent(), "{group:?}");
@@ -468,11 +558,17 @@ fn soak(pause: Duration, is_done: impl Fn(u64) -> bool) {
     let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
     let topics = [RetentionPolicy::Recent, RetentionPolicy::Unacked];
     let topics = topics.map(|retention| create_topic(&broker, retention));
-    let workers: Vec<_> = topics.iter().flat_map(|(_, workers)| workers.clone()).collect();
+    let workers: Vec<_> = topics
+        .iter()
+        .flat_map(|(_, workers)| workers.clone())
+        .collect();
     let spawn_pull = |worker: Worker| thread::spawn(move || worker.pull());
     let pull_threads: Vec<_> = workers.iter().cloned().map(spawn_pull).collect();
     let pool = Pool::new(4).unwrap();
-    let members = [MemberConfig::new("thread"), MemberConfig::new("pool").executor(pool)];
+    let members = [
+        MemberConfig::new("thread"),
+        MemberConfig::new("pool").executor(pool),
+    ];
     let mut subscriptions: Vec<_> = workers
         .iter()
         .map(|worker| members.clone().map(|member| Some(worker.subscribe(member))))
@@ -483,7 +579,10 @@ fn soak(pause: Duration, is_done: impl Fn(u64) -> bool) {
         enter_phase(format!("running round {round}"));
         // Publishers lap the paused groups several times.
         if round % 4 == 1 {
-            workers.iter().filter(|w| w.checker.kind.is_lossy()).for_each(|w| w.group.pause());
+            workers
+                .iter()
+                .filter(|w| w.checker.kind.is_lossy())
+                .for_each(|w| w.group.pause());
         }
         thread::scope(|scope| {
             let mut publishers = Vec::new();
@@ -502,9 +601,16 @@ fn soak(pause: Duration, is_done: impl Fn(u64) -> bool) {
                 thread::sleep(Duration::from_millis(5));
             }
         });
-        workers.iter().filter(|w| w.group.stats().paused).for_each(|w| w.group.resume());
+        workers
+            .iter()
+            .filter(|w| w.group.stats().paused)
+            .for_each(|w| w.group.resume());
         enter_phase(format!("draining round {round}"));
-        assert!(broker.drain(WATCHDOG).is_ok(), "the broker does not drain: {:?}", broker.stats());
+        assert!(
+            broker.drain(WATCHDOG).is_ok(),
+            "the broker does not drain: {:?}",
+            broker.stats()
+        );
         round += 1;
 
         heap = heap.min(HEAP_BYTES.load(Relaxed));
@@ -514,28 +620,47 @@ fn soak(pause: Duration, is_done: impl Fn(u64) -> bool) {
             if round <= 2 * PERIOD {
                 baseline = heap;
             }
-            assert!(heap <= baseline + HEAP_TOLERANCE, "the heap grew from {baseline} to {heap}");
+            assert!(
+                heap <= baseline + HEAP_TOLERANCE,
+                "the heap grew from {baseline} to {heap}"
+            );
             heap = usize::MAX;
         }
     }
 
     enter_phase("closing".into());
     let report = broker.close_timeout(WATCHDOG);
-    assert!(report.is_drained() && report.running_members.is_empty(), "{report}");
-    pull_threads.into_iter().for_each(|thread| thread.join().unwrap());
-    let results: Vec<_> = workers.into_iter().map(|w| (w.group.stats(), w.checker)).collect();
+    assert!(
+        report.is_drained() && report.running_members.is_empty(),
+        "{report}"
+    );
+    pull_threads
+        .into_iter()
+        .for_each(|thread| thread.join().unwrap());
+    let results: Vec<_> = workers
+        .into_iter()
+        .map(|w| (w.group.stats(), w.checker))
+        .collect();
     drop((broker, topics, subscriptions, members));
 
     // The library's threads may still be releasing their references to the topics.
     enter_phase("waiting for every payload to be dropped".into());
     let published = round * ROUND * PUBLISHERS as u64;
-    while results.iter().any(|(_, checker)| checker.traces.load(Acquire) < published) {
+    while results
+        .iter()
+        .any(|(_, checker)| checker.traces.load(Acquire) < published)
+    {
         thread::sleep(Duration::from_millis(1));
     }
     assert_eq!(LIVE_PAYLOADS.load(Relaxed), 0);
-    results.iter().for_each(|(stats, checker)| checker.check_totals(stats, published));
+    results
+        .iter()
+        .for_each(|(stats, checker)| checker.check_totals(stats, published));
     let sum = |count: fn(&Totals) -> &AtomicU64| -> u64 {
-        results.iter().map(|(_, checker)| count(&checker.totals).load(Relaxed)).sum()
+        results
+            .iter()
+            .map(|(_, checker)| count(&checker.totals).load(Relaxed))
+            .sum()
     };
     let (hangs, panics, joins) = (sum(|t| &t.hangs), sum(|t| &t.panics), sum(|t| &t.joins));
     println!("{published} records per group, {hangs} hangs, {panics} panics, {joins} joins");

@@ -38,7 +38,11 @@ struct State {
     hook: Option<Hook>,
 }
 
-static STATE: Mutex<State> = Mutex::new(State { target: "none", lines: Vec::new(), hook: None });
+static STATE: Mutex<State> = Mutex::new(State {
+    target: "none",
+    lines: Vec::new(),
+    hook: None,
+});
 
 fn record(line: String) {
     let mut state = STATE.lock().unwrap();
@@ -110,7 +114,11 @@ impl Capture {
         static TURN: Mutex<()> = Mutex::new(());
         INSTALL.call_once(|| tracing::subscriber::set_global_default(Recorder).unwrap());
         let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-        let previous = State { target, lines: Vec::new(), hook: None };
+        let previous = State {
+            target,
+            lines: Vec::new(),
+            hook: None,
+        };
         let previous = mem::replace(&mut *STATE.lock().unwrap(), previous);
         drop(previous);
         Self { _turn }
@@ -133,7 +141,9 @@ impl Capture {
 }
 
 fn topic(broker: &Broker, config: TopicConfig<u64>) -> Topic<u64> {
-    broker.create_topic("t", config.key_with(|value| *value)).unwrap()
+    broker
+        .create_topic("t", config.key_with(|value| *value))
+        .unwrap()
 }
 
 fn poll<F: Future>(future: std::pin::Pin<&mut F>) -> Poll<F::Output> {
@@ -146,17 +156,24 @@ fn dead_letter_is_reported_once_it_is_stored() -> TestResult {
     let topic = topic(simulator.broker(), TopicConfig::new());
     let config = GroupConfig::earliest().retry(RetryPolicy::immediate(2));
     let group = topic.group("g", config)?;
-    group.subscribe("m", |r| Ok(["1", "x"][*r as usize].parse::<u8>().map(drop)?))?;
+    group.subscribe("m", |r| {
+        Ok(["1", "x"][*r as usize].parse::<u8>().map(drop)?)
+    })?;
     topic.publish_batch(&mut vec![0, 1])?;
     simulator.run_until_idle();
-    capture.expect(&["WARN record dead-lettered: @ offset=1 attempts=2 kind=ParseIntError \
-         error=invalid digit found in string"]);
+    capture.expect(&[
+        "WARN record dead-lettered: @ offset=1 attempts=2 kind=ParseIntError \
+         error=invalid digit found in string",
+    ]);
 
     // A seek from the hook discards the record before its dead letter is stored.
     let handle = topic.clone();
     let seek = move |_| _ = handle.find_group("h").unwrap().seek(0, StartAt::Latest);
     let group = topic.group("h", GroupConfig::earliest().on_dead_letter(seek))?;
-    group.consumer("m")?.try_recv(1)?.nack(Failure::reject("no"))?;
+    group
+        .consumer("m")?
+        .try_recv(1)?
+        .nack(Failure::reject("no"))?;
     capture.expect(&[]);
     Ok(())
 }
@@ -165,8 +182,13 @@ fn dead_letter_is_reported_once_it_is_stored() -> TestResult {
 fn failure_is_reported_if_it_leads_to_a_retry() -> TestResult {
     let (capture, simulator) = (Capture::new("ringlog::retry"), Simulator::new(1));
     let topic = topic(simulator.broker(), TopicConfig::new());
-    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::immediate(2)))?;
-    group.subscribe("m", |r| Ok(["1", "x"][*r as usize].parse::<u8>().map(drop)?))?;
+    let group = topic.group(
+        "g",
+        GroupConfig::earliest().retry(RetryPolicy::immediate(2)),
+    )?;
+    group.subscribe("m", |r| {
+        Ok(["1", "x"][*r as usize].parse::<u8>().map(drop)?)
+    })?;
     topic.publish_batch(&mut vec![0, 1])?;
     simulator.run_until_idle();
     capture.expect(&["DEBUG retry scheduled: @ offset=1 error=invalid digit found in string"]);
@@ -176,7 +198,9 @@ fn failure_is_reported_if_it_leads_to_a_retry() -> TestResult {
 #[test]
 fn only_first_gap_is_a_warning() -> TestResult {
     let capture = Capture::new("ringlog::gap");
-    for (order, own_policy) in ORDERS.into_iter().flat_map(|order| [(order, true), (order, false)])
+    for (order, own_policy) in ORDERS
+        .into_iter()
+        .flat_map(|order| [(order, true), (order, false)])
     {
         let (simulator, group) = (Simulator::new(1), GroupConfig::earliest().order(order));
         let (config, group) = match own_policy {
@@ -200,7 +224,9 @@ fn only_first_gap_is_a_warning() -> TestResult {
 /// Returns a broker with real threads whose clock moves only when the test advances it.
 fn manual_broker() -> (Broker, ManualClock) {
     let clock = ManualClock::new();
-    let config = BrokerConfig::new().clock(clock.clone()).close_timeout(Duration::ZERO);
+    let config = BrokerConfig::new()
+        .clock(clock.clone())
+        .close_timeout(Duration::ZERO);
     (Broker::with_config(config), clock)
 }
 
@@ -210,7 +236,11 @@ struct SilentClock(ManualClock);
 impl Clock for SilentClock {
     fn now(&self) -> Timestamp {
         let is_timer = thread::current().name() == Some("ringlog-timer");
-        if is_timer { Timestamp::ZERO } else { self.0.now() }
+        if is_timer {
+            Timestamp::ZERO
+        } else {
+            self.0.now()
+        }
     }
 
     fn wake_at(&self, _: Timestamp, _: &Waker) -> Option<Duration> {
@@ -221,12 +251,21 @@ impl Clock for SilentClock {
 #[test]
 fn each_expired_lease_is_reported_by_timer_or_member() -> TestResult {
     let capture = Capture::new("ringlog::lease");
-    for (order, by_timer) in ORDERS.into_iter().flat_map(|order| [(order, true), (order, false)]) {
+    for (order, by_timer) in ORDERS
+        .into_iter()
+        .flat_map(|order| [(order, true), (order, false)])
+    {
         let (simulator, clock) = (Simulator::new(1), ManualClock::new());
         let config = BrokerConfig::new().clock(SilentClock(clock.clone()));
         let threaded = Broker::with_config(config.close_timeout(Duration::ZERO));
-        let topic =
-            topic(if by_timer { simulator.broker() } else { &threaded }, TopicConfig::new());
+        let topic = topic(
+            if by_timer {
+                simulator.broker()
+            } else {
+                &threaded
+            },
+            TopicConfig::new(),
+        );
         let group = topic.group("g", GroupConfig::earliest().order(order).lease(LEASE))?;
         let mut consumer = group.consumer("m")?;
         topic.publish_batch(&mut (0..5).collect())?;
@@ -257,8 +296,14 @@ fn async_handler_timeout_is_reported_once() -> TestResult {
         let (simulator, clock) = (Simulator::new(1), ManualClock::new());
         let config = BrokerConfig::new().clock(SilentClock(clock.clone()));
         let threaded = Broker::with_config(config.close_timeout(Duration::ZERO));
-        let topic =
-            topic(if by_timer { simulator.broker() } else { &threaded }, TopicConfig::new());
+        let topic = topic(
+            if by_timer {
+                simulator.broker()
+            } else {
+                &threaded
+            },
+            TopicConfig::new(),
+        );
         let group = topic.group("g", GroupConfig::earliest().lease(LEASE))?;
         let mut run = pin!(group.consumer("m")?.run(1, |_| {
             // The handler wakes itself, because the timer may not.
@@ -282,8 +327,15 @@ fn blocked_subscriber_does_not_delay_the_timer() -> TestResult {
     const EXPIRIES: usize = 1100;
     let (capture, (broker, clock)) = (Capture::new("ringlog::lease"), manual_broker());
     let topic = topic(&broker, TopicConfig::new());
-    let config = GroupConfig::earliest().order(Order::Shared).max_in_flight(2 * EXPIRIES);
-    let group = topic.group("g", config.lease(LEASE).retry(RetryPolicy::fixed(2, LEASE * 100)))?;
+    let config = GroupConfig::earliest()
+        .order(Order::Shared)
+        .max_in_flight(2 * EXPIRIES);
+    let group = topic.group(
+        "g",
+        config
+            .lease(LEASE)
+            .retry(RetryPolicy::fixed(2, LEASE * 100)),
+    )?;
     let mut consumer = group.consumer("m")?;
     let ((called, calls), (resume, resumed)) = (mpsc::channel(), mpsc::channel::<()>());
     let resumed = Mutex::new(resumed);
@@ -303,20 +355,31 @@ fn blocked_subscriber_does_not_delay_the_timer() -> TestResult {
         drop(receipts);
     };
     expire(1);
-    assert!(calls.recv_timeout(WATCHDOG).unwrap().ends_with("offset=0 count=1"));
+    assert!(
+        calls
+            .recv_timeout(WATCHDOG)
+            .unwrap()
+            .ends_with("offset=0 count=1")
+    );
     expire(EXPIRIES);
     // The timer has queued or discarded all earlier events by the time that it handles this lease.
     expire(1);
     drop(resume);
     for offset in 1..=1024 {
         let line = calls.recv_timeout(WATCHDOG).unwrap();
-        assert!(line.ends_with(&format!("offset={offset} count=1")), "{line}");
+        assert!(
+            line.ends_with(&format!("offset={offset} count=1")),
+            "{line}"
+        );
     }
     // Events are reported again once the subscriber has caught up.
     expire(1);
     let offset = |line: String| line.split(['=', ' ']).nth_back(2).unwrap().parse().unwrap();
     let mut offsets = iter::repeat_with(|| offset(calls.recv_timeout(WATCHDOG).unwrap()));
-    assert_eq!(offsets.find(|&offset: &usize| offset != EXPIRIES + 1), Some(EXPIRIES + 2));
+    assert_eq!(
+        offsets.find(|&offset: &usize| offset != EXPIRIES + 1),
+        Some(EXPIRIES + 2)
+    );
     Ok(())
 }
 
@@ -339,7 +402,9 @@ fn partition_moves_are_reported() -> TestResult {
     drop((first, second));
     capture.expect(&["DEBUG partition reassigned: @ from=b"]);
 
-    topic.group("h", GroupConfig::earliest().order(Order::Shared))?.consumer("a")?;
+    topic
+        .group("h", GroupConfig::earliest().order(Order::Shared))?
+        .consumer("a")?;
     capture.expect(&[]);
     Ok(())
 }
@@ -403,7 +468,10 @@ fn close_with_a_delayed_record_is_a_warning() -> TestResult {
 fn span_covers_each_push_handler_call() -> TestResult {
     let (capture, simulator) = (Capture::new("ringlog::delivery"), Simulator::new(1));
     let topic = topic(simulator.broker(), TopicConfig::new());
-    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::immediate(2)))?;
+    let group = topic.group(
+        "g",
+        GroupConfig::earliest().retry(RetryPolicy::immediate(2)),
+    )?;
     let subscription = group.subscribe("m", |delivered| {
         record("call".into());
         assert!(delivered.attempt() > 1, "injected");
@@ -423,7 +491,9 @@ fn span_covers_each_push_handler_call() -> TestResult {
     })?;
     topic.publish_batch(&mut vec![1, 2, 3])?;
     simulator.run_until_idle();
-    capture.expect(&call("TRACE delivery: @ member=n offset=1 count=3 attempt=1"));
+    capture.expect(&call(
+        "TRACE delivery: @ member=n offset=1 count=3 attempt=1",
+    ));
     Ok(())
 }
 
@@ -433,15 +503,20 @@ fn span_covers_each_poll_of_an_async_handler() -> TestResult {
     let topic = topic(simulator.broker(), TopicConfig::new());
     let (sender, receiver) = futures::channel::oneshot::channel();
     let mut receiver = Some(receiver);
-    let mut run = pin!(topic.group("g", GroupConfig::earliest())?.consumer("m")?.run(1, |_| {
-        record("call".into());
-        let receiver = receiver.take().unwrap();
-        async {
-            record("start".into());
-            record(receiver.await?);
-            Ok(())
-        }
-    }));
+    let mut run = pin!(
+        topic
+            .group("g", GroupConfig::earliest())?
+            .consumer("m")?
+            .run(1, |_| {
+                record("call".into());
+                let receiver = receiver.take().unwrap();
+                async {
+                    record("start".into());
+                    record(receiver.await?);
+                    Ok(())
+                }
+            })
+    );
     topic.publish(0)?;
     assert!(poll(run.as_mut()).is_pending());
     let span = "TRACE delivery: @ member=m offset=0 count=1 attempt=1";
@@ -454,14 +529,25 @@ fn span_covers_each_poll_of_an_async_handler() -> TestResult {
 
 /// Causes every event and a span, and checks that delivery is unaffected.
 fn cause_every_event(simulator: &Simulator, topic: &Topic<u64>) -> TestResult {
-    let config = GroupConfig::earliest().lease(LEASE).retry(RetryPolicy::immediate(2));
+    let config = GroupConfig::earliest()
+        .lease(LEASE)
+        .retry(RetryPolicy::immediate(2));
     let group = topic.group("g", config)?;
-    let lossy = topic.group("h", GroupConfig::earliest().overflow(Overflow::DropOldest(1)))?;
+    let lossy = topic.group(
+        "h",
+        GroupConfig::earliest().overflow(Overflow::DropOldest(1)),
+    )?;
     let mut consumer = group.consumer("a")?;
     topic.publish_batch(&mut vec![0, 1])?;
     assert!(topic.publish(2).is_err());
     let receipt = consumer.try_recv(1)?.detach();
-    group.subscribe("b", |record| if *record == 0 { Err("failed".into()) } else { Ok(()) })?;
+    group.subscribe("b", |record| {
+        if *record == 0 {
+            Err("failed".into())
+        } else {
+            Ok(())
+        }
+    })?;
     lossy.subscribe("c", |_| Ok(()))?;
     simulator.advance(LEASE * 2);
     assert!(receipt.ack().is_err());
@@ -478,10 +564,18 @@ fn subscriber_may_panic_in_any_call() -> TestResult {
     for prefix in ["WARN", "INFO", "DEBUG", "TRACE", "enter", "exit", "close"] {
         let simulator = Simulator::new(1);
         capture.set_hook(move |line| assert!(!line.starts_with(prefix), "injected"));
-        cause_every_event(&simulator, &topic(simulator.broker(), TopicConfig::new().capacity(2)))?;
+        cause_every_event(
+            &simulator,
+            &topic(simulator.broker(), TopicConfig::new().capacity(2)),
+        )?;
         let lines = capture.take();
-        for text in [prefix, "lettered", "lost", "expired", "from=a", "blocked", "closed"] {
-            assert!(lines.iter().any(|line| line.contains(text)), "no `{text}` in {lines:#?}");
+        for text in [
+            prefix, "lettered", "lost", "expired", "from=a", "blocked", "closed",
+        ] {
+            assert!(
+                lines.iter().any(|line| line.contains(text)),
+                "no `{text}` in {lines:#?}"
+            );
         }
     }
     Ok(())
@@ -504,7 +598,10 @@ fn subscriber_may_use_the_broker_and_causes_no_events() -> TestResult {
     });
     cause_every_event(&simulator, &topic)?;
     let lines = capture.take();
-    assert!(lines.iter().all(|line| !line.contains("topic=log")), "{lines:#?}");
+    assert!(
+        lines.iter().all(|line| !line.contains("topic=log")),
+        "{lines:#?}"
+    );
     assert_eq!(completed.load(SeqCst), lines.len());
     Ok(())
 }

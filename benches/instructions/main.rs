@@ -30,23 +30,71 @@ struct Scenario {
 }
 
 const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "Producer::publish", limit: 60.0, run: single_producer },
-    Scenario { name: "Topic::publish", limit: 100.0, run: |b| publish(b, TopicConfig::new()) },
-    Scenario { name: "Topic::publish, u64 key", limit: 150.0, run: |b| publish(b, keyed()) },
-    Scenario { name: "publish_batch of 64", limit: 30.0, run: publish_batch },
-    Scenario { name: "try_recv + ack, 1 available", limit: 300.0, run: |b| pull(b, 1, Partition) },
-    Scenario { name: "try_recv + ack, 64 available", limit: 30.0, run: |b| pull(b, 64, Partition) },
-    Scenario { name: "handler, 1 available", limit: 250.0, run: |b| push(b, 1, Partition, None) },
-    Scenario { name: "handler, 64 available", limit: 40.0, run: |b| push(b, 64, Partition, None) },
-    Scenario { name: "handler with a lease", limit: 300.0, run: |b| push(b, 1, Partition, LEASE) },
-    Scenario { name: "shared order, batch of 64", limit: 100.0, run: |b| pull(b, 64, Shared) },
+    Scenario {
+        name: "Producer::publish",
+        limit: 60.0,
+        run: single_producer,
+    },
+    Scenario {
+        name: "Topic::publish",
+        limit: 100.0,
+        run: |b| publish(b, TopicConfig::new()),
+    },
+    Scenario {
+        name: "Topic::publish, u64 key",
+        limit: 150.0,
+        run: |b| publish(b, keyed()),
+    },
+    Scenario {
+        name: "publish_batch of 64",
+        limit: 30.0,
+        run: publish_batch,
+    },
+    Scenario {
+        name: "try_recv + ack, 1 available",
+        limit: 300.0,
+        run: |b| pull(b, 1, Partition),
+    },
+    Scenario {
+        name: "try_recv + ack, 64 available",
+        limit: 30.0,
+        run: |b| pull(b, 64, Partition),
+    },
+    Scenario {
+        name: "handler, 1 available",
+        limit: 250.0,
+        run: |b| push(b, 1, Partition, None),
+    },
+    Scenario {
+        name: "handler, 64 available",
+        limit: 40.0,
+        run: |b| push(b, 64, Partition, None),
+    },
+    Scenario {
+        name: "handler with a lease",
+        limit: 300.0,
+        run: |b| push(b, 1, Partition, LEASE),
+    },
+    Scenario {
+        name: "shared order, batch of 64",
+        limit: 100.0,
+        run: |b| pull(b, 64, Shared),
+    },
     Scenario {
         name: "shared order, handler of 64",
         limit: 100.0,
         run: |b| push(b, 64, Shared, None),
     },
-    Scenario { name: "key order, batch of 64", limit: 400.0, run: |b| pull(b, 64, Key) },
-    Scenario { name: "key order, handler of 64", limit: 400.0, run: |b| push(b, 64, Key, None) },
+    Scenario {
+        name: "key order, batch of 64",
+        limit: 400.0,
+        run: |b| pull(b, 64, Key),
+    },
+    Scenario {
+        name: "key order, handler of 64",
+        limit: 400.0,
+        run: |b| push(b, 64, Key, None),
+    },
 ];
 
 /// The scenarios that miss their limit, and the count at which they fail the run instead.
@@ -85,7 +133,11 @@ fn main() -> Result<()> {
 fn count_instructions(index: usize) -> Result<u64> {
     let profile = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("callgrind.{index}"));
     let status = Command::new("valgrind")
-        .args(["--quiet", "--tool=callgrind", "--toggle-collect=instructions::measured"])
+        .args([
+            "--quiet",
+            "--tool=callgrind",
+            "--toggle-collect=instructions::measured",
+        ])
         .arg(format!("--callgrind-out-file={}", profile.display()))
         .arg(env::current_exe()?)
         .args(["--scenario", &index.to_string()])
@@ -93,9 +145,14 @@ fn count_instructions(index: usize) -> Result<u64> {
         .context("failed to run valgrind")?;
     ensure!(status.success(), "the scenario failed: {status}");
     let profile = fs::read_to_string(profile)?;
-    let total = profile.lines().find_map(|line| line.strip_prefix("totals: "));
+    let total = profile
+        .lines()
+        .find_map(|line| line.strip_prefix("totals: "));
     let total = total.context("the profile has no total")?.parse()?;
-    ensure!(total >= RECORDS, "callgrind did not see the measured function");
+    ensure!(
+        total >= RECORDS,
+        "callgrind did not see the measured function"
+    );
     Ok(total)
 }
 
@@ -114,11 +171,15 @@ fn rounds(size: u64, mut round: impl FnMut(fn(&mut dyn FnMut())) -> Result<()>) 
 }
 
 fn keyed() -> TopicConfig<Payload> {
-    TopicConfig::new().partitions(4).key(|payload: &Payload| &payload[0])
+    TopicConfig::new()
+        .partitions(4)
+        .key(|payload: &Payload| &payload[0])
 }
 
 fn consumer(topic: &Topic<Payload>) -> Result<Consumer<Payload>> {
-    Ok(topic.group("group", GroupConfig::earliest())?.consumer("member")?)
+    Ok(topic
+        .group("group", GroupConfig::earliest())?
+        .consumer("member")?)
 }
 
 fn expect_records(consumer: &mut Consumer<Payload>, expected: usize) -> Result<()> {
@@ -127,7 +188,10 @@ fn expect_records(consumer: &mut Consumer<Payload>, expected: usize) -> Result<(
         received += batch.len();
         batch.ack()?;
     }
-    ensure!(received == expected, "received {received} records instead of {expected}");
+    ensure!(
+        received == expected,
+        "received {received} records instead of {expected}"
+    );
     Ok(())
 }
 
@@ -164,7 +228,11 @@ fn publish_batch(broker: &Broker) -> Result<()> {
 
 /// Creates a topic with one partition, and with a key function if `order` needs one.
 fn topic_for(broker: &Broker, order: Order) -> Result<Topic<Payload>> {
-    let config = if order == Key { keyed().partitions(1) } else { TopicConfig::new() };
+    let config = if order == Key {
+        keyed().partitions(1)
+    } else {
+        TopicConfig::new()
+    };
     Ok(broker.create_topic("topic", config)?)
 }
 
@@ -186,18 +254,27 @@ fn pull(broker: &Broker, available: u64, order: Order) -> Result<()> {
             sum = batch.iter().map(|record| record[1]).sum();
             batch.ack().unwrap();
         });
-        ensure!(sum == available, "received {sum} records instead of {available}");
+        ensure!(
+            sum == available,
+            "received {sum} records instead of {available}"
+        );
         Ok(())
     })
 }
 
 fn push(broker: &Broker, available: u64, order: Order, lease: Option<Duration>) -> Result<()> {
     let topic = topic_for(broker, order)?;
-    let config = lease.into_iter().fold(GroupConfig::earliest().order(order), GroupConfig::lease);
+    let config = lease
+        .into_iter()
+        .fold(GroupConfig::earliest().order(order), GroupConfig::lease);
     let group = topic.group("group", config)?;
     let (sender, tasks) = mpsc::channel();
     let member = MemberConfig::new("member").executor(sender);
-    let member = if order == Partition { member } else { member.prefetch(available as usize) };
+    let member = if order == Partition {
+        member
+    } else {
+        member.prefetch(available as usize)
+    };
     group.subscribe(member, |record| {
         black_box(record[0]);
         Ok(())

@@ -44,22 +44,48 @@ fn main() -> Result<()> {
     let five = Program::new(&root, &ringlog, &RINGLOG.repeat(5))?;
     let peer = Program::new(&root, r#"crossbeam-channel = "0.5""#, CROSSBEAM)?;
 
-    let cold = measure("cold build", 3, || Ok((one.build_cold()?, peer.build_cold()?)))?;
+    let cold = measure("cold build", 3, || {
+        Ok((one.build_cold()?, peer.build_cold()?))
+    })?;
     five.build()?;
     let warm = measure("rebuild", 5, || Ok((five.rebuild()?, one.rebuild()?)))?;
-    let cold = Row::new("Cold debug build of hello world", "crossbeam-channel", "ms", &cold);
-    let warm = Row::new("Incremental rebuild, five payload types", "one type", "ms", &warm);
+    let cold = Row::new(
+        "Cold debug build of hello world",
+        "crossbeam-channel",
+        "ms",
+        &cold,
+    );
+    let warm = Row::new(
+        "Incremental rebuild, five payload types",
+        "one type",
+        "ms",
+        &warm,
+    );
     let rows = vec![
-        Row { required: Some(6.0), goal: Some(3.0), ..cold },
-        Row { required: Some(1.5), goal: Some(1.1), ..warm },
+        Row {
+            required: Some(6.0),
+            goal: Some(3.0),
+            ..cold
+        },
+        Row {
+            required: Some(1.5),
+            goal: Some(1.1),
+            ..warm
+        },
     ];
-    let results = Results { rows, charts: Vec::new() };
+    let results = Results {
+        rows,
+        charts: Vec::new(),
+    };
     print!("{results}");
     results.save("build_time")
 }
 
 fn measure<T>(name: &'static str, rounds: u64, round: impl Fn() -> Result<T>) -> Result<Vec<T>> {
-    (0..rounds).progress_with(progress_bar(rounds).with_message(name)).map(|_| round()).collect()
+    (0..rounds)
+        .progress_with(progress_bar(rounds).with_message(name))
+        .map(|_| round())
+        .collect()
 }
 
 /// A generated package. Its build methods return the elapsed time in milliseconds.
@@ -70,11 +96,17 @@ impl Program {
         let directory = TempDir::new()?;
         let path = directory.path();
         let package = "[workspace]\n[package]\nname = \"hello\"\nedition = \"2024\"";
-        fs::write(path.join("Cargo.toml"), format!("{package}\n[dependencies]\n{dependency}\n"))?;
+        fs::write(
+            path.join("Cargo.toml"),
+            format!("{package}\n[dependencies]\n{dependency}\n"),
+        )?;
         // The workspace's lock file selects versions that have already been downloaded.
         fs::copy(root.join("Cargo.lock"), path.join("Cargo.lock"))?;
         fs::create_dir(path.join("src"))?;
-        fs::write(path.join("src/main.rs"), format!("fn main() {{ {body} }}\n"))?;
+        fs::write(
+            path.join("src/main.rs"),
+            format!("fn main() {{ {body} }}\n"),
+        )?;
         Ok(Self(directory))
     }
 

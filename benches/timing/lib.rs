@@ -48,7 +48,13 @@ impl Verifier {
     pub fn new(streams: u64) -> Self {
         assert!(streams.is_power_of_two() && streams <= KEYS);
         let next = [0; KEYS as usize];
-        Self { stream_mask: streams - 1, next, count: 0, checksum: 0, has_error: false }
+        Self {
+            stream_mask: streams - 1,
+            next,
+            count: 0,
+            checksum: 0,
+            has_error: false,
+        }
     }
 
     /// Checks and counts one record.
@@ -73,14 +79,26 @@ impl Verifier {
 /// order, apart from `dropped` of them.
 pub fn verify(members: &[Verifier], records: u64, dropped: u64) {
     for member in members {
-        assert!(!member.has_error, "a record was corrupt, repeated or out of order");
-        assert!(member.next.iter().all(|&next| next <= records), "a record was never sent");
+        assert!(
+            !member.has_error,
+            "a record was corrupt, repeated or out of order"
+        );
+        assert!(
+            member.next.iter().all(|&next| next <= records),
+            "a record was never sent"
+        );
     }
     let received: u64 = members.iter().map(Verifier::count).sum();
-    assert_eq!(received + dropped, records, "the number of records is wrong");
+    assert_eq!(
+        received + dropped,
+        records,
+        "the number of records is wrong"
+    );
     if dropped == 0 {
         let sent = (0..records).fold(0, |checksum, n| checksum ^ payload(n)[2]);
-        let received = members.iter().fold(0, |checksum, member| checksum ^ member.checksum);
+        let received = members
+            .iter()
+            .fold(0, |checksum, member| checksum ^ member.checksum);
         assert_eq!(received, sent, "a record replaced another");
     }
 }
@@ -88,7 +106,9 @@ pub fn verify(members: &[Verifier], records: u64, dropped: u64) {
 /// Returns a progress bar with a message. It disappears when it is dropped.
 pub fn progress_bar(steps: u64) -> ProgressBar {
     let style = ProgressStyle::with_template("{elapsed:>4} {bar:30} {pos}/{len} {msg}").unwrap();
-    ProgressBar::new(steps).with_style(style).with_finish(ProgressFinish::AndClear)
+    ProgressBar::new(steps)
+        .with_style(style)
+        .with_finish(ProgressFinish::AndClear)
 }
 
 #[cfg(test)]

@@ -35,7 +35,10 @@ fn main() -> Result<()> {
         ("latency.svg", &percentiles[..percentiles.len().min(2)]),
         ("percentiles.svg", &percentiles),
         ("throughput.svg", &select(|axes| *axes == Axes::Throughput)),
-        ("scaling.svg", &select(|axes| matches!(axes, Axes::Scaling { .. }))),
+        (
+            "scaling.svg",
+            &select(|axes| matches!(axes, Axes::Scaling { .. })),
+        ),
     ];
     for (name, charts) in plots {
         let path = directory.canonicalize()?.join(name);
@@ -44,7 +47,10 @@ fn main() -> Result<()> {
             println!("wrote {}", path.display());
         } else if path.exists() {
             fs::remove_file(&path)?;
-            println!("removed {}, because the results no longer cover it", path.display());
+            println!(
+                "removed {}, because the results no longer cover it",
+                path.display()
+            );
         }
     }
     Ok(())
@@ -52,19 +58,35 @@ fn main() -> Result<()> {
 
 /// Returns the charts of all JSON files in `directory`, in the order of the files' names.
 fn load(directory: &Path) -> Result<Vec<Chart>> {
-    let missing = || format!("no results to plot in {}; run scripts/bench", directory.display());
+    let missing = || {
+        format!(
+            "no results to plot in {}; run scripts/bench",
+            directory.display()
+        )
+    };
     let entries = fs::read_dir(directory).with_context(missing)?;
-    let mut paths = entries.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
+    let mut paths = entries
+        .map(|entry| Ok(entry?.path()))
+        .collect::<io::Result<Vec<_>>>()?;
+    paths.retain(|path| {
+        path.extension()
+            .is_some_and(|extension| extension == "json")
+    });
     ensure!(!paths.is_empty(), missing());
     paths.sort();
     let mut charts = Vec::new();
     for path in paths {
         let context = || format!("failed to read {}", path.display());
         let json = fs::read(&path).with_context(context)?;
-        charts.extend(serde_json::from_slice::<Results>(&json).with_context(context)?.charts);
+        charts.extend(
+            serde_json::from_slice::<Results>(&json)
+                .with_context(context)?
+                .charts,
+        );
     }
-    charts.iter_mut().for_each(|chart| chart.series.retain(|(_, points)| !points.is_empty()));
+    charts
+        .iter_mut()
+        .for_each(|chart| chart.series.retain(|(_, points)| !points.is_empty()));
     charts.retain(|chart| !chart.series.is_empty());
     Ok(charts)
 }
@@ -98,12 +120,20 @@ fn draw(path: &Path, charts: &[&Chart]) -> Result<()> {
             let costs = Axis::nanoseconds(Summary::of(points().map(|point| point.1)));
             match &chart.axes {
                 Axes::Throughput => draw_bars(&body, chart)?,
-                Axes::Percentiles => {
-                    draw_lines(&body, chart, (Axis::quantiles(), "percentile"), (costs, "latency"))?
-                }
+                Axes::Percentiles => draw_lines(
+                    &body,
+                    chart,
+                    (Axis::quantiles(), "percentile"),
+                    (costs, "latency"),
+                )?,
                 Axes::Scaling { count, per } => {
                     let counts = Axis::counts(points().map(|point| point.0).collect());
-                    draw_lines(&body, chart, (counts, count), (costs, &format!("time per {per}")))?
+                    draw_lines(
+                        &body,
+                        chart,
+                        (counts, count),
+                        (costs, &format!("time per {per}")),
+                    )?
                 }
             }
         }
@@ -113,7 +143,10 @@ fn draw(path: &Path, charts: &[&Chart]) -> Result<()> {
 }
 
 fn font(alignment: HPos) -> TextStyle<'static> {
-    ("sans-serif", 16).into_font().color(&TEXT).pos(Pos::new(alignment, VPos::Center))
+    ("sans-serif", 16)
+        .into_font()
+        .color(&TEXT)
+        .pos(Pos::new(alignment, VPos::Center))
 }
 
 /// Returns the colour of a series' crate. The colours are from the colour-blind-safe palette of
@@ -127,7 +160,10 @@ fn color(series: &str) -> RGBColor {
         ("crossbeam", RGBColor(0x56, 0xb4, 0xe9)),
         ("tokio", RGBColor(0x55, 0x55, 0x55)),
     ];
-    colors.iter().find(|(name, _)| series.starts_with(name)).map_or(GREY, |(_, color)| *color)
+    colors
+        .iter()
+        .find(|(name, _)| series.starts_with(name))
+        .map_or(GREY, |(_, color)| *color)
 }
 
 fn is_ringlog(series: &str) -> bool {
@@ -139,7 +175,11 @@ fn draw_bars(area: &Area, chart: &Chart) -> Result<()> {
     const NAMES_WIDTH: i32 = 200;
     const BARS_WIDTH: f64 = 270.0;
     let rates = |points: &[(f64, f64)]| Summary::of(points.iter().map(|point| point.1));
-    let highest = chart.series.iter().map(|(_, points)| rates(points).max).fold(0.0, f64::max);
+    let highest = chart
+        .series
+        .iter()
+        .map(|(_, points)| rates(points).max)
+        .fold(0.0, f64::max);
     let x = |rate: f64| NAMES_WIDTH + (rate / highest * BARS_WIDTH).round() as i32;
     for ((name, points), index) in chart.series.iter().zip(0..) {
         let (Summary { min, median, max }, y) = (rates(points), index * LINE + LINE / 2);
@@ -152,9 +192,20 @@ fn draw_bars(area: &Area, chart: &Chart) -> Result<()> {
         };
         let fill = color(name).filled();
         area.draw(&Rectangle::new([(x(0.0), y - 8), (x(median), y + 8)], fill))?;
-        area.draw(&ErrorBar::new_horizontal(y, x(min), x(median), x(max), TEXT.filled(), 6))?;
+        area.draw(&ErrorBar::new_horizontal(
+            y,
+            x(min),
+            x(median),
+            x(max),
+            TEXT.filled(),
+            6,
+        ))?;
         text(name, HPos::Right, NAMES_WIDTH - 8)?;
-        let digits = if median < 1.0 { 3 } else { usize::from(median < 100.0) };
+        let digits = if median < 1.0 {
+            3
+        } else {
+            usize::from(median < 100.0)
+        };
         text(&format!("{median:.digits$}"), HPos::Left, x(max) + 6)?;
     }
     Ok(())
@@ -162,7 +213,11 @@ fn draw_bars(area: &Area, chart: &Chart) -> Result<()> {
 
 /// Draws a line for each series, below a legend. Each axis comes with its description.
 fn draw_lines(area: &Area, chart: &Chart, x: (Axis, &str), y: (Axis, &str)) -> Result<()> {
-    let columns = if chart.series.iter().any(|(name, _)| name.len() > 20) { 2 } else { 3 };
+    let columns = if chart.series.iter().any(|(name, _)| name.len() > 20) {
+        2
+    } else {
+        3
+    };
     let legend_lines = chart.series.len().div_ceil(columns) as i32;
     let mut plot = ChartBuilder::on(area)
         .margin_top(legend_lines * LINE + MARGIN / 2)
@@ -182,7 +237,9 @@ fn draw_lines(area: &Area, chart: &Chart, x: (Axis, &str), y: (Axis, &str)) -> R
     for (index, (name, points)) in chart.series.iter().enumerate().rev() {
         let style = color(name).stroke_width(if is_ringlog(name) { 3 } else { 2 });
         // Dashes distinguish the noise floor, and further series of the same crate.
-        let earlier = chart.series[..index].iter().filter(|other| color(&other.0) == color(name));
+        let earlier = chart.series[..index]
+            .iter()
+            .filter(|other| color(&other.0) == color(name));
         let dash =
             [None, Some(8), Some(3)][(earlier.count() + usize::from(color(name) == GREY)) % 3];
         let line = |area: &Area, pixels: Vec<(i32, i32)>| match dash {
@@ -193,7 +250,9 @@ fn draw_lines(area: &Area, chart: &Chart, x: (Axis, &str), y: (Axis, &str)) -> R
         let pixels = points.iter().map(|point| plot.backend_coord(point));
         let pixels = Vec::from_iter(pixels.map(|(x, y)| (x - left, y - top)));
         if chart.axes != Axes::Percentiles {
-            pixels.iter().try_for_each(|&at| area.draw(&Circle::new(at, 4, style.filled())))?;
+            pixels
+                .iter()
+                .try_for_each(|&at| area.draw(&Circle::new(at, 4, style.filled())))?;
         }
         line(area, pixels)?;
 
@@ -219,7 +278,11 @@ impl Axis {
             ticks: vec![0.0, 0.5, 0.9, 0.99, 0.999, 0.9999],
             scale: |quantile| -(1.0 - quantile).log10(),
             label: |q| {
-                if q == 0.0 { String::new() } else { format!("p{}", (q * 1e4).round() / 1e2) }
+                if q == 0.0 {
+                    String::new()
+                } else {
+                    format!("p{}", (q * 1e4).round() / 1e2)
+                }
             },
         }
     }
@@ -231,11 +294,19 @@ impl Axis {
             n @ ..1000 => n.to_string(),
             n => format!("{},{:03}", n / 1000, n % 1000),
         };
-        Self { ticks, scale: f64::log10, label }
+        Self {
+            ticks,
+            scale: f64::log10,
+            label,
+        }
     }
 
     fn nanoseconds(Summary { min, max, .. }: Summary) -> Self {
-        let steps: &[f64] = if max / min > 300.0 { &[1.0] } else { &[1.0, 2.0, 5.0] };
+        let steps: &[f64] = if max / min > 300.0 {
+            &[1.0]
+        } else {
+            &[1.0, 2.0, 5.0]
+        };
         let ticks =
             (0..12).flat_map(|power| steps.iter().map(move |step| step * 10f64.powi(power)));
         let mut ticks = Vec::from_iter(ticks);
@@ -247,7 +318,11 @@ impl Axis {
             ..1e9 => format!("{} ms", time / 1e6),
             _ => format!("{} s", time / 1e9),
         };
-        Self { ticks, scale: f64::log10, label }
+        Self {
+            ticks,
+            scale: f64::log10,
+            label,
+        }
     }
 }
 

@@ -66,7 +66,11 @@ impl Summary {
     pub fn of(values: impl IntoIterator<Item = f64>) -> Self {
         let mut values = Vec::from_iter(values);
         values.sort_by(f64::total_cmp);
-        Self { min: values[0], median: values[values.len() / 2], max: values[values.len() - 1] }
+        Self {
+            min: values[0],
+            median: values[values.len() / 2],
+            max: values[values.len() - 1],
+        }
     }
 }
 
@@ -116,9 +120,22 @@ impl Results {
 /// Formats the rows as a Markdown table.
 impl fmt::Display for Results {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "| Scenario | Peer | ringlog | Peer's | Ratio | Range | Required | Goal | |")?;
+        writeln!(
+            f,
+            "| Scenario | Peer | ringlog | Peer's | Ratio | Range | Required | Goal | |"
+        )?;
         writeln!(f, "|---|---|--:|--:|--:|--:|--:|--:|---|")?;
-        for Row { name, peer, unit, ours, theirs, ratio, required, goal } in &self.rows {
+        for Row {
+            name,
+            peer,
+            unit,
+            ours,
+            theirs,
+            ratio,
+            required,
+            goal,
+        } in &self.rows
+        {
             let Summary { min, median, max } = ratio;
             let verdict =
                 required.map_or("", |limit| if *median <= limit { "met" } else { "MISSED" });

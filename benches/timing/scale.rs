@@ -57,7 +57,11 @@ fn main() -> Result<()> {
 
     let results = Results { rows, charts };
     print!("\n{results}");
-    if is_measuring { results.save("scale") } else { Ok(()) }
+    if is_measuring {
+        results.save("scale")
+    } else {
+        Ok(())
+    }
 }
 
 fn nanos_per(operations: u64, time: Duration) -> f64 {
@@ -65,15 +69,24 @@ fn nanos_per(operations: u64, time: Duration) -> f64 {
 }
 
 fn chart(title: &str, count: &str, per: &str, series: Vec<(String, Vec<(f64, f64)>)>) -> Chart {
-    let axes = Axes::Scaling { count: count.into(), per: per.into() };
-    Chart { title: title.into(), series, axes }
+    let axes = Axes::Scaling {
+        count: count.into(),
+        per: per.into(),
+    };
+    Chart {
+        title: title.into(),
+        series,
+        axes,
+    }
 }
 
 /// Returns the costs of a delivery and of a publish against the number of groups on one topic.
 /// The broker is drained after each burst, so the costs include waking the groups.
 fn groups(max_groups: usize) -> Result<[Chart; 2]> {
-    const BURSTS: [(u64, &str); 2] =
-        [(1, "ringlog, single records"), (16, "ringlog, bursts of 16")];
+    const BURSTS: [(u64, &str); 2] = [
+        (1, "ringlog, single records"),
+        (16, "ringlog, bursts of 16"),
+    ];
     let [mut deliveries, mut publishes] =
         [(); 2].map(|()| Vec::from(BURSTS.map(|(_, name)| (name.to_owned(), Vec::new()))));
     for groups in iter::successors(Some(1), |n| Some(n * 10)).take_while(|&n| n <= max_groups) {
@@ -113,33 +126,77 @@ fn groups(max_groups: usize) -> Result<[Chart; 2]> {
         (0..groups).for_each(|_| verify(&reports.recv_timeout(WATCHDOG).unwrap(), sent, 0));
     }
     Ok([
-        chart("Delivery to idle groups on a pool of 2 threads", "groups", "delivery", deliveries),
-        chart("Publish to idle groups on a pool of 2 threads", "groups", "publish", publishes),
+        chart(
+            "Delivery to idle groups on a pool of 2 threads",
+            "groups",
+            "delivery",
+            deliveries,
+        ),
+        chart(
+            "Publish to idle groups on a pool of 2 threads",
+            "groups",
+            "publish",
+            publishes,
+        ),
     ])
 }
 
 fn producers(records: u64) -> Chart {
     let series = |name: &str, publish| {
-        let cost = |producers| cost(Workload { publish, producers, ..Workload::BASE }, records);
-        (name.into(), Vec::from([1, 2, 4, 8, 16].map(|count| (count as f64, cost(count)))))
+        let cost = |producers| {
+            cost(
+                Workload {
+                    publish,
+                    producers,
+                    ..Workload::BASE
+                },
+                records,
+            )
+        };
+        (
+            name.into(),
+            Vec::from([1, 2, 4, 8, 16].map(|count| (count as f64, cost(count)))),
+        )
     };
     let series = vec![
         series("ringlog, publish", Publish::Unkeyed),
         series("ringlog, batches of 64", Publish::Batches),
     ];
-    chart("Producer threads on one partition", "producers", "record", series)
+    chart(
+        "Producer threads on one partition",
+        "producers",
+        "record",
+        series,
+    )
 }
 
 fn partitions(records: u64) -> Chart {
     let series = |name: &str, receive| {
-        let cost = |partitions| cost(Workload { receive, partitions, ..Workload::BASE }, records);
-        (name.into(), Vec::from([1, 4, 16, 64, 256].map(|count| (count as f64, cost(count)))))
+        let cost = |partitions| {
+            cost(
+                Workload {
+                    receive,
+                    partitions,
+                    ..Workload::BASE
+                },
+                records,
+            )
+        };
+        (
+            name.into(),
+            Vec::from([1, 4, 16, 64, 256].map(|count| (count as f64, cost(count)))),
+        )
     };
     let series = vec![
         series("ringlog, batch handler", Receive::BatchHandler),
         series("ringlog, recv + ack", Receive::Pull),
     ];
-    chart("Partitions with one producer and one member", "partitions", "record", series)
+    chart(
+        "Partitions with one producer and one member",
+        "partitions",
+        "record",
+        series,
+    )
 }
 
 /// Returns the median time for each record, in nanoseconds.
@@ -148,7 +205,9 @@ fn cost(workload: Workload, records: u64) -> f64 {
 }
 
 fn pooled(config: BrokerConfig) -> Result<Broker> {
-    Ok(Broker::with_config(config.executor(Pool::new(2)?).close_timeout(WATCHDOG)))
+    Ok(Broker::with_config(
+        config.executor(Pool::new(2)?).close_timeout(WATCHDOG),
+    ))
 }
 
 fn heap_bytes() -> usize {
@@ -159,7 +218,9 @@ fn heap_bytes() -> usize {
 /// Delivers one record to each subscription, which is then idle, and returns how long that took.
 fn deliver_one(broker: &Broker, topics: &[Topic<Payload>]) -> Result<Duration> {
     let start = Instant::now();
-    topics.iter().try_for_each(|topic| topic.publish(payload(0)).map(drop))?;
+    topics
+        .iter()
+        .try_for_each(|topic| topic.publish(payload(0)).map(drop))?;
     broker.drain(WATCHDOG).unwrap();
     Ok(start.elapsed())
 }
@@ -168,7 +229,13 @@ fn deliver_one(broker: &Broker, topics: &[Topic<Payload>]) -> Result<Duration> {
 fn close(broker: &Broker, subscriptions: usize) -> Duration {
     let start = Instant::now();
     let groups = broker.close().groups;
-    assert_eq!(groups.iter().filter(|group| group.counters.acked == 1).count(), subscriptions);
+    assert_eq!(
+        groups
+            .iter()
+            .filter(|group| group.counters.acked == 1)
+            .count(),
+        subscriptions
+    );
     start.elapsed()
 }
 
@@ -228,35 +295,45 @@ fn task_each(progress: &ProgressBar, count: usize) -> Result<()> {
     let broker = Broker::new();
     let topic = broker.create_topic("topic", TopicConfig::new())?;
     let mut tasks = Vec::with_capacity(count);
-    tokio::runtime::Builder::new_current_thread().build()?.block_on(async {
-        let (before, start) = (heap_bytes(), Instant::now());
-        for index in 0..count {
-            let group = topic.group(&index.to_string(), GroupConfig::latest())?;
-            tasks.push(tokio::spawn(receive_until_closed(group.consumer("member")?)));
-        }
-        // This scheduler polls new tasks in order, so all others are waiting when this one ends.
-        tokio::spawn(async {}).await?;
-        let (subscribe, start) = (start.elapsed(), Instant::now());
+    tokio::runtime::Builder::new_current_thread()
+        .build()?
+        .block_on(async {
+            let (before, start) = (heap_bytes(), Instant::now());
+            for index in 0..count {
+                let group = topic.group(&index.to_string(), GroupConfig::latest())?;
+                tasks.push(tokio::spawn(receive_until_closed(
+                    group.consumer("member")?,
+                )));
+            }
+            // This scheduler polls new tasks in order, so all others are waiting when this one ends.
+            tokio::spawn(async {}).await?;
+            let (subscribe, start) = (start.elapsed(), Instant::now());
 
-        topic.publish_async(payload(0)).await?;
-        broker.drain_async(WATCHDOG).await.unwrap();
-        let (deliver, start) = (start.elapsed(), Instant::now());
-        let bytes = (heap_bytes() - before) / count;
+            topic.publish_async(payload(0)).await?;
+            broker.drain_async(WATCHDOG).await.unwrap();
+            let (deliver, start) = (start.elapsed(), Instant::now());
+            let bytes = (heap_bytes() - before) / count;
 
-        let groups = broker.close_timeout_async(WATCHDOG).await.groups;
-        for task in tasks {
-            task.await?;
-        }
-        let close = start.elapsed();
-        assert_eq!(groups.iter().filter(|group| group.counters.acked == 1).count(), count);
-        progress.suspend(|| {
+            let groups = broker.close_timeout_async(WATCHDOG).await.groups;
+            for task in tasks {
+                task.await?;
+            }
+            let close = start.elapsed();
+            assert_eq!(
+                groups
+                    .iter()
+                    .filter(|group| group.counters.acked == 1)
+                    .count(),
+                count
+            );
+            progress.suspend(|| {
             println!(
                 "{count} async subscriptions on one topic, a task each: {bytes} heap bytes each; \
                  subscribe {subscribe:.2?}, deliver {deliver:.2?}, close {close:.2?}"
             );
         });
-        Ok(())
-    })
+            Ok(())
+        })
 }
 
 fn topic_each(progress: &ProgressBar, count: usize) -> Result<Row> {
@@ -287,5 +364,9 @@ fn topic_each(progress: &ProgressBar, count: usize) -> Result<Row> {
     });
     let name = format!("Publish beside {count} idle subscriptions");
     let row = Row::new(&name, "an empty broker", "ns", &rounds);
-    Ok(Row { required: Some(1.5), goal: Some(1.0), ..row })
+    Ok(Row {
+        required: Some(1.5),
+        goal: Some(1.0),
+        ..row
+    })
 }

@@ -14,22 +14,69 @@ use ringlog_benches::workload::{Publish, Receive, Workload};
 const BASE: Workload = Workload::BASE;
 
 const WORKLOADS: &[(&str, Workload)] = &[
-    ("publish/single_producer", Workload { publish: Publish::SingleProducer, ..BASE }),
+    (
+        "publish/single_producer",
+        Workload {
+            publish: Publish::SingleProducer,
+            ..BASE
+        },
+    ),
     ("publish/1_thread", BASE),
-    ("publish/4_threads", Workload { producers: 4, ..BASE }),
-    ("publish/keyed", Workload { publish: Publish::Keyed, partitions: 4, ..BASE }),
-    ("publish/batch_of_64", Workload { publish: Publish::Batches, ..BASE }),
-    ("receive/push", Workload { receive: Receive::Handler, ..BASE }),
-    ("receive/pull", Workload { receive: Receive::Pull, ..BASE }),
+    (
+        "publish/4_threads",
+        Workload {
+            producers: 4,
+            ..BASE
+        },
+    ),
+    (
+        "publish/keyed",
+        Workload {
+            publish: Publish::Keyed,
+            partitions: 4,
+            ..BASE
+        },
+    ),
+    (
+        "publish/batch_of_64",
+        Workload {
+            publish: Publish::Batches,
+            ..BASE
+        },
+    ),
+    (
+        "receive/push",
+        Workload {
+            receive: Receive::Handler,
+            ..BASE
+        },
+    ),
+    (
+        "receive/pull",
+        Workload {
+            receive: Receive::Pull,
+            ..BASE
+        },
+    ),
     ("receive/fan_out_to_3", Workload { groups: 3, ..BASE }),
     ("receive/work_queue_of_2", Workload { members: 2, ..BASE }),
-    ("receive/drop_oldest", Workload { drop_oldest: true, ..BASE }),
+    (
+        "receive/drop_oldest",
+        Workload {
+            drop_oldest: true,
+            ..BASE
+        },
+    ),
 ];
 
 fn main() {
     // An iteration has enough records to make starting threads and closing negligible. Under
     // `cargo test` it only has to wrap around the small ring.
-    let records: u64 = if env::args().any(|arg| arg == "--bench") { 1 << 18 } else { 1 << 12 };
+    let records: u64 = if env::args().any(|arg| arg == "--bench") {
+        1 << 18
+    } else {
+        1 << 12
+    };
     let mut criterion = Criterion::default()
         .sample_size(20)
         .warm_up_time(Duration::from_millis(500))
@@ -37,9 +84,14 @@ fn main() {
         .configure_from_args();
     for &(name, workload) in WORKLOADS {
         let mut group = criterion.benchmark_group(name);
-        group.throughput(Throughput::Elements(records)).sampling_mode(SamplingMode::Flat);
+        group
+            .throughput(Throughput::Elements(records))
+            .sampling_mode(SamplingMode::Flat);
         for capacity in [1024, 65_536] {
-            let workload = Workload { capacity, ..workload };
+            let workload = Workload {
+                capacity,
+                ..workload
+            };
             group.bench_function(format!("capacity_{capacity}/32_bytes"), |bencher| {
                 bencher.iter_custom(|n| workload.run::<1>(n * records));
             });

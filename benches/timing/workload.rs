@@ -89,10 +89,16 @@ impl Workload {
         // This touches the rings' pages. The groups start after these records.
         publish(records.min(self.capacity as u64 * u64::from(self.partitions)));
         let groups = Vec::from_iter((0..self.groups).map(|index| {
-            let group = topic.group(&format!("group{index}"), self.group_config()).unwrap();
+            let group = topic
+                .group(&format!("group{index}"), self.group_config())
+                .unwrap();
             let (sender, reports) = mpsc::channel();
             for index in 0..self.members {
-                self.join(&group, index, Report::new(self.partitions, streams, sender.clone()));
+                self.join(
+                    &group,
+                    index,
+                    Report::new(self.partitions, streams, sender.clone()),
+                );
             }
             (group, reports)
         }));
@@ -103,7 +109,11 @@ impl Workload {
         let elapsed = start.elapsed();
 
         for (group, reports) in groups {
-            let dropped = if self.drop_oldest { group.stats().counters.dropped } else { 0 };
+            let dropped = if self.drop_oldest {
+                group.stats().counters.dropped
+            } else {
+                0
+            };
             verify(&Vec::from_iter(reports.iter().flatten()), records, dropped);
         }
         elapsed

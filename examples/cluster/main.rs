@@ -67,14 +67,21 @@ async fn connect(
     url: &str,
     topic: &str,
 ) -> Result<(Broker, RemoteTopic<Departure>, RemoteGroup<Departure>)> {
-    let client = async_nats::connect(url).await.with_context(|| format!("cannot reach {url}"))?;
+    let client = async_nats::connect(url)
+        .await
+        .with_context(|| format!("cannot reach {url}"))?;
     let broker = Broker::new();
     // A process loses its partitions when its heartbeats have stopped for the session timeout.
-    let config = JetStreamConfig::new().process_name(name).session_timeout(Duration::from_secs(3));
+    let config = JetStreamConfig::new()
+        .process_name(name)
+        .session_timeout(Duration::from_secs(3));
     broker.connect(client, config).await?;
 
     // The key is the tail number, so the flights of each aircraft are processed in order.
-    let config = TopicConfig::<Departure>::new().partitions(PARTITIONS).capacity(1024).durable();
+    let config = TopicConfig::<Departure>::new()
+        .partitions(PARTITIONS)
+        .capacity(1024)
+        .durable();
     let config = config.block(TIMEOUT).key(|departure| &departure.key);
     let topic = broker.remote_topic(topic, config).await?;
     let group = topic.group("delays", GroupConfig::earliest()).await?;
@@ -108,7 +115,10 @@ async fn run_publisher(url: &str, departures: &[Departure]) -> Result<()> {
     println!("Publishing {} departures", first_half.len());
     publish(&topic, first_half).await?;
 
-    println!("Killing worker b and publishing {} more departures", second_half.len());
+    println!(
+        "Killing worker b and publishing {} more departures",
+        second_half.len()
+    );
     workers[1].kill()?;
     tokio::try_join!(
         publish(&topic, second_half),
@@ -116,7 +126,10 @@ async fn run_publisher(url: &str, departures: &[Departure]) -> Result<()> {
     )?;
 
     // Draining waits until the processes of the group have committed every record.
-    broker.drain_async(TIMEOUT).await.context("the workers did not finish")?;
+    broker
+        .drain_async(TIMEOUT)
+        .await
+        .context("the workers did not finish")?;
     close(&broker).await?;
     let mut results = Vec::new();
     for worker in &mut workers {
@@ -137,7 +150,10 @@ async fn publish(topic: &RemoteTopic<Departure>, departures: &[Departure]) -> Re
 
 async fn close(broker: &Broker) -> Result<()> {
     let report = broker.close_async().await;
-    report.store_errors.first().map_or(Ok(()), |error| bail!("cannot close the broker: {error}"))
+    report
+        .store_errors
+        .first()
+        .map_or(Ok(()), |error| bail!("cannot close the broker: {error}"))
 }
 
 /// Prints each change of the partitions' owners until `workers` own equal shares.
@@ -149,19 +165,30 @@ async fn show_owners_until_balanced(
         let mut previous = Vec::new();
         loop {
             let owners = group.owners().await?.into_iter();
-            let owners: Vec<_> = owners.map(|owner| owner.process.unwrap_or("-".into())).collect();
+            let owners: Vec<_> = owners
+                .map(|owner| owner.process.unwrap_or("-".into()))
+                .collect();
             if owners != previous {
-                println!("  owners of partitions 0 to {}: {}", PARTITIONS - 1, owners.join(" "));
+                println!(
+                    "  owners of partitions 0 to {}: {}",
+                    PARTITIONS - 1,
+                    owners.join(" ")
+                );
             }
             let share = |worker| owners.iter().filter(|&owner| owner == worker).count();
-            if workers.iter().all(|worker| share(worker) == owners.len() / workers.len()) {
+            if workers
+                .iter()
+                .all(|worker| share(worker) == owners.len() / workers.len())
+            {
                 return Ok(());
             }
             previous = owners;
             sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(TIMEOUT, watch).await.context("the partitions were not rebalanced in time")?
+    timeout(TIMEOUT, watch)
+        .await
+        .context("the partitions were not rebalanced in time")?
 }
 
 /// The row, the carrier and the delay of a departure.
@@ -172,7 +199,11 @@ fn check_totals(departures: &[Departure], results: &[Processed]) -> Result<()> {
     // Delivery is at least once: the records that the killed worker had processed but not yet
     // committed were processed again. The row number identifies these duplicates.
     let unique: BTreeSet<_> = results.iter().copied().collect();
-    println!("{} departures, {} duplicates", unique.len(), results.len() - unique.len());
+    println!(
+        "{} departures, {} duplicates",
+        unique.len(),
+        results.len() - unique.len()
+    );
 
     let found = totals(unique);
     println!("\ncarrier  flights  minutes of delay");
@@ -180,7 +211,10 @@ fn check_totals(departures: &[Departure], results: &[Processed]) -> Result<()> {
         println!("{carrier:7} {flights:8} {minutes:17}");
     }
     let expected = totals(departures.iter().map(|d| (d.row, d.carrier, d.delay)));
-    ensure!(found == expected, "the totals are wrong; the input has {expected:?}");
+    ensure!(
+        found == expected,
+        "the totals are wrong; the input has {expected:?}"
+    );
     println!("\nThe totals match the input.");
     Ok(())
 }
@@ -199,11 +233,18 @@ fn totals(departures: impl IntoIterator<Item = Processed>) -> BTreeMap<Code, (u6
 fn read(file: Option<&Path>) -> Result<Vec<Departure>> {
     let mut input = input::open(file)?;
     let mut flights = FlightReader::new(input.reader()?.0, "tailnum")?;
-    let next = || flights.next_departure(|error| eprintln!("cluster: {error:#}")).transpose();
+    let next = || {
+        flights
+            .next_departure(|error| eprintln!("cluster: {error:#}"))
+            .transpose()
+    };
     let departures = std::iter::from_fn(next).collect::<Result<Vec<_>>>()?;
 
     // The totals are checked against these rows, so the check could not notice missing ones.
-    ensure!(flights.stats().malformed == 0, "the file has malformed rows");
+    ensure!(
+        flights.stats().malformed == 0,
+        "the file has malformed rows"
+    );
     ensure!(!departures.is_empty(), "the file has no rows");
     Ok(departures)
 }
@@ -225,7 +266,12 @@ impl Worker {
             .spawn()?;
         let lines = BufReader::new(process.stdout.take().expect("stdout is piped")).lines();
         let output = thread::spawn(|| lines.map(|l| Ok(serde_json::from_str(&l?)?)).collect());
-        Ok(Self { name, process, killed: false, output: Some(output) })
+        Ok(Self {
+            name,
+            process,
+            killed: false,
+            output: Some(output),
+        })
     }
 
     fn kill(&mut self) -> io::Result<()> {
@@ -236,8 +282,16 @@ impl Worker {
     /// Closes the worker's stdin, waits until it exits, and returns its output.
     fn stop(&mut self) -> Result<Vec<Processed>> {
         let status = self.process.wait()?;
-        ensure!(status.success() || self.killed, "worker {} failed: {status}", self.name);
-        self.output.take().expect("the worker stops once").join().expect("the reader panicked")
+        ensure!(
+            status.success() || self.killed,
+            "worker {} failed: {status}",
+            self.name
+        );
+        self.output
+            .take()
+            .expect("the worker stops once")
+            .join()
+            .expect("the reader panicked")
     }
 }
 

@@ -22,14 +22,19 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn install_dir() -> PathBuf {
     // The including package may be a member of the workspace.
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let root = package.ancestors().find(|dir| dir.join("scripts/install-nats").exists());
+    let root = package
+        .ancestors()
+        .find(|dir| dir.join("scripts/install-nats").exists());
     root.unwrap_or(package).join("target/nats")
 }
 
 /// Returns `$NATS_SERVER`, `target/nats/nats-server` or the `nats-server` on the `PATH`.
 pub(crate) fn binary() -> PathBuf {
     let installed = Some(install_dir().join("nats-server")).filter(|path| path.exists());
-    env::var_os("NATS_SERVER").map(PathBuf::from).or(installed).unwrap_or("nats-server".into())
+    env::var_os("NATS_SERVER")
+        .map(PathBuf::from)
+        .or(installed)
+        .unwrap_or("nats-server".into())
 }
 
 /// A server with its own store directory. Dropping it kills the process and deletes the store.
@@ -61,8 +66,10 @@ impl Server {
     /// Starts the servers `n1`, `n2` and so on, and waits until they can all store a stream.
     pub(crate) fn cluster(size: usize) -> Vec<Self> {
         let ports: Vec<_> = (0..size).map(|_| Port::reserve()).collect();
-        let routes: Vec<_> =
-            ports.iter().map(|port| format!("\"nats://127.0.0.1:{}\"", port.number)).collect();
+        let routes: Vec<_> = ports
+            .iter()
+            .map(|port| format!("\"nats://127.0.0.1:{}\"", port.number))
+            .collect();
         let mut servers = Vec::new();
         for (index, port) in ports.into_iter().enumerate() {
             let config = format!(
@@ -146,14 +153,24 @@ impl Server {
             1 => binary.to_owned(),
             _ => std::path::absolute(binary).expect("cannot resolve the server's path"),
         };
-        Self { binary, name: name.to_owned(), process: None, port, route_port: None, dir }
+        Self {
+            binary,
+            name: name.to_owned(),
+            process: None,
+            port,
+            route_port: None,
+            dir,
+        }
     }
 
     /// Polls `ready`, and panics with the server's log if the server exits or takes too long.
     fn wait_until(&mut self, action: &str, ready: impl Fn(&Self) -> io::Result<bool>) {
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         while !ready(self).unwrap_or(false) {
-            let running = self.process.as_mut().is_some_and(|p| matches!(p.try_wait(), Ok(None)));
+            let running = self
+                .process
+                .as_mut()
+                .is_some_and(|p| matches!(p.try_wait(), Ok(None)));
             if !running || Instant::now() > deadline {
                 let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
                 panic!("nats-server {} failed to {action}:\n{log}", self.name);
@@ -217,7 +234,10 @@ impl Port {
                 let number = 10_000 + (index % COUNT) as u16;
                 let lock = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)).ok()?;
                 let free = TcpStream::connect((Ipv4Addr::LOCALHOST, number)).is_err();
-                free.then_some(Self { number, _lock: lock })
+                free.then_some(Self {
+                    number,
+                    _lock: lock,
+                })
             })
             .expect("no loopback port is free")
     }

@@ -22,7 +22,10 @@ pub enum Input {
 
 /// Returns the name of the input for use in messages.
 pub fn name(path: Option<&Path>) -> String {
-    path.map_or_else(|| "the embedded sample".to_owned(), |path| path.display().to_string())
+    path.map_or_else(
+        || "the embedded sample".to_owned(),
+        |path| path.display().to_string(),
+    )
 }
 
 /// Opens `path`, or the embedded sample if it is `None`. The content determines the format.
@@ -60,7 +63,10 @@ fn csv_entry<R: Read + Seek>(
         let name = archive.by_index_raw(index)?.name_raw().to_ascii_lowercase();
         // macOS stores the metadata of each file under the same name in `__MACOSX`.
         if name.ends_with(b".csv") && !name.starts_with(b"__macosx/") {
-            ensure!(found.is_none(), "the archive contains more than one CSV file");
+            ensure!(
+                found.is_none(),
+                "the archive contains more than one CSV file"
+            );
             found = Some(index);
         }
     }

@@ -76,11 +76,18 @@ impl<R: Read> FlightReader<R> {
         ensure!(lines.advance()?, "the file is empty");
 
         // The whole of such a file would pass for a header, and its rows would go unnoticed.
-        ensure!(!lines.current().contains(&b'\r'), "lines must end with LF or CRLF, not CR");
+        ensure!(
+            !lines.current().contains(&b'\r'),
+            "lines must end with LF or CRLF, not CR"
+        );
 
         let header = lines.parse().context("invalid header")?;
         let columns = Columns::find(header, key_column)?;
-        Ok(Self { lines, columns, stats: InputStats::default() })
+        Ok(Self {
+            lines,
+            columns,
+            stats: InputStats::default(),
+        })
     }
 
     /// Returns the next departure, or `None` at the end of the input.
@@ -109,9 +116,15 @@ impl<R: Read> FlightReader<R> {
 
     fn parse_row(&mut self) -> Result<Departure> {
         let (columns, line) = (&self.columns, self.lines.number);
-        let row = Row { header: &columns.header, fields: self.lines.parse()? };
+        let row = Row {
+            header: &columns.header,
+            fields: self.lines.parse()?,
+        };
         let (expected, found) = (row.header.len(), row.fields.len());
-        ensure!(found == expected, "expected {expected} fields, found {found}");
+        ensure!(
+            found == expected,
+            "expected {expected} fields, found {found}"
+        );
 
         let date = columns.date.map(|indices| row.date(indices)).transpose()?;
         let departure = Departure {
@@ -200,7 +213,9 @@ impl Row<'_> {
 
     fn date(&self, [year, month, day]: [usize; 3]) -> Result<Date> {
         let number = |index, expected, range: RangeInclusive<u16>| {
-            self.parse(index, expected, |text| text.parse().ok().filter(|n| range.contains(n)))
+            self.parse(index, expected, |text| {
+                text.parse().ok().filter(|n| range.contains(n))
+            })
         };
         Ok([
             number(year, "a year", 1..=9999)?,
@@ -215,9 +230,14 @@ impl Row<'_> {
             return Ok(None);
         }
         self.parse(columns.dep_time, "a time of day (HHMM)", |text| {
-            text.parse::<u16>().ok().filter(|time| *time <= 2400 && time % 100 < 60)
+            text.parse::<u16>()
+                .ok()
+                .filter(|time| *time <= 2400 && time % 100 < 60)
         })?;
-        self.parse(columns.dep_delay, "a number of minutes", |text| text.parse().ok()).map(Some)
+        self.parse(columns.dep_delay, "a number of minutes", |text| {
+            text.parse().ok()
+        })
+        .map(Some)
     }
 }
 
@@ -240,7 +260,12 @@ impl<R: Read> Lines<R> {
             .from_reader(Cursor::default());
         // Set a placeholder header, so that the parser returns the first line like any other.
         parser.set_byte_headers(ByteRecord::new());
-        Self { reader: BufReader::new(reader), parser, fields: StringRecord::new(), number: 0 }
+        Self {
+            reader: BufReader::new(reader),
+            parser,
+            fields: StringRecord::new(),
+            number: 0,
+        }
     }
 
     /// Advances to the next line that is not empty. Returns `false` at the end of the input.
@@ -249,7 +274,13 @@ impl<R: Read> Lines<R> {
         line.clear();
         while line.is_empty() {
             let limit = MAX_LINE_LEN + "\r\n".len();
-            if self.reader.by_ref().take(limit as u64).read_until(b'\n', line)? == 0 {
+            if self
+                .reader
+                .by_ref()
+                .take(limit as u64)
+                .read_until(b'\n', line)?
+                == 0
+            {
                 return Ok(false);
             }
             self.number += 1;
@@ -270,16 +301,23 @@ impl<R: Read> Lines<R> {
     /// Splits the current line into fields.
     fn parse(&mut self) -> Result<&StringRecord> {
         let line = self.current();
-        ensure!(line.len() <= MAX_LINE_LEN, "the line is longer than {MAX_LINE_LEN} bytes");
+        ensure!(
+            line.len() <= MAX_LINE_LEN,
+            "the line is longer than {MAX_LINE_LEN} bytes"
+        );
         let quotes = line.iter().filter(|&&byte| byte == b'"').count();
         ensure!(quotes % 2 == 0, "the line has an unmatched quote");
 
         // Seeking resets the state of the parser, which is much cheaper than building a new one.
         self.parser.seek_raw(SeekFrom::Start(0), Position::new())?;
-        self.parser.read_record(&mut self.fields).map_err(|error| match error.kind() {
-            csv::ErrorKind::Utf8 { err, .. } => anyhow!("field {} is not UTF-8", err.field() + 1),
-            _ => error.into(),
-        })?;
+        self.parser
+            .read_record(&mut self.fields)
+            .map_err(|error| match error.kind() {
+                csv::ErrorKind::Utf8 { err, .. } => {
+                    anyhow!("field {} is not UTF-8", err.field() + 1)
+                }
+                _ => error.into(),
+            })?;
         Ok(&self.fields)
     }
 }
@@ -294,7 +332,11 @@ mod tests {
     fn read(input: &[u8]) -> (Vec<Departure>, Vec<String>, InputStats) {
         let mut reader = FlightReader::new(input, "tailnum").unwrap();
         let mut errors = Vec::new();
-        let next = || reader.next_departure(|error| errors.push(format!("{error:#}"))).unwrap();
+        let next = || {
+            reader
+                .next_departure(|error| errors.push(format!("{error:#}")))
+                .unwrap()
+        };
         let departures = std::iter::from_fn(next).collect();
         (departures, errors, reader.stats())
     }
@@ -307,19 +349,45 @@ mod tests {
             (b"517,2,UA,N1,EWR,IAH,x", "expected 6 fields, found 7"),
             (b"517,2,UA,N1,EWR,\"IAH", "the line has an unmatched quote"),
             (b"517,2,U\xff,N1,EWR,IAH", "field 3 is not UTF-8"),
-            (b"575,2,UA,N1,EWR,IAH", "expected a time of day (HHMM) in column `dep_time`"),
-            (b"517,NA,UA,N1,EWR,IAH", "expected a number of minutes in column `dep_delay`"),
-            (b"517,2,,N1,EWR,IAH", "expected a carrier code in column `carrier`, found ``"),
-            (b"517,2,UA,N1,EWR,Houston Intercontinental", "expected an airport code"),
+            (
+                b"575,2,UA,N1,EWR,IAH",
+                "expected a time of day (HHMM) in column `dep_time`",
+            ),
+            (
+                b"517,NA,UA,N1,EWR,IAH",
+                "expected a number of minutes in column `dep_delay`",
+            ),
+            (
+                b"517,2,,N1,EWR,IAH",
+                "expected a carrier code in column `carrier`, found ``",
+            ),
+            (
+                b"517,2,UA,N1,EWR,Houston Intercontinental",
+                "expected an airport code",
+            ),
             (long_line.as_bytes(), "the line is longer than 65536 bytes"),
         ];
         for (line, message) in cases {
-            let input = [HEADER.as_bytes(), ROW.as_bytes(), line, b"\n", ROW.as_bytes()].concat();
+            let input = [
+                HEADER.as_bytes(),
+                ROW.as_bytes(),
+                line,
+                b"\n",
+                ROW.as_bytes(),
+            ]
+            .concat();
             let (departures, errors, stats) = read(&input);
             let positions: Vec<_> = departures.iter().map(|d| (d.row, d.line)).collect();
             assert_eq!(positions, [(1, 2), (2, 4)], "{message}");
-            assert_eq!((stats.rows, stats.malformed, errors.len()), (2, 1, 1), "{message}");
-            assert!(errors[0].starts_with(&format!("skipped line 3: {message}")), "{errors:?}");
+            assert_eq!(
+                (stats.rows, stats.malformed, errors.len()),
+                (2, 1, 1),
+                "{message}"
+            );
+            assert!(
+                errors[0].starts_with(&format!("skipped line 3: {message}")),
+                "{errors:?}"
+            );
         }
     }
 
@@ -334,7 +402,10 @@ mod tests {
             .iter()
             .map(|d| (d.line, d.key.as_deref(), &*d.destination, d.delay))
             .collect();
-        assert_eq!(rows, [(3, Some("N,\"1"), "IAH", Some(-3)), (5, None, "LAX", None)]);
+        assert_eq!(
+            rows,
+            [(3, Some("N,\"1"), "IAH", Some(-3)), (5, None, "LAX", None)]
+        );
         assert_eq!((stats.cancelled, stats.without_tail_number), (1, 1));
     }
 
@@ -342,13 +413,19 @@ mod tests {
     fn date_range_covers_only_valid_rows() {
         let input = format!("year,month,day,{HEADER}2013,10,1,{ROW}2013,13,1,{ROW}2013,2,9,{ROW}");
         let (_, errors, stats) = read(input.as_bytes());
-        assert_eq!(errors, ["skipped line 3: expected a month in column `month`, found `13`"]);
+        assert_eq!(
+            errors,
+            ["skipped line 3: expected a month in column `month`, found `13`"]
+        );
         assert_eq!(stats.dates, Some(([2013, 2, 9], [2013, 10, 1])));
     }
 
     #[test]
     fn endless_header_is_an_error() {
         let error = FlightReader::new(io::repeat(0), "tailnum").err().unwrap();
-        assert_eq!(format!("{error:#}"), "invalid header: the line is longer than 65536 bytes");
+        assert_eq!(
+            format!("{error:#}"),
+            "invalid header: the line is longer than 65536 bytes"
+        );
     }
 }

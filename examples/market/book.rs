@@ -36,7 +36,13 @@ pub(crate) fn random_orders(
         prices[symbol] = (prices[symbol] + rng.u64(0..=2) - 1).max(100);
         let side = if rng.bool() { Side::Buy } else { Side::Sell };
         let shares = rng.u64(1..=100) * if rng.u8(..50) == 0 { 100 } else { 1 };
-        Order { symbol, side, shares, cents: prices[symbol] + rng.u64(0..=20) - 10, due }
+        Order {
+            symbol,
+            side,
+            shares,
+            cents: prices[symbol] + rng.u64(0..=20) - 10,
+            due,
+        }
     })
 }
 
@@ -54,11 +60,21 @@ impl Book {
         let mut remaining = order.shares;
         while remaining > 0 {
             let best = match order.side {
-                Side::Buy => self.asks.first_entry().filter(|ask| *ask.key() <= order.cents),
-                Side::Sell => self.bids.last_entry().filter(|bid| *bid.key() >= order.cents),
+                Side::Buy => self
+                    .asks
+                    .first_entry()
+                    .filter(|ask| *ask.key() <= order.cents),
+                Side::Sell => self
+                    .bids
+                    .last_entry()
+                    .filter(|bid| *bid.key() >= order.cents),
             };
             let Some(mut level) = best else {
-                let own = if order.side == Side::Buy { &mut self.bids } else { &mut self.asks };
+                let own = if order.side == Side::Buy {
+                    &mut self.bids
+                } else {
+                    &mut self.asks
+                };
                 own.entry(order.cents).or_default().push_back(remaining);
                 return;
             };
@@ -95,14 +111,25 @@ mod tests {
     fn book_after(orders: &[(Side, u64, u64)]) -> Book {
         let mut book = Book::default();
         for &(side, shares, cents) in orders {
-            book.submit(&Order { symbol: 0, side, shares, cents, due: Instant::now() });
+            book.submit(&Order {
+                symbol: 0,
+                side,
+                shares,
+                cents,
+                due: Instant::now(),
+            });
         }
         book
     }
 
     #[test]
     fn buy_takes_the_lowest_price_then_the_oldest_order() {
-        let book = book_after(&[(Sell, 10, 101), (Sell, 20, 101), (Sell, 5, 100), (Buy, 8, 101)]);
+        let book = book_after(&[
+            (Sell, 10, 101),
+            (Sell, 20, 101),
+            (Sell, 5, 100),
+            (Buy, 8, 101),
+        ]);
         assert_eq!(book.asks, [(101, [7, 20].into())].into());
         assert_eq!((book.traded(), book.resting()), (8, 27));
     }

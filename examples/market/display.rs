@@ -22,11 +22,18 @@ pub(crate) struct Display {
 impl Display {
     pub(crate) fn new(args: &Args) -> Result<Self> {
         let (rate, seconds) = (count(args.rate.into()), args.seconds);
-        writeln!(io::stdout(), "Sending {rate} orders per second for {seconds} s.\n")?;
+        writeln!(
+            io::stdout(),
+            "Sending {rate} orders per second for {seconds} s.\n"
+        )?;
         let style = ProgressStyle::with_template("{msg}\n\n{bar:76}")?.progress_chars("━─");
         let millis = u64::from(seconds) * 1000;
         let bar = ProgressBar::with_draw_target(Some(millis), ProgressDrawTarget::stdout());
-        Ok(Self { bar: bar.with_style(style), start: Instant::now(), previous: Default::default() })
+        Ok(Self {
+            bar: bar.with_style(style),
+            start: Instant::now(),
+            previous: Default::default(),
+        })
     }
 
     /// Shows the rates since the previous update and the latencies since the start.
@@ -43,7 +50,10 @@ impl Display {
             self.bar.set_message(table(market, &rows, rates));
             self.bar.set_position(now.as_millis() as u64);
         } else {
-            let cells = rows.iter().zip(rates).map(|(row, rate)| format!("{} {rate}/s", row.name));
+            let cells = rows
+                .iter()
+                .zip(rates)
+                .map(|(row, rate)| format!("{} {rate}/s", row.name));
             let line = cells.collect::<Vec<_>>().join("   ");
             writeln!(io::stdout(), "{:>2} s   {line}", now.as_secs())?;
         }
@@ -54,7 +64,9 @@ impl Display {
     pub(crate) fn finish(self, market: &Market, sent: &Sent) -> Result<()> {
         self.bar.finish_and_clear();
         let rows = rows(market);
-        let rates = rows.each_ref().map(|row| rate(row.orders, self.start.elapsed()));
+        let rates = rows
+            .each_ref()
+            .map(|row| rate(row.orders, self.start.elapsed()));
         let screen = market.screen.group.stats().counters;
         writeln!(
             io::stdout(),
@@ -85,26 +97,55 @@ fn rows(market: &Market) -> [Row; 4] {
     fn row<S>(stage: &Stage<S>) -> Row {
         let latency = stage.latency.lock().unwrap();
         let percentiles = [50.0, 99.0, 99.9, 100.0].map(|p| latency.value_at_percentile(p));
-        Row { name: stage.group.name().to_owned(), orders: latency.len(), percentiles }
+        Row {
+            name: stage.group.name().to_owned(),
+            orders: latency.len(),
+            percentiles,
+        }
     }
-    [row(&market.journal), row(&market.risk), row(&market.matching), row(&market.screen)]
+    [
+        row(&market.journal),
+        row(&market.risk),
+        row(&market.matching),
+        row(&market.screen),
+    ]
 }
 
 /// Formats one line for each stage and one line for each symbol.
 fn table(market: &Market, rows: &[Row; 4], rates: [String; 4]) -> String {
     let mut lines = vec![HEADER.to_owned()];
     for (row, rate) in rows.iter().zip(rates) {
-        let latencies = row.percentiles.map(|nanos| format!("{:>11}", duration(nanos))).concat();
-        lines.push(format!("{:<10}{:>11}{rate:>11}{latencies}", row.name, count(row.orders)));
+        let latencies = row
+            .percentiles
+            .map(|nanos| format!("{:>11}", duration(nanos)))
+            .concat();
+        lines.push(format!(
+            "{:<10}{:>11}{rate:>11}{latencies}",
+            row.name,
+            count(row.orders)
+        ));
     }
     lines.push("\nsymbol  shares traded   latest order on the screen".to_owned());
-    let traded = market.matching.state.lock().unwrap().each_ref().map(|book| book.traded());
-    for &Order { symbol, side, shares, cents, .. } in
-        market.screen.state.lock().unwrap().iter().flatten()
+    let traded = market
+        .matching
+        .state
+        .lock()
+        .unwrap()
+        .each_ref()
+        .map(|book| book.traded());
+    for &Order {
+        symbol,
+        side,
+        shares,
+        cents,
+        ..
+    } in market.screen.state.lock().unwrap().iter().flatten()
     {
         let (name, traded, side) = (SYMBOLS[symbol], count(traded[symbol]), format!("{side:?}"));
         let (shares, dollars) = (count(shares), cents as f64 / 100.0);
-        lines.push(format!("{name:<6}{traded:>15}   {side:<4}{shares:>7} at {dollars:>6.2}"));
+        lines.push(format!(
+            "{name:<6}{traded:>15}   {side:<4}{shares:>7} at {dollars:>6.2}"
+        ));
     }
     lines.join("\n")
 }

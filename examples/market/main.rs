@@ -124,7 +124,11 @@ struct Stage<S> {
 impl<S: Default + Send + 'static> Stage<S> {
     fn new(group: Group<Order>) -> Self {
         let latency = Histogram::new(3).expect("the precision is valid");
-        Self { group, state: Arc::default(), latency: Arc::new(Mutex::new(latency)) }
+        Self {
+            group,
+            state: Arc::default(),
+            latency: Arc::new(Mutex::new(latency)),
+        }
     }
 
     /// Calls `handle` for each order, on a thread of its own.
@@ -181,7 +185,10 @@ impl Market {
             Ok(())
         })?;
 
-        let group = topic.group("matching", GroupConfig::earliest().after(["journal", "risk"]))?;
+        let group = topic.group(
+            "matching",
+            GroupConfig::earliest().after(["journal", "risk"]),
+        )?;
         let matching = Stage::spawn(group, |engine: &mut [Book; SYMBOLS.len()], order| {
             engine[order.symbol].submit(order);
             Ok(())
@@ -189,11 +196,22 @@ impl Market {
 
         // With the overflow policy, the feed never waits for the screen.
         let overflow = Overflow::DropOldest(SCREEN_CAPACITY);
-        let group = topic.group("screen", GroupConfig::latest().conflate().overflow(overflow))?;
+        let group = topic.group(
+            "screen",
+            GroupConfig::latest().conflate().overflow(overflow),
+        )?;
         let screen_consumer = group.consumer("window")?;
         let screen = Stage::new(group);
 
-        Ok(Self { broker, topic, journal, risk, matching, screen, screen_consumer })
+        Ok(Self {
+            broker,
+            topic,
+            journal,
+            risk,
+            matching,
+            screen,
+            screen_consumer,
+        })
     }
 
     /// Receives the orders that are waiting for the screen.
@@ -201,7 +219,9 @@ impl Market {
         // A batch contains only consecutive records, so this takes several calls. The loop is
         // bounded because a fast feed always has another order.
         for _ in 0..SCREEN_CAPACITY {
-            let Ok(batch) = self.screen_consumer.try_recv(SCREEN_CAPACITY) else { break };
+            let Ok(batch) = self.screen_consumer.try_recv(SCREEN_CAPACITY) else {
+                break;
+            };
             for order in batch.iter() {
                 self.screen.state.lock().unwrap()[order.symbol] = Some(*order);
                 *self.screen.latency.lock().unwrap() += order.due.elapsed().as_nanos() as u64;
@@ -234,7 +254,10 @@ impl Market {
 
         // Each trade uses the shares of two orders.
         let engine = self.matching.state.lock().unwrap();
-        let accepted: u64 = engine.iter().map(|book| 2 * book.traded() + book.resting()).sum();
+        let accepted: u64 = engine
+            .iter()
+            .map(|book| 2 * book.traded() + book.resting())
+            .sum();
         ensure!(accepted + *self.risk.state.lock().unwrap() == sent.shares);
         ensure!(*self.journal.state.lock().unwrap() == sent.shares);
         Ok(())
@@ -255,7 +278,10 @@ mod tests {
         market.close()?;
         market.check(&sent)?;
         assert!(market.matching.group.stats().counters.withheld > 0);
-        assert_eq!(market.screen.group.stats().counters.acked, SYMBOLS.len() as u64);
+        assert_eq!(
+            market.screen.group.stats().counters.acked,
+            SYMBOLS.len() as u64
+        );
 
         sent.shares += 1;
         assert!(market.check(&sent).is_err());

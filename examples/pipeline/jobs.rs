@@ -38,14 +38,19 @@ impl<J> Worker<J> {
     /// Creates a worker that a handler updates and the main thread reads at the end.
     pub(crate) fn shared(job: J) -> Arc<Mutex<Self>> {
         let latency = Histogram::new_with_max(MAX_LATENCY, 3).expect("the bounds are valid");
-        Arc::new(Mutex::new(Self { succeeded: 0, latency, job }))
+        Arc::new(Mutex::new(Self {
+            succeeded: 0,
+            latency,
+            job,
+        }))
     }
 }
 
 impl<J: Job + ?Sized> Worker<J> {
     pub(crate) fn handle(&mut self, departure: &Departure, attempt: u32) -> Result<(), JobError> {
         if let (1, Some(created)) = (attempt, departure.created) {
-            self.latency.saturating_record(created.elapsed().as_nanos() as u64);
+            self.latency
+                .saturating_record(created.elapsed().as_nanos() as u64);
         }
         self.job.handle(departure, attempt)?;
         self.succeeded += 1;
@@ -74,7 +79,9 @@ impl Delays {
 
 impl Job for Delays {
     fn handle(&mut self, departure: &Departure, _attempt: u32) -> Result<(), JobError> {
-        let delay = departure.delay.ok_or(JobError::Permanent("the flight was cancelled"))?;
+        let delay = departure
+            .delay
+            .ok_or(JobError::Permanent("the flight was cancelled"))?;
         let (flights, minutes) = self.totals.entry(departure.carrier).or_default();
         *flights += 1;
         *minutes += i64::from(delay);
@@ -99,7 +106,10 @@ impl Routes {
 
 impl Job for Routes {
     fn handle(&mut self, departure: &Departure, _attempt: u32) -> Result<(), JobError> {
-        *self.flights.entry((departure.origin, departure.destination)).or_default() += 1;
+        *self
+            .flights
+            .entry((departure.origin, departure.destination))
+            .or_default() += 1;
         Ok(())
     }
 }
@@ -115,7 +125,10 @@ pub(crate) struct Notices {
 impl Notices {
     /// Creates a job that fails the first attempt of every `fail_every`th row, or never if it is 0.
     pub(crate) fn new(fail_every: u64) -> Self {
-        Self { fail_every, ..Self::default() }
+        Self {
+            fail_every,
+            ..Self::default()
+        }
     }
 }
 
@@ -174,7 +187,10 @@ pub(crate) struct Audit {
 impl Audit {
     /// Creates a job that sleeps for each departure to simulate a slow consumer.
     pub(crate) fn new(sleep: Duration) -> Self {
-        Self { sleep, ..Self::default() }
+        Self {
+            sleep,
+            ..Self::default()
+        }
     }
 }
 

@@ -147,15 +147,21 @@ fn process(args: &Args, stdout: &mut dyn Write, stderr: &mut dyn Write) -> Resul
         FlightReader::new(progress.track(reader), &args.key).with_context(cannot_read)?;
     let departures = std::iter::from_fn(|| {
         let on_malformed = |error| progress.suspend(|| print_diagnostic(stderr, &error));
-        flights.next_departure(on_malformed).with_context(cannot_read).transpose()
+        flights
+            .next_departure(on_malformed)
+            .with_context(cannot_read)
+            .transpose()
     });
     let summary = pipeline::run(args, departures, &progress)?;
     drop(progress);
 
     let stats = flights.stats();
     if stats.rows == 0 {
-        let reason =
-            if stats.malformed > 0 { "every row is malformed" } else { "the file has no rows" };
+        let reason = if stats.malformed > 0 {
+            "every row is malformed"
+        } else {
+            "the file has no rows"
+        };
         return Err(anyhow::anyhow!(reason).context(cannot_read()));
     }
     let report = if args.quiet {

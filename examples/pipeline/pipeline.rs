@@ -31,7 +31,9 @@ pub(crate) fn run(
     let routes = Worker::shared(Routes::default());
     let notices = Worker::shared(Notices::new(args.fail_every));
     let order = Worker::shared(Order::default());
-    let audit = Worker::shared(Audit::new(Duration::from_micros(args.slow_audit.unwrap_or(0))));
+    let audit = Worker::shared(Audit::new(Duration::from_micros(
+        args.slow_audit.unwrap_or(0),
+    )));
     let subscribers = [
         Subscriber::start(&topic, "delays", args.attempts, delays.clone())?,
         Subscriber::start(&topic, "routes", args.attempts, routes.clone())?,
@@ -88,7 +90,9 @@ pub(crate) fn open(args: &Args) -> Result<(Broker, Topic<Departure>)> {
         #[cfg(feature = "durable")]
         Some(directory) => (
             Broker::open(directory)?,
-            config.durable().key(|departure| departure.key.as_deref().unwrap_or("")),
+            config
+                .durable()
+                .key(|departure| departure.key.as_deref().unwrap_or("")),
         ),
         #[cfg(not(feature = "durable"))]
         Some(_) => anyhow::bail!("--data-dir needs a build with `--features durable`"),
@@ -108,7 +112,11 @@ fn publish(
 ) -> Result<(), ringlog::Error> {
     match topic.try_publish(departure) {
         Ok(_) => {}
-        Err(PublishError::Full { value, gating_group, .. }) => {
+        Err(PublishError::Full {
+            value,
+            gating_group,
+            ..
+        }) => {
             let start = Instant::now();
             topic.publish(value)?;
             backpressure.record(start.elapsed(), gating_group.as_deref());
@@ -151,19 +159,31 @@ impl Subscriber {
                 Err(JobError::Permanent(message)) => Err(Failure::reject(message)),
             }
         })?;
-        Ok(Self { name, group, worker })
+        Ok(Self {
+            name,
+            group,
+            worker,
+        })
     }
 
     fn progress(&self) -> GroupProgress {
         let stats = self.group.stats();
         let processed = stats.counters.acked + stats.counters.dead_lettered;
-        GroupProgress { name: self.name, processed, lag: stats.lag }
+        GroupProgress {
+            name: self.name,
+            processed,
+            lag: stats.lag,
+        }
     }
 
     fn summary(&self) -> GroupSummary {
         let stats = self.group.stats();
         let latest_dead_letter = self.group.dead_letters().last().and_then(|dead_letter| {
-            Some(format!("line {}: {}", dead_letter.payload()?.line, dead_letter.error()))
+            Some(format!(
+                "line {}: {}",
+                dead_letter.payload()?.line,
+                dead_letter.error()
+            ))
         });
         let worker = lock(&self.worker);
         GroupSummary {

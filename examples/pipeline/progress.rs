@@ -29,15 +29,22 @@ pub(crate) struct Progress {
 impl Progress {
     /// Creates the bars for an input of `size` bytes. They are drawn only on a terminal.
     pub(crate) fn new(size: Option<u64>, enabled: bool) -> Self {
-        let target =
-            if enabled { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+        let target = if enabled {
+            ProgressDrawTarget::stderr()
+        } else {
+            ProgressDrawTarget::hidden()
+        };
         let bars = MultiProgress::with_draw_target(target);
         let template = match size {
             Some(_) => "  read       {bar:26} {percent:>3}% {msg}",
             None => "  read       {spinner} {binary_bytes:29} {msg}",
         };
         let input = bars.add(bar(size, template));
-        Self { bars, input, rows: AtomicU64::new(0) }
+        Self {
+            bars,
+            input,
+            rows: AtomicU64::new(0),
+        }
     }
 
     /// Wraps `reader` so that reading from it advances the input bar.
@@ -71,7 +78,8 @@ impl Progress {
                 let start = Instant::now();
                 let template = "  {prefix:<10} {bar:26}      {msg}";
                 let bars = sample().map(|group| {
-                    self.bars.add(bar(Some(max_lag), template).with_prefix(group.name))
+                    self.bars
+                        .add(bar(Some(max_lag), template).with_prefix(group.name))
                 });
                 while stopped.recv_timeout(REFRESH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     let message = |value, unit, total| {

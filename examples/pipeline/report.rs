@@ -39,7 +39,10 @@ impl Summary {
         self.drained
             && self.order_passed()
             && self.audit_passed()
-            && self.groups.iter().all(|group| group.is_consistent(self.published))
+            && self
+                .groups
+                .iter()
+                .all(|group| group.is_consistent(self.published))
     }
 
     fn order_passed(&self) -> bool {
@@ -102,7 +105,11 @@ pub(crate) fn one_line(stats: InputStats, summary: &Summary) -> String {
         summary.elapsed,
         count(summary.groups.iter().map(|group| group.retried).sum()),
         count(summary.groups.iter().map(|group| group.dead_lettered).sum()),
-        if summary.checks_passed() { "all checks passed" } else { "A CHECK FAILED" },
+        if summary.checks_passed() {
+            "all checks passed"
+        } else {
+            "A CHECK FAILED"
+        },
     )
 }
 
@@ -131,7 +138,9 @@ fn row_counts(stats: InputStats) -> String {
 
 fn overview(args: &Args, stats: InputStats, summary: &Summary) -> Vec<String> {
     let date = |[year, month, day]: [u16; 3]| format!("{year:04}-{month:02}-{day:02}");
-    let dates = stats.dates.map(|(first, last)| format!(", {} to {}", date(first), date(last)));
+    let dates = stats
+        .dates
+        .map(|(first, last)| format!(", {} to {}", date(first), date(last)));
     let mut lines = vec![
         format!("Departures from New York{}", dates.unwrap_or_default()),
         format!("  input    {}", input::name(args.file.as_deref())),
@@ -146,12 +155,18 @@ fn overview(args: &Args, stats: InputStats, summary: &Summary) -> Vec<String> {
             "  elapsed  {:.1?}, {} records/s, {} deliveries/s",
             summary.elapsed,
             rate(summary.published, summary.elapsed),
-            rate(summary.published * summary.groups.len() as u64, summary.elapsed),
+            rate(
+                summary.published * summary.groups.len() as u64,
+                summary.elapsed
+            ),
         ),
     ];
     if let Some(directory) = &args.data_dir {
         let recovered = count_of(summary.recovered, "row");
-        lines.push(format!("  storage  {}, {recovered} from earlier runs", directory.display()));
+        lines.push(format!(
+            "  storage  {}, {recovered} from earlier runs",
+            directory.display()
+        ));
         lines.push("           the latencies omit records that were read from disk".to_owned());
     }
     lines
@@ -168,7 +183,11 @@ fn groups(summary: &Summary) -> Vec<String> {
             [group.acked, group.retried, group.dead_lettered].map(count);
         let [p50, p90, p99, max] = [0.5, 0.9, 0.99, 1.0].map(|quantile| {
             let latency = Duration::from_nanos(group.latency.value_at_quantile(quantile));
-            if group.latency.is_empty() { "-".to_owned() } else { format!("{latency:.1?}") }
+            if group.latency.is_empty() {
+                "-".to_owned()
+            } else {
+                format!("{latency:.1?}")
+            }
         });
         lines.push(format!(
             "  {:<8} {acked:>9} {retried:>8} {dead_lettered:>13} \
@@ -178,7 +197,10 @@ fn groups(summary: &Summary) -> Vec<String> {
     }
     for group in &summary.groups {
         if let Some(description) = &group.latest_dead_letter {
-            lines.push(format!("  latest dead letter of {}: {description}", group.name));
+            lines.push(format!(
+                "  latest dead letter of {}: {description}",
+                group.name
+            ));
         }
     }
     lines
@@ -189,7 +211,10 @@ fn delays(summary: &Summary) -> Vec<String> {
     let ranking = summary.delays.ranking();
     for &(carrier, mean, flights) in ranking.iter().take(MAX_CARRIERS) {
         let (name, bar) = (carrier_name(&carrier), bar(mean, ranking[0].1));
-        lines.push(format!("  {carrier:<3} {name:<21} {mean:>6.1}  {bar} {:>14}", count(flights)));
+        lines.push(format!(
+            "  {carrier:<3} {name:<21} {mean:>6.1}  {bar} {:>14}",
+            count(flights)
+        ));
     }
     lines.extend(omitted(ranking.len(), MAX_CARRIERS, "more carrier"));
     lines
@@ -201,20 +226,29 @@ fn routes(summary: &Summary) -> Vec<String> {
     for (rank, &((origin, destination), flights)) in (1..=MAX_ROUTES).zip(&ranking) {
         let route = format!("{origin} → {destination}");
         let bar = bar(flights as f64, ranking[0].1 as f64);
-        lines.push(format!("  {rank:>2}  {route:<28}  {bar} {:>14}", count(flights)));
+        lines.push(format!(
+            "  {rank:>2}  {route:<28}  {bar} {:>14}",
+            count(flights)
+        ));
     }
     lines.extend(omitted(ranking.len(), MAX_ROUTES, "more route"));
     let sent = &summary.notices.sent;
     for (airport, &notices) in sent.iter().take(MAX_AIRPORTS) {
         let flights = count_of(notices, "flight");
-        lines.push(format!("  {flights} from {airport} departed an hour or more late"));
+        lines.push(format!(
+            "  {flights} from {airport} departed an hour or more late"
+        ));
     }
     lines.extend(omitted(sent.len(), MAX_AIRPORTS, "more airport"));
     lines
 }
 
 fn backpressure(summary: &Summary) -> Vec<String> {
-    let Backpressure { waits, time, waits_by_group } = &summary.backpressure;
+    let Backpressure {
+        waits,
+        time,
+        waits_by_group,
+    } = &summary.backpressure;
     let mut lines = vec![
         "Backpressure".to_owned(),
         format!(
@@ -227,13 +261,21 @@ fn backpressure(summary: &Summary) -> Vec<String> {
     let mut groups: Vec<_> = waits_by_group.iter().collect();
     groups.sort_by_key(|&(_, waits)| std::cmp::Reverse(waits));
     for (name, &waits) in groups {
-        lines.push(format!("  {name:<8} was the gating group {}", count_of(waits, "time")));
+        lines.push(format!(
+            "  {name:<8} was the gating group {}",
+            count_of(waits, "time")
+        ));
     }
     lines
 }
 
 fn checks(summary: &Summary) -> Vec<String> {
-    let Summary { published, order, audit, .. } = summary;
+    let Summary {
+        published,
+        order,
+        audit,
+        ..
+    } = summary;
     let result = |passed| if passed { "ok  " } else { "FAIL" };
     let mut lines = vec![
         "Checks".to_owned(),
@@ -252,13 +294,22 @@ fn checks(summary: &Summary) -> Vec<String> {
             count(published.saturating_sub(audit.received)),
             count(audit.duplicated),
         ),
-        format!("  {}  close: all groups are drained", result(summary.drained)),
+        format!(
+            "  {}  close: all groups are drained",
+            result(summary.drained)
+        ),
         "        stats    published =     acked + dead letters +  skipped +      lag".to_owned(),
     ];
     for group in &summary.groups {
         let result = result(group.is_consistent(*published));
-        let [published, acked, dead_lettered, skipped, lag] =
-            [*published, group.acked, group.dead_lettered, group.skipped, group.lag].map(count);
+        let [published, acked, dead_lettered, skipped, lag] = [
+            *published,
+            group.acked,
+            group.dead_lettered,
+            group.skipped,
+            group.lag,
+        ]
+        .map(count);
         lines.push(format!(
             "  {result}  {:<8} {published:>9} = {acked:>9} + {dead_lettered:>12} + \
              {skipped:>8} + {lag:>8}",
@@ -271,7 +322,10 @@ fn checks(summary: &Summary) -> Vec<String> {
 /// Returns a bar of `BAR_WIDTH` columns, which is full at `max` and empty for a negative value.
 fn bar(value: f64, max: f64) -> String {
     let fraction = if value > 0.0 { value / max } else { 0.0 };
-    format!("{:BAR_WIDTH$}", "█".repeat((fraction * BAR_WIDTH as f64).round() as usize))
+    format!(
+        "{:BAR_WIDTH$}",
+        "█".repeat((fraction * BAR_WIDTH as f64).round() as usize)
+    )
 }
 
 /// Returns the last line of a list that was truncated to `limit` entries.
@@ -309,7 +363,11 @@ mod tests {
 
     /// Returns the summary of a run that published three rows and delivered `rows` with one key.
     fn summary_after(rows: &[u64]) -> Summary {
-        let mut summary = Summary { published: 3, drained: true, ..Summary::default() };
+        let mut summary = Summary {
+            published: 3,
+            drained: true,
+            ..Summary::default()
+        };
         for &row in rows {
             let departure = Departure {
                 row,
@@ -331,9 +389,18 @@ mod tests {
     fn checks_detect_reordered_missing_and_duplicated_rows() {
         assert!(summary_after(&[1, 2, 3]).checks_passed());
         let cases: [(&[u64], &str); 3] = [
-            (&[1, 3, 2], "FAIL  order: 2 rows of 1 key in order, 1 out of order"),
-            (&[1, 3], "FAIL  audit: 2 rows received, 1 missing, 0 duplicated"),
-            (&[1, 2, 2, 3], "FAIL  audit: 3 rows received, 0 missing, 1 duplicated"),
+            (
+                &[1, 3, 2],
+                "FAIL  order: 2 rows of 1 key in order, 1 out of order",
+            ),
+            (
+                &[1, 3],
+                "FAIL  audit: 2 rows received, 1 missing, 0 duplicated",
+            ),
+            (
+                &[1, 2, 2, 3],
+                "FAIL  audit: 3 rows received, 0 missing, 1 duplicated",
+            ),
         ];
         for (rows, expected) in cases {
             let summary = summary_after(rows);
@@ -357,11 +424,21 @@ mod tests {
                 succeeded,
                 latency: Histogram::new(1).unwrap(),
             };
-            Summary { groups: vec![group], drained, ..summary_after(&[1, 2, 3]) }.checks_passed()
+            Summary {
+                groups: vec![group],
+                drained,
+                ..summary_after(&[1, 2, 3])
+            }
+            .checks_passed()
         };
         assert!(passes([2, 1, 0, 0, 2], true));
         assert!(!passes([2, 1, 0, 0, 2], false));
-        for stats in [[2, 0, 0, 0, 2], [2, 1, 1, 0, 2], [2, 1, 0, 1, 2], [2, 1, 0, 0, 3]] {
+        for stats in [
+            [2, 0, 0, 0, 2],
+            [2, 1, 1, 0, 2],
+            [2, 1, 0, 1, 2],
+            [2, 1, 0, 0, 3],
+        ] {
             assert!(!passes(stats, true), "{stats:?}");
         }
     }

@@ -18,7 +18,12 @@ pub(crate) fn skip_stored(
     topic: &Topic<Departure>,
     departures: &mut impl Iterator<Item = Result<Departure>>,
 ) -> Result<(u64, Vec<Departure>)> {
-    let mut remaining: Vec<u64> = topic.stats().partitions.iter().map(|stats| stats.end).collect();
+    let mut remaining: Vec<u64> = topic
+        .stats()
+        .partitions
+        .iter()
+        .map(|stats| stats.end)
+        .collect();
     let (stored_rows, mut missing) = (remaining.iter().sum(), Vec::new());
     if stored_rows == 0 {
         return Ok((0, missing));
@@ -29,16 +34,28 @@ pub(crate) fn skip_stored(
         .map(|index| group.consumer(MemberConfig::new(index.to_string()).partitions([index])))
         .collect::<Result<Vec<_>, _>>()?;
     while remaining.iter().any(|&count| count > 0) {
-        let departure =
-            departures.next().with_context(|| format!("{MISMATCH}: the input is shorter"))??;
-        let partition = topic.partition_for(&departure).expect("every row has a key") as usize;
+        let departure = departures
+            .next()
+            .with_context(|| format!("{MISMATCH}: the input is shorter"))??;
+        let partition = topic
+            .partition_for(&departure)
+            .expect("every row has a key") as usize;
         if remaining[partition] == 0 {
             missing.push(departure);
             continue;
         }
-        let (line, expected) = (departure.line, Departure { created: None, ..departure });
+        let (line, expected) = (
+            departure.line,
+            Departure {
+                created: None,
+                ..departure
+            },
+        );
         let batch = readers[partition].recv(1)?;
-        ensure!(batch.iter().all(|stored| *stored == expected), "{MISMATCH}: line {line} differs");
+        ensure!(
+            batch.iter().all(|stored| *stored == expected),
+            "{MISMATCH}: line {line} differs"
+        );
         batch.ack()?;
         remaining[partition] -= 1;
     }

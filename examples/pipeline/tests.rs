@@ -16,7 +16,10 @@ const ROW: &str = "517,2,UA,N14228,EWR,IAH\n";
 
 /// Returns the exit status and stderr.
 fn run_with_stdout(args: &[&str], stdout: &mut dyn Write) -> (Status, String) {
-    let command_line = ["pipeline", "--no-progress"].iter().chain(args).map(OsString::from);
+    let command_line = ["pipeline", "--no-progress"]
+        .iter()
+        .chain(args)
+        .map(OsString::from);
     let mut stderr = Vec::new();
     let status = run(command_line, stdout, &mut stderr);
     (status, String::from_utf8(stderr).unwrap())
@@ -54,7 +57,10 @@ fn archive(names: &[&str]) -> Vec<u8> {
 #[track_caller]
 fn assert_contains(text: &str, expected: &str) {
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert!(words.contains(expected), "`{expected}` is missing from:\n{text}");
+    assert!(
+        words.contains(expected),
+        "`{expected}` is missing from:\n{text}"
+    );
 }
 
 #[test]
@@ -80,9 +86,18 @@ fn sample_report_has_expected_values() {
 fn failures_are_retried_or_dead_lettered() {
     let file = temp_file(HEADER.to_owned() + &ROW.repeat(20));
     for (options, expected) in [
-        (["--attempts=2", "--fail-every=9"], "2 retried, 0 dead-lettered; all checks passed"),
-        (["--attempts=1", "--fail-every=9"], "0 retried, 2 dead-lettered; all checks passed"),
-        (["--attempts=1", "--fail-every=0"], "0 retried, 0 dead-lettered; all checks passed"),
+        (
+            ["--attempts=2", "--fail-every=9"],
+            "2 retried, 0 dead-lettered; all checks passed",
+        ),
+        (
+            ["--attempts=1", "--fail-every=9"],
+            "0 retried, 2 dead-lettered; all checks passed",
+        ),
+        (
+            ["--attempts=1", "--fail-every=0"],
+            "0 retried, 0 dead-lettered; all checks passed",
+        ),
     ] {
         let (status, stdout, _) = run_with(&["-q", "-c1", options[0], options[1], path(&file)]);
         assert_eq!((status, stdout.lines().count()), (Status::Success, 1));
@@ -94,7 +109,11 @@ fn failures_are_retried_or_dead_lettered() {
 fn varied_rows(count: usize) -> String {
     let row = |n: usize| {
         let time = if n.is_multiple_of(11) { "NA" } else { "517" };
-        let key = if n.is_multiple_of(7) { "NA".to_owned() } else { format!("N{}", n % 13) };
+        let key = if n.is_multiple_of(7) {
+            "NA".to_owned()
+        } else {
+            format!("N{}", n % 13)
+        };
         format!("{time},{n},C{},{key},EWR,A{}\n", n % 3, n % 5)
     };
     HEADER.to_owned() + &(0..count).map(row).collect::<String>()
@@ -105,7 +124,9 @@ fn varied_rows(count: usize) -> String {
 fn totals((status, report, stderr): &(Status, String, String)) -> Vec<&str> {
     assert_eq!((*status, &**stderr), (Status::Success, ""));
     let is_total = |section: &&str| {
-        ["Mean", "Busiest", "Checks"].iter().any(|title| section.starts_with(title))
+        ["Mean", "Busiest", "Checks"]
+            .iter()
+            .any(|title| section.starts_with(title))
     };
     let sections: Vec<_> = report.split("\n\n").filter(is_total).collect();
     assert_eq!(sections.len(), 3, "{report}");
@@ -116,7 +137,10 @@ fn totals((status, report, stderr): &(Status, String, String)) -> Vec<&str> {
 #[cfg_attr(not(feature = "durable"), ignore = "this needs `--features durable`")]
 fn interrupted_run_continues_with_the_same_totals() {
     let (input, directory) = (varied_rows(100), tempfile::tempdir().unwrap());
-    let (file, option) = (temp_file(&input), format!("--data-dir={}", directory.path().display()));
+    let (file, option) = (
+        temp_file(&input),
+        format!("--data-dir={}", directory.path().display()),
+    );
 
     // Store prefixes of the partitions that are not a prefix of the input, as a crash can.
     let (broker, topic) = pipeline::open(&Args::parse_from(["pipeline", &option])).unwrap();
@@ -142,15 +166,33 @@ fn interrupted_run_continues_with_the_same_totals() {
 #[cfg_attr(not(feature = "durable"), ignore = "this needs `--features durable`")]
 fn data_directory_rejects_other_input_and_options() {
     let (input, directory) = (varied_rows(20), tempfile::tempdir().unwrap());
-    let (file, option) = (temp_file(&input), format!("--data-dir={}", directory.path().display()));
+    let (file, option) = (
+        temp_file(&input),
+        format!("--data-dir={}", directory.path().display()),
+    );
     let first = run_with(&[&option, path(&file)]);
 
-    let (changed, shorter) = (temp_file(input.replace(",9,", ",8,")), temp_file(varied_rows(19)));
+    let (changed, shorter) = (
+        temp_file(input.replace(",9,", ",8,")),
+        temp_file(varied_rows(19)),
+    );
     for (other_option, file, expected) in [
-        ("--quiet", &changed, "another input or with another --key: line 11 differs"),
-        ("--quiet", &shorter, "another input or with another --key: the input is shorter"),
+        (
+            "--quiet",
+            &changed,
+            "another input or with another --key: line 11 differs",
+        ),
+        (
+            "--quiet",
+            &shorter,
+            "another input or with another --key: the input is shorter",
+        ),
         ("--key=dest", &file, "another input or with another --key"),
-        ("--partitions=3", &file, "the number of partitions has changed"),
+        (
+            "--partitions=3",
+            &file,
+            "the number of partitions has changed",
+        ),
     ] {
         let (status, stdout, stderr) = run_with(&[&option, other_option, path(file)]);
         assert_eq!((status, &*stdout), (Status::Error, ""));
@@ -164,7 +206,10 @@ fn malformed_rows_are_reported_with_line_numbers() {
     let file = temp_file(format!("{HEADER}a,b\n{ROW}\"\n{ROW}"));
     let (status, stdout, stderr) = run_with(&[path(&file)]);
     assert_eq!(status, Status::MalformedRows);
-    assert_contains(&stdout, "2 rows, 0 cancelled, 0 without a tail number, 2 malformed");
+    assert_contains(
+        &stdout,
+        "2 rows, 0 cancelled, 0 without a tail number, 2 malformed",
+    );
     assert_eq!(
         stderr,
         "pipeline: skipped line 2: expected 6 fields, found 2\n\
@@ -191,23 +236,42 @@ fn input_without_a_valid_row_is_unusable() {
 #[test]
 fn unusable_input_fails_with_one_message() {
     let mut corrupt = archive(&["a.csv"]);
-    let position = corrupt.windows(6).position(|bytes| bytes == b"N14228").unwrap();
+    let position = corrupt
+        .windows(6)
+        .position(|bytes| bytes == b"N14228")
+        .unwrap();
     corrupt[position] = b'X';
     for (content, expected) in [
         (Vec::new(), "the file is empty"),
         (HEADER.into(), "the file has no rows"),
-        (format!("{},x\r{ROW}", HEADER.trim()).into(), "lines must end with LF or CRLF, not CR"),
-        (b"a,b\n1,2\n".to_vec(), "the header has no column `dep_time`"),
-        (b"\xff\xfe\n".to_vec(), "invalid header: field 1 is not UTF-8"),
+        (
+            format!("{},x\r{ROW}", HEADER.trim()).into(),
+            "lines must end with LF or CRLF, not CR",
+        ),
+        (
+            b"a,b\n1,2\n".to_vec(),
+            "the header has no column `dep_time`",
+        ),
+        (
+            b"\xff\xfe\n".to_vec(),
+            "invalid header: field 1 is not UTF-8",
+        ),
         (b"\x1f\x8b\x08".to_vec(), "gzip is not supported"),
         (b"PK\x03\x04".to_vec(), "archive"),
         (archive(&["a.txt"]), "the archive contains no CSV file"),
-        (archive(&["a.csv", "b.csv"]), "the archive contains more than one CSV file"),
+        (
+            archive(&["a.csv", "b.csv"]),
+            "the archive contains more than one CSV file",
+        ),
         (corrupt, "checksum"),
     ] {
         let file = temp_file(content);
         let (status, stdout, stderr) = run_with(&[path(&file)]);
-        assert_eq!((status, &*stdout, stderr.lines().count()), (Status::Error, "", 1), "{stderr}");
+        assert_eq!(
+            (status, &*stdout, stderr.lines().count()),
+            (Status::Error, "", 1),
+            "{stderr}"
+        );
         assert_contains(&stderr, &format!("pipeline: cannot read {}: ", path(&file)));
         assert_contains(&stderr, expected);
     }
@@ -223,7 +287,10 @@ fn invalid_option_fails() {
 #[test]
 fn slow_audit_does_not_consume_the_file_argument() {
     let args = Args::parse_from(["pipeline", "--slow-audit", "a.csv"]);
-    assert_eq!((args.slow_audit, args.file), (Some(200), Some("a.csv".into())));
+    assert_eq!(
+        (args.slow_audit, args.file),
+        (Some(200), Some("a.csv".into()))
+    );
 }
 
 #[test]
@@ -232,10 +299,16 @@ fn full_device_fails_with_one_message() {
     let file = temp_file(format!("{HEADER}{ROW}"));
     for (arg, output) in [(path(&file), "report"), ("--help", "help text")] {
         // With a buffer, the error occurs only when the output is flushed.
-        let device = std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let device = std::fs::File::options()
+            .write(true)
+            .open("/dev/full")
+            .unwrap();
         let (status, stderr) = run_with_stdout(&[arg], &mut io::BufWriter::new(device));
         assert_eq!((status, stderr.lines().count()), (Status::Error, 1));
-        assert_contains(&stderr, &format!("pipeline: cannot write the {output}: No space left"));
+        assert_contains(
+            &stderr,
+            &format!("pipeline: cannot write the {output}: No space left"),
+        );
     }
 }
 
@@ -274,6 +347,9 @@ fn terminal_escape_sequences_are_escaped() {
     assert_contains(&open_error, r"cannot read missing\u{1b}[2J\n.csv");
 
     for output in [report, diagnostic, open_error] {
-        assert!(!output.contains(|c: char| c.is_control() && c != '\n'), "{output:?}");
+        assert!(
+            !output.contains(|c: char| c.is_control() && c != '\n'),
+            "{output:?}"
+        );
     }
 }

@@ -34,7 +34,11 @@ pub(crate) fn count(value: u64) -> String {
 
 /// Formats a number followed by a noun in the singular or the plural.
 pub(crate) fn count_of(value: u64, noun: &str) -> String {
-    format!("{} {noun}{}", count(value), if value == 1 { "" } else { "s" })
+    format!(
+        "{} {noun}{}",
+        count(value),
+        if value == 1 { "" } else { "s" }
+    )
 }
 
 /// Formats the number of events per second.

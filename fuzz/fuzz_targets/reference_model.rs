@@ -21,5 +21,8 @@ static COMBINATIONS: LazyLock<Vec<Combination>> = LazyLock::new(Combination::all
 libfuzzer_sys::fuzz_target!(|input: (u16, Setup, &[u8])| {
     let (index, setup, steps) = input;
     let combination = COMBINATIONS[usize::from(index) % COMBINATIONS.len()];
-    harness::run(&Scenario::decode(combination, &setup, steps), tasks::LOCAL_POOL);
+    harness::run(
+        &Scenario::decode(combination, &setup, steps),
+        tasks::LOCAL_POOL,
+    );
 });

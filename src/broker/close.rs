@@ -70,7 +70,13 @@ pub(super) struct Waits<'a> {
 
 impl<'a> Waits<'a> {
     pub(super) fn new(runtime: &'a Arc<Runtime>, mode: Mode, timeout: Duration) -> Self {
-        Self { runtime, mode, wait: runtime.wait(timeout), timeout, rechecks: false }
+        Self {
+            runtime,
+            mode,
+            wait: runtime.wait(timeout),
+            timeout,
+            rechecks: false,
+        }
     }
 
     pub(super) fn has_expired(self) -> bool {
@@ -96,7 +102,13 @@ impl<'a> Waits<'a> {
 
     #[cfg(feature = "jetstream")]
     pub(super) fn cancelled_by(self, tokens: [Option<&'a CancellationToken>; 3]) -> Self {
-        Self { wait: Wait { tokens, ..self.wait }, ..self }
+        Self {
+            wait: Wait {
+                tokens,
+                ..self.wait
+            },
+            ..self
+        }
     }
 
     #[cfg(feature = "jetstream")]
@@ -120,8 +132,10 @@ impl<'a> Waits<'a> {
     ) -> Result<(), Interrupted> {
         match self.mode {
             Mode::Block => self.wait.block_on(&mut Parker::default(), |waker| {
-                check(waker)
-                    .map_err(|sleep| Sleep { recheck: sleep.recheck || self.rechecks, ..sleep })
+                check(waker).map_err(|sleep| Sleep {
+                    recheck: sleep.recheck || self.rechecks,
+                    ..sleep
+                })
             }),
             #[cfg(feature = "async")]
             _ if check(None).is_ok() => Ok(()),
@@ -157,7 +171,9 @@ async fn append_delayed(topics: &[Arc<TopicState>], waits: Waits<'_>, extent: Ex
 
 /// Returns the topics that have delayed records, with the number of those.
 pub(super) fn count_delayed(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
-    let counts = topics.iter().map(|state| (state.topic.name.to_string(), state.delayed()));
+    let counts = topics
+        .iter()
+        .map(|state| (state.topic.name.to_string(), state.delayed()));
     counts.filter(|&(_, count)| count > 0).collect()
 }
 
@@ -286,7 +302,9 @@ async fn drain_and_stop_stalled(
     let mut for_second_check = None;
 
     for quarter in 1..=3 {
-        let Some(part) = waits.shortened_to(waits.timeout / 4) else { break };
+        let Some(part) = waits.shortened_to(waits.timeout / 4) else {
+            break;
+        };
         if drain_for_close(context, topics, part, is_stuck).await {
             return true;
         }
@@ -312,7 +330,10 @@ async fn drain_and_stop_stalled(
     }
 
     // If a delay has used up the second quarter, the first snapshot is the only one.
-    if let Some(snapshot) = for_second_check.or(for_first_check).filter(|_| waits.has_expired()) {
+    if let Some(snapshot) = for_second_check
+        .or(for_first_check)
+        .filter(|_| waits.has_expired())
+    {
         snapshot.stop_stalled_with_backlog();
     }
     false
@@ -325,24 +346,43 @@ fn topics_to_seal_first(context: &Context, topics: &[Arc<TopicState>]) -> Vec<Ar
     let groups = Vec::from_iter(topics.iter().flat_map(|topic| topic.groups()));
 
     for group in &groups {
-        if group.partitions().any(|partition| group.waits_for_seal(partition)) {
+        if group
+            .partitions()
+            .any(|partition| group.waits_for_seal(partition))
+        {
             needed.insert(group.topic.log_id);
             waiters.extend(group.membership.waiter_ids());
         }
     }
 
     // A task that merges several consumers continues only when all of them are closed.
-    for group in groups.iter().filter(|group| !group.log(0).ring().is_sealed()) {
-        if group.membership.waiter_ids().iter().any(|id| waiters.contains(id)) {
+    for group in groups
+        .iter()
+        .filter(|group| !group.log(0).ring().is_sealed())
+    {
+        if group
+            .membership
+            .waiter_ids()
+            .iter()
+            .any(|id| waiters.contains(id))
+        {
             needed.insert(group.topic.log_id);
         }
     }
 
     // A topic that another of them feeds waits for a later round, unless they form a cycle.
     let upstream = &needed - &context.stages.downstream_of(&needed);
-    let chosen = if upstream.is_empty() { needed } else { upstream };
+    let chosen = if upstream.is_empty() {
+        needed
+    } else {
+        upstream
+    };
 
-    topics.iter().filter(|state| chosen.contains(&state.topic.log_id)).cloned().collect()
+    topics
+        .iter()
+        .filter(|state| chosen.contains(&state.topic.log_id))
+        .cloned()
+        .collect()
 }
 
 /// Drains, seals and stops the topics. The caller has already cancelled `context.closing`. Calling
@@ -359,7 +399,10 @@ pub(super) async fn close(
     let caller = current_member(&context.runtime);
     let is_caller = |member: &Arc<Member>| caller.as_ref().is_some_and(|c| Arc::ptr_eq(c, member));
     // Nor can it wait for a publisher that waits for it. Nothing reports when such a wait begins.
-    let waits = Waits { rechecks: !waits.holds_of_caller().is_empty(), ..waits };
+    let waits = Waits {
+        rechecks: !waits.holds_of_caller().is_empty(),
+        ..waits
+    };
     let waits_for_caller = |group: &Group, partition| {
         Blocked::commit_waits_for(waits.holds_of_caller(), group, partition)
     };
@@ -375,10 +418,14 @@ pub(super) async fn close(
         } else if readers.is_empty() && wait_for_consumers {
             let holders: Vec<_> = group.cursor(partition).inspect(|w| w.holders().collect());
             let members = group.membership.members();
-            return !members.iter().any(|m| is_settling(m) && holders.contains(&m.id));
+            return !members
+                .iter()
+                .any(|m| is_settling(m) && holders.contains(&m.id));
         }
         readers.iter().any(|reader| is_caller(&reader.member))
-            || readers.iter().all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
+            || readers
+                .iter()
+                .all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
             || waits_for_caller(group, partition)
     };
     let skip = |group: &Group, partition| {
@@ -388,7 +435,11 @@ pub(super) async fn close(
     #[cfg_attr(not(feature = "jetstream"), expect(unused_variables))]
     let has_drained = drain_and_stop_stalled(context, &topics, waits, is_stuck).await;
     #[cfg(feature = "jetstream")]
-    let obstacles = if has_drained { Vec::new() } else { context.remote_errors() };
+    let obstacles = if has_drained {
+        Vec::new()
+    } else {
+        context.remote_errors()
+    };
 
     // From now on, an ephemeral group that has unsettled records outlives its members.
     for group in groups.iter().filter(|group| group.settings.ephemeral) {
@@ -400,8 +451,9 @@ pub(super) async fn close(
     while !topics.is_empty() {
         let open: HashSet<_> = topics.iter().map(|state| state.topic.log_id).collect();
         let downstream = context.stages.fed_by(&open);
-        let (mut later, mut now): (Vec<_>, Vec<_>) =
-            topics.into_iter().partition(|state| downstream.contains(&state.topic.log_id));
+        let (mut later, mut now): (Vec<_>, Vec<_>) = topics
+            .into_iter()
+            .partition(|state| downstream.contains(&state.topic.log_id));
         if now.is_empty() {
             now = mem::take(&mut later);
         }
@@ -413,7 +465,11 @@ pub(super) async fn close(
 
     let mut stopping = Vec::new();
     for group in &groups {
-        for member in group.membership.members().into_iter().filter(|m| m.kind != MemberKind::Pull)
+        for member in group
+            .membership
+            .members()
+            .into_iter()
+            .filter(|m| m.kind != MemberKind::Pull)
         {
             group.stop_member(&member);
             stopping.push((group, member));
@@ -422,13 +478,20 @@ pub(super) async fn close(
     let mut running_members = Vec::new();
     for (group, member) in stopping {
         if is_caller(&member) || !waits.until_cancelled(&member.finished).await {
-            running_members.push(format!("{}/{}/{}", group.topic.name, group.name, member.name));
+            running_members.push(format!(
+                "{}/{}/{}",
+                group.topic.name, group.name, member.name
+            ));
         }
     }
 
     // The storage is about to stop. A later ack or seek would succeed, but a restart would undo it.
     for topic in all_topics.iter().filter(|topic| topic.stored.is_some()) {
-        for group in topic.groups().iter().filter(|group| group.settings.is_stored()) {
+        for group in topic
+            .groups()
+            .iter()
+            .filter(|group| group.settings.is_stored())
+        {
             group.freeze();
         }
     }
@@ -437,12 +500,21 @@ pub(super) async fn close(
     let failures = storage_errors(&groups);
     #[cfg(feature = "durable")]
     let failures = {
-        let last = context.close_storage(waits).await.filter(|error| !failures.contains(error));
+        let last = context
+            .close_storage(waits)
+            .await
+            .filter(|error| !failures.contains(error));
         Vec::from_iter(last.into_iter().chain(failures))
     };
     store_errors.extend(failures.into_iter().map(Error::from));
     #[cfg(feature = "jetstream")]
-    store_errors.extend(context.close_remote(waits, obstacles).await.into_iter().map(Error::from));
+    store_errors.extend(
+        context
+            .close_remote(waits, obstacles)
+            .await
+            .into_iter()
+            .map(Error::from),
+    );
     let dropped = all_topics.iter().filter_map(|state| {
         let count = state.topic.logs.iter().map(|log| log.stats().dropped).sum();
         (count > 0).then(|| (state.topic.name.to_string(), count))
@@ -461,7 +533,10 @@ pub(super) async fn close(
 pub(super) fn storage_errors(groups: &[Arc<Group>]) -> Vec<StorageError> {
     let mut errors = Vec::new();
     for group in groups {
-        for error in group.partitions().filter_map(|partition| group.storage_error(partition)) {
+        for error in group
+            .partitions()
+            .filter_map(|partition| group.storage_error(partition))
+        {
             errors.extend((!errors.contains(&error)).then_some(error));
         }
     }
@@ -470,16 +545,27 @@ pub(super) fn storage_errors(groups: &[Arc<Group>]) -> Vec<StorageError> {
 
 /// Saves offsets in a task, so that a store that blocks cannot keep `close` from returning.
 async fn save_offsets(groups: &[Arc<Group>], waits: Waits<'_>) -> Vec<Error> {
-    let groups: Vec<_> = groups.iter().filter(|g| g.settings.store.is_some()).cloned().collect();
+    let groups: Vec<_> = groups
+        .iter()
+        .filter(|g| g.settings.store.is_some())
+        .cloned()
+        .collect();
     if groups.is_empty() {
         return Vec::new();
     }
     let (errors, done) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
-    let job = SaveOffsets { groups, errors: errors.clone(), done: done.clone() };
+    let job = SaveOffsets {
+        groups,
+        errors: errors.clone(),
+        done: done.clone(),
+    };
     if let Err(error) = waits.runtime.spawn("ringlog-offsets", job) {
         return vec![error];
     }
-    let finished = waits.for_at_least(MIN_SAVE_TIME).until_cancelled(&done).await;
+    let finished = waits
+        .for_at_least(MIN_SAVE_TIME)
+        .until_cancelled(&done)
+        .await;
     let mut errors = mem::take(&mut *errors.lock());
     errors.extend((!finished).then(|| Error::Store(Arc::new(Error::TimedOut))));
     errors
@@ -504,7 +590,11 @@ struct SaveOffsets {
 impl Job for SaveOffsets {
     fn poll(&mut self, _: Option<&Waker>) -> Step {
         let was_saving = IS_SAVING.replace(true);
-        for error in self.groups.drain(..).filter_map(|group| group.save_offsets().err()) {
+        for error in self
+            .groups
+            .drain(..)
+            .filter_map(|group| group.save_offsets().err())
+        {
             self.errors.lock().push(error);
         }
         IS_SAVING.set(was_saving);

@@ -84,7 +84,10 @@ impl Snapshot {
 
 impl ConsumerState {
     fn is_stalled(&self) -> bool {
-        let has_collected = self.collected.as_ref().is_some_and(|records| !records.is_empty());
+        let has_collected = self
+            .collected
+            .as_ref()
+            .is_some_and(|records| !records.is_empty());
         has_collected && self.collected == self.group.collected_by(self.member.id)
     }
 
@@ -92,7 +95,9 @@ impl ConsumerState {
         let group = &self.group;
 
         group.partitions().any(|partition| {
-            let undelivered = group.cursor(partition).inspect(|window| window.first_undelivered());
+            let undelivered = group
+                .cursor(partition)
+                .inspect(|window| window.first_undelivered());
             undelivered < group.log(partition).ring().end()
         })
     }

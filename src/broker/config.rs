@@ -31,7 +31,11 @@ use crate::window::{Verdict, WindowConfig};
 /// Checks a topic, group or member name. Names become thread names and appear in messages.
 pub(super) fn validate_name(field: &'static str, name: &str) -> Result<(), Error> {
     Error::require(!name.is_empty(), field, "must not be empty")?;
-    Error::require(!name.contains(char::is_control), field, "must not contain control characters")
+    Error::require(
+        !name.contains(char::is_control),
+        field,
+        "must not contain control characters",
+    )
 }
 
 /// Checks that a topic can hold a group's queue and the records that a member has prefetched.
@@ -41,7 +45,10 @@ fn validate_capacity(
     log: &LogConfig,
 ) -> Result<(), Error> {
     match overflow.map(Overflow::capacity) {
-        Some(0) => Err(Error::invalid("overflow", "the capacity must be at least 1")),
+        Some(0) => Err(Error::invalid(
+            "overflow",
+            "the capacity must be at least 1",
+        )),
         Some(capacity) if capacity.saturating_add(prefetch as u64) > log.capacity as u64 => {
             let reason = format!(
                 "the group's limit of {capacity} plus a member's prefetch of {prefetch} exceeds \
@@ -101,7 +108,11 @@ impl BrokerConfig {
 
     /// Sets the clock for timeouts, leases, backoff and timestamps. The default is [`SystemClock`].
     pub fn clock(self, clock: impl Clock) -> Self {
-        Self { clock: Arc::new(clock), system_executor: Arc::new(Threads), ..self }
+        Self {
+            clock: Arc::new(clock),
+            system_executor: Arc::new(Threads),
+            ..self
+        }
     }
 
     /// Sets a [clock](Self::clock) that follows a tokio runtime's time, for tests that use
@@ -145,7 +156,10 @@ impl BrokerConfig {
     #[cfg(feature = "tokio")]
     pub fn tokio_clock(self, runtime: tokio::runtime::Handle) -> Self {
         let clock = crate::executor::tokio::TokioClock::new(runtime);
-        Self { system_executor: Arc::new(clock.clone()), ..self.clock(clock) }
+        Self {
+            system_executor: Arc::new(clock.clone()),
+            ..self.clock(clock)
+        }
     }
 
     /// Sets the source of message ids and subscription names.
@@ -154,7 +168,10 @@ impl BrokerConfig {
     /// counter, and subscriptions are called `s1`, `s2` and so on. The presets and the simulator
     /// use [`SequentialIds`](crate::message::SequentialIds) instead.
     pub fn ids(self, ids: impl IdGenerator) -> Self {
-        Self { ids: Some(Arc::new(ids)), ..self }
+        Self {
+            ids: Some(Arc::new(ids)),
+            ..self
+        }
     }
 
     /// Sets how publishers, drains and members wait. The default is
@@ -178,13 +195,19 @@ impl BrokerConfig {
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn auto_create(self, config: TopicConfig<()>) -> Self {
-        Self { auto_create: Some(config), ..self }
+        Self {
+            auto_create: Some(config),
+            ..self
+        }
     }
 
     /// Sets how long [`close`](crate::Broker::close) and dropping the broker wait for delivery. The
     /// default is 2 seconds, and [`Duration::MAX`] means no limit.
     pub fn close_timeout(self, close_timeout: Duration) -> Self {
-        Self { close_timeout, ..self }
+        Self {
+            close_timeout,
+            ..self
+        }
     }
 
     /// Sets the executor of the push members that [choose none](MemberConfig::executor). The
@@ -193,13 +216,19 @@ impl BrokerConfig {
     /// The broker's timer, delayed publishing and the saving of offsets during close always have
     /// their own threads, so a handler cannot delay them.
     pub fn executor(self, executor: impl Executor) -> Self {
-        Self { executor: Arc::new(executor), ..self }
+        Self {
+            executor: Arc::new(executor),
+            ..self
+        }
     }
 
     /// Replaces the executor of the broker's own jobs, so that a loom model can run them.
     #[cfg(ringlog_loom)]
     pub fn system_executor(self, executor: impl Executor) -> Self {
-        Self { system_executor: Arc::new(executor), ..self }
+        Self {
+            system_executor: Arc::new(executor),
+            ..self
+        }
     }
 }
 
@@ -294,7 +323,10 @@ impl<T> TopicConfig<T> {
     /// Sets the number of partitions, from 1 to 65,536. Order is kept within a partition, and not
     /// across partitions.
     pub fn partitions(self, partitions: u32) -> Self {
-        Self { partitions: Some(partitions), ..self }
+        Self {
+            partitions: Some(partitions),
+            ..self
+        }
     }
 
     /// Gives the topic a partition for each priority level, and routes each record to the one that
@@ -344,7 +376,10 @@ impl<T> TopicConfig<T> {
     ) -> Self {
         let route = move |value: &T, _: Option<&dyn Partitioner>, _| Some(level(value));
         let route = ContainedArc::<RouteByKey<T>>::new(Arc::new(route));
-        Self { priorities: Some((weights.into_iter().collect(), route)), ..self }
+        Self {
+            priorities: Some((weights.into_iter().collect(), route)),
+            ..self
+        }
     }
 
     /// Sets the exact number of records that each partition holds, from 1 to 2<sup>30</sup>.
@@ -406,10 +441,17 @@ impl<T> TopicConfig<T> {
         T: 'static,
     {
         let weigher = move |value: &dyn Any| {
-            weigher(value.downcast_ref().expect("the value has the topic's payload type"))
+            weigher(
+                value
+                    .downcast_ref()
+                    .expect("the value has the topic's payload type"),
+            )
         };
         self.log.max_bytes = Some(limit);
-        Self { weigher: Some(ContainedArc::new(Arc::new(weigher))), ..self }
+        Self {
+            weigher: Some(ContainedArc::new(Arc::new(weigher))),
+            ..self
+        }
     }
 
     /// Routes each record by a key that it contains. Equal keys go to the same partition, unless
@@ -432,7 +474,11 @@ impl<T> TopicConfig<T> {
             partition_of(key(value), partitioner, partitions)
         };
         let key_digest = Some(ContainedArc::<DigestKey<T>>::new(Arc::new(digest)));
-        Self { key: Some(ContainedArc::new(Arc::new(route))), key_digest, ..self }
+        Self {
+            key: Some(ContainedArc::new(Arc::new(route))),
+            key_digest,
+            ..self
+        }
     }
 
     /// Routes each record by a key that is computed from it; see [`key`](Self::key). For a key of
@@ -457,12 +503,19 @@ impl<T> TopicConfig<T> {
             partition_of(&key(value), partitioner, partitions)
         };
         let key_digest = Some(ContainedArc::<DigestKey<T>>::new(Arc::new(digest)));
-        Self { key: Some(ContainedArc::new(Arc::new(route))), key_digest, ..self }
+        Self {
+            key: Some(ContainedArc::new(Arc::new(route))),
+            key_digest,
+            ..self
+        }
     }
 
     /// Sets how keys are mapped to partitions. The default is [`KeyHash`].
     pub fn partitioner(self, partitioner: impl Partitioner) -> Self {
-        Self { partitioner: Some(ContainedArc::new(Arc::new(partitioner))), ..self }
+        Self {
+            partitioner: Some(ContainedArc::new(Arc::new(partitioner))),
+            ..self
+        }
     }
 
     /// Makes a publish to a full partition wait for the slowest group, for at most `max_wait`.
@@ -521,7 +574,10 @@ impl<T> TopicConfig<T> {
     /// to those in its partitions. It must be at least 1, and the default is 8,192. Memory is
     /// allocated for each record as it is added.
     pub fn delay_capacity(self, delay_capacity: usize) -> Self {
-        Self { delay_capacity, ..self }
+        Self {
+            delay_capacity,
+            ..self
+        }
     }
 
     /// Stores the time of each publish, which costs one clock read per call.
@@ -536,11 +592,17 @@ impl<T> TopicConfig<T> {
     /// Choose this if a sandbox forbids the call, if isolated cores must not be interrupted, or if
     /// consumers sleep often. Other topics never use `membarrier`.
     pub fn without_membarrier(self) -> Self {
-        Self { membarrier: false, ..self }
+        Self {
+            membarrier: false,
+            ..self
+        }
     }
 
     pub(super) fn partition_count(&self) -> u32 {
-        let levels = self.priorities.as_ref().map(|(weights, _)| weights.len() as u32);
+        let levels = self
+            .priorities
+            .as_ref()
+            .map(|(weights, _)| weights.len() as u32);
         self.partitions.or(levels).unwrap_or(1)
     }
 
@@ -548,9 +610,17 @@ impl<T> TopicConfig<T> {
         if let Some((weights, _)) = &self.priorities {
             let has_levels = (2..=256).contains(&weights.len());
             Error::require(has_levels, "priorities", "must have from 2 to 256 weights")?;
-            Error::require(!weights.contains(&0), "priorities", "a weight must not be zero")?;
+            Error::require(
+                !weights.contains(&0),
+                "priorities",
+                "a weight must not be zero",
+            )?;
             let agrees = self.partition_count() as usize == weights.len();
-            Error::require(agrees, "partitions", "must equal the number of priority levels")?;
+            Error::require(
+                agrees,
+                "partitions",
+                "must equal the number of priority levels",
+            )?;
             let reason = "a topic with priorities is partitioned by level";
             Error::require(self.partitioner.is_none(), "partitioner", reason)?;
         }
@@ -558,14 +628,22 @@ impl<T> TopicConfig<T> {
         Error::require(partitions, "partitions", "must be from 1 to 65,536")?;
         let capacity = (1..=1 << 30).contains(&self.log.capacity);
         Error::require(capacity, "capacity", "must be from 1 to 1,073,741,824")?;
-        Error::require(self.delay_capacity > 0, "delay_capacity", "must be at least 1")?;
+        Error::require(
+            self.delay_capacity > 0,
+            "delay_capacity",
+            "must be at least 1",
+        )?;
         if let Some(max_bytes) = self.log.max_bytes {
             let is_in_range = (1..=1 << 48).contains(&max_bytes);
             Error::require(is_in_range, "max_bytes", "must be from 1 to 2^48")?;
         }
         #[cfg(feature = "durable")]
         self.validate_durable()?;
-        Error::require(self.log.max_age != Some(Duration::ZERO), "max_age", "must not be zero")
+        Error::require(
+            self.log.max_age != Some(Duration::ZERO),
+            "max_age",
+            "must not be zero",
+        )
     }
 
     /// Returns these settings for another payload type.
@@ -576,7 +654,13 @@ impl<T> TopicConfig<T> {
         Error::require(self.weigher.is_none(), "max_bytes", reason)?;
         #[cfg(feature = "durable")]
         Error::require(self.codec.is_none(), "durable", reason)?;
-        let Self { partitions, log, membarrier, delay_capacity, .. } = *self;
+        let Self {
+            partitions,
+            log,
+            membarrier,
+            delay_capacity,
+            ..
+        } = *self;
         Ok(TopicConfig {
             partitions,
             log,
@@ -660,7 +744,10 @@ impl<T> TopicConfig<T> {
     where
         T: Send + Sync + 'static,
     {
-        Self { codec: Some(codec::erase(codec).into()), ..self.timestamps() }
+        Self {
+            codec: Some(codec::erase(codec).into()),
+            ..self.timestamps()
+        }
     }
 
     /// Limits the disk space of each partition of a durable or remote topic, in bytes. The limit
@@ -673,7 +760,10 @@ impl<T> TopicConfig<T> {
     /// each small record is synced separately. The data file also has free space. With limits of 4
     /// MiB or more, it uses at most twice the limits of all partitions together.
     pub fn max_disk_bytes(self, limit: u64) -> Self {
-        Self { max_disk_bytes: Some(limit), ..self }
+        Self {
+            max_disk_bytes: Some(limit),
+            ..self
+        }
     }
 
     fn validate_durable(&self) -> Result<(), Error> {
@@ -684,8 +774,16 @@ impl<T> TopicConfig<T> {
         let is_large_enough = self.max_disk_bytes.is_none_or(|limit| limit >= 1 << 16);
         Error::require(is_large_enough, "max_disk_bytes", "must be at least 65,536")?;
         let reason = "a durable topic must store each record; limit it with `max_disk_bytes`";
-        Error::require(self.log.when_full != WhenFull::DropOldest, "drop_oldest", reason)?;
-        Error::require(self.log.retention != RetentionPolicy::Unacked, "retention", reason)
+        Error::require(
+            self.log.when_full != WhenFull::DropOldest,
+            "drop_oldest",
+            reason,
+        )?;
+        Error::require(
+            self.log.retention != RetentionPolicy::Unacked,
+            "retention",
+            reason,
+        )
     }
 }
 
@@ -811,7 +909,12 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             history: 0,
         };
         let copy_payload = ContainedArc::<CopyPayload>::new(copy_payload);
-        let dead_letters = DeadLetterConfig { capacity: 1024, copy_payload, copy_type, hook: None };
+        let dead_letters = DeadLetterConfig {
+            capacity: 1024,
+            copy_payload,
+            copy_type,
+            hook: None,
+        };
         let settings = GroupSettings {
             start,
             window: Arc::new(window),
@@ -827,7 +930,12 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             select: None,
             upstream: Box::default(),
         };
-        Self { settings, after: Vec::new(), filters: Vec::new(), has_dead_letter_capacity: false }
+        Self {
+            settings,
+            after: Vec::new(),
+            filters: Vec::new(),
+            has_dead_letter_capacity: false,
+        }
     }
 
     /// Sets where the group starts.
@@ -991,7 +1099,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
 
         let filters = self.filters.clone();
         Some(Arc::new(move |value: &dyn Any| {
-            let value = value.downcast_ref().expect("the value has the topic's payload type");
+            let value = value
+                .downcast_ref()
+                .expect("the value has the topic's payload type");
             filters.iter().all(|filter| filter(value))
         }))
     }
@@ -1013,13 +1123,17 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             let key = digest.as_ref().and_then(|digest| digest(value));
             key.map_or(Verdict::Accept, Verdict::Conflate)
         };
-        Some(Arc::new(move |reader: &Reader, verdicts: &mut Vec<Verdict>| {
-            let records = reader.records::<T>().expect("the caller has fetched records");
-            for (value, _) in records.offsets().filter_map(|offset| records.get(offset)) {
-                let result = unwind::contain_with_message(|| verdict(value));
-                verdicts.push(result.unwrap_or_else(|message| Verdict::Failed(message.into())));
-            }
-        }))
+        Some(Arc::new(
+            move |reader: &Reader, verdicts: &mut Vec<Verdict>| {
+                let records = reader
+                    .records::<T>()
+                    .expect("the caller has fetched records");
+                for (value, _) in records.offsets().filter_map(|offset| records.get(offset)) {
+                    let result = unwind::contain_with_message(|| verdict(value));
+                    verdicts.push(result.unwrap_or_else(|message| Verdict::Failed(message.into())));
+                }
+            },
+        ))
     }
 
     /// Makes the group [delete](crate::Group::delete) itself when its last member leaves, unless a
@@ -1150,7 +1264,12 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     }
 
     pub(super) fn validate(&self, log: &LogConfig) -> Result<(), Error> {
-        let GroupSettings { window, start, copy_records, .. } = &self.settings;
+        let GroupSettings {
+            window,
+            start,
+            copy_records,
+            ..
+        } = &self.settings;
         validate_capacity(window.overflow, 1, log)?;
         match window.overflow {
             Some(Overflow::Block(_)) => {
@@ -1170,7 +1289,11 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
                 let reason = "a drop-newest group must start at `StartAt::Latest`";
                 Error::require(*start == StartAt::Latest, "start", reason)?;
                 let reason = "a drop-newest group cannot conflate or run after another group";
-                Error::require(!window.conflates && self.after.is_empty(), "overflow", reason)?;
+                Error::require(
+                    !window.conflates && self.after.is_empty(),
+                    "overflow",
+                    reason,
+                )?;
             }
             _ => {}
         }
@@ -1179,25 +1302,53 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         let copies_early = window.keeps_copies() && log.when_full == WhenFull::DropOldest;
         Error::require(self.after.is_empty() || !copies_early, "overflow", reason)?;
         let reason = "the policy clones records, so the group cannot use `with_payload_copy`";
-        Error::require(copy_records.is_some() || !window.keeps_copies(), "overflow", reason)?;
+        Error::require(
+            copy_records.is_some() || !window.keeps_copies(),
+            "overflow",
+            reason,
+        )?;
         let reason =
             "`max_bytes` excludes `DropNewest`, and `DropOldest` with a filter or conflation";
-        Error::require(log.max_bytes.is_none() || !window.keeps_copies(), "overflow", reason)?;
+        Error::require(
+            log.max_bytes.is_none() || !window.keeps_copies(),
+            "overflow",
+            reason,
+        )?;
 
         let reason = "only a group in partition order assigns partitions";
         let has_assignor = self.settings.assignor.is_some();
-        Error::require(window.is_partition_order() || !has_assignor, "assignor", reason)?;
+        Error::require(
+            window.is_partition_order() || !has_assignor,
+            "assignor",
+            reason,
+        )?;
 
-        window.retry.validate().map_err(|(field, reason)| Error::invalid(field, reason))?;
-        Error::require(window.lease != Some(Duration::ZERO), "lease", "must not be zero")?;
-        Error::require(window.max_in_flight > 0, "max_in_flight", "must be at least 1")
+        window
+            .retry
+            .validate()
+            .map_err(|(field, reason)| Error::invalid(field, reason))?;
+        Error::require(
+            window.lease != Some(Duration::ZERO),
+            "lease",
+            "must not be zero",
+        )?;
+        Error::require(
+            window.max_in_flight > 0,
+            "max_in_flight",
+            "must be at least 1",
+        )
     }
 }
 
 impl<T> Clone for GroupConfig<T> {
     fn clone(&self) -> Self {
         let (settings, after) = (self.settings.clone(), self.after.clone());
-        Self { settings, after, filters: self.filters.clone(), ..*self }
+        Self {
+            settings,
+            after,
+            filters: self.filters.clone(),
+            ..*self
+        }
     }
 }
 
@@ -1244,21 +1395,33 @@ pub struct MemberConfig {
 impl MemberConfig {
     /// Returns the default settings. The name must be unique in the group.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), partitions: None, executor: None, strategy: None, prefetch: None }
+        Self {
+            name: name.into(),
+            partitions: None,
+            executor: None,
+            strategy: None,
+            prefetch: None,
+        }
     }
 
     /// Gives the member exactly these partitions. In partition order no other member can have
     /// them, and the group's assignor divides the rest among the members without fixed partitions.
     pub fn partitions(self, partitions: impl IntoIterator<Item = u32>) -> Self {
         let partitions: std::collections::BTreeSet<_> = partitions.into_iter().collect();
-        Self { partitions: Some(partitions.into_iter().collect()), ..self }
+        Self {
+            partitions: Some(partitions.into_iter().collect()),
+            ..self
+        }
     }
 
     /// Sets where a push member runs. The default is the [broker's
     /// executor](BrokerConfig::executor), which is normally [`Threads`]. A consumer runs where it
     /// is called, and rejects this setting.
     pub fn executor(self, executor: impl Executor) -> Self {
-        Self { executor: Some(Arc::new(executor)), ..self }
+        Self {
+            executor: Some(Arc::new(executor)),
+            ..self
+        }
     }
 
     /// Sets how the member waits for records. The default is the broker's strategy.
@@ -1268,7 +1431,10 @@ impl MemberConfig {
     /// instead of sleeping. A member on a [`Pool`](crate::executor::Pool) has no thread to spin on,
     /// and rejects every strategy but [`WaitStrategy::Park`].
     pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {
-        Self { strategy: Some(strategy), ..self }
+        Self {
+            strategy: Some(strategy),
+            ..self
+        }
     }
 
     /// Sets the most records that a push member acquires at once.
@@ -1285,12 +1451,18 @@ impl MemberConfig {
     /// Other members cannot take prefetched records, so with a large prefetch one member may handle
     /// a whole burst while the others are idle.
     pub fn prefetch(self, prefetch: usize) -> Self {
-        Self { prefetch: Some(prefetch), ..self }
+        Self {
+            prefetch: Some(prefetch),
+            ..self
+        }
     }
 
     pub(super) fn validate(&self) -> Result<(), Error> {
         validate_name("member name", &self.name)?;
-        let has_partitions = self.partitions.as_ref().is_none_or(|fixed| !fixed.is_empty());
+        let has_partitions = self
+            .partitions
+            .as_ref()
+            .is_none_or(|fixed| !fixed.is_empty());
         Error::require(has_partitions, "partitions", "must not be empty")?;
         Error::require(self.prefetch != Some(0), "prefetch", "must be at least 1")
     }
@@ -1330,7 +1502,11 @@ impl MemberConfig {
 
         if let Some(strategy) = self.strategy {
             let reason = format!("the member's executor does not support `{strategy:?}`");
-            Error::require(executor.supports_wait_strategy(strategy), "wait_strategy", &reason)?;
+            Error::require(
+                executor.supports_wait_strategy(strategy),
+                "wait_strategy",
+                &reason,
+            )?;
         }
         Ok(())
     }

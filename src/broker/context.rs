@@ -27,7 +27,11 @@ pub(super) struct Context {
 
 impl Context {
     pub(super) fn check_running(&self) -> Result<(), Error> {
-        if self.closing.is_cancelled() { Err(Error::Closed) } else { Ok(()) }
+        if self.closing.is_cancelled() {
+            Err(Error::Closed)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -52,13 +56,22 @@ impl OutputGraph {
         edges.retain(|edge| edge.strong_count() > 0);
         let blocking: Vec<_> = live(&edges).filter(|edge| edge.blocks).collect();
         let mut reached = HashSet::new();
-        let mut frontier = if stage.blocks { vec![stage.to] } else { Vec::new() };
+        let mut frontier = if stage.blocks {
+            vec![stage.to]
+        } else {
+            Vec::new()
+        };
         while let Some(topic) = frontier.pop() {
             if topic == stage.from {
                 return None;
             }
             if reached.insert(topic) {
-                frontier.extend(blocking.iter().filter(|e| e.from == topic).map(|edge| edge.to));
+                frontier.extend(
+                    blocking
+                        .iter()
+                        .filter(|e| e.from == topic)
+                        .map(|edge| edge.to),
+                );
             }
         }
         let stage = Arc::new(stage);
@@ -88,5 +101,8 @@ impl OutputGraph {
 }
 
 fn live(edges: &[Weak<OutputStage>]) -> impl Iterator<Item = Arc<OutputStage>> {
-    edges.iter().filter_map(Weak::upgrade).filter(|edge| !edge.group_deleted.is_cancelled())
+    edges
+        .iter()
+        .filter_map(Weak::upgrade)
+        .filter(|edge| !edge.group_deleted.is_cancelled())
 }

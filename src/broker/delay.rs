@@ -57,7 +57,10 @@ impl<T: Send + 'static> Payload for Delayed<T> {
         let mut writer = MultiWriter;
         let mut pending = PendingValues::new(&mut writer, (partition, log), value, 1);
 
-        log.retry_append(&mut NewRecord::new(&mut pending, timestamp, *weight), synchronize)
+        log.retry_append(
+            &mut NewRecord::new(&mut pending, timestamp, *weight),
+            synchronize,
+        )
     }
 
     fn value(&mut self) -> &mut dyn Any {
@@ -92,7 +95,15 @@ struct State {
 impl State {
     /// Returns the earliest record of the lowest partition from `partition` on that has any.
     fn first_from(&self, partition: u32) -> Option<Key> {
-        self.records.range(Key { partition, ..Key::default() }..).next().map(|(&key, _)| key)
+        self.records
+            .range(
+                Key {
+                    partition,
+                    ..Key::default()
+                }..,
+            )
+            .next()
+            .map(|(&key, _)| key)
     }
 }
 
@@ -124,8 +135,16 @@ impl DelayQueue {
         });
 
         let queue = Arc::downgrade(&new);
-        let job = DelayJob { queue, payload_size, registration: None, full: HashMap::new() };
-        runtime.spawn(DELAY_THREAD, job).map(|()| new).map_err(|_| PublishErrorKind::Spawn)
+        let job = DelayJob {
+            queue,
+            payload_size,
+            registration: None,
+            full: HashMap::new(),
+        };
+        runtime
+            .spawn(DELAY_THREAD, job)
+            .map(|()| new)
+            .map_err(|_| PublishErrorKind::Spawn)
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -155,9 +174,15 @@ impl DelayQueue {
         } else if state.len >= capacity {
             return Err(PublishErrorKind::DelayQueueFull);
         }
-        let key = Key { partition, due, sequence: state.next_sequence };
+        let key = Key {
+            partition,
+            due,
+            sequence: state.next_sequence,
+        };
         let record = try_box(|| Delayed(value.take(), weight));
-        state.records.insert(key, record.ok_or(PublishErrorKind::OutOfMemory)?);
+        state
+            .records
+            .insert(key, record.ok_or(PublishErrorKind::OutOfMemory)?);
         state.next_sequence += 1;
         state.len += 1;
         let is_first = state.first_from(partition) == Some(key);
@@ -268,7 +293,11 @@ impl DelayQueue {
             sleep.recheck |= wait.recheck;
             from += 1;
         }
-        Some(if state.sealed { Step::Done } else { Step::Idle(sleep) })
+        Some(if state.sealed {
+            Step::Done
+        } else {
+            Step::Idle(sleep)
+        })
     }
 }
 
@@ -285,7 +314,10 @@ fn append(
     match result {
         Ok(_) => Ok(()),
         // Nothing reports that memory has become available.
-        Err(AppendError::OutOfMemory) => Err(Sleep { recheck: true, ..Sleep::UNTIL_WOKEN }),
+        Err(AppendError::OutOfMemory) => Err(Sleep {
+            recheck: true,
+            ..Sleep::UNTIL_WOKEN
+        }),
         // A log is sealed only after its queue, which ends the pass.
         Err(_) => Err(Sleep::UNTIL_WOKEN),
     }
@@ -300,7 +332,10 @@ struct Pass<'a> {
 impl<'a> Pass<'a> {
     fn begin(queue: &'a DelayQueue) -> Option<Self> {
         let is_taken = mem::replace(&mut queue.state.lock().in_pass, true);
-        (!is_taken).then(|| Self { queue, was_in_pass: IN_PASS.replace(true) })
+        (!is_taken).then(|| Self {
+            queue,
+            was_in_pass: IN_PASS.replace(true),
+        })
     }
 }
 
@@ -322,9 +357,13 @@ struct DelayJob {
 
 impl Job for DelayJob {
     fn poll(&mut self, waker: Option<&Waker>) -> Step {
-        let Some(queue) = self.queue.upgrade() else { return Step::Done };
+        let Some(queue) = self.queue.upgrade() else {
+            return Step::Done;
+        };
         waker.inspect(|waker| queue.job.arm_and_fence(&mut self.registration, waker));
-        queue.pass(&mut self.full, waker).unwrap_or(Step::Idle(Sleep::UNTIL_WOKEN))
+        queue
+            .pass(&mut self.full, waker)
+            .unwrap_or(Step::Idle(Sleep::UNTIL_WOKEN))
     }
 
     fn payload_size(&self) -> usize {

@@ -18,7 +18,11 @@ impl Broker {
     pub(super) async fn drain_in(&self, mode: Mode, timeout: Duration) -> Result<(), Error> {
         let context = &self.0.context;
         let runtime = &context.runtime;
-        let timeout = if self.is_called_for_a_record() { Duration::ZERO } else { timeout };
+        let timeout = if self.is_called_for_a_record() {
+            Duration::ZERO
+        } else {
+            timeout
+        };
         let waits = Waits::new(runtime, mode, timeout);
         let is_stuck = |group: &Group, partition| self.is_stuck(group, partition);
 
@@ -39,7 +43,11 @@ impl Broker {
 
             // A deletion removes a group from its topic before it marks the group as deleted. The
             // wait above ignores such a group, so repeating it for that group would spin.
-            let listed: Vec<_> = seen.topics.iter().flat_map(|topic| topic.groups()).collect();
+            let listed: Vec<_> = seen
+                .topics
+                .iter()
+                .flat_map(|topic| topic.groups())
+                .collect();
             if !has_grown && !listed.iter().any(|group| self.is_behind(group)) {
                 return Error::require_settled(self.count_left_over(&seen, &listed));
             }
@@ -75,7 +83,11 @@ impl Broker {
         let listed: HashSet<_> = listed.iter().map(Arc::as_ptr).collect();
 
         let mut count = 0;
-        for topic in seen.topics.iter().filter(|topic| topic.topic.logs[0].ring().is_sealed()) {
+        for topic in seen
+            .topics
+            .iter()
+            .filter(|topic| topic.topic.logs[0].ring().is_sealed())
+        {
             count += topic.delayed();
         }
         for group in &seen.groups {
@@ -99,7 +111,11 @@ impl Broker {
         if let Some(error) = self.0.context.remote_errors().into_iter().next() {
             return error.into();
         }
-        self.0.context.check_running().err().unwrap_or(Error::TimedOut)
+        self.0
+            .context
+            .check_running()
+            .err()
+            .unwrap_or(Error::TimedOut)
     }
 }
 

@@ -79,9 +79,19 @@ impl Broker {
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn storage_errors(&self) -> Vec<StorageError> {
-        let groups: Vec<_> = self.0.topics().iter().flat_map(|topic| topic.groups()).collect();
+        let groups: Vec<_> = self
+            .0
+            .topics()
+            .iter()
+            .flat_map(|topic| topic.groups())
+            .collect();
         let mut errors = close::storage_errors(&groups);
-        let failure = self.0.context.storage.get().and_then(|storage| storage.failure());
+        let failure = self
+            .0
+            .context
+            .storage
+            .get()
+            .and_then(|storage| storage.failure());
         let failures = failure.into_iter();
         #[cfg(feature = "jetstream")]
         let failures = failures.chain(self.0.context.remote_errors());
@@ -99,17 +109,29 @@ impl Broker {
         random: u64,
     ) -> Result<Option<StoredTopic>, Error> {
         let storage = self.0.context.storage.get();
-        if self.0.topics.read(|registry| registry.by_name.contains_key(name)) {
+        if self
+            .0
+            .topics
+            .read(|registry| registry.by_name.contains_key(name))
+        {
             self.0.context.check_running()?;
             return Err(Error::TopicExists(name.into()));
         }
         let Some(codec) = config.codec.clone() else {
             let reason = format!("topic `{name}` is stored, so declare it durable or delete it");
-            Error::require(!storage.is_some_and(|s| s.contains(name)), "durable", &reason)?;
+            Error::require(
+                !storage.is_some_and(|s| s.contains(name)),
+                "durable",
+                &reason,
+            )?;
             return Ok(None);
         };
         let no_storage = || {
-            let remote = if cfg!(feature = "jetstream") { ", or `remote_topic`" } else { "" };
+            let remote = if cfg!(feature = "jetstream") {
+                ", or `remote_topic`"
+            } else {
+                ""
+            };
             Error::invalid(
                 "durable",
                 format!("topic `{name}` needs a broker from `Broker::open`{remote}"),
@@ -117,7 +139,11 @@ impl Broker {
         };
         self.0.context.check_running()?;
         let (max_bytes, max_age) = (config.max_disk_bytes, config.log.max_age);
-        let stored = StoredTopicConfig { codec, max_bytes, max_age };
+        let stored = StoredTopicConfig {
+            codec,
+            max_bytes,
+            max_age,
+        };
         storage
             .ok_or_else(no_storage)?
             .open_topic(name, config.partition_count(), stored, random)
@@ -130,7 +156,9 @@ impl Broker {
         state: &Arc<TopicState>,
         has_max_age: bool,
     ) -> Result<(), Error> {
-        let Some(stored) = &state.stored else { return Ok(()) };
+        let Some(stored) = &state.stored else {
+            return Ok(());
+        };
         stored.start(&state.topic, state.clone())?;
         // No group may receive the records that have become too old while the broker was down.
         if has_max_age && !is_writer_thread() {
@@ -142,8 +170,13 @@ impl Broker {
     /// Erases a topic from the storage. Returns `false` if it is not there.
     pub(super) fn erase_stored(&self, name: &str, is_declared: bool) -> Result<bool, Error> {
         let context = &self.0.context;
-        let ticket = context.storage.get().and_then(|s| s.erase_topic(name, is_declared));
-        ticket.map_or(Ok(false), |ticket| context.wait_for_storage(ticket).map(|()| true))
+        let ticket = context
+            .storage
+            .get()
+            .and_then(|s| s.erase_topic(name, is_declared));
+        ticket.map_or(Ok(false), |ticket| {
+            context.wait_for_storage(ticket).map(|()| true)
+        })
     }
 }
 
@@ -155,17 +188,26 @@ impl Context {
         timeout: Duration,
         mut check: impl FnMut(Option<&Waker>) -> Result<Result<(), StorageError>, Sleep>,
     ) -> Result<(), Error> {
-        let timeout = if is_writer_thread() { Duration::ZERO } else { timeout };
+        let timeout = if is_writer_thread() {
+            Duration::ZERO
+        } else {
+            timeout
+        };
         let mut result = Err(Error::TimedOut);
         let condition =
             |waker: Option<&Waker>| check(waker).map(|r| result = r.map_err(Error::from));
-        let _ = Waits::new(&self.runtime, mode, timeout).until(condition).await;
+        let _ = Waits::new(&self.runtime, mode, timeout)
+            .until(condition)
+            .await;
         result
     }
 
     /// Blocks until the storage has completed a request.
     pub(super) fn wait_for_storage(&self, ticket: Ticket) -> Result<(), Error> {
-        let storage = self.storage.get().expect("the storage has issued the ticket");
+        let storage = self
+            .storage
+            .get()
+            .expect("the storage has issued the ticket");
         complete(self.until_stored(Mode::Block, Duration::MAX, storage.completion(ticket)))
     }
 
@@ -174,7 +216,10 @@ impl Context {
         let storage = self.storage.get()?;
         storage.stop();
         let is_finished = !is_writer_thread()
-            && waits.for_at_least(MIN_CLOSE_TIME).until_cancelled(&storage.finished).await;
+            && waits
+                .for_at_least(MIN_CLOSE_TIME)
+                .until_cancelled(&storage.finished)
+                .await;
         let late = || StorageError::new(StorageErrorKind::Io, "the last sync has not finished");
         storage.failure().or((!is_finished).then(late))
     }
@@ -193,7 +238,9 @@ impl TopicHost for TopicState {
 impl TopicState {
     fn stored(&self) -> Result<&StoredTopic, Error> {
         let reason = || format!("topic `{}` is not durable", self.topic.name);
-        self.stored.as_ref().ok_or_else(|| Error::invalid("topic", reason()))
+        self.stored
+            .as_ref()
+            .ok_or_else(|| Error::invalid("topic", reason()))
     }
 
     async fn confirm(
@@ -208,12 +255,22 @@ impl TopicState {
         let log = log.ok_or(Error::PartitionNotFound(partition))?;
         let (start, end) = log.bounds();
         if offset >= end {
-            return Err(Error::OffsetOutOfRange { offset, valid: start.offset..=end });
+            return Err(Error::OffsetOutOfRange {
+                offset,
+                valid: start.offset..=end,
+            });
         }
         let external = log.external().expect("a durable topic has an external log");
         external.awaited_end.fetch_max(offset + 1, Relaxed);
-        let (ExternalLog { high_watermark, waiters, failure, .. }, mut registration) =
-            (external, None);
+        let (
+            ExternalLog {
+                high_watermark,
+                waiters,
+                failure,
+                ..
+            },
+            mut registration,
+        ) = (external, None);
         let check = |waker: Option<&Waker>| {
             waker.inspect(|waker| waiters.arm_and_fence(&mut registration, waker));
             // The failure is set after the last change of the high watermark, so read it first.
@@ -233,10 +290,16 @@ impl TopicState {
 
     pub(super) async fn flush(&self, mode: Mode) -> Result<(), Error> {
         let storage = &self.stored()?.storage;
-        self.context.until_stored(mode, Duration::MAX, storage.completion(storage.flush())).await?;
+        self.context
+            .until_stored(mode, Duration::MAX, storage.completion(storage.flush()))
+            .await?;
         // A topic that has been deleted has lost its records.
-        let failure = self.topic.logs[0].external().and_then(|external| external.failure.get());
-        failure.filter(|_| self.is_deleted()).map_or(Ok(()), |error| Err(error.clone().into()))
+        let failure = self.topic.logs[0]
+            .external()
+            .and_then(|external| external.failure.get());
+        failure
+            .filter(|_| self.is_deleted())
+            .map_or(Ok(()), |error| Err(error.clone().into()))
     }
 
     /// Blocks until the state of a group is on disk, if the topic stores it.
@@ -254,10 +317,16 @@ impl TopicState {
 
     /// Erases the offsets and the dead letters of deleted groups, and blocks until that is done.
     pub(super) fn erase_stored_groups(&self, groups: &[Arc<Group>]) -> Result<(), Error> {
-        let Some(StoredTopic { storage, .. }) = &self.stored else { return Ok(()) };
+        let Some(StoredTopic { storage, .. }) = &self.stored else {
+            return Ok(());
+        };
         let stored = groups.iter().filter(|group| group.settings.is_stored());
-        let tickets: Vec<_> = stored.map(|group| storage.erase_group(group.clone())).collect();
-        tickets.last().map_or(Ok(()), |&ticket| self.context.wait_for_storage(ticket))
+        let tickets: Vec<_> = stored
+            .map(|group| storage.erase_group(group.clone()))
+            .collect();
+        tickets
+            .last()
+            .map_or(Ok(()), |&ticket| self.context.wait_for_storage(ticket))
     }
 }
 
@@ -351,7 +420,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// ```
     #[cfg(feature = "async")]
     pub async fn confirm_async(&self, position: Position) -> Result<(), Error> {
-        self.state().confirm(Mode::Suspend, position, Duration::MAX).await
+        self.state()
+            .confirm(Mode::Suspend, position, Duration::MAX)
+            .await
     }
 
     /// Does what [`flush`](Self::flush) does without blocking the thread. This also needs the

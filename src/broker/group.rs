@@ -79,14 +79,20 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// Returns [`Error::GroupNotFound`] if there is none with this name.
     pub fn find_group(&self, name: &str) -> Result<Group<T>, Error> {
-        let inner =
-            self.state().find_group(name).ok_or_else(|| Error::GroupNotFound(name.into()))?;
+        let inner = self
+            .state()
+            .find_group(name)
+            .ok_or_else(|| Error::GroupNotFound(name.into()))?;
         Ok(self.handle(inner))
     }
 
     /// Returns the names of the groups, sorted.
     pub fn group_names(&self) -> Vec<String> {
-        self.state().groups().iter().map(|group| group.name.to_string()).collect()
+        self.state()
+            .groups()
+            .iter()
+            .map(|group| group.name.to_string())
+            .collect()
     }
 
     /// Calls `handler` for each record that is published from now on, by default on a new thread.
@@ -218,7 +224,12 @@ impl<T: Send + Sync + 'static> Topic<T> {
         let upstream = config.after.iter().map(|name| self.find_upstream(name));
         let upstream = upstream.collect::<Result<_, _>>()?;
         let filter = config.combined_filter();
-        let mut settings = group::GroupSettings { filter, select, upstream, ..config.settings };
+        let mut settings = group::GroupSettings {
+            filter,
+            select,
+            upstream,
+            ..config.settings
+        };
         if settings.window.order == Order::Key {
             let no_key = || Error::invalid("order", "key order needs a topic with a key function");
             settings.hash_keys = Some(self.router().hash_keys().ok_or_else(no_key)?);
@@ -227,8 +238,13 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     fn find_upstream(&self, name: &str) -> Result<Arc<group::Group>, Error> {
-        let group = self.state().find_group(name).ok_or_else(|| unknown_upstream(name))?;
-        let group::GroupSettings { window, ephemeral, .. } = &group.settings;
+        let group = self
+            .state()
+            .find_group(name)
+            .ok_or_else(|| unknown_upstream(name))?;
+        let group::GroupSettings {
+            window, ephemeral, ..
+        } = &group.settings;
         let reason = match () {
             _ if *ephemeral => "is ephemeral",
             _ if window.conflates => "conflates records",
@@ -239,7 +255,11 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     pub(super) fn handle(&self, inner: Arc<group::Group>) -> Group<T> {
-        Group { topic: self.state().clone(), inner, payload: PhantomData }
+        Group {
+            topic: self.state().clone(),
+            inner,
+            payload: PhantomData,
+        }
     }
 }
 
@@ -433,14 +453,23 @@ impl<T: Send + Sync + 'static> Group<T> {
         config.validate()?;
         self.topic.context.check_running()?;
         let workers =
-            self.inner.membership.join(config.name.clone(), kind, config.partitions.clone());
+            self.inner
+                .membership
+                .join(config.name.clone(), kind, config.partitions.clone());
         let workers = workers.map_err(|error| self.topic.explain_closed(error))?;
         if self.inner.settings.window.lease.is_some() {
             self.topic.context.consumers.add(&self.inner, &workers);
         }
         // An `unsubscribe` may be waiting for a partition that has now moved to the new member.
-        self.inner.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
-        Ok(workers.into_iter().map(|worker| Fetcher::new(self.inner.clone(), worker)).collect())
+        self.inner
+            .topic
+            .logs
+            .iter()
+            .for_each(|log| log.wake_commit_waiters());
+        Ok(workers
+            .into_iter()
+            .map(|worker| Fetcher::new(self.inner.clone(), worker))
+            .collect())
     }
 
     fn spawn_one(
@@ -449,7 +478,9 @@ impl<T: Send + Sync + 'static> Group<T> {
         handler: impl Handler<T>,
     ) -> Result<Subscription, Error> {
         let mut handler = Some(handler);
-        self.spawn(config, MemberKind::Push, |_| handler.take().expect("there is one worker"))
+        self.spawn(config, MemberKind::Push, |_| {
+            handler.take().expect("there is one worker")
+        })
     }
 
     /// Joins and starts a task for each worker. If that fails or panics halfway, dropping the other
@@ -474,9 +505,15 @@ impl<T: Send + Sync + 'static> Group<T> {
                 payload_size: size_of::<T>(),
                 clock: runtime.clock.clone(),
                 strategy: config.strategy.unwrap_or(runtime.strategy),
-                job: Box::new(PushJob::new(fetcher, new_handler(partition), config.prefetch)),
+                job: Box::new(PushJob::new(
+                    fetcher,
+                    new_handler(partition),
+                    config.prefetch,
+                )),
             };
-            executor.spawn(task).map_err(|error| Error::Spawn(error.into()))?;
+            executor
+                .spawn(task)
+                .map_err(|error| Error::Spawn(error.into()))?;
         }
 
         group.confirm_join();
@@ -516,8 +553,10 @@ impl<T: Send + Sync + 'static> Group<T> {
             group: Arc::downgrade(&self.inner),
             group_deleted: self.inner.deleted.clone(),
         });
-        let cycle =
-            || Error::OutputCycle { from: from.topic.name.to_string(), to: topic.name().into() };
+        let cycle = || Error::OutputCycle {
+            from: from.topic.name.to_string(),
+            to: topic.name().into(),
+        };
         let stage = stage.ok_or_else(cycle)?;
 
         // An output waits without a time limit, so no failure would show this dependency.
@@ -552,7 +591,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn seek(&self, partition: u32, to: StartAt) -> Result<u64, Error> {
-        self.inner.seek(partition, to).map_err(|error| self.topic.explain_closed(error))
+        self.inner
+            .seek(partition, to)
+            .map_err(|error| self.topic.explain_closed(error))
     }
 
     /// [Seeks](Self::seek) in every partition, one after another.
@@ -577,7 +618,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn replay(&self, from: StartAt) -> Result<(), Error> {
-        self.inner.partitions().try_for_each(|partition| self.seek(partition, from).map(drop))
+        self.inner
+            .partitions()
+            .try_for_each(|partition| self.seek(partition, from).map(drop))
     }
 
     /// Sets a partition's committed offset to `new` if it is `expected`, and returns whether it
@@ -705,7 +748,12 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn dead_letters(&self) -> Vec<DeadLetter<T>> {
-        self.inner.dead_letters.snapshot().into_iter().map(AnyDeadLetter::downcast).collect()
+        self.inner
+            .dead_letters
+            .snapshot()
+            .into_iter()
+            .map(AnyDeadLetter::downcast)
+            .collect()
     }
 
     /// Empties the dead-letter queue and returns its contents, oldest first.
@@ -719,10 +767,17 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// removal. The error is [`Error::Storage`] after a failure of storage, and [`Error::Closed`]
     /// after the broker has closed or the group's wildcard subscription has stopped.
     pub fn take_dead_letters(&self) -> Result<Vec<DeadLetter<T>>, Error> {
-        let dead_letters = self.inner.dead_letters.take_all().map_err(|Frozen| self.frozen())?;
+        let dead_letters = self
+            .inner
+            .dead_letters
+            .take_all()
+            .map_err(|Frozen| self.frozen())?;
         self.inner.notify_storage();
 
-        Ok(dead_letters.into_iter().map(AnyDeadLetter::downcast).collect())
+        Ok(dead_letters
+            .into_iter()
+            .map(AnyDeadLetter::downcast)
+            .collect())
     }
 
     /// Returns the reason why the group's dead letters can no longer be changed.
@@ -766,8 +821,12 @@ impl<T: Send + Sync + 'static> Group<T> {
 
         let mut succeeded = 0;
         for _ in 0..self.inner.dead_letters.redrivable().map_err(frozen)? {
-            let Some(redrive) = Redrive::begin(&self.inner).map_err(frozen)? else { break };
-            let Some(record) = redrive.record::<T>() else { continue };
+            let Some(redrive) = Redrive::begin(&self.inner).map_err(frozen)? else {
+                break;
+            };
+            let Some(record) = redrive.record::<T>() else {
+                continue;
+            };
             let result = push::call(|| handler(record));
             succeeded += usize::from(redrive.finish(result).map_err(frozen)?);
         }
@@ -813,8 +872,12 @@ impl<T: Send + Sync + 'static> Group<T> {
 
         let mut succeeded = 0;
         for _ in 0..self.inner.dead_letters.redrivable().map_err(frozen)? {
-            let Some(redrive) = Redrive::begin(&self.inner).map_err(frozen)? else { break };
-            let Some(record) = redrive.record::<T>() else { continue };
+            let Some(redrive) = Redrive::begin(&self.inner).map_err(frozen)? else {
+                break;
+            };
+            let Some(record) = redrive.record::<T>() else {
+                continue;
+            };
             let call = async { handler(record.into()).await };
             let result = crate::driver::redrive::call_async(call).await;
             succeeded += usize::from(redrive.finish(result).map_err(frozen)?);
@@ -906,7 +969,10 @@ impl<T: Send + Sync + 'static> Group<T> {
 
     /// Returns the number of records after the committed offsets, summed over all partitions.
     pub fn lag(&self) -> u64 {
-        self.inner.partitions().map(|partition| self.inner.partition_stats(partition).lag).sum()
+        self.inner
+            .partitions()
+            .map(|partition| self.inner.partition_stats(partition).lag)
+            .sum()
     }
 
     /// Returns the group's counters, members and progress in each partition.
@@ -963,7 +1029,11 @@ impl<T: Send + Sync + 'static> Group<T> {
 
 impl<T> Clone for Group<T> {
     fn clone(&self) -> Self {
-        Self { topic: self.topic.clone(), inner: self.inner.clone(), payload: PhantomData }
+        Self {
+            topic: self.topic.clone(),
+            inner: self.inner.clone(),
+            payload: PhantomData,
+        }
     }
 }
 
@@ -1064,7 +1134,10 @@ impl Subscription {
 
     #[cfg(feature = "jetstream")]
     pub(super) fn with_remote_backlog(self, backlog: RemoteBacklog) -> Self {
-        Self { remote_backlog: Some(backlog), ..self }
+        Self {
+            remote_backlog: Some(backlog),
+            ..self
+        }
     }
 
     #[cfg(feature = "jetstream")]
@@ -1153,17 +1226,27 @@ impl Subscription {
     /// Returns the end of the records that `unsubscribe` waits for in each partition.
     fn backlog_ends(&self) -> &[u64] {
         let group = &self.group;
-        let ends: Vec<_> = group.topic.logs.iter().map(|log| log.ring().end()).collect();
+        let ends: Vec<_> = group
+            .topic
+            .logs
+            .iter()
+            .map(|log| log.ring().end())
+            .collect();
         group.seal_for_last_member(&self.member, &ends);
 
         // The group may have accepted later records before it was sealed.
-        let ends = group.partitions().map(|p| group.partition_stats(p).end).collect();
+        let ends = group
+            .partitions()
+            .map(|p| group.partition_stats(p).end)
+            .collect();
         self.member.unsubscribe_ends.get_or_init(|| ends)
     }
 
     fn reads(&self, partition: u32) -> bool {
         let readers = self.group.membership.readers(partition);
-        readers.iter().any(|reader| reader.member.id == self.member.id)
+        readers
+            .iter()
+            .any(|reader| reader.member.id == self.member.id)
     }
 
     /// Returns `true` if the member has a partition, or has lost it only because it was stopped or
@@ -1171,7 +1254,10 @@ impl Subscription {
     fn is_responsible_for(&self, partition: u32) -> bool {
         // The last partitions are set before the member loses them, so they are read second.
         self.reads(partition)
-            || self.member.last_partitions().is_some_and(|last| last.contains(&partition))
+            || self
+                .member
+                .last_partitions()
+                .is_some_and(|last| last.contains(&partition))
     }
 
     /// Stops the member, and blocks until its current handler call has returned and the handler is
@@ -1194,7 +1280,11 @@ impl Subscription {
     pub fn stop(&self) {
         // Two handlers that stop each other would wait forever.
         let in_handler = current_member(self.group.runtime()).is_some();
-        let timeout = if in_handler { Duration::ZERO } else { Duration::MAX };
+        let timeout = if in_handler {
+            Duration::ZERO
+        } else {
+            Duration::MAX
+        };
         let _ = self.stop_and_wait(self.group.runtime().wait(timeout), timeout);
     }
 
@@ -1213,7 +1303,11 @@ impl Subscription {
         let call = self.blocked_call(0, Awaited::exit(&self.member), timeout);
         Blocked::wait_for(call, wait, |waker| {
             let is_finished = self.member.finished.check(&mut registration, waker);
-            if is_finished { Ok(()) } else { Err(Sleep::UNTIL_WOKEN) }
+            if is_finished {
+                Ok(())
+            } else {
+                Err(Sleep::UNTIL_WOKEN)
+            }
         })
     }
 
@@ -1222,7 +1316,14 @@ impl Subscription {
         let holds = Hold::of_thread(push::running_worker());
         let topic = self.group.topic.clone();
 
-        BlockedCall { topic, partition, awaited, time_limit, holds, backpressure: None }
+        BlockedCall {
+            topic,
+            partition,
+            awaited,
+            time_limit,
+            holds,
+            backpressure: None,
+        }
     }
 }
 

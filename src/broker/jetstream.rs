@@ -119,11 +119,19 @@ impl Broker {
         reject_if(config.priorities.is_some(), "priorities")?;
         reject_if(config.weigher.is_some(), "max_bytes")?;
         context.check_running()?;
-        if self.0.topics.read(|registry| registry.by_name.contains_key(name)) {
+        if self
+            .0
+            .topics
+            .read(|registry| registry.by_name.contains_key(name))
+        {
             return Err(Error::TopicExists(name.into()));
         }
         let (partitions, max_age) = (config.partition_count(), config.log.max_age);
-        let limits = StreamLimits { partitions, max_age, max_bytes: config.max_disk_bytes };
+        let limits = StreamLimits {
+            partitions,
+            max_age,
+            max_bytes: config.max_disk_bytes,
+        };
         let streams = connection.open_streams(name, limits).await?;
         Ok(RemoteTopic(Arc::new(TopicInner {
             outbox: connection.add_outbox(&streams, config.log.capacity)?,
@@ -139,13 +147,17 @@ impl Broker {
 
 impl Context {
     pub(super) fn has_remote_topic(&self, name: &str) -> bool {
-        self.connection.get().is_some_and(|connection| connection.has_topic(name))
+        self.connection
+            .get()
+            .is_some_and(|connection| connection.has_topic(name))
     }
 
     /// Waits until the server has confirmed all publishes, and until the local logs include the
     /// records in `extent`. Returns `false` on timeout.
     pub(super) async fn synchronize_remote(&self, waits: Waits<'_>, extent: Extent) -> bool {
-        let Some(connection) = self.connection.get() else { return true };
+        let Some(connection) = self.connection.get() else {
+            return true;
+        };
         let (done, ended) = (CancellationToken::new(), CancellationToken::new());
         let _task = connection.synchronize(extent, done.clone(), ended.clone());
         let can_run = !waits.blocks() || connection.prepare_to_block();
@@ -159,7 +171,10 @@ impl Context {
 
     /// Returns the failures of the requests that are being retried.
     pub(super) fn remote_errors(&self) -> Vec<StorageError> {
-        self.connection.get().map(Connection::errors).unwrap_or_default()
+        self.connection
+            .get()
+            .map(Connection::errors)
+            .unwrap_or_default()
     }
 
     /// Commits, leaves the remote groups, and returns what the server has not stored. If it has
@@ -169,14 +184,23 @@ impl Context {
         waits: Waits<'_>,
         obstacles: Vec<StorageError>,
     ) -> Vec<StorageError> {
-        let Some(connection) = self.connection.get() else { return Vec::new() };
+        let Some(connection) = self.connection.get() else {
+            return Vec::new();
+        };
         let done = connection.close();
         if !waits.blocks() || connection.prepare_to_block() {
             // The task gives up by itself, so this limit matters only if the runtime is blocked.
-            waits.for_at_least(connection.close_timeout() * 2).until_cancelled(&done).await;
+            waits
+                .for_at_least(connection.close_timeout() * 2)
+                .until_cancelled(&done)
+                .await;
         }
         let unfinished = connection.unfinished();
-        if unfinished.is_empty() { obstacles } else { unfinished }
+        if unfinished.is_empty() {
+            obstacles
+        } else {
+            unfinished
+        }
     }
 }
 
@@ -291,7 +315,13 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// If the future is dropped, nothing is published and the value is dropped with it.
     pub async fn publish_async(&self, value: T) -> Result<Confirmation, PublishError<T>> {
-        self.send(Mode::Suspend, self.0.router.route(&value), value, Duration::MAX).await
+        self.send(
+            Mode::Suspend,
+            self.0.router.route(&value),
+            value,
+            Duration::MAX,
+        )
+        .await
     }
 
     async fn send(
@@ -315,22 +345,40 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     }
 
     fn encode(&self, partition: u32, value: &T) -> Result<OutgoingRecord, PublishError<()>> {
-        let TopicInner { outbox, codec, router, .. } = &*self.0;
+        let TopicInner {
+            outbox,
+            codec,
+            router,
+            ..
+        } = &*self.0;
         if partition >= router.partitions {
-            return Err(PublishError::PartitionNotFound { value: (), partition });
+            return Err(PublishError::PartitionNotFound {
+                value: (),
+                partition,
+            });
         }
         // A small value then needs only one allocation.
         let mut payload = Vec::with_capacity(64);
-        codec.encode(value, &mut payload).map_err(|reason| PublishError::Storage {
-            value: (),
-            error: StorageError::new(StorageErrorKind::Encode, reason),
-        })?;
+        codec
+            .encode(value, &mut payload)
+            .map_err(|reason| PublishError::Storage {
+                value: (),
+                error: StorageError::new(StorageErrorKind::Encode, reason),
+            })?;
         let (weight, max_bytes) = (payload.len() as u64, outbox.max_payload() as u64);
         if weight > max_bytes {
-            return Err(PublishError::TooLarge { value: (), weight, max_bytes });
+            return Err(PublishError::TooLarge {
+                value: (),
+                weight,
+                max_bytes,
+            });
         }
         let key = router.key_digest.as_ref().and_then(|digest| digest(value));
-        Ok(OutgoingRecord { partition, key, payload: payload.into() })
+        Ok(OutgoingRecord {
+            partition,
+            key,
+            payload: payload.into(),
+        })
     }
 
     async fn push(
@@ -339,7 +387,12 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         record: &OutgoingRecord,
         timeout: Duration,
     ) -> Result<Confirmation, PublishError<()>> {
-        let TopicInner { context, outbox, log, .. } = &*self.0;
+        let TopicInner {
+            context,
+            outbox,
+            log,
+            ..
+        } = &*self.0;
         // The waker identifies the task of an async consumer.
         let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
         let waker = (mode != Mode::Block).then_some(&waker);
@@ -357,17 +410,36 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             }
             _ => (timeout, None),
         };
-        let can_wait = || context.connection.get().is_some_and(Connection::prepare_to_block);
-        let timeout = if mode == Mode::Block && !can_wait() { Duration::ZERO } else { timeout };
+        let can_wait = || {
+            context
+                .connection
+                .get()
+                .is_some_and(Connection::prepare_to_block)
+        };
+        let timeout = if mode == Mode::Block && !can_wait() {
+            Duration::ZERO
+        } else {
+            timeout
+        };
         let _leases = (!timeout.is_zero()).then(|| {
             let topic = Backpressure::UNKNOWN_TOPIC;
-            context.consumers.suspend_leases(running_worker(), waker, None, &topic)
+            context
+                .consumers
+                .suspend_leases(running_worker(), waker, None, &topic)
         });
-        let tokens = [None, closing, member.as_ref().map(|member| &member.stopping)];
+        let tokens = [
+            None,
+            closing,
+            member.as_ref().map(|member| &member.stopping),
+        ];
         let (waits, mut registration) = (Waits::new(&context.runtime, mode, timeout), None);
         let waited = waits.cancelled_by(tokens).until(|waker| {
             pushed = outbox.try_push(record, &mut registration, waker);
-            if pushed.is_ready() { Ok(()) } else { Err(Sleep::UNTIL_WOKEN) }
+            if pushed.is_ready() {
+                Ok(())
+            } else {
+                Err(Sleep::UNTIL_WOKEN)
+            }
         });
         match (waited.await, pushed) {
             (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
@@ -420,7 +492,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// ```
     pub fn take_unconfirmed(&self) -> Vec<T> {
         let decode = |bytes: &[u8]| self.0.codec.decode(bytes).ok()?.downcast().ok();
-        self.0.outbox.take_unconfirmed(|bytes| Arc::into_inner(decode(bytes)?))
+        self.0
+            .outbox
+            .take_unconfirmed(|bytes| Arc::into_inner(decode(bytes)?))
     }
 
     /// Returns this process's handle to a group, which is created on the server if it is new.
@@ -437,7 +511,14 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// upstream groups or a dead-letter capacity other than 0. Returns [`Error::Storage`] if the
     /// server is unavailable, and otherwise fails as [`Topic::group`] does.
     pub async fn group(&self, name: &str, config: GroupConfig<T>) -> Result<RemoteGroup<T>, Error> {
-        let TopicInner { context, registry, outbox, codec, groups, .. } = &*self.0;
+        let TopicInner {
+            context,
+            registry,
+            outbox,
+            codec,
+            groups,
+            ..
+        } = &*self.0;
         validate_remote_name("group name", name)?;
         reject_if(!config.after.is_empty(), "after")?;
         reject_if(config.settings.window.overflow.is_some(), "overflow")?;
@@ -453,7 +534,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let local_capacity = if keeps_none { 0 } else { usize::MAX };
 
         let start = config.settings.start;
-        let config = config.start(StartAt::Earliest).dead_letter_capacity(local_capacity);
+        let config = config
+            .start(StartAt::Earliest)
+            .dead_letter_capacity(local_capacity);
 
         let mut groups = groups.lock().await;
         if let Some(existing) = groups.get(name) {
@@ -466,20 +549,37 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         // The key contains NUL and the handle is not a `Topic`, so lookups by name or by type do
         // not find this entry.
         let key: Arc<str> = format!("{}\0{name}", self.name()).into();
-        let entry = Entry { state: topic.state().clone(), handle: Arc::new(()), payload_type: "" };
+        let entry = Entry {
+            state: topic.state().clone(),
+            handle: Arc::new(()),
+            payload_type: "",
+        };
         let insert = |old: &Registry| match old.closed {
             true => (old.clone(), Err(Error::Closed)),
             false => {
                 let by_name = old.by_name.insert(key.clone(), entry.clone());
-                (Registry { by_name, ..old.clone() }, Ok(()))
+                (
+                    Registry {
+                        by_name,
+                        ..old.clone()
+                    },
+                    Ok(()),
+                )
             }
         };
         registry.upgrade().ok_or(Error::Closed)?.update(insert)?;
-        let connection = context.connection.get().expect("a remote topic has a connection");
+        let connection = context
+            .connection
+            .get()
+            .expect("a remote topic has a connection");
         let (streams, inner) = (outbox.streams.clone(), local.inner.clone());
         let coordinator = Coordinator::new(connection, streams, inner, buffers, codec.clone());
         connection.add_group(&coordinator)?;
-        let group = RemoteGroup { topic, local, coordinator };
+        let group = RemoteGroup {
+            topic,
+            local,
+            coordinator,
+        };
         groups.insert(name.into(), group.clone());
         Ok(group)
     }
@@ -492,23 +592,45 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// Returns [`Error::GroupNotFound`] if this process has not opened the group.
     pub async fn find_group(&self, name: &str) -> Result<RemoteGroup<T>, Error> {
         let groups = self.0.groups.lock().await;
-        groups.get(name).cloned().ok_or_else(|| Error::GroupNotFound(name.into()))
+        groups
+            .get(name)
+            .cloned()
+            .ok_or_else(|| Error::GroupNotFound(name.into()))
     }
 
     /// Creates the topic that one group reads. Groups do not share one, because the process owns
     /// different partitions in each.
     fn new_local_topic(&self) -> Result<(Topic<T>, Vec<Arc<Buffer>>), Error> {
-        let TopicInner { context, outbox, codec, log, router, .. } = &*self.0;
+        let TopicInner {
+            context,
+            outbox,
+            codec,
+            log,
+            router,
+            ..
+        } = &*self.0;
         let (name, mut buffers) = (outbox.streams.topic.clone(), Vec::new());
         // The server removes the old records.
-        let log_config = LogConfig { max_age: None, ..*log };
+        let log_config = LogConfig {
+            max_age: None,
+            ..*log
+        };
         let new_log = |partition| {
             let (buffer, external) = Buffer::new(codec.clone(), name.clone(), partition);
             buffers.push(buffer);
             let clock = context.runtime.clock.clone();
-            Log::new(log_config, SlotLayout::of::<T>(), None, clock, Some(external)).map(Arc::new)
+            Log::new(
+                log_config,
+                SlotLayout::of::<T>(),
+                None,
+                clock,
+                Some(external),
+            )
+            .map(Arc::new)
         };
-        let logs = (0..router.partitions).map(new_log).collect::<Result<_, _>>()?;
+        let logs = (0..router.partitions)
+            .map(new_log)
+            .collect::<Result<_, _>>()?;
         let (log_id, priority_weights) = (super::random_seed(), Box::default());
         let logs = TopicLogs {
             name,
@@ -519,7 +641,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             blocked_calls: Default::default(),
         };
         let state = TopicState::new(context.clone(), logs, false, 0, None);
-        Ok((Topic::new(Publisher::new(state, None), router.clone()), buffers))
+        Ok((
+            Topic::new(Publisher::new(state, None), router.clone()),
+            buffers,
+        ))
     }
 }
 
@@ -532,7 +657,9 @@ impl<T> Clone for RemoteTopic<T> {
 impl<T> fmt::Debug for RemoteTopic<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.0.outbox.streams.topic;
-        f.debug_struct("RemoteTopic").field("name", name).finish_non_exhaustive()
+        f.debug_struct("RemoteTopic")
+            .field("name", name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -671,7 +798,10 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
         let diagnosis = self.local.diagnose(partition)?;
         match self.coordinator.is_owned(partition) {
             true => Ok(diagnosis),
-            false => Ok(Diagnosis { status: PartitionStatus::NotOwned, ..diagnosis }),
+            false => Ok(Diagnosis {
+                status: PartitionStatus::NotOwned,
+                ..diagnosis
+            }),
         }
     }
 
@@ -706,7 +836,10 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     /// request timeout.
     pub async fn lag(&self) -> Result<u64, Error> {
         let backlogs = self.coordinator.clone().backlogs().await?;
-        Ok(backlogs.into_iter().map(|offsets| offsets.end.saturating_sub(offsets.start)).sum())
+        Ok(backlogs
+            .into_iter()
+            .map(|offsets| offsets.end.saturating_sub(offsets.start))
+            .sum())
     }
 
     /// Returns the owner and the committed offset of each partition, in the order of the
@@ -723,7 +856,10 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     /// each dead letter, and keeps all of them in memory.
     pub async fn dead_letters(&self) -> Result<Vec<DeadLetter<T>>, Error> {
         let all = self.coordinator.dead_letters().read_all().await?;
-        Ok(all.into_iter().map(|(_, dead_letter)| dead_letter.downcast()).collect())
+        Ok(all
+            .into_iter()
+            .map(|(_, dead_letter)| dead_letter.downcast())
+            .collect())
     }
 
     /// Removes the [dead letters](Self::dead_letters) from the server and returns them.
@@ -736,7 +872,10 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
         if let Some(&(last, _)) = all.last() {
             stream.remove_through(last).await?;
         }
-        Ok(all.into_iter().map(|(_, dead_letter)| dead_letter.downcast()).collect())
+        Ok(all
+            .into_iter()
+            .map(|(_, dead_letter)| dead_letter.downcast())
+            .collect())
     }
 
     /// Calls `handler` once for each dead letter that has a payload, in the calling task, and
@@ -751,8 +890,12 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     ) -> Result<usize, Error> {
         let mut succeeded = 0;
         for (sequence, dead_letter) in self.coordinator.dead_letters().read_all().await? {
-            let Some(record) = record_of(&dead_letter) else { continue };
-            succeeded += self.finish_redrive(sequence, push::call(|| handler(record))).await?;
+            let Some(record) = record_of(&dead_letter) else {
+                continue;
+            };
+            succeeded += self
+                .finish_redrive(sequence, push::call(|| handler(record)))
+                .await?;
         }
         Ok(succeeded)
     }
@@ -766,7 +909,9 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     {
         let mut succeeded = 0;
         for (sequence, dead_letter) in self.coordinator.dead_letters().read_all().await? {
-            let Some(record) = record_of::<T>(&dead_letter) else { continue };
+            let Some(record) = record_of::<T>(&dead_letter) else {
+                continue;
+            };
             let result = call_async(async { handler(record.into()).await }).await;
             succeeded += self.finish_redrive(sequence, result).await?;
         }
@@ -791,7 +936,11 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
 impl<T> Clone for RemoteGroup<T> {
     fn clone(&self) -> Self {
         let (topic, local) = (self.topic.clone(), self.local.clone());
-        Self { topic, local, coordinator: self.coordinator.clone() }
+        Self {
+            topic,
+            local,
+            coordinator: self.coordinator.clone(),
+        }
     }
 }
 

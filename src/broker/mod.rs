@@ -132,8 +132,13 @@ impl Broker {
             auto_create,
         } = config;
         let mut rng = fastrand::Rng::with_seed(seed.unwrap_or_else(random_seed));
-        let runtime =
-            Arc::new(Runtime::new(clock, executor, system_executor, strategy, rng.u64(..)));
+        let runtime = Arc::new(Runtime::new(
+            clock,
+            executor,
+            system_executor,
+            strategy,
+            rng.u64(..),
+        ));
         let ids = ids.unwrap_or_else(|| Arc::new(DefaultIds::new([random_seed(), random_seed()])));
         let closing = runtime.closing.clone();
         let stages = OutputGraph::default();
@@ -172,7 +177,11 @@ impl Broker {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn global() -> Self {
-        GLOBAL.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(Self::new).clone()
+        GLOBAL
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get_or_insert_with(Self::new)
+            .clone()
     }
 
     /// Closes the process-wide broker, if there is one, and returns its report. The next call to
@@ -276,9 +285,16 @@ impl Broker {
         let log_id = self.0.log_ids.lock().u64(..);
         #[cfg(feature = "durable")]
         if let Some(stored) = self.open_stored(name, &config, log_id)? {
-            let rollback = Rollback(Some(|| _ = self.0.context.wait_for_storage(stored.abandon())));
-            let topic =
-                self.build(name, config, single_producer, stored.log_id(), Some(&stored))?;
+            let rollback = Rollback(Some(|| {
+                _ = self.0.context.wait_for_storage(stored.abandon())
+            }));
+            let topic = self.build(
+                name,
+                config,
+                single_producer,
+                stored.log_id(),
+                Some(&stored),
+            )?;
             rollback.cancel();
             return Ok(topic);
         }
@@ -297,7 +313,13 @@ impl Broker {
         let context = &self.0.context;
         // The storage removes the old records of a durable topic.
         let max_age = config.log.max_age.filter(|_| stored.is_none());
-        let (log, layout) = (LogConfig { max_age, ..config.log }, SlotLayout::of::<T>());
+        let (log, layout) = (
+            LogConfig {
+                max_age,
+                ..config.log
+            },
+            SlotLayout::of::<T>(),
+        );
         let partitions = config.partition_count();
         check_memory(&log, &layout, single_producer.is_some(), partitions)?;
 
@@ -311,7 +333,10 @@ impl Broker {
             Log::new(log, layout, single_producer, clock, external).map(Arc::new)
         };
         let logs = (0..partitions).map(new_log).collect::<Result<_, _>>()?;
-        let weights = config.priorities.as_ref().map(|(weights, _)| weights.clone());
+        let weights = config
+            .priorities
+            .as_ref()
+            .map(|(weights, _)| weights.clone());
         let logs = TopicLogs {
             name: name.into(),
             log_id,
@@ -333,7 +358,11 @@ impl Broker {
         let router = config.router();
         let topic = Topic::new(Publisher::new(state.clone(), config.weigher), router);
         let handle = Arc::new(topic.clone());
-        self.0.register(Entry { state, handle, payload_type: type_name::<T>() })?;
+        self.0.register(Entry {
+            state,
+            handle,
+            payload_type: type_name::<T>(),
+        })?;
         Ok(topic)
     }
 
@@ -382,13 +411,19 @@ impl Broker {
 
     fn find_topic<T: Send + Sync + 'static>(&self, name: &str) -> Result<Topic<T>, Error> {
         self.0.topics.read(|registry| {
-            let entry =
-                registry.by_name.get(name).ok_or_else(|| Error::TopicNotFound(name.into()))?;
-            entry.handle.downcast_ref().cloned().ok_or_else(|| Error::WrongType {
-                topic: name.into(),
-                actual: entry.payload_type,
-                requested: type_name::<T>(),
-            })
+            let entry = registry
+                .by_name
+                .get(name)
+                .ok_or_else(|| Error::TopicNotFound(name.into()))?;
+            entry
+                .handle
+                .downcast_ref()
+                .cloned()
+                .ok_or_else(|| Error::WrongType {
+                    topic: name.into(),
+                    actual: entry.payload_type,
+                    requested: type_name::<T>(),
+                })
         })
     }
 
@@ -416,16 +451,26 @@ impl Broker {
     /// ```
     pub fn delete_topic(&self, name: &str) -> Result<(), Error> {
         let removed = self.0.topics.update(|registry| {
-            let new = Registry { by_name: registry.by_name.remove(name), ..registry.clone() };
-            (new, registry.by_name.get(name).map(|entry| entry.state.clone()))
+            let new = Registry {
+                by_name: registry.by_name.remove(name),
+                ..registry.clone()
+            };
+            (
+                new,
+                registry.by_name.get(name).map(|entry| entry.state.clone()),
+            )
         });
-        let is_stored = removed.inspect(|state| state.delete()).map(|state| state.stored.is_some());
+        let is_stored = removed
+            .inspect(|state| state.delete())
+            .map(|state| state.stored.is_some());
         #[cfg(feature = "durable")]
         // The name of an in-memory topic is free by now, and a new durable topic may have it.
         if is_stored != Some(false) && self.erase_stored(name, is_stored.is_some())? {
             return Ok(());
         }
-        is_stored.map(drop).ok_or_else(|| Error::TopicNotFound(name.into()))
+        is_stored
+            .map(drop)
+            .ok_or_else(|| Error::TopicNotFound(name.into()))
     }
 
     /// Blocks until every group has settled every record, including those that stages publish in
@@ -524,7 +569,12 @@ impl Broker {
         let is_in_hook = |group: Arc<Group>| !deadlock::partitions_in_hook(&group).is_empty();
 
         current_member(&self.0.context.runtime).is_some()
-            || self.0.topics().iter().flat_map(|topic| topic.groups()).any(is_in_hook)
+            || self
+                .0
+                .topics()
+                .iter()
+                .flat_map(|topic| topic.groups())
+                .any(is_in_hook)
     }
 
     /// Waits for the call that has begun to close the broker, and returns its report.
@@ -532,10 +582,16 @@ impl Broker {
         let runtime = &self.0.context.runtime;
         // The first call may be waiting for the handler, hook or offset store that makes this one.
         if !self.is_called_for_a_record() && !close::is_saving_offsets() {
-            Waits::new(runtime, mode, timeout).until_cancelled(&self.0.stopped).await;
+            Waits::new(runtime, mode, timeout)
+                .until_cancelled(&self.0.stopped)
+                .await;
         }
         self.0.report.get().cloned().unwrap_or_else(|| {
-            let groups = self.stats().topics.into_iter().flat_map(|topic| topic.groups);
+            let groups = self
+                .stats()
+                .topics
+                .into_iter()
+                .flat_map(|topic| topic.groups);
             let delayed = close::count_delayed(&self.0.topics());
             CloseReport {
                 groups: groups.collect(),
@@ -553,7 +609,10 @@ impl Broker {
 
     /// Returns the broker's lifecycle state.
     pub fn state(&self) -> BrokerState {
-        match (self.0.stopped.is_cancelled(), self.0.context.closing.is_cancelled()) {
+        match (
+            self.0.stopped.is_cancelled(),
+            self.0.context.closing.is_cancelled(),
+        ) {
             (true, _) => BrokerState::Stopped,
             (false, true) => BrokerState::Draining,
             (false, false) => BrokerState::Running,
@@ -585,13 +644,17 @@ impl Broker {
             }
             is_same
         });
-        BrokerStats { state: self.state(), topics }
+        BrokerStats {
+            state: self.state(),
+            topics,
+        }
     }
 }
 
 impl Inner {
     fn topics(&self) -> Vec<Arc<TopicState>> {
-        self.topics.read(|registry| registry.by_name.values().map(|e| e.state.clone()).collect())
+        self.topics
+            .read(|registry| registry.by_name.values().map(|e| e.state.clone()).collect())
     }
 
     /// Attaches the matching wildcards to a new topic, and then makes the topic visible.
@@ -624,8 +687,15 @@ impl Inner {
     /// Stops accepting records. Returns `true` for the first call, whose caller must then call
     /// [`finish_close`](Self::finish_close).
     fn begin_close(&self) -> bool {
-        let is_first =
-            !self.topics.update(|old| (Registry { closed: true, ..old.clone() }, old.closed));
+        let is_first = !self.topics.update(|old| {
+            (
+                Registry {
+                    closed: true,
+                    ..old.clone()
+                },
+                old.closed,
+            )
+        });
         // This precedes the cancellation, so that no publish of a consumer is refused in between.
         if !self.context.closing.is_cancelled() {
             let groups = self.topics().into_iter().flat_map(|topic| topic.groups());
@@ -651,7 +721,15 @@ impl Inner {
         self.stopped.cancel();
         trace::closed(&report);
         // A wildcard's callback may own a channel's sender, or a handle to this broker.
-        self.topics.update(|old| (Registry { wildcards: Vec::new(), ..old.clone() }, ()));
+        self.topics.update(|old| {
+            (
+                Registry {
+                    wildcards: Vec::new(),
+                    ..old.clone()
+                },
+                (),
+            )
+        });
         report
     }
 }
@@ -679,6 +757,8 @@ impl Default for Broker {
 
 impl fmt::Debug for Broker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Broker").field("state", &self.state()).finish_non_exhaustive()
+        f.debug_struct("Broker")
+            .field("state", &self.state())
+            .finish_non_exhaustive()
     }
 }

@@ -41,7 +41,11 @@ impl Monitor {
     /// Reads the topics one after another. A broker that has been dropped has none.
     pub(crate) fn topics(&self) -> impl Iterator<Item = TopicSnapshot> {
         let states = |registry: &Registry| -> Vec<_> {
-            registry.by_name.values().map(|entry| entry.state.clone()).collect()
+            registry
+                .by_name
+                .values()
+                .map(|entry| entry.state.clone())
+                .collect()
         };
         let topics = self.0.upgrade().map(|topics| topics.read(states));
         topics.into_iter().flatten().map(read_topic)
@@ -61,8 +65,15 @@ fn read_topic(state: Arc<TopicState>) -> TopicSnapshot {
 
 fn read_group(group: &Arc<Group>) -> GroupSnapshot {
     let stats = group.stats();
-    let timestamps = (0..).zip(&stats.partitions).map(|(i, p)| group.timestamp(i, p.committed));
+    let timestamps = (0..)
+        .zip(&stats.partitions)
+        .map(|(i, p)| group.timestamp(i, p.committed));
     let identity = Arc::<Group>::downgrade(group);
     let has_generated_name = group.settings.has_generated_name;
-    GroupSnapshot { identity, has_generated_name, timestamps: timestamps.collect(), stats }
+    GroupSnapshot {
+        identity,
+        has_generated_name,
+        timestamps: timestamps.collect(),
+        stats,
+    }
 }

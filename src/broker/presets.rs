@@ -36,8 +36,13 @@ pub mod handbook {
     /// Returns a topic with a capacity of 1,024, timestamps, [`Crc32`] routing and
     /// [`RetentionPolicy::Backlog`]. A publish waits for up to one second.
     pub fn topic<T>() -> TopicConfig<T> {
-        let config = TopicConfig::new().capacity(1024).block(Duration::from_secs(1)).timestamps();
-        config.partitioner(Crc32::new()).retention(RetentionPolicy::Backlog)
+        let config = TopicConfig::new()
+            .capacity(1024)
+            .block(Duration::from_secs(1))
+            .timestamps();
+        config
+            .partitioner(Crc32::new())
+            .retention(RetentionPolicy::Backlog)
     }
 
     /// Returns a group that starts at the earliest record and makes 3 attempts, with a backoff
@@ -83,9 +88,13 @@ pub mod lease {
     /// Returns a topic with [`JavaString`] routing and [`RetentionPolicy::Unacked`]. Only the
     /// caller's timeout limits how long a publish waits.
     pub fn topic<T>(partitions: u32, capacity: usize) -> TopicConfig<T> {
-        let config =
-            TopicConfig::new().partitions(partitions).capacity(capacity).block(Duration::MAX);
-        config.partitioner(JavaString::new()).retention(RetentionPolicy::Unacked)
+        let config = TopicConfig::new()
+            .partitions(partitions)
+            .capacity(capacity)
+            .block(Duration::MAX);
+        config
+            .partitioner(JavaString::new())
+            .retention(RetentionPolicy::Unacked)
     }
 
     /// Returns a group that starts at the end, has a lease of 30 seconds, and retries at once and
@@ -137,13 +146,18 @@ pub mod mailbox {
     /// Returns a topic with one partition of 8,192 records and [`RetentionPolicy::Unacked`]. Only
     /// the caller's timeout limits how long a publish waits.
     pub fn topic<T>() -> TopicConfig<T> {
-        TopicConfig::new().block(Duration::MAX).retention(RetentionPolicy::Unacked)
+        TopicConfig::new()
+            .block(Duration::MAX)
+            .retention(RetentionPolicy::Unacked)
     }
 
     /// Returns an ephemeral group that starts at the end and makes 3 attempts, with backoffs of
     /// 100 ms and 200 ms.
     pub fn group<T: Clone + Send + Sync + 'static>(overflow: Overflow) -> GroupConfig<T> {
         let retry = RetryPolicy::linear(3, Duration::from_millis(100));
-        GroupConfig::latest().overflow(overflow).retry(retry).ephemeral()
+        GroupConfig::latest()
+            .overflow(overflow)
+            .retry(retry)
+            .ephemeral()
     }
 }

@@ -103,13 +103,17 @@ impl<T> Router<T> {
 
     #[inline(always)]
     pub(super) fn route(&self, value: &T) -> u32 {
-        self.by_key(value).unwrap_or_else(|| self.partitioner.without_key(self.partitions))
+        self.by_key(value)
+            .unwrap_or_else(|| self.partitioner.without_key(self.partitions))
     }
 
     /// Returns the partition of the first of `len` values, and how many values may go with it.
     #[inline(always)]
     pub(super) fn route_batch(&self, first: &T, len: u64) -> (u32, u64) {
-        (self.route(first), if self.partitions == 1 { len } else { 1 })
+        (
+            self.route(first),
+            if self.partitions == 1 { len } else { 1 },
+        )
     }
 }
 
@@ -118,11 +122,14 @@ impl<T: 'static> Router<T> {
     pub(super) fn hash_keys(&self) -> Option<Arc<HashKeys>> {
         let key = self.key.clone()?;
         Some(Arc::new(move |reader: &Reader, keys: &mut KeyHashes| {
-            let records = reader.records::<T>().expect("the window has fetched records");
+            let records = reader
+                .records::<T>()
+                .expect("the window has fetched records");
             let key = &*key;
             let offsets = records.offsets();
             keys.first_offset = offsets.start;
-            keys.hashes.resize((offsets.end - offsets.start) as usize, 0);
+            keys.hashes
+                .resize((offsets.end - offsets.start) as usize, 0);
 
             let mut hashed = 0;
             let result = unwind::contain_with_message(|| {
@@ -206,7 +213,13 @@ impl<'a, T, W: ?Sized, V> PendingValues<'a, T, W, V> {
         values: &'a mut V,
         max: u64,
     ) -> Self {
-        Self { writer, position, values, max, payload: PhantomData }
+        Self {
+            writer,
+            position,
+            values,
+            max,
+            payload: PhantomData,
+        }
     }
 }
 
@@ -217,7 +230,8 @@ impl<T: 'static, W: Writer<T> + ?Sized, V: Values<T>> Pending for PendingValues<
 
     #[inline(always)]
     fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
-        self.writer.push(self.position, self.values, self.max, timestamp, permit)
+        self.writer
+            .push(self.position, self.values, self.max, timestamp, permit)
     }
 }
 
@@ -286,7 +300,9 @@ impl Publisher {
     /// the value heavier than any limit, so that the publish returns it.
     #[inline(always)]
     pub(super) fn weigh(&self, value: &dyn Any) -> Option<u64> {
-        self.weigher.as_ref().map(|weigher| unwind::contain(|| weigher(value)).unwrap_or(u64::MAX))
+        self.weigher
+            .as_ref()
+            .map(|weigher| unwind::contain(|| weigher(value)).unwrap_or(u64::MAX))
     }
 
     /// Publishes one value. The common case is tried inline, where the value can stay in registers,
@@ -300,8 +316,10 @@ impl Publisher {
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
         let is_open = (W::SINGLE || !self.single_producer) && !self.closing.is_cancelled();
-        if let Some(log) =
-            self.logs.get(partition as usize).filter(|log| is_open && log.has_fast_append())
+        if let Some(log) = self
+            .logs
+            .get(partition as usize)
+            .filter(|log| is_open && log.has_fast_append())
         {
             let mut pending = Some(value);
             if let Some(offset) = writer.push((partition, log), &mut pending, 1, None, None) {
@@ -336,7 +354,10 @@ impl Publisher {
             }
             Err(kind) => {
                 let value = value.expect("a failed publish does not take the value");
-                Err(self.error(kind, partition, weight, timeout).replace_value(value).0)
+                Err(self
+                    .error(kind, partition, weight, timeout)
+                    .replace_value(value)
+                    .0)
             }
         }
     }
@@ -376,7 +397,12 @@ impl Publisher {
                 return Err(PublishErrorKind::DelayNotDurable);
             }
             let queue = self.state.start_delay_queue(size_of::<T>())?;
-            queue.insert((partition, due), &mut value, weight, self.state.delay_capacity)
+            queue.insert(
+                (partition, due),
+                &mut value,
+                weight,
+                self.state.delay_capacity,
+            )
         });
         result.map_err(|mut kind| {
             if matches!(kind, PublishErrorKind::Closed) {
@@ -388,7 +414,9 @@ impl Publisher {
                 );
             }
             let value = value.expect("a failed publish does not take the value");
-            self.error(kind, partition, weight, Duration::ZERO).replace_value(value).0
+            self.error(kind, partition, weight, Duration::ZERO)
+                .replace_value(value)
+                .0
         })
     }
 
@@ -406,7 +434,11 @@ impl Publisher {
         let log = self.open_log(is_single_writer, partition, None)?;
         let timestamp = log.before_append();
         let mut pending = pending(log);
-        let pushed = if weight.is_none() { pending.push(timestamp, None) } else { None };
+        let pushed = if weight.is_none() {
+            pending.push(timestamp, None)
+        } else {
+            None
+        };
         let offset = match pushed {
             Some(offset) => offset,
             None => self.append_slow(partition, weight, timeout, timestamp, &mut pending)?,
@@ -425,7 +457,10 @@ impl Publisher {
         partition: u32,
         waker: Option<&Waker>,
     ) -> Result<&Log, PublishErrorKind> {
-        let log = self.logs.get(partition as usize).ok_or(PublishErrorKind::PartitionNotFound)?;
+        let log = self
+            .logs
+            .get(partition as usize)
+            .ok_or(PublishErrorKind::PartitionNotFound)?;
         if !is_single_writer && self.single_producer {
             return Err(PublishErrorKind::SingleProducer);
         }
@@ -443,7 +478,10 @@ impl Publisher {
     /// Returns `true` if the start of a close has ended the wait of a pull consumer, which must
     /// continue to wait. Until then, the broker does not look for consumers that have no lease.
     pub(super) fn must_wait_again(&self, error: AppendError, waker: Option<&Waker>) -> bool {
-        let is_cancelled = self.token.as_ref().is_some_and(CancellationToken::is_cancelled);
+        let is_cancelled = self
+            .token
+            .as_ref()
+            .is_some_and(CancellationToken::is_cancelled);
         error == AppendError::Cancelled
             && !is_cancelled
             && self.stage.is_none()
@@ -455,7 +493,10 @@ impl Publisher {
     pub(super) fn suspend_leases(&self, waker: Option<&Waker>) -> SuspendedLeases {
         let output = self.stage.as_ref().and_then(|stage| stage.group.upgrade());
         let topic = Backpressure::new(&self.state);
-        self.state.context.consumers.suspend_leases(running_worker(), waker, output, &topic)
+        self.state
+            .context
+            .consumers
+            .suspend_leases(running_worker(), waker, output, &topic)
     }
 
     /// Returns how long a call with this timeout may wait for capacity.
@@ -483,8 +524,15 @@ impl Publisher {
             Some(stage) => Some(&stage.group_deleted),
             None => (!self.may_publish_while_closing(waker)).then_some(&self.closing),
         };
-        let tokens = [self.token.as_ref(), stop, member.map(|member| &member.stopping)];
-        Some(Wait { tokens, ..self.state.context.runtime.wait(max_wait) })
+        let tokens = [
+            self.token.as_ref(),
+            stop,
+            member.map(|member| &member.stopping),
+        ];
+        Some(Wait {
+            tokens,
+            ..self.state.context.runtime.wait(max_wait)
+        })
     }
 
     /// Reports that a publish begins to wait for capacity.
@@ -515,19 +563,30 @@ impl Publisher {
             let wait = self.wait(log, timeout, member, None)?;
             self.trace_blocked(partition, obstacle);
             leases.get_or_init(|| self.suspend_leases(None));
-            Some(Wait { deadline: *deadline.get_or_init(|| wait.deadline), ..wait })
+            Some(Wait {
+                deadline: *deadline.get_or_init(|| wait.deadline),
+                ..wait
+            })
         };
 
         let blocked = Cell::new(None);
-        let mut pending = UnblockOnPush { pending, blocked: &blocked };
+        let mut pending = UnblockOnPush {
+            pending,
+            blocked: &blocked,
+        };
         let check_deadlock = |record: &NewRecord<'_>| {
-            let awaited = Awaited::Capacity { weight, queue: record.needed_queue };
+            let awaited = Awaited::Capacity {
+                weight,
+                queue: record.needed_queue,
+            };
             let register = || {
                 let holds = Hold::of_thread(running_worker());
                 self.register_blocked(partition, awaited, timeout, holds)
             };
             let current = blocked.take().filter(|call| call.awaited() == awaited);
-            let Some(call) = current.or_else(register) else { return Deadlock::No };
+            let Some(call) = current.or_else(register) else {
+                return Deadlock::No;
+            };
 
             let deadlock = call.check();
             blocked.set(Some(call));
@@ -578,7 +637,10 @@ impl Publisher {
             AppendError::TooLarge => return PublishErrorKind::TooLarge,
             AppendError::OutOfMemory => return PublishErrorKind::OutOfMemory,
             AppendError::Cancelled
-                if self.token.as_ref().is_some_and(CancellationToken::is_cancelled) =>
+                if self
+                    .token
+                    .as_ref()
+                    .is_some_and(CancellationToken::is_cancelled) =>
             {
                 PublishErrorKind::Cancelled
             }
@@ -610,8 +672,13 @@ impl Publisher {
             PublishErrorKind::Full(obstacle) => {
                 let log = &self.logs[partition as usize];
                 let gating = log.gating_group(obstacle);
-                let max_bytes = log.config().max_bytes.filter(|_| obstacle == Obstacle::Bytes);
-                let capacity = gating.as_ref().map_or(log.ring().capacity(), |g| g.capacity);
+                let max_bytes = log
+                    .config()
+                    .max_bytes
+                    .filter(|_| obstacle == Obstacle::Bytes);
+                let capacity = gating
+                    .as_ref()
+                    .map_or(log.ring().capacity(), |g| g.capacity);
                 PublishError::Full {
                     value: (),
                     topic: self.state.topic.name.clone(),
@@ -627,14 +694,26 @@ impl Publisher {
             PublishErrorKind::TooLarge => {
                 let sizes = weight.zip(self.logs[0].config().max_bytes);
                 let (weight, max_bytes) = sizes.expect("the topic has a byte limit");
-                PublishError::TooLarge { value: (), weight, max_bytes }
+                PublishError::TooLarge {
+                    value: (),
+                    weight,
+                    max_bytes,
+                }
             }
             PublishErrorKind::WouldDeadlock => {
                 // The group is gone only if it has been deleted since the check.
                 let holds = Hold::of_thread(running_worker());
-                let group = holds.first().map(|hold| hold.group.name.clone()).unwrap_or_default();
+                let group = holds
+                    .first()
+                    .map(|hold| hold.group.name.clone())
+                    .unwrap_or_default();
                 let topic = self.state.topic.name.clone();
-                PublishError::WouldDeadlock { value: (), topic, partition, group }
+                PublishError::WouldDeadlock {
+                    value: (),
+                    topic,
+                    partition,
+                    group,
+                }
             }
             PublishErrorKind::DelayQueueFull => {
                 let (topic, capacity) = (self.state.topic.name.clone(), self.state.delay_capacity);
@@ -644,24 +723,35 @@ impl Publisher {
                     Some(queue) if queue.has_due_record() => Backpressure::new(&self.state),
                     _ => Backpressure::UNKNOWN_TOPIC,
                 };
-                PublishError::DelayQueueFull { value: (), topic, capacity: capacity as u64, source }
+                PublishError::DelayQueueFull {
+                    value: (),
+                    topic,
+                    capacity: capacity as u64,
+                    source,
+                }
             }
             PublishErrorKind::OutOfMemory => PublishError::OutOfMemory { value: () },
             PublishErrorKind::Spawn => PublishError::Spawn { value: () },
             PublishErrorKind::DelayNotDurable => PublishError::DelayNotDurable { value: () },
             PublishErrorKind::Closed => match self.logs[0].storage_failure() {
-                Some(error) => PublishError::Storage { value: (), error: error.clone() },
-                None if self.state.deletion.get().is_some() => {
-                    PublishError::Closed { value: (), source: Closed::TOPIC_DELETED }
-                }
+                Some(error) => PublishError::Storage {
+                    value: (),
+                    error: error.clone(),
+                },
+                None if self.state.deletion.get().is_some() => PublishError::Closed {
+                    value: (),
+                    source: Closed::TOPIC_DELETED,
+                },
                 None => caller::refuse_for_shutdown(&self.state.context.runtime),
             },
-            PublishErrorKind::Cancelled => {
-                PublishError::Cancelled { value: (), source: Backpressure::new(&self.state) }
-            }
-            PublishErrorKind::PartitionNotFound => {
-                PublishError::PartitionNotFound { value: (), partition }
-            }
+            PublishErrorKind::Cancelled => PublishError::Cancelled {
+                value: (),
+                source: Backpressure::new(&self.state),
+            },
+            PublishErrorKind::PartitionNotFound => PublishError::PartitionNotFound {
+                value: (),
+                partition,
+            },
             PublishErrorKind::SingleProducer => PublishError::SingleProducer { value: () },
         }
     }

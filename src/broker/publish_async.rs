@@ -75,7 +75,10 @@ impl<'a, T> Publish<'a, T> {
         (partition, value): (u32, T),
     ) -> Self {
         let append = Append::new(publisher, writers, partition);
-        Self { append, value: Some(value) }
+        Self {
+            append,
+            value: Some(value),
+        }
     }
 
     /// Cancels the publish and returns its value. Returns `None` if the future has completed,
@@ -94,15 +97,23 @@ impl<T: 'static> Future for Publish<'_, T> {
     #[inline]
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { append, value } = self.get_mut();
-        assert!(value.is_some(), "`Publish` was polled after it had completed");
+        assert!(
+            value.is_some(),
+            "`Publish` was polled after it had completed"
+        );
         Poll::Ready(match ready!(append.poll(cx.waker(), value, 1)) {
             Ok(offset) => {
                 // The option now holds the value that the new one has displaced, if any.
                 unwind::drop_contained(value.take());
-                Ok(Position { partition: append.partition, offset })
+                Ok(Position {
+                    partition: append.partition,
+                    offset,
+                })
             }
             Err(kind) => {
-                let value = value.take().expect("a failed publish does not take the value");
+                let value = value
+                    .take()
+                    .expect("a failed publish does not take the value");
                 Err(append.error(kind).replace_value(value).0)
             }
         })
@@ -156,7 +167,14 @@ impl<'a, T> Append<'a, T> {
         writers: Option<&'a mut [SingleWriter<T>]>,
         partition: u32,
     ) -> Self {
-        Self { publisher, writers, partition, weight: None, waiting: None, has_yielded: false }
+        Self {
+            publisher,
+            writers,
+            partition,
+            weight: None,
+            waiting: None,
+            has_yielded: false,
+        }
     }
 }
 
@@ -179,7 +197,14 @@ impl<T: 'static> Append<'_, T> {
         values: &mut impl Values<T>,
         max: u64,
     ) -> Poll<Result<u64, PublishErrorKind>> {
-        let Self { publisher, writers, partition, weight, waiting, has_yielded } = self;
+        let Self {
+            publisher,
+            writers,
+            partition,
+            weight,
+            waiting,
+            has_yielded,
+        } = self;
         let mut earlier = waiting.take();
         let log = publisher.open_log(writers.is_some(), *partition, Some(waker))?;
 
@@ -204,9 +229,20 @@ impl<T: 'static> Append<'_, T> {
             }
         };
         let max = weight.map_or(max, |_| 1);
-        let writer = writers.as_mut().map(|writers| &mut writers[*partition as usize]);
-        let mut pending = AsyncValues { writer, log, values, max };
-        let pushed = if weight.is_none() { pending.push(timestamp, None) } else { None };
+        let writer = writers
+            .as_mut()
+            .map(|writers| &mut writers[*partition as usize]);
+        let mut pending = AsyncValues {
+            writer,
+            log,
+            values,
+            max,
+        };
+        let pushed = if weight.is_none() {
+            pending.push(timestamp, None)
+        } else {
+            None
+        };
         let offset = match pushed {
             Some(offset) => offset,
             None => {
@@ -228,7 +264,8 @@ impl<T: 'static> Append<'_, T> {
     }
 
     fn error(&self, kind: PublishErrorKind) -> PublishError<()> {
-        self.publisher.error(kind, self.partition, self.weight, Duration::MAX)
+        self.publisher
+            .error(kind, self.partition, self.weight, Duration::MAX)
     }
 }
 
@@ -267,24 +304,31 @@ fn poll_capacity(
     let runtime = &publisher.state.context.runtime;
     let member = current_member(runtime);
     let mut record = NewRecord::new(pending, timestamp, weight);
-    let mut result = log.try_append(&mut record, false).unwrap_or(Err(AppendError::Full));
+    let mut result = log
+        .try_append(&mut record, false)
+        .unwrap_or(Err(AppendError::Full));
     if result == Err(AppendError::Full) && waiting.is_none() {
-        *waiting = publisher.wait(log, Duration::MAX, member.as_deref(), Some(waker)).map(|wait| {
-            log.count_blocked();
-            publisher.trace_blocked(partition, record.obstacle);
-            Box::new(Waiting {
-                wait: TaskWait::new(runtime, wait),
-                registration: None,
-                blocked: None,
-                timestamp,
-                _leases: publisher.suspend_leases(Some(waker)),
-            })
-        });
+        *waiting = publisher
+            .wait(log, Duration::MAX, member.as_deref(), Some(waker))
+            .map(|wait| {
+                log.count_blocked();
+                publisher.trace_blocked(partition, record.obstacle);
+                Box::new(Waiting {
+                    wait: TaskWait::new(runtime, wait),
+                    registration: None,
+                    blocked: None,
+                    timestamp,
+                    _leases: publisher.suspend_leases(Some(waker)),
+                })
+            });
     }
     if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
         let check = |synchronize| log.retry_append(&mut record, synchronize);
         let mut checked = log.check_commits(&mut waiting.registration, Some(waker), check);
-        let awaited = Awaited::Capacity { weight, queue: record.needed_queue };
+        let awaited = Awaited::Capacity {
+            weight,
+            queue: record.needed_queue,
+        };
         if checked.is_err() && would_deadlock(publisher, partition, awaited, waiting) {
             checked = Ok(Err(AppendError::WouldDeadlock));
         }
@@ -292,7 +336,9 @@ fn poll_capacity(
         result = waited.unwrap_or_else(|interrupted| Err(interrupted.into()));
 
         if result.is_err_and(|error| publisher.must_wait_again(error, Some(waker))) {
-            waiting.wait.set_tokens([publisher.token.as_ref(), None, None]);
+            waiting
+                .wait
+                .set_tokens([publisher.token.as_ref(), None, None]);
             waker.wake_by_ref();
             return Poll::Pending;
         }
@@ -329,7 +375,10 @@ impl<T: 'static, V: Values<T>> Pending for AsyncValues<'_, T, V> {
     fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
         match &mut self.writer {
             Some(writer) => writer.push(self.values, self.max, timestamp, permit),
-            None => self.log.ring().push(self.values, self.max, timestamp, permit),
+            None => self
+                .log
+                .ring()
+                .push(self.values, self.max, timestamp, permit),
         }
     }
 }

@@ -21,7 +21,10 @@ pub(super) struct RemoteBacklog {
 
 impl RemoteBacklog {
     pub(super) fn new(context: Arc<Context>, coordinator: Arc<Coordinator>) -> Self {
-        Self { context, coordinator }
+        Self {
+            context,
+            coordinator,
+        }
     }
 
     /// Returns the end of the records that a member is to settle in each partition. This also waits
@@ -64,7 +67,11 @@ impl RemoteBacklog {
         T: Clone + Send + Sync + 'static,
         F: Future<Output = Result<T, StorageError>> + Send + 'static,
     {
-        let connection = self.context.connection.get().expect("a remote group has a connection");
+        let connection = self
+            .context
+            .connection
+            .get()
+            .expect("a remote group has a connection");
         let coordinator = self.coordinator.clone();
 
         let output = Arc::new(OnceLock::new());

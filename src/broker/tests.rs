@@ -39,7 +39,10 @@ fn assert_takes_no_lock(topic: &Topic<u64>, mut publish: impl FnMut(u64)) {
         }
         LOCKS_TAKEN.get() - before
     };
-    assert!(locks_in(1) > 0, "the first receive enters the fast path under the lock");
+    assert!(
+        locks_in(1) > 0,
+        "the first receive enters the fast path under the lock"
+    );
     assert_eq!(locks_in(10 * CAPACITY as u64), 0);
     for stats in groups.map(|group| group.stats()) {
         assert!(stats.lag == 0 && stats.counters.acked > 10 * CAPACITY as u64);
@@ -55,9 +58,13 @@ fn healthy_publish_and_delivery_take_no_lock() {
     assert_takes_no_lock(&topic, |value| assert!(topic.publish(value).is_ok()));
 
     let topic = broker.create_topic("batch", config.clone()).unwrap();
-    assert_takes_no_lock(&topic, |value| topic.publish_batch(&mut vec![value; 3]).unwrap());
+    assert_takes_no_lock(&topic, |value| {
+        topic.publish_batch(&mut vec![value; 3]).unwrap()
+    });
 
-    let topic = broker.create_topic("keyed", config.clone().partitions(2).key(|v| v)).unwrap();
+    let topic = broker
+        .create_topic("keyed", config.clone().partitions(2).key(|v| v))
+        .unwrap();
     assert_takes_no_lock(&topic, |value| assert!(topic.publish(value).is_ok()));
 
     let (topic, mut producer) = broker.create_single_producer("producer", config).unwrap();
@@ -69,7 +76,9 @@ fn try_publish_to_a_full_partition_with_expired_records_takes_no_lock() {
     let clock = ManualClock::new();
     let broker = Broker::with_config(super::BrokerConfig::new().clock(clock.clone()));
     let max_age = Duration::from_secs(1);
-    let topic = broker.create_topic("t", TopicConfig::new().capacity(1).max_age(max_age)).unwrap();
+    let topic = broker
+        .create_topic("t", TopicConfig::new().capacity(1).max_age(max_age))
+        .unwrap();
     topic.group("idle", GroupConfig::latest()).unwrap();
     topic.publish(0).unwrap();
     clock.advance(2 * max_age);
@@ -84,7 +93,11 @@ fn try_publish_to_a_full_partition_with_expired_records_takes_no_lock() {
 fn publish_of_a_consumer_during_a_close_takes_no_lock() {
     let latest = GroupConfig::<u64>::latest;
 
-    for config in [latest(), latest().order(Order::Shared), latest().lease(Duration::MAX)] {
+    for config in [
+        latest(),
+        latest().order(Order::Shared),
+        latest().lease(Duration::MAX),
+    ] {
         let broker = Broker::new();
         let input = broker.create_topic("input", TopicConfig::new()).unwrap();
         let output = broker.create_topic("output", TopicConfig::new()).unwrap();
@@ -123,11 +136,17 @@ fn publish_of_a_consumer_during_a_close_takes_no_lock() {
 #[test]
 fn consumer_cannot_join_after_a_close_has_listed_the_consumers() {
     let broker = Broker::new();
-    let topic = broker.create_topic("input", TopicConfig::<u64>::new()).unwrap();
+    let topic = broker
+        .create_topic("input", TopicConfig::<u64>::new())
+        .unwrap();
     let group = topic.group("g", GroupConfig::latest()).unwrap();
 
     // A close takes this step before it refuses calls.
-    let groups = broker.0.topics().into_iter().flat_map(|topic| topic.groups());
+    let groups = broker
+        .0
+        .topics()
+        .into_iter()
+        .flat_map(|topic| topic.groups());
     broker.0.context.consumers.begin_close(groups);
 
     assert!(matches!(group.consumer("late"), Err(crate::Error::Closed)));
@@ -162,19 +181,31 @@ fn withheld_ranges_do_not_grow_with_a_durable_log() {
     let simulator = Simulator::open(1, storage, super::BrokerConfig::new()).unwrap();
     let config = TopicConfig::<u64>::new().durable().capacity(4).max_age(age);
     let topic = simulator.broker().create_topic("t", config).unwrap();
-    let groups =
-        [("upstream", GroupConfig::latest()), ("ephemeral", GroupConfig::latest().ephemeral())];
+    let groups = [
+        ("upstream", GroupConfig::latest()),
+        ("ephemeral", GroupConfig::latest().ephemeral()),
+    ];
     let groups = groups.map(|(name, config)| topic.group(name, config).unwrap());
-    topic.group("stage", GroupConfig::latest().after(["upstream"])).unwrap();
+    topic
+        .group("stage", GroupConfig::latest().after(["upstream"]))
+        .unwrap();
     for group in &groups {
         let reject_odd = |value: u64| (value % 2 == 0).then_some(()).ok_or(Failure::reject("odd"));
-        group.subscribe("m", move |record| reject_odd(*record)).unwrap();
+        group
+            .subscribe("m", move |record| reject_odd(*record))
+            .unwrap();
     }
     let ranges_after_round = || {
         topic.publish_batch(&mut (0..20).collect()).unwrap();
         simulator.advance(2 * age);
-        let groups = groups.each_ref().map(|group| topic.state().find_group(group.name()).unwrap());
-        groups.map(|group| group.cursor(0).inspect(|window| window.checkpoint().withheld.len()))
+        let groups = groups
+            .each_ref()
+            .map(|group| topic.state().find_group(group.name()).unwrap());
+        groups.map(|group| {
+            group
+                .cursor(0)
+                .inspect(|window| window.checkpoint().withheld.len())
+        })
     };
     let first = ranges_after_round();
     assert_eq!(ranges_after_round(), first);

@@ -184,7 +184,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
         timeout: Duration,
     ) -> Result<Position, PublishError<T>> {
         let (partition, value) = self.router.route_owned(value);
-        self.publisher.publish(&mut MultiWriter, partition, value, timeout)
+        self.publisher
+            .publish(&mut MultiWriter, partition, value, timeout)
     }
 
     /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).
@@ -204,7 +205,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// ```
     #[inline]
     pub fn publish_to(&self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
-        self.publisher.publish(&mut MultiWriter, partition, value, Duration::MAX)
+        self.publisher
+            .publish(&mut MultiWriter, partition, value, Duration::MAX)
     }
 
     /// Publishes the values in order, and removes them from the vector.
@@ -232,7 +234,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// ```
     #[inline]
     pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
-        self.publisher.publish_batch(&mut MultiWriter, &self.router, values)
+        self.publisher
+            .publish_batch(&mut MultiWriter, &self.router, values)
     }
 
     /// Publishes a record once `delay` has passed on the broker's clock. This never waits for
@@ -272,7 +275,15 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn publish_after(&self, value: T, delay: Duration) -> Result<(), PublishError<T>> {
-        self.publish_at(value, self.state().context.runtime.clock.now().saturating_add(delay))
+        self.publish_at(
+            value,
+            self.state()
+                .context
+                .runtime
+                .clock
+                .now()
+                .saturating_add(delay),
+        )
     }
 
     /// Publishes a record once the broker's clock has reached `time`, which may be in the past.
@@ -280,7 +291,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// This never waits for capacity. See [`publish_after`](Self::publish_after) for the errors and
     /// panics.
     pub fn publish_at(&self, value: T, time: Timestamp) -> Result<(), PublishError<T>> {
-        self.publisher.publish_at(self.router.route(&value), value, time)
+        self.publisher
+            .publish_at(self.router.route(&value), value, time)
     }
 
     /// Removes the delayed records that have not been published, and returns them with their times,
@@ -304,7 +316,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// ```
     pub fn take_delayed(&self) -> Vec<(Timestamp, T)> {
         let wait = self.state().context.runtime.wait(Duration::MAX);
-        self.state().delay_queue().map_or_else(Vec::new, |queue| queue.take(wait))
+        self.state()
+            .delay_queue()
+            .map_or_else(Vec::new, |queue| queue.take(wait))
     }
 
     /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic
@@ -357,7 +371,10 @@ impl<T: Send + Sync + 'static> Topic<T> {
         let mut result = Ok(());
         dead_letters.retain(|dead_letter| match dead_letter.payload() {
             Some(value) if result.is_ok() => {
-                result = self.publish(value.clone()).map(drop).map_err(|e| e.replace_value(()).0);
+                result = self
+                    .publish(value.clone())
+                    .map(drop)
+                    .map_err(|e| e.replace_value(()).0);
                 result.is_err()
             }
             _ => true,
@@ -496,14 +513,19 @@ impl<P: Send + Sync + 'static> Topic<Message<P>> {
 
 impl<T> Clone for Topic<T> {
     fn clone(&self) -> Self {
-        Self { publisher: self.publisher.clone(), router: self.router.clone() }
+        Self {
+            publisher: self.publisher.clone(),
+            router: self.router.clone(),
+        }
     }
 }
 
 impl<T> fmt::Debug for Topic<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.publisher.state.topic.name;
-        f.debug_struct("Topic").field("name", name).finish_non_exhaustive()
+        f.debug_struct("Topic")
+            .field("name", name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -684,13 +706,21 @@ impl<T: 'static> Writer<T> for [SingleWriter<T>] {
 impl<T: Send + Sync + 'static> Producer<T> {
     pub(super) fn new(topic: Topic<T>) -> Self {
         let logs = topic.state().topic.logs.iter();
-        Self { writers: logs.map(|log| SingleWriter::new(log.ring().clone())).collect(), topic }
+        Self {
+            writers: logs
+                .map(|log| SingleWriter::new(log.ring().clone()))
+                .collect(),
+            topic,
+        }
     }
 
     /// Attaches a cancellation token; see [`Topic::with_cancellation`].
     #[must_use]
     pub fn with_cancellation(self, token: CancellationToken) -> Self {
-        Self { topic: self.topic.with_cancellation(token), ..self }
+        Self {
+            topic: self.topic.with_cancellation(token),
+            ..self
+        }
     }
 
     /// Publishes a record; see [`Topic::publish`].
@@ -726,13 +756,17 @@ impl<T: Send + Sync + 'static> Producer<T> {
     /// Publishes a record to the given partition; see [`Topic::publish_to`].
     #[inline]
     pub fn publish_to(&mut self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
-        self.topic.publisher.publish(&mut *self.writers, partition, value, Duration::MAX)
+        self.topic
+            .publisher
+            .publish(&mut *self.writers, partition, value, Duration::MAX)
     }
 
     /// Publishes the values in order; see [`Topic::publish_batch`].
     #[inline]
     pub fn publish_batch(&mut self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
-        self.topic.publisher.publish_batch(&mut *self.writers, &self.topic.router, values)
+        self.topic
+            .publisher
+            .publish_batch(&mut *self.writers, &self.topic.router, values)
     }
 
     /// Publishes a record by overwriting an old value in its slot, so that the record can reuse the
@@ -779,10 +813,15 @@ impl<T: Send + Sync + 'static> Producer<T> {
         if self.topic.publisher.weigher.is_some() {
             let mut value = T::default();
             fill(&mut value);
-            return self.publish_to(partition, value).map_err(|error| error.replace_value(()).0);
+            return self
+                .publish_to(partition, value)
+                .map_err(|error| error.replace_value(()).0);
         }
 
-        let Self { topic: Topic { publisher, .. }, writers } = self;
+        let Self {
+            topic: Topic { publisher, .. },
+            writers,
+        } = self;
         let pending = |_| InPlace {
             writer: &mut writers[partition as usize],
             fill: Some(fill),
@@ -819,7 +858,11 @@ impl<T: Send + Sync + 'static> Producer<T> {
     /// See [`Publish`].
     #[inline]
     pub fn publish_to_async(&mut self, partition: u32, value: T) -> Publish<'_, T> {
-        Publish::new(&self.topic.publisher, Some(&mut self.writers), (partition, value))
+        Publish::new(
+            &self.topic.publisher,
+            Some(&mut self.writers),
+            (partition, value),
+        )
     }
 
     /// Publishes the values in order; see [`Topic::publish_batch_async`].
@@ -873,6 +916,8 @@ impl<T, F> Drop for InPlace<'_, T, F> {
 
 impl<T> fmt::Debug for Producer<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Producer").field("topic", &self.topic).finish_non_exhaustive()
+        f.debug_struct("Producer")
+            .field("topic", &self.topic)
+            .finish_non_exhaustive()
     }
 }

@@ -50,7 +50,9 @@ struct Groups {
 
 impl Groups {
     fn contains(&self, group: &Arc<Group>) -> bool {
-        self.by_name.get(&group.name).is_some_and(|found| Arc::ptr_eq(found, group))
+        self.by_name
+            .get(&group.name)
+            .is_some_and(|found| Arc::ptr_eq(found, group))
     }
 
     /// Adds a group and returns it, or returns the group that already has its name.
@@ -61,10 +63,16 @@ impl Groups {
         if let Some(existing) = self.by_name.get(&new.name) {
             return Ok(existing.clone());
         }
-        if let Some(deleted) = new.settings.upstream.iter().find(|group| !self.contains(group)) {
+        if let Some(deleted) = new
+            .settings
+            .upstream
+            .iter()
+            .find(|group| !self.contains(group))
+        {
             return Err(unknown_upstream(&deleted.name));
         }
-        self.stages.extend((!new.settings.upstream.is_empty()).then(|| new.clone()));
+        self.stages
+            .extend((!new.settings.upstream.is_empty()).then(|| new.clone()));
         self.by_name.insert(new.name.clone(), new.clone());
 
         if new.settings.is_stored() {
@@ -108,7 +116,11 @@ impl Groups {
         let mut found = Vec::new();
         // A stage is added after its upstream groups, so one pass finds all of them.
         for other in &self.erasing {
-            let is_downstream = other.settings.upstream.iter().any(|up| includes(&found, up));
+            let is_downstream = other
+                .settings
+                .upstream
+                .iter()
+                .any(|up| includes(&found, up));
             if is_downstream || Arc::ptr_eq(other, group) {
                 found.push(other.clone());
             }
@@ -148,7 +160,10 @@ impl TopicState {
         for (partition, log) in logs.filter(|(_, log)| log.config().max_age.is_some()) {
             let state = Arc::downgrade(&new);
             log.set_trim_groups(move || {
-                for group in state.upgrade().map_or_else(Vec::new, |state| state.groups()) {
+                for group in state
+                    .upgrade()
+                    .map_or_else(Vec::new, |state| state.groups())
+                {
                     group.trim(partition);
                 }
             });
@@ -169,7 +184,9 @@ impl TopicState {
             let groups = self.groups.lock();
             if !groups.sealed && self.delay_queue.get().is_none() {
                 let (logs, runtime) = (self.topic.logs.clone(), &self.context.runtime);
-                let _ = self.delay_queue.set(DelayQueue::start(logs, runtime, payload_size)?);
+                let _ = self
+                    .delay_queue
+                    .set(DelayQueue::start(logs, runtime, payload_size)?);
             }
         }
         self.delay_queue().ok_or(PublishErrorKind::Closed)
@@ -219,7 +236,9 @@ impl TopicState {
         };
         let new = Group::new(name, topic, settings, runtime, list, restored)?;
         let winner = self.groups.lock().insert(&new);
-        let created = winner.as_ref().is_ok_and(|winner| Arc::ptr_eq(winner, &new));
+        let created = winner
+            .as_ref()
+            .is_ok_and(|winner| Arc::ptr_eq(winner, &new));
         if !created {
             new.delete();
         }
@@ -229,7 +248,11 @@ impl TopicState {
 
     #[cfg(feature = "durable")]
     fn is_erasing(&self, name: &Arc<str>) -> bool {
-        self.groups.lock().erasing.iter().any(|group| group.name == *name)
+        self.groups
+            .lock()
+            .erasing
+            .iter()
+            .any(|group| group.name == *name)
     }
 
     /// Deletes a group and everything downstream of it. On a durable topic, this blocks until they
@@ -242,7 +265,11 @@ impl TopicState {
         let erasing = {
             groups.erasing.extend(removed.iter().cloned());
 
-            if groups.saved.get(&group.name).is_some_and(|g| g.as_ptr() == Arc::as_ptr(group)) {
+            if groups
+                .saved
+                .get(&group.name)
+                .is_some_and(|g| g.as_ptr() == Arc::as_ptr(group))
+            {
                 groups.saved.remove(&group.name);
                 groups.erasing.push(group.clone());
             }
@@ -257,7 +284,10 @@ impl TopicState {
             let erased = self.erase_stored_groups(&erasing);
             // After a failure the groups stay in the list, so that a later call fails too.
             if !matches!(erased, Err(Error::Storage(_))) {
-                self.groups.lock().erasing.retain(|group| !includes(&erasing, group));
+                self.groups
+                    .lock()
+                    .erasing
+                    .retain(|group| !includes(&erasing, group));
             }
             erased?;
         }
@@ -271,7 +301,10 @@ impl TopicState {
 
         let deleting = self.groups.lock().deleting.clone();
         deleting.iter().for_each(|group| group.finish_delete());
-        self.groups.lock().deleting.retain(|group| !includes(&deleting, group));
+        self.groups
+            .lock()
+            .deleting
+            .retain(|group| !includes(&deleting, group));
     }
 
     /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
@@ -280,7 +313,11 @@ impl TopicState {
         // A later group would restore a dead letter that is removed after the save.
         if self.stored.is_some() && !group.deleted.is_cancelled() {
             let downstream = self.downstream_of(group);
-            for saved in downstream.iter().chain([group]).filter(|g| g.settings.is_stored()) {
+            for saved in downstream
+                .iter()
+                .chain([group])
+                .filter(|g| g.settings.is_stored())
+            {
                 saved.dead_letters.freeze();
             }
         }
@@ -321,7 +358,9 @@ impl TopicState {
     pub(super) fn delete(&self) {
         self.deletion.get_or_init(|| ());
         self.seal();
-        self.groups().iter().for_each(|group| self.delete_group(group));
+        self.groups()
+            .iter()
+            .for_each(|group| self.delete_group(group));
 
         // The list above omits the groups that other calls have begun to delete.
         self.finish_deletions(&[]);
@@ -334,12 +373,22 @@ impl TopicState {
 
     /// Returns the number of records that this process has published to the logs.
     pub(super) fn published(&self) -> u64 {
-        self.topic.logs.iter().filter(|log| !log.is_remote()).map(|log| log.ring().end()).sum()
+        self.topic
+            .logs
+            .iter()
+            .filter(|log| !log.is_remote())
+            .map(|log| log.ring().end())
+            .sum()
     }
 
     /// Returns the stats of the logs. A remote topic has none, because the server has its logs.
     pub(super) fn partition_stats(&self) -> Vec<PartitionStats> {
-        self.topic.logs.iter().filter(|log| !log.is_remote()).map(|log| log.stats()).collect()
+        self.topic
+            .logs
+            .iter()
+            .filter(|log| !log.is_remote())
+            .map(|log| log.stats())
+            .collect()
     }
 
     pub(super) fn stats(&self) -> TopicStats {
@@ -352,9 +401,18 @@ impl TopicState {
     }
 
     pub(super) fn describe(&self, partition: u32) -> Result<String, Error> {
-        let log =
-            self.topic.logs.get(partition as usize).ok_or(Error::PartitionNotFound(partition))?;
-        let PartitionStats { start, end, backlog, capacity, .. } = log.stats();
+        let log = self
+            .topic
+            .logs
+            .get(partition as usize)
+            .ok_or(Error::PartitionNotFound(partition))?;
+        let PartitionStats {
+            start,
+            end,
+            backlog,
+            capacity,
+            ..
+        } = log.stats();
         let mut line = match start == end {
             true => format!("p{partition}: log empty, next offset {end}"),
             false => format!("p{partition}: log {start}..{}", end - 1),
@@ -362,8 +420,11 @@ impl TopicState {
         let _ = write!(line, ", backlog {backlog}/{capacity}");
         for group in self.groups() {
             let stats = group.partition_stats(partition);
-            let _ =
-                write!(line, ", {} committed {} next {}", group.name, stats.committed, stats.next);
+            let _ = write!(
+                line,
+                ", {} committed {} next {}",
+                group.name, stats.committed, stats.next
+            );
         }
         Ok(line)
     }
@@ -371,7 +432,9 @@ impl TopicState {
 
 impl GroupList for TopicState {
     fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<Group>> {
-        topic.topic::<Self>().map_or_else(Vec::new, |state| state.groups())
+        topic
+            .topic::<Self>()
+            .map_or_else(Vec::new, |state| state.groups())
     }
 
     fn downstream_of(&self, group: &Group) -> Vec<Arc<Group>> {
@@ -379,7 +442,11 @@ impl GroupList for TopicState {
         let mut names = BTreeSet::from([group.name.clone()]);
         // A stage is added after its upstream groups, so one pass finds all of them.
         stages.retain(|stage| {
-            stage.settings.upstream.iter().any(|upstream| names.contains(&upstream.name))
+            stage
+                .settings
+                .upstream
+                .iter()
+                .any(|upstream| names.contains(&upstream.name))
                 && names.insert(stage.name.clone())
         });
         stages

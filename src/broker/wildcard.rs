@@ -105,7 +105,11 @@ impl Broker {
         config.validate(&TopicConfig::<T>::new().capacity(1 << 30).log)?;
         let GroupSettings { start, store, .. } = &config.settings;
         let reason = "`StartAt::Committed` needs an offset store";
-        Error::require(*start != StartAt::Committed || store.is_some(), "start", reason)?;
+        Error::require(
+            *start != StartAt::Committed || store.is_some(),
+            "start",
+            reason,
+        )?;
         let reason = "a matching topic that is created later has no offset above 0";
         Error::require(!matches!(start, StartAt::Offset(1..)), "start", reason)?;
 
@@ -116,18 +120,29 @@ impl Broker {
             state: Mutex::new(State::Running(Vec::new())),
         });
         let factory = ContainedArc::<dyn GroupFactory>::new(Arc::new((config, on_group)));
-        let mut wildcard = Wildcard { id: 0, shared: shared.clone(), factory };
+        let mut wildcard = Wildcard {
+            id: 0,
+            shared: shared.clone(),
+            factory,
+        };
         let topics: Vec<_> = self.0.topics.update(|old| {
             let mut new = old.clone();
             let result = old.check_name(&shared).map(|()| {
                 new.last_wildcard += 1;
                 wildcard.id = new.last_wildcard;
                 new.wildcards.push(wildcard.clone());
-                old.by_name.values().filter(|entry| wildcard.applies_to(entry)).cloned().collect()
+                old.by_name
+                    .values()
+                    .filter(|entry| wildcard.applies_to(entry))
+                    .cloned()
+                    .collect()
             });
             (new, result)
         })?;
-        let subscription = WildcardSubscription { shared, registry: self.0.topics.clone() };
+        let subscription = WildcardSubscription {
+            shared,
+            registry: self.0.topics.clone(),
+        };
         let rollback = Rollback(Some(|| drop(subscription.stop())));
         attach(topics.iter().map(|entry| (&wildcard, entry)))?;
         rollback.cancel();
@@ -178,7 +193,11 @@ fn validate_pattern(pattern: &str) -> Result<(), Error> {
         let is_whole = token.len() == 1 || !token.contains(['*', '>']);
         Error::require(is_whole, "pattern", "`*` and `>` must be whole tokens")?;
         let is_last = tokens.peek().is_none();
-        Error::require(token != ">" || is_last, "pattern", "`>` must be the last token")?;
+        Error::require(
+            token != ">" || is_last,
+            "pattern",
+            "`>` must be the last token",
+        )?;
     }
     Ok(())
 }
@@ -220,7 +239,10 @@ where
 }
 
 fn downcast<T: 'static>(entry: &Entry) -> &Topic<T> {
-    entry.handle.downcast_ref().expect("the wildcard applies to the topic")
+    entry
+        .handle
+        .downcast_ref()
+        .expect("the wildcard applies to the topic")
 }
 
 /// The registry's entry for a subscription.
@@ -288,7 +310,11 @@ impl Wildcard {
             Err(Error::Closed) => return topic.context.check_running().map(|()| None),
             result => result?,
         };
-        Error::require(is_new, "group name", "the topic already has a group with this name")?;
+        Error::require(
+            is_new,
+            "group name",
+            "the topic already has a group with this name",
+        )?;
         if let State::Running(groups) = &mut *self.shared.state.lock() {
             if groups.len() == groups.capacity() {
                 groups.retain(|(_, group)| group.strong_count() > 0);
@@ -343,8 +369,15 @@ impl Registry {
         }
         let conflicts =
             |old: &Shared| old.name == new.name && overlaps(&old.pattern, &new.pattern, true);
-        let is_free = !self.wildcards.iter().any(|wildcard| conflicts(&wildcard.shared));
-        Error::require(is_free, "group name", "an overlapping pattern already uses this name")
+        let is_free = !self
+            .wildcards
+            .iter()
+            .any(|wildcard| conflicts(&wildcard.shared));
+        Error::require(
+            is_free,
+            "group name",
+            "an overlapping pattern already uses this name",
+        )
     }
 }
 
@@ -424,7 +457,9 @@ impl WildcardSubscription {
         };
         self.registry.read(|registry| {
             let entries = registry.by_name.values().filter(differs);
-            entries.map(|entry| entry.state.topic.name.to_string()).collect()
+            entries
+                .map(|entry| entry.state.topic.name.to_string())
+                .collect()
         })
     }
 
@@ -450,7 +485,9 @@ impl WildcardSubscription {
         if let Some(runtime) = runtime.filter(|runtime| current_member(runtime).is_none()) {
             let wait = runtime.wait(timeout);
             for (_, group) in &groups {
-                group.seal(&Vec::from_iter(group.topic.logs.iter().map(|log| log.ring().end())));
+                group.seal(&Vec::from_iter(
+                    group.topic.logs.iter().map(|log| log.ring().end()),
+                ));
             }
             in_time = delete_when_drained(&groups, wait, &mut storage_error);
         }
@@ -503,7 +540,8 @@ impl WildcardSubscription {
 
         let wildcards = self.registry.update(|old| {
             let mut new = old.clone();
-            new.wildcards.retain(|wildcard| !Arc::ptr_eq(&wildcard.shared, &self.shared));
+            new.wildcards
+                .retain(|wildcard| !Arc::ptr_eq(&wildcard.shared, &self.shared));
             (new, old.wildcards.clone())
         });
         (groups, wildcards)
@@ -522,7 +560,12 @@ impl WildcardSubscription {
 
         let stats = stats_of(groups);
         let dead_letters = dead_letters_of(groups);
-        let outcome = Arc::new(Outcome { stats, dead_letters, saved, storage_error });
+        let outcome = Arc::new(Outcome {
+            stats,
+            dead_letters,
+            saved,
+            storage_error,
+        });
 
         let mut state = self.shared.state.lock();
         if let State::Stopped(first) = &*state {
@@ -548,14 +591,20 @@ fn delete_when_drained(
                 move || group.blocking_storage_error(p).is_some() || group.is_abandoned(p);
             group.has_committed(p, group.partition_stats(p).end, give_up)
         };
-        (topic, group, Vec::from_iter(group.partitions().map(condition)))
+        (
+            topic,
+            group,
+            Vec::from_iter(group.partitions().map(condition)),
+        )
     }));
 
     let waited = wait.block_on(&mut Parker::default(), |waker| {
         let mut sleep = Sleep::UNTIL_WOKEN;
         pending.retain_mut(|(topic, group, conditions)| {
             conditions.retain_mut(|check| {
-                let Err(next) = check(waker) else { return false };
+                let Err(next) = check(waker) else {
+                    return false;
+                };
                 sleep.until = sleep.until.min(next.until);
                 sleep.recheck |= next.recheck;
                 true
@@ -565,7 +614,9 @@ fn delete_when_drained(
             }
 
             // A deleted group no longer reports its failure.
-            let failure = group.partitions().find_map(|p| group.blocking_storage_error(p));
+            let failure = group
+                .partitions()
+                .find_map(|p| group.blocking_storage_error(p));
             *storage_error = storage_error.take().or(failure);
 
             // A failure to store is permanent, so the caller finds it when it repeats this call.
@@ -593,7 +644,11 @@ fn upgrade(groups: &[WeakGroup]) -> Vec<TopicGroup> {
 }
 
 fn without_deleted(groups: &[TopicGroup]) -> Vec<TopicGroup> {
-    groups.iter().filter(|(_, group)| !group.deleted.is_cancelled()).cloned().collect()
+    groups
+        .iter()
+        .filter(|(_, group)| !group.deleted.is_cancelled())
+        .cloned()
+        .collect()
 }
 
 fn stats_of(groups: &[TopicGroup]) -> Vec<GroupStats> {
@@ -601,7 +656,10 @@ fn stats_of(groups: &[TopicGroup]) -> Vec<GroupStats> {
 }
 
 fn dead_letters_of(groups: &[TopicGroup]) -> Vec<AnyDeadLetter> {
-    groups.iter().flat_map(|(_, group)| group.dead_letters.snapshot()).collect()
+    groups
+        .iter()
+        .flat_map(|(_, group)| group.dead_letters.snapshot())
+        .collect()
 }
 
 impl fmt::Debug for WildcardSubscription {

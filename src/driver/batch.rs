@@ -68,7 +68,10 @@ pub struct Batch<'a, T> {
 impl<'a, T: 'static> Batch<'a, T> {
     #[inline(always)]
     pub(super) fn new(source: &'a mut PartitionReader) -> Self {
-        Self { source, payload: PhantomData }
+        Self {
+            source,
+            payload: PhantomData,
+        }
     }
 
     /// Returns the records in offset order.
@@ -77,7 +80,11 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// that [`settle`](Self::settle) has nacked.
     #[inline(always)]
     pub fn iter(&self) -> BatchIter<'_, T> {
-        BatchIter { records: self.records(), source: self.source, next: self.offsets().start }
+        BatchIter {
+            records: self.records(),
+            source: self.source,
+            next: self.offsets().start,
+        }
     }
 
     /// Returns the partition of the records.
@@ -103,12 +110,20 @@ impl<'a, T: 'static> Batch<'a, T> {
 
     #[inline(always)]
     fn records(&self) -> Records<'_, T> {
-        self.source.reader.records().expect("a batch has borrowed records")
+        self.source
+            .reader
+            .records()
+            .expect("a batch has borrowed records")
     }
 
     #[inline(always)]
     fn fast_path(&self) -> Option<FastBatch<'_>> {
-        let PartitionReader { cursor, delivery, on_fast_path, .. } = &*self.source;
+        let PartitionReader {
+            cursor,
+            delivery,
+            on_fast_path,
+            ..
+        } = &*self.source;
         on_fast_path.then(|| cursor.fast_batch(delivery.offsets.end))
     }
 
@@ -136,7 +151,12 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Settles some records under the lock. Returns `false` if the rest should be given back.
     #[inline(always)]
     fn settle_locked(&self, offsets: Range<u64>, action: Action) -> Result<bool, SettleError> {
-        self.source.delivery.settle(&self.source.group, Some(&self.source.reader), offsets, action)
+        self.source.delivery.settle(
+            &self.source.group,
+            Some(&self.source.reader),
+            offsets,
+            action,
+        )
     }
 
     /// Settles each record with the action that `handler` returns for it. When the group wants the
@@ -161,8 +181,14 @@ impl<'a, T: 'static> Batch<'a, T> {
 
         let group = self.source.group.clone();
         self.settle_each_eager(&mut |record| {
-            let is_expired = record.timestamp.is_some_and(|t| t < group.oldest_deliverable());
-            if is_expired { Action::Release } else { handler(record) }
+            let is_expired = record
+                .timestamp
+                .is_some_and(|t| t < group.oldest_deliverable());
+            if is_expired {
+                Action::Release
+            } else {
+                handler(record)
+            }
         });
     }
 
@@ -194,7 +220,9 @@ impl<'a, T: 'static> Batch<'a, T> {
     fn settle_or_release_rest(&self, offset: u64, action: Action) -> bool {
         // A handler that gives one record back wants none of the later ones either.
         let continues = !matches!(action, Action::Release)
-            && self.settle_locked(offset..offset + 1, action).unwrap_or(false)
+            && self
+                .settle_locked(offset..offset + 1, action)
+                .unwrap_or(false)
             && !self.source.worker.member.stopping.is_cancelled()
             && self.source.log.check_session();
         if !continues {
@@ -216,11 +244,22 @@ impl<'a, T: 'static> Batch<'a, T> {
 
     #[inline(never)]
     fn settle_each_locked(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
-        let PartitionReader { cursor, delivery, worker, group, log, .. } = &*self.source;
+        let PartitionReader {
+            cursor,
+            delivery,
+            worker,
+            group,
+            log,
+            ..
+        } = &*self.source;
         let (cursor, stopping): (&Cursor, _) = (cursor, &worker.member.stopping);
         // The ack of the last record ends the delivery, which needs the general operation. So does
         // each ack of a group that keeps copies, to advance their gating sequence.
-        let end = if group.settings.window.keeps_copies() { 0 } else { delivery.offsets.end - 1 };
+        let end = if group.settings.window.keeps_copies() {
+            0
+        } else {
+            delivery.offsets.end - 1
+        };
         self.settle_each_with(handler, |offset| {
             let may_continue = offset < end && !stopping.is_cancelled() && log.check_session();
             may_continue && cursor.try_ack(delivery.id, offset)
@@ -252,7 +291,9 @@ impl<'a, T: 'static> Batch<'a, T> {
 
     #[inline(always)]
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
-        self.source.delivery.settle_rest(&self.source.group, Some(&self.source.reader), action)
+        self.source
+            .delivery
+            .settle_rest(&self.source.group, Some(&self.source.reader), action)
     }
 
     /// Acknowledges all records that are not settled yet.
@@ -328,7 +369,8 @@ impl<'a, T: 'static> Batch<'a, T> {
         if self.try_ack_below(end) {
             return Ok(());
         }
-        self.settle_locked(self.source.delivery.offsets.start..end, Action::Ack).map(drop)
+        self.settle_locked(self.source.delivery.offsets.start..end, Action::Ack)
+            .map(drop)
     }
 
     /// Acknowledges one record if `result` is `Ok`, and otherwise nacks or rejects it.
@@ -457,22 +499,32 @@ impl<'a, T: 'static> Batch<'a, T> {
             // Revoke the fast path, which reuses this delivery id for its next batch.
             self.source.group.update(partition, |_| ());
         }
-        Receipt { presence: self.source.presence.clone(), delivery }
+        Receipt {
+            presence: self.source.presence.clone(),
+            delivery,
+        }
     }
 }
 
 impl<T> Drop for Batch<'_, T> {
     #[inline(always)]
     fn drop(&mut self) {
-        self.source.delivery.abandon(&self.source.group, Some(&self.source.reader));
+        self.source
+            .delivery
+            .abandon(&self.source.group, Some(&self.source.reader));
         self.source.release();
     }
 }
 
 impl<T> fmt::Debug for Batch<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let InFlightBatch { partition, offsets, .. } = &self.source.delivery;
-        f.debug_struct("Batch").field("partition", partition).field("offsets", offsets).finish()
+        let InFlightBatch {
+            partition, offsets, ..
+        } = &self.source.delivery;
+        f.debug_struct("Batch")
+            .field("partition", partition)
+            .field("offsets", offsets)
+            .finish()
     }
 }
 
@@ -513,20 +565,33 @@ fn record_at<'a, T>(
     offset: u64,
 ) -> Option<Record<'a, T>> {
     let (value, timestamp) = records.get(offset)?;
-    let failed = source.member.failed.iter().find(|(offsets, _)| offsets.contains(&offset));
+    let failed = source
+        .member
+        .failed
+        .iter()
+        .find(|(offsets, _)| offsets.contains(&offset));
     Some(Record {
         value,
         topic: &source.group.topic.name,
-        position: Position { partition: source.partition, offset },
+        position: Position {
+            partition: source.partition,
+            offset,
+        },
         attempt: failed.map_or(1, |(_, attempts)| attempts.saturating_add(1)),
-        gap: if offset == source.delivery.offsets.start { source.member.gap } else { 0 },
+        gap: if offset == source.delivery.offsets.start {
+            source.member.gap
+        } else {
+            0
+        },
         timestamp,
     })
 }
 
 impl<T> fmt::Debug for BatchIter<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BatchIter").field("next", &self.next).finish_non_exhaustive()
+        f.debug_struct("BatchIter")
+            .field("next", &self.next)
+            .finish_non_exhaustive()
     }
 }
 
@@ -581,8 +646,14 @@ impl Receipt {
 
     #[cfg(feature = "async")]
     pub(super) fn first_record(&self) -> crate::group::deadlock::HeldRecord {
-        let position = Position { partition: self.partition(), offset: self.offsets().start };
-        crate::group::deadlock::HeldRecord { position, id: self.delivery.id }
+        let position = Position {
+            partition: self.partition(),
+            offset: self.offsets().start,
+        };
+        crate::group::deadlock::HeldRecord {
+            position,
+            id: self.delivery.id,
+        }
     }
 
     /// Returns the earliest end of the lease, which is in the past if the receipt is fenced.
@@ -590,7 +661,9 @@ impl Receipt {
     pub(super) fn deadline(&self) -> crate::time::Timestamp {
         let cursor = self.group().cursor(self.delivery.partition);
         let now = self.group().runtime().clock.now();
-        cursor.inspect(|window| window.deadline_of(self.delivery.id, now)).unwrap_or_default()
+        cursor
+            .inspect(|window| window.deadline_of(self.delivery.id, now))
+            .unwrap_or_default()
     }
 
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
@@ -615,13 +688,17 @@ impl Receipt {
     /// Acknowledges this receipt's records up to `offset`; see [`Batch::ack_through`].
     pub fn ack_through(&self, offset: u64) -> Result<(), SettleError> {
         let offsets = self.delivery.offsets.start..self.delivery.end_after(self.group(), offset)?;
-        self.delivery.settle(self.group(), None, offsets, Action::Ack).map(drop)
+        self.delivery
+            .settle(self.group(), None, offsets, Action::Ack)
+            .map(drop)
     }
 
     /// Acknowledges, nacks or rejects one record; see [`Batch::settle`].
     pub fn settle(&self, offset: u64, result: Result<(), Failure>) -> Result<(), SettleError> {
         let offsets = offset..self.delivery.end_after(self.group(), offset)?;
-        self.delivery.settle(self.group(), None, offsets, result.into()).map(drop)
+        self.delivery
+            .settle(self.group(), None, offsets, result.into())
+            .map(drop)
     }
 
     /// Fails all records that are not settled yet; see [`Batch::nack`].
@@ -651,7 +728,12 @@ impl Drop for Receipt {
 
 impl fmt::Debug for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let InFlightBatch { partition, offsets, .. } = &self.delivery;
-        f.debug_struct("Receipt").field("partition", partition).field("offsets", offsets).finish()
+        let InFlightBatch {
+            partition, offsets, ..
+        } = &self.delivery;
+        f.debug_struct("Receipt")
+            .field("partition", partition)
+            .field("offsets", offsets)
+            .finish()
     }
 }

@@ -40,7 +40,10 @@ struct ThreadState {
 
 /// A future that processes one delivery of a stream.
 #[derive(Clone, Copy)]
-#[cfg_attr(not(feature = "async"), allow(dead_code, reason = "only a stream creates one"))]
+#[cfg_attr(
+    not(feature = "async"),
+    allow(dead_code, reason = "only a stream creates one")
+)]
 struct StreamCall {
     /// The address of the stream's worker.
     worker: usize,
@@ -102,7 +105,10 @@ pub(super) fn while_processing<R>(
         }
     }
 
-    let call = StreamCall { worker: Arc::as_ptr(worker).addr(), record };
+    let call = StreamCall {
+        worker: Arc::as_ptr(worker).addr(),
+        record,
+    };
     let _restore = Restore(THREAD.with(|thread| thread.stream_call.replace(Some(call))));
     poll()
 }
@@ -114,7 +120,10 @@ pub(crate) fn refuse_for_shutdown(runtime: &Arc<Runtime>) -> PublishError<()> {
         THREAD.with(|thread| thread.refused_by.set(Some(Arc::as_ptr(runtime).addr())));
     }
 
-    PublishError::Closed { value: (), source: Closed::by_shutdown(runtime) }
+    PublishError::Closed {
+        value: (),
+        source: Closed::by_shutdown(runtime),
+    }
 }
 
 /// Returns `true` if the broker's close has refused a publish since this thread last received.
@@ -131,7 +140,10 @@ struct WeakConsumer {
 
 impl WeakConsumer {
     fn new(group: &Arc<Group>, worker: &Arc<Worker>) -> Self {
-        Self { group: Arc::downgrade(group), worker: Arc::downgrade(worker) }
+        Self {
+            group: Arc::downgrade(group),
+            worker: Arc::downgrade(worker),
+        }
     }
 }
 
@@ -147,8 +159,14 @@ pub(crate) struct Consumers {
 impl Consumers {
     /// Adds those of `workers` that are pull consumers.
     pub(crate) fn add(&self, group: &Arc<Group>, workers: &[Arc<Worker>]) {
-        let consumers = workers.iter().filter(|worker| worker.member.kind == MemberKind::Pull);
-        self.extend(consumers.map(|worker| WeakConsumer::new(group, worker)).collect());
+        let consumers = workers
+            .iter()
+            .filter(|worker| worker.member.kind == MemberKind::Pull);
+        self.extend(
+            consumers
+                .map(|worker| WeakConsumer::new(group, worker))
+                .collect(),
+        );
     }
 
     fn extend(&self, added: Vec<WeakConsumer>) {
@@ -157,7 +175,9 @@ impl Consumers {
         }
 
         self.list.update(|old| {
-            let live = old.iter().filter(|consumer| consumer.worker.strong_count() > 0);
+            let live = old
+                .iter()
+                .filter(|consumer| consumer.worker.strong_count() > 0);
             (live.chain(&added).cloned().collect(), ())
         });
     }
@@ -216,17 +236,27 @@ impl Consumers {
         };
         let if_caller = |consumer: &WeakConsumer| {
             let worker = consumer.worker.upgrade().filter(is_caller)?;
-            Some(GroupWorker { group: consumer.group.clone(), worker })
+            Some(GroupWorker {
+                group: consumer.group.clone(),
+                worker,
+            })
         };
-        self.list.read(|consumers| consumers.iter().filter_map(if_caller).collect())
+        self.list
+            .read(|consumers| consumers.iter().filter_map(if_caller).collect())
     }
 
     /// Returns `true` if the caller is a consumer that has records in flight during a close.
     pub(crate) fn caller_has_records(&self, waker: Option<&Waker>) -> bool {
-        self.of_caller(waker).iter().any(|GroupWorker { group, worker }| {
-            let Some(group) = group.upgrade() else { return false };
-            group.partitions().any(|p| group.cursor(p).may_have_in_flight(worker.member.id))
-        })
+        self.of_caller(waker)
+            .iter()
+            .any(|GroupWorker { group, worker }| {
+                let Some(group) = group.upgrade() else {
+                    return false;
+                };
+                group
+                    .partitions()
+                    .any(|p| group.cursor(p).may_have_in_flight(worker.member.id))
+            })
     }
 
     /// Suspends the leases of a caller that is about to wait for capacity in `topic`.
@@ -248,7 +278,9 @@ impl Consumers {
         let mut leases = SuspendedLeases::default();
         let mut unattributed_output = output;
         for GroupWorker { group, worker } in &workers {
-            let Some(group) = group.upgrade() else { continue };
+            let Some(group) = group.upgrade() else {
+                continue;
+            };
             let own_call = stream_call.filter(|call| call.is_of(worker));
             let deliveries = match own_call.map(|call| call.record).or(polled) {
                 Some(record) => WaitingDeliveries::One(record.position.partition, record.id),

@@ -233,7 +233,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     fn wait_for_records(&mut self, max: u64, timeout: Duration) -> Result<usize, RecvError> {
         let group = self.fetcher.group.clone();
         let wait = Wait::new(&*group.runtime().clock, self.strategy, timeout);
-        let wait = Wait { tokens: [self.token.as_ref(), None, None], ..wait };
+        let wait = Wait {
+            tokens: [self.token.as_ref(), None, None],
+            ..wait
+        };
         let worker = self.fetcher.worker().clone();
         let result = group.membership.while_blocked(&worker, || {
             wait.block_on_steps(&mut self.parker, |waker| {
@@ -253,9 +256,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         result.unwrap_or_else(|interrupted| match interrupted {
             Interrupted::TimedOut => Err(RecvError::TimedOut),
             // A record that was published before the cancellation may have missed the last check.
-            Interrupted::Cancelled => {
-                self.fetcher.fetch_without_yielding(max, None).or(Err(RecvError::Cancelled))
-            }
+            Interrupted::Cancelled => self
+                .fetcher
+                .fetch_without_yielding(max, None)
+                .or(Err(RecvError::Cancelled)),
         })
     }
 
@@ -300,7 +304,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             Err(NoRecords::Empty(sleep)) => sleep,
             result => return Poll::Ready(result != Err(NoRecords::Closed)),
         };
-        self.fetcher.group.runtime().set_alarm(&mut self.alarm, sleep, waker);
+        self.fetcher
+            .group
+            .runtime()
+            .set_alarm(&mut self.alarm, sleep, waker);
         Poll::Pending
     }
 
@@ -340,7 +347,9 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn ack_through(&self, position: Position) -> Result<(), SettleError> {
-        self.fetcher.group.ack_through(self.fetcher.member().id, position)
+        self.fetcher
+            .group
+            .ack_through(self.fetcher.member().id, position)
     }
 }
 
@@ -430,7 +439,10 @@ impl<T: Send + Sync + 'static> Consumer<T> {
             Err(NoRecords::Empty(sleep)) => {
                 let token = self.token.as_ref();
                 if !token.is_some_and(|token| token.check(&mut self.registration, Some(waker))) {
-                    self.fetcher.group.runtime().set_alarm(&mut self.alarm, sleep, waker);
+                    self.fetcher
+                        .group
+                        .runtime()
+                        .set_alarm(&mut self.alarm, sleep, waker);
                     // A task cannot spin without blocking its thread, so it asks for another poll.
                     if self.own_strategy.is_some_and(WaitStrategy::never_parks) {
                         waker.wake_by_ref();
@@ -448,14 +460,20 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     }
 
     pub(super) fn is_cancelled(&self) -> bool {
-        self.token.as_ref().is_some_and(CancellationToken::is_cancelled)
+        self.token
+            .as_ref()
+            .is_some_and(CancellationToken::is_cancelled)
     }
 }
 
 /// Checks the `max` of a receive. A batch is never empty, so no batch could satisfy a `max` of 0.
 #[inline]
 fn check_max(max: usize) -> Result<u64, RecvError> {
-    if max == 0 { Err(RecvError::ZeroMax) } else { Ok(max as u64) }
+    if max == 0 {
+        Err(RecvError::ZeroMax)
+    } else {
+        Ok(max as u64)
+    }
 }
 
 impl<T> fmt::Debug for Consumer<T> {

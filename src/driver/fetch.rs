@@ -130,7 +130,10 @@ impl Fetcher {
 
     /// Returns what identifies this worker to the calls that its handlers make.
     pub(super) fn group_worker(&self) -> Arc<GroupWorker> {
-        Arc::new(GroupWorker { group: Arc::downgrade(&self.group), worker: self.worker.clone() })
+        Arc::new(GroupWorker {
+            group: Arc::downgrade(&self.group),
+            worker: self.worker.clone(),
+        })
     }
 
     /// Declares that the caller does not wait to be closed before it settles its records.
@@ -203,7 +206,9 @@ impl Fetcher {
     #[inline]
     pub(super) fn trails_publisher(&self, max: u64) -> bool {
         // With several partitions, a pause would delay the records of the others.
-        let [only] = &self.partitions[..] else { return false };
+        let [only] = &self.partitions[..] else {
+            return false;
+        };
         let len = only.delivery.offsets.end - only.delivery.offsets.start;
         len > 1 && len < max.min(only.max_batch).min(only.log.ring().page_len() / 2)
     }
@@ -243,7 +248,11 @@ impl Fetcher {
             return self.fetch_by_weight(max, is_busy);
         }
         self.fetch_first(max, is_busy, |this| {
-            let index = if this.next < this.partitions.len() { this.next } else { 0 };
+            let index = if this.next < this.partitions.len() {
+                this.next
+            } else {
+                0
+            };
             this.next = index + 1;
             index
         })
@@ -262,7 +271,9 @@ impl Fetcher {
                 let partition = this.levels.partition(tried);
                 tried += 1;
                 // The level may be assigned to another worker.
-                if let Ok(index) = this.partitions.binary_search_by_key(&partition, |r| r.partition)
+                if let Ok(index) = this
+                    .partitions
+                    .binary_search_by_key(&partition, |r| r.partition)
                 {
                     break index;
                 }
@@ -334,7 +345,10 @@ impl Fetcher {
     /// this considers every partition that the member could be assigned.
     #[cold]
     fn must_report_failure(&self) -> bool {
-        let mut partitions = self.group.partitions().filter(|&p| self.member().may_read(p));
+        let mut partitions = self
+            .group
+            .partitions()
+            .filter(|&p| self.member().may_read(p));
         !self.ends_at_failure || partitions.all(|p| self.group.storage_error(p).is_some())
     }
 
@@ -373,7 +387,11 @@ impl Fetcher {
         waker: &Waker,
         fetch: impl Fn(&mut Self) -> Result<usize, NoRecords>,
     ) -> Result<usize, NoRecords> {
-        if !self.waker.as_ref().is_some_and(|current| current.will_wake(waker)) {
+        if !self
+            .waker
+            .as_ref()
+            .is_some_and(|current| current.will_wake(waker))
+        {
             self.worker.set_waker(Some(waker));
             self.waker = Some(waker.clone());
         }
@@ -385,7 +403,9 @@ impl Fetcher {
         for partition in &mut self.partitions {
             if let Some(mut offset) = partition.awaiting {
                 if partition.cursor.has_upstream() && partition.wait_for_upstream(offset) {
-                    let Some(end) = partition.awaiting_loss else { continue };
+                    let Some(end) = partition.awaiting_loss else {
+                        continue;
+                    };
                     offset = end;
                 }
                 partition.registration.arm();
@@ -408,7 +428,10 @@ impl Fetcher {
         }
         // A producer claimed the awaited offset before the registration, and may not notice it.
         fetch(self).map_err(|reason| match reason {
-            NoRecords::Empty(sleep) => NoRecords::Empty(Sleep { recheck: true, ..sleep }),
+            NoRecords::Empty(sleep) => NoRecords::Empty(Sleep {
+                recheck: true,
+                ..sleep
+            }),
             reason => reason,
         })
     }
@@ -421,7 +444,11 @@ impl Fetcher {
         let member = self.member();
         let partitions = match member.last_partitions() {
             Some(last) => last.to_vec(),
-            None => self.partitions.iter().map(|reader| reader.partition).collect(),
+            None => self
+                .partitions
+                .iter()
+                .map(|reader| reader.partition)
+                .collect(),
         };
 
         let mut unacked = 0;
@@ -430,7 +457,9 @@ impl Fetcher {
                 return Err(error.into());
             }
 
-            let is_deleted = group.cursor(partition).inspect(|window| window.is_deleted());
+            let is_deleted = group
+                .cursor(partition)
+                .inspect(|window| window.is_deleted());
             let is_cut_short = is_deleted
                 || member.stopping.is_cancelled()
                 || group.has_abandoned_upstream(partition);
@@ -440,7 +469,11 @@ impl Fetcher {
 
             // A close ends a consumer that collects records so that they can then be settled.
             let stats = group.partition_stats(partition);
-            let to_be_settled = if self.may_collect && !is_deleted { stats.in_flight } else { 0 };
+            let to_be_settled = if self.may_collect && !is_deleted {
+                stats.in_flight
+            } else {
+                0
+            };
             unacked += stats.unacked - to_be_settled;
         }
 
@@ -487,17 +520,33 @@ impl Fetcher {
         self.has_poll_deadline = assignment.has_poll_deadline;
         self.notes_fetches = assignment.has_poll_deadline || must_note_thread;
         self.may_collect = assignment.is_closing && self.worker.member.may_collect();
+        self.partitions.retain(|reader| {
+            assignment
+                .partitions
+                .binary_search(&reader.partition)
+                .is_ok()
+        });
         self.partitions
-            .retain(|reader| assignment.partitions.binary_search(&reader.partition).is_ok());
-        self.partitions.reserve_exact(assignment.partitions.len() - self.partitions.len());
+            .reserve_exact(assignment.partitions.len() - self.partitions.len());
         for (index, partition) in assignment.partitions.into_iter().enumerate() {
-            if self.partitions.get(index).is_none_or(|reader| reader.partition != partition) {
+            if self
+                .partitions
+                .get(index)
+                .is_none_or(|reader| reader.partition != partition)
+            {
                 let reader = PartitionReader::new(self, partition);
                 self.partitions.insert(index, reader);
             }
         }
-        let default = if self.partitions.len() == 1 { u64::MAX } else { FAIR_PREFETCH };
-        let max = self.prefetch.unwrap_or(default).min(self.group.settings.window.max_in_flight);
+        let default = if self.partitions.len() == 1 {
+            u64::MAX
+        } else {
+            FAIR_PREFETCH
+        };
+        let max = self
+            .prefetch
+            .unwrap_or(default)
+            .min(self.group.settings.window.max_in_flight);
         for partition in &mut self.partitions {
             partition.max_batch = max;
             partition.is_unchecked = !partition.has_bounds && !self.notes_fetches;
@@ -603,7 +652,10 @@ impl PartitionReader {
     fn may_be_out_of_bounds(&self) -> bool {
         self.cursor.has_upstream()
             || self.log.config().max_age.is_some()
-            || self.log.ring().may_have_overwritten(self.cursor.sequence().offset())
+            || self
+                .log
+                .ring()
+                .may_have_overwritten(self.cursor.sequence().offset())
     }
 
     /// If a stage must wait for an upstream group to commit `offset`, arranges for the worker to be
@@ -622,7 +674,11 @@ impl PartitionReader {
 
     #[inline(always)]
     fn acquire(&mut self, max: u64) -> Result<(), NoRecords> {
-        if self.has_max_age { self.acquire_unexpired(max) } else { self.acquire_any(max) }
+        if self.has_max_age {
+            self.acquire_unexpired(max)
+        } else {
+            self.acquire_any(max)
+        }
     }
 
     /// Acquires records that are not older than the topic's `max_age`.
@@ -649,7 +705,10 @@ impl PartitionReader {
                 return Ok(());
             }
 
-            let expired = start..(start..end).find(|&offset| !is_expired(offset)).unwrap_or(end);
+            let expired = start
+                ..(start..end)
+                    .find(|&offset| !is_expired(offset))
+                    .unwrap_or(end);
             let moment = self.group.membership.moment(self.partition);
             self.delivery.close();
             self.release();
@@ -671,7 +730,9 @@ impl PartitionReader {
         let offsets = self.delivery.offsets.clone();
 
         // If this is fenced, so is the rest of the batch, which its handler's ack will show.
-        let _ = self.group.settle(self.partition, id, end..offsets.end, Action::Release, None);
+        let _ = self
+            .group
+            .settle(self.partition, id, end..offsets.end, Action::Release, None);
 
         self.reader.truncate(end);
         self.delivery.open(id, offsets.start..end);
@@ -711,7 +772,11 @@ impl PartitionReader {
     /// Returns `None` if the caller must acquire under the lock.
     #[inline(always)]
     fn acquire_fast(&mut self, max: u64, log_start: u64) -> Option<Result<(), NoRecords>> {
-        if max > 0 { self.acquire_up_to(max, log_start) } else { None }
+        if max > 0 {
+            self.acquire_up_to(max, log_start)
+        } else {
+            None
+        }
     }
 
     #[inline(always)]
@@ -719,7 +784,9 @@ impl PartitionReader {
         let id = self.member.permit()?;
         let now = || self.lease_clock.as_ref().map(|clock| clock.now());
         let max = max.min(self.max_batch);
-        let offsets = self.cursor.try_acquire(&mut self.reader, log_start, max, now)?;
+        let offsets = self
+            .cursor
+            .try_acquire(&mut self.reader, log_start, max, now)?;
         if offsets.is_empty() {
             self.awaiting = Some(offsets.start);
             return Some(Err(NoRecords::Empty(Sleep::UNTIL_WOKEN)));
@@ -739,7 +806,9 @@ impl PartitionReader {
         self.log.check_session();
 
         let mut budget = self.examine_budget;
-        let mut unexamined = self.group.examine(self.partition, &mut self.reader, &mut budget);
+        let mut unexamined = self
+            .group
+            .examine(self.partition, &mut self.reader, &mut budget);
         if budget > 0 {
             self.backlog_end = None;
         } else if self.is_within_backlog(unexamined) {
@@ -752,13 +821,16 @@ impl PartitionReader {
         let reason = loop {
             let moment = self.group.membership.moment(self.partition);
             let (acquired, effects) =
-                self.cursor.acquire(&mut self.member, &mut self.reader, start, max, moment);
+                self.cursor
+                    .acquire(&mut self.member, &mut self.reader, start, max, moment);
             self.group.apply(self.partition, effects);
 
             // If all examined records wait for their keys, a later one may still be deliverable.
             if unexamined.is_none() && matches!(acquired, Some(Acquired::Empty { .. })) {
                 if let Some(examined_end) = self.group.examined_end(self.partition) {
-                    unexamined = self.group.examine(self.partition, &mut self.reader, &mut budget);
+                    unexamined = self
+                        .group
+                        .examine(self.partition, &mut self.reader, &mut budget);
                     if self.group.examined_end(self.partition) != Some(examined_end) {
                         continue;
                     }
@@ -774,7 +846,8 @@ impl PartitionReader {
                 Some(Acquired::Records { id, offsets, gap }) => {
                     if gap > 0 {
                         let origin = self.group.membership.origin(self.partition);
-                        self.gaps.report(origin, &self.worker.member.name, offsets.start, gap);
+                        self.gaps
+                            .report(origin, &self.worker.member.name, offsets.start, gap);
                     }
                     self.delivery.open(id, offsets);
                     self.on_fast_path = false;
@@ -794,11 +867,17 @@ impl PartitionReader {
                 }
                 Some(Acquired::Unchecked { id, offset, check }) => {
                     let is_retry = check == Check::Repeat;
-                    let position = Position { partition: self.partition, offset };
+                    let position = Position {
+                        partition: self.partition,
+                        offset,
+                    };
                     let has_failed = self.group.check_record(position, id, check, &self.reader);
 
-                    failed_checks =
-                        if has_failed { failed_checks + u32::from(is_retry) } else { 0 };
+                    failed_checks = if has_failed {
+                        failed_checks + u32::from(is_retry)
+                    } else {
+                        0
+                    };
                     if failed_checks == MAX_FAILED_CHECKS {
                         break NoRecords::Empty(Sleep::until(moment.now));
                     }
@@ -810,7 +889,10 @@ impl PartitionReader {
                     self.member.has_new_keys = true;
                 }
                 Some(Acquired::Lost(offset)) => {
-                    match self.group.handle_lost(self.partition, offset, &mut self.reader) {
+                    match self
+                        .group
+                        .handle_lost(self.partition, offset, &mut self.reader)
+                    {
                         Some(new_start) => start = new_start,
                         None => self.member.unreadable = offset,
                     }
@@ -823,9 +905,11 @@ impl PartitionReader {
                 {
                     break NoRecords::Closed;
                 }
-                Some(Acquired::Empty { awaiting, until, awaits_loss: true })
-                    if self.group.is_lossy() =>
-                {
+                Some(Acquired::Empty {
+                    awaiting,
+                    until,
+                    awaits_loss: true,
+                }) if self.group.is_lossy() => {
                     // The wait also ends if a publish or the clock removes a record from the log.
                     let until = until.min(self.group.next_expiry(self.partition));
                     let (new_start, end) = self.group.log_bounds(self.partition);
@@ -837,7 +921,9 @@ impl PartitionReader {
                     };
                     break NoRecords::Empty(Sleep::until(until));
                 }
-                Some(Acquired::Empty { awaiting, until, .. }) => {
+                Some(Acquired::Empty {
+                    awaiting, until, ..
+                }) => {
                     // A new record could replace one that waits, or be filtered and committed.
                     self.awaiting = awaiting.or(unexamined);
                     break NoRecords::Empty(Sleep::until(until));
@@ -851,7 +937,11 @@ impl PartitionReader {
             && self.log.ring().is_sealed();
         self.reader.set_copies(None);
         self.release();
-        Err(if self.group.topic.is_durable() { self.check_storage(reason) } else { reason })
+        Err(if self.group.topic.is_durable() {
+            self.check_storage(reason)
+        } else {
+            reason
+        })
     }
 
     /// Returns `true` if an acquire that has used up its budget must deliver nothing yet, because a
@@ -870,9 +960,13 @@ impl PartitionReader {
     /// Replaces `reason` if a failure of the topic's storage is the cause.
     fn check_storage(&mut self, reason: NoRecords) -> NoRecords {
         // The record is published but unreadable, so waiting for its publication would spin.
-        self.awaiting.take_if(|next| self.group.storage_error_at(self.partition, *next).is_some());
+        self.awaiting
+            .take_if(|next| self.group.storage_error_at(self.partition, *next).is_some());
         let is_consumer = self.worker.member.kind == MemberKind::Pull;
-        let error = self.group.storage_error(self.partition).filter(|_| is_consumer);
+        let error = self
+            .group
+            .storage_error(self.partition)
+            .filter(|_| is_consumer);
         error.map_or(reason, |error| NoRecords::Storage(error.kind()))
     }
 

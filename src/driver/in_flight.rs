@@ -31,7 +31,13 @@ impl InFlightBatch {
     /// Returns a delivery without records.
     pub(super) fn new(partition: u32) -> Self {
         let (is_open, kept_end) = (AtomicBool::new(false), AtomicU64::new(0));
-        Self { partition, id: DeliveryId::default(), offsets: 0..0, is_open, kept_end }
+        Self {
+            partition,
+            id: DeliveryId::default(),
+            offsets: 0..0,
+            is_open,
+            kept_end,
+        }
     }
 
     /// Starts over with newly acquired records.
@@ -61,7 +67,10 @@ impl InFlightBatch {
         offsets: Range<u64>,
         action: Action,
     ) -> Result<bool, SettleError> {
-        let last = Position { partition: self.partition, offset: offsets.end - 1 };
+        let last = Position {
+            partition: self.partition,
+            offset: offsets.end - 1,
+        };
         let is_nack = matches!(&action, Action::Fail(f) if f.disposition() != Disposition::Reject);
         match group.settle(self.partition, self.id, offsets, action, reader) {
             Ok(settled) => {
@@ -102,7 +111,10 @@ impl InFlightBatch {
     pub(super) fn end_after(&self, group: &Group, offset: u64) -> Result<u64, SettleError> {
         match self.offsets.contains(&offset) {
             true => Ok(offset + 1),
-            false => Err(group.not_in_flight(Position { partition: self.partition, offset })),
+            false => Err(group.not_in_flight(Position {
+                partition: self.partition,
+                offset,
+            })),
         }
     }
 
@@ -118,7 +130,10 @@ impl InFlightBatch {
     fn nack_unsettled(&self, group: &Group, reader: Option<&Reader>) {
         // A consumer that returns the error of a publish with `?` drops its records.
         let action = if caller::was_refused(group.runtime()) {
-            let first = Position { partition: self.partition, offset: self.offsets.start };
+            let first = Position {
+                partition: self.partition,
+                offset: self.offsets.start,
+            };
             group.action_after_refusal(first)
         } else {
             let message = "the record was dropped without being settled";

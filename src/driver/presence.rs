@@ -19,7 +19,11 @@ pub(super) struct Presence {
 
 impl Presence {
     pub(super) fn new(group: Arc<Group>, worker: Arc<Worker>) -> Arc<Self> {
-        Arc::new(Self { group, worker, has_left: AtomicBool::new(false) })
+        Arc::new(Self {
+            group,
+            worker,
+            has_left: AtomicBool::new(false),
+        })
     }
 
     /// Lets the worker keep its partitions for at least `by` without asking for records.

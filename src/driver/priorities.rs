@@ -22,8 +22,11 @@ pub(super) struct FairQueue(Box<[Level]>);
 
 impl FairQueue {
     pub(super) fn new(weights: &[u32]) -> Self {
-        let level =
-            |(partition, &weight)| Level { partition, cost: UNIT / u64::from(weight), start: 0 };
+        let level = |(partition, &weight)| Level {
+            partition,
+            cost: UNIT / u64::from(weight),
+            start: 0,
+        };
         Self((0..).zip(weights).map(level).collect())
     }
 
@@ -40,8 +43,11 @@ impl FairQueue {
     /// Charges the level at `rank` for a batch of `len` records.
     pub(super) fn charge(&mut self, rank: usize, len: u64) {
         let now = self.0[rank].start;
-        self.0.iter_mut().for_each(|level| level.start = level.start.saturating_sub(now));
+        self.0
+            .iter_mut()
+            .for_each(|level| level.start = level.start.saturating_sub(now));
         self.0[rank].start = self.0[rank].cost.saturating_mul(len);
-        self.0.sort_unstable_by_key(|level| (level.start, level.partition));
+        self.0
+            .sort_unstable_by_key(|level| (level.start, level.partition));
     }
 }

@@ -90,9 +90,19 @@ pub(super) fn describe<'a, T>(
     first: Record<'a, T>,
     count: usize,
 ) -> trace::Call<'a> {
-    let origin = Origin { topic: first.topic, group: &member.group, partition: first.partition() };
+    let origin = Origin {
+        topic: first.topic,
+        group: &member.group,
+        partition: first.partition(),
+    };
     let (offset, attempt) = (first.offset(), first.attempt);
-    trace::Call { origin, member: &member.name, offset, count, attempt }
+    trace::Call {
+        origin,
+        member: &member.name,
+        offset,
+        count,
+        attempt,
+    }
 }
 
 /// Polls a handler's future, and turns a panic into a failure.
@@ -224,7 +234,9 @@ pub(super) fn action_for(failure: Failure, group: &Group, member: &Member) -> Ac
 /// Returns the step of a job that has more to do, but lets the other tasks of its thread run first.
 #[cold]
 fn yield_step(waker: Option<&Waker>) -> Step {
-    let Some(waker) = waker else { return Step::Progress };
+    let Some(waker) = waker else {
+        return Step::Progress;
+    };
 
     waker.wake_by_ref();
     Step::Idle(Sleep::UNTIL_WOKEN)
@@ -255,13 +267,22 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
         };
         let (group, member) = (fetcher.group.clone(), fetcher.member().clone());
         let scope = Some(fetcher.group_worker());
-        Self { handler: Some(handler), fetcher, group, member, scope, payload: PhantomData }
+        Self {
+            handler: Some(handler),
+            fetcher,
+            group,
+            member,
+            scope,
+            payload: PhantomData,
+        }
     }
 
     /// Delivers at most one batch. Inlining removes the checks of `turn` from `poll`.
     #[inline(always)]
     fn deliver(&mut self, waker: Option<&Waker>, turn: Option<&mut Turn<'_>>) -> Step {
-        let Some(handler) = &mut self.handler else { return Step::Done };
+        let Some(handler) = &mut self.handler else {
+            return Step::Done;
+        };
         // Fetching can run a dead-letter hook, which must not wait for its own member either.
         let _scope = Scope::enter(&mut self.scope);
         let index = match self.fetcher.fetch(u64::MAX, waker) {

@@ -7,9 +7,25 @@ use crate::types::failure::Failure;
 
 /// Returns the record for the next attempt, unless the dead letter has no payload.
 pub(crate) fn record_of<T: 'static>(dead_letter: &AnyDeadLetter) -> Option<Record<'_, T>> {
-    let Details { ref topic, position, timestamp, attempts, .. } = dead_letter.details;
-    let (value, attempt) = (dead_letter.payload()?.downcast_ref()?, attempts.saturating_add(1));
-    Some(Record { value, topic, position, attempt, gap: 0, timestamp })
+    let Details {
+        ref topic,
+        position,
+        timestamp,
+        attempts,
+        ..
+    } = dead_letter.details;
+    let (value, attempt) = (
+        dead_letter.payload()?.downcast_ref()?,
+        attempts.saturating_add(1),
+    );
+    Some(Record {
+        value,
+        topic,
+        position,
+        attempt,
+        gap: 0,
+        timestamp,
+    })
 }
 
 /// Runs a call of an async handler, and turns a panic into a failure.
@@ -34,8 +50,14 @@ pub(crate) struct Redrive<'a> {
 impl<'a> Redrive<'a> {
     /// Takes the oldest dead letter, if there is one.
     pub(crate) fn begin(group: &'a Group) -> Result<Option<Self>, Frozen> {
-        let Some((id, dead_letter)) = group.dead_letters.begin_redrive()? else { return Ok(None) };
-        Ok(Some(Self { group, id, dead_letter: Some(dead_letter) }))
+        let Some((id, dead_letter)) = group.dead_letters.begin_redrive()? else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            group,
+            id,
+            dead_letter: Some(dead_letter),
+        }))
     }
 
     pub(crate) fn record<T: 'static>(&self) -> Option<Record<'_, T>> {
@@ -61,7 +83,11 @@ impl<'a> Redrive<'a> {
             return;
         }
 
-        let details = &mut self.dead_letter.as_mut().expect("the redrive is running").details;
+        let details = &mut self
+            .dead_letter
+            .as_mut()
+            .expect("the redrive is running")
+            .details;
         let (kind, error) = failure.into_parts();
         details.kind = kind;
         details.error = error.into();

@@ -215,13 +215,18 @@ impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
         } else {
             let poll = || push::poll_call(future.as_mut(), cx);
             let record = receipt.first_record();
-            this.span.in_scope(|| deadlock::while_polling(record, this.concurrency, poll))
+            this.span
+                .in_scope(|| deadlock::while_polling(record, this.concurrency, poll))
         };
         let Poll::Ready(result) = progress else {
             runtime.set_alarm(&mut this.alarm, Sleep::until(this.deadline), cx.waker());
             return Poll::Pending;
         };
-        Poll::Ready((this.finish().expect("the call was running"), result, is_overdue))
+        Poll::Ready((
+            this.finish().expect("the call was running"),
+            result,
+            is_overdue,
+        ))
     }
 }
 

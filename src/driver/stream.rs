@@ -74,7 +74,10 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         // `for_each_concurrent` drops a stream while its last items are being processed.
         self.fetcher.keeps_receipts = true;
         self.fetcher.ends_at_failure = true;
-        Deliveries { consumer: Some(self), error: None }
+        Deliveries {
+            consumer: Some(self),
+            error: None,
+        }
     }
 
     /// Acquires and clones one record of a partition for which `is_busy` returns `false`.
@@ -88,12 +91,28 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
             let index = ready!(self.poll_fetch(waker, fetch))?;
             let topic = self.fetcher.group.topic.name.clone();
             let batch = Batch::<T>::new(&mut self.fetcher.partitions[index]);
-            let Record { value, position, attempt, gap, timestamp, .. } =
-                batch.iter().next().expect("a batch is never empty");
+            let Record {
+                value,
+                position,
+                attempt,
+                gap,
+                timestamp,
+                ..
+            } = batch.iter().next().expect("a batch is never empty");
             match push::call(|| Ok(value.clone())) {
                 Ok(value) => {
-                    let record = OwnedRecord { value, topic, position, attempt, gap, timestamp };
-                    return Poll::Ready(Ok(Delivery { record, receipt: batch.detach() }));
+                    let record = OwnedRecord {
+                        value,
+                        topic,
+                        position,
+                        attempt,
+                        gap,
+                        timestamp,
+                    };
+                    return Poll::Ready(Ok(Delivery {
+                        record,
+                        receipt: batch.detach(),
+                    }));
                 }
                 Err(failure) => _ = batch.nack(failure),
             }
@@ -211,7 +230,9 @@ impl<T: Clone + Send + Sync + 'static> Stream for Deliveries<T> {
     type Item = Delivery<T>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Delivery<T>>> {
-        let Some(consumer) = &mut self.consumer else { return Poll::Ready(None) };
+        let Some(consumer) = &mut self.consumer else {
+            return Poll::Ready(None);
+        };
 
         match ready!(consumer.poll_delivery(cx.waker(), |_| false)) {
             Ok(delivery) => Poll::Ready(Some(delivery)),
@@ -340,8 +361,22 @@ impl<T> OwnedRecord<T> {
 
     /// Borrows the record, for code that also serves push handlers and batches.
     pub fn as_record(&self) -> Record<'_, T> {
-        let Self { ref value, ref topic, position, attempt, gap, timestamp } = *self;
-        Record { value, topic, position, attempt, gap, timestamp }
+        let Self {
+            ref value,
+            ref topic,
+            position,
+            attempt,
+            gap,
+            timestamp,
+        } = *self;
+        Record {
+            value,
+            topic,
+            position,
+            attempt,
+            gap,
+            timestamp,
+        }
     }
 
     /// Returns the topic's name.
@@ -382,8 +417,24 @@ impl<T> OwnedRecord<T> {
 
 impl<T: Clone> From<Record<'_, T>> for OwnedRecord<T> {
     /// Clones the record's value.
-    fn from(Record { value, topic, position, attempt, gap, timestamp }: Record<'_, T>) -> Self {
-        Self { value: value.clone(), topic: topic.into(), position, attempt, gap, timestamp }
+    fn from(
+        Record {
+            value,
+            topic,
+            position,
+            attempt,
+            gap,
+            timestamp,
+        }: Record<'_, T>,
+    ) -> Self {
+        Self {
+            value: value.clone(),
+            topic: topic.into(),
+            position,
+            attempt,
+            gap,
+            timestamp,
+        }
     }
 }
 

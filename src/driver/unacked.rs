@@ -24,7 +24,11 @@ pub(crate) fn visit_partition<T: 'static>(
     }
     let window = group.cursor(partition).inspect(Window::clone);
 
-    let mut borrow = Borrow { group, partition, reader: Reader::new(log.ring().clone()) };
+    let mut borrow = Borrow {
+        group,
+        partition,
+        reader: Reader::new(log.ring().clone()),
+    };
     let mut result = Ok(());
     let mut next = 0;
     for offsets in window.needed_records(end) {
@@ -46,7 +50,10 @@ pub(crate) fn visit_partition<T: 'static>(
                 continue;
             }
 
-            let records = borrow.reader.records::<T>().expect("the record is borrowed");
+            let records = borrow
+                .reader
+                .records::<T>()
+                .expect("the record is borrowed");
             let (value, timestamp) = records.get(offset).expect("the record is borrowed");
             visit(Record {
                 value,
@@ -79,10 +86,15 @@ impl Borrow<'_> {
         match log.external() {
             // This bypasses the group's history, in which a failed read would stop delivery.
             Some(external) if offset >= log.bounds().0.offset => {
-                self.reader.set_copies(external.source.read(offset)?.map(Arc::new));
+                self.reader
+                    .set_copies(external.source.read(offset)?.map(Arc::new));
             }
             Some(_) => return Ok(false),
-            None => _ = self.group.load_copy(self.partition, offset, &mut self.reader),
+            None => {
+                _ = self
+                    .group
+                    .load_copy(self.partition, offset, &mut self.reader)
+            }
         }
         Ok(self.reader.fetch_with_copies(offset, 1) == Some(1))
     }
@@ -94,7 +106,9 @@ impl Borrow<'_> {
             return true;
         }
 
-        let Some(select) = &self.group.settings.select else { return false };
+        let Some(select) = &self.group.settings.select else {
+            return false;
+        };
         let mut verdicts = Vec::new();
         select(&self.reader, &mut verdicts);
         matches!(verdicts[..], [Verdict::Filtered])

@@ -158,7 +158,11 @@ pub(super) struct Chunk<'a> {
 impl<'a> Chunk<'a> {
     pub(super) fn parse(mut bytes: &'a [u8]) -> Result<Self, StorageError> {
         let [start, end, max_time] = take::<[[u8; 8]; 3]>(&mut bytes)?.map(u64::from_le_bytes);
-        Ok(Self { offsets: start..end, max_time: Timestamp::from_nanos(max_time), records: bytes })
+        Ok(Self {
+            offsets: start..end,
+            max_time: Timestamp::from_nanos(max_time),
+            records: bytes,
+        })
     }
 
     /// Returns the offset, the timestamp and the payload of each record.
@@ -216,7 +220,10 @@ impl ChunkBuilder {
             self.bytes.resize(HEADER_LEN, 0);
         }
         let time = timestamp.as_nanos();
-        append(&mut self.bytes, &(time.wrapping_sub(self.last_time) as i64, payload.len()));
+        append(
+            &mut self.bytes,
+            &(time.wrapping_sub(self.last_time) as i64, payload.len()),
+        );
         self.bytes.extend_from_slice(payload);
         (self.last_time, self.max_time) = (time, self.max_time.max(time));
         self.offsets.end += 1;

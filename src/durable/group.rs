@@ -47,7 +47,10 @@ pub(super) fn restore(
     let read = |field| read_rows(store, &Key::group(&topic.name, name).field(field));
     let (offsets, withheld) = (read(GroupField::Offset)?, read(GroupField::Withheld)?);
     if offsets.len() != withheld.len() || ![0, topic.logs.len()].contains(&offsets.len()) {
-        return Err(corrupt(format_args!("some offsets of {}/{name} are missing", topic.name)));
+        return Err(corrupt(format_args!(
+            "some offsets of {}/{name} are missing",
+            topic.name
+        )));
     }
     let mut restored = RestoredGroup::default();
     for (offset, ranges) in offsets.iter().zip(&withheld) {
@@ -58,7 +61,9 @@ pub(super) fn restore(
         restored.partitions.push((parse(offset)?, withheld));
     }
     for value in read(GroupField::DeadLetter)? {
-        restored.dead_letters.push(decode_dead_letter(parse(&value)?, codec, &topic.name, name));
+        restored
+            .dead_letters
+            .push(decode_dead_letter(parse(&value)?, codec, &topic.name, name));
     }
     Ok(restored)
 }
@@ -75,12 +80,18 @@ pub(crate) fn decode_dead_letter(
         None => (None, None),
     };
 
-    let error: Arc<dyn Error + Send + Sync> =
-        Arc::new(RestoredError { message: row.error, stored_payload: row.payload, decode_error });
+    let error: Arc<dyn Error + Send + Sync> = Arc::new(RestoredError {
+        message: row.error,
+        stored_payload: row.payload,
+        decode_error,
+    });
     let details = Details {
         topic: topic.clone(),
         group: group.clone(),
-        position: Position { partition: row.partition, offset: row.offset },
+        position: Position {
+            partition: row.partition,
+            offset: row.offset,
+        },
         timestamp: row.timestamp.map(Timestamp::from_nanos),
         attempts: row.attempts,
         kind: intern(row.kind),
@@ -112,7 +123,9 @@ impl fmt::Debug for RestoredError {
 impl fmt::Display for RestoredError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
-        let Some(reason) = &self.decode_error else { return Ok(()) };
+        let Some(reason) = &self.decode_error else {
+            return Ok(());
+        };
         write!(f, " (the payload cannot be decoded: {reason})")
     }
 }
@@ -124,7 +137,13 @@ impl Error for RestoredError {}
 fn intern(kind: String) -> &'static str {
     static KINDS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
     let mut kinds = KINDS.lock().unwrap_or_else(PoisonError::into_inner);
-    let new = || if kinds.len() < MAX_KINDS { kind.clone().leak() } else { "Error" };
+    let new = || {
+        if kinds.len() < MAX_KINDS {
+            kind.clone().leak()
+        } else {
+            "Error"
+        }
+    };
     let kind = kinds.get(&*kind).copied().unwrap_or_else(new);
     kinds.insert(kind);
     kind
@@ -137,7 +156,9 @@ fn describe(error: &(dyn Error + 'static)) -> String {
     unwind::contain(|| {
         write!(message, "{error}")?;
         let causes = std::iter::successors(error.source(), |&cause| cause.source());
-        causes.take(MAX_CAUSES).try_for_each(|cause| write!(message, ": {cause}"))
+        causes
+            .take(MAX_CAUSES)
+            .try_for_each(|cause| write!(message, ": {cause}"))
     });
     message
 }
@@ -146,19 +167,31 @@ pub(crate) fn encode_dead_letter(
     dead_letter: &AnyDeadLetter,
     codec: &dyn AnyCodec,
 ) -> Result<DeadLetterRow, StorageError> {
-    let Details { topic, group, position, timestamp, attempts, kind, error, failed_at } =
-        &dead_letter.details;
+    let Details {
+        topic,
+        group,
+        position,
+        timestamp,
+        attempts,
+        kind,
+        error,
+        failed_at,
+    } = &dead_letter.details;
     let (error, mut payload) = match error.downcast_ref() {
-        Some(RestoredError { message, stored_payload, .. }) => {
-            (message.clone(), stored_payload.clone())
-        }
+        Some(RestoredError {
+            message,
+            stored_payload,
+            ..
+        }) => (message.clone(), stored_payload.clone()),
         None => (describe(&**error), None),
     };
     if let (None, Some(value)) = (&payload, dead_letter.payload()) {
-        codec.encode(value, payload.insert(Vec::new())).map_err(|reason| {
-            let record = format!("the dead letter of {topic}/{position} in group `{group}`");
-            StorageError::new(StorageErrorKind::Encode, format_args!("{record}: {reason}"))
-        })?;
+        codec
+            .encode(value, payload.insert(Vec::new()))
+            .map_err(|reason| {
+                let record = format!("the dead letter of {topic}/{position} in group `{group}`");
+                StorageError::new(StorageErrorKind::Encode, format_args!("{record}: {reason}"))
+            })?;
     }
     Ok(DeadLetterRow {
         partition: position.partition,
@@ -221,7 +254,9 @@ impl GroupWriter {
     /// Returns `true` if the group differs from what is stored. This synchronizes with the group's
     /// gating sequences.
     pub(super) fn has_changed(&self, group: &Group) -> bool {
-        let offsets = group.partitions().map(|p| group.cursor(p).sequence().synchronize());
+        let offsets = group
+            .partitions()
+            .map(|p| group.cursor(p).sequence().synchronize());
         !offsets.eq(self.partitions.iter().map(|saved| saved.committed))
             || !group.dead_letters.has_ids(&self.dead_letter_ids)
     }
@@ -229,7 +264,9 @@ impl GroupWriter {
     /// Reads the group's state, and makes it forget the withheld ranges that no stage needs.
     pub(super) fn snapshot(&self, group: &Group) -> Snapshot {
         let read = |partition| {
-            let checkpoint = group.cursor(partition).inspect(|window| window.checkpoint());
+            let checkpoint = group
+                .cursor(partition)
+                .inspect(|window| window.checkpoint());
             let withheld = &checkpoint.withheld;
             // No stage can read the records that retention has removed.
             let mut end = group.log(partition).bounds().0.offset;
@@ -237,7 +274,11 @@ impl GroupWriter {
                 let last = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2);
                 end = end.max(last.map_or(0, |range| range.end));
             }
-            if withheld.ranges().nth(1).is_some_and(|first| first.end <= end) {
+            if withheld
+                .ranges()
+                .nth(1)
+                .is_some_and(|first| first.end <= end)
+            {
                 group.update(partition, |window| window.withhold_below(end));
             }
             checkpoint
@@ -246,7 +287,11 @@ impl GroupWriter {
         // A dead letter is queued before its record is committed, so none of them is missed.
         let (dead_letter_ids, new_dead_letters) =
             group.dead_letters.since(self.dead_letter_ids.next);
-        Snapshot { partitions, dead_letter_ids, new_dead_letters }
+        Snapshot {
+            partitions,
+            dead_letter_ids,
+            new_dead_letters,
+        }
     }
 
     /// Adds the rows in which `snapshot` differs from what is stored. `ends` has the end of each
@@ -292,7 +337,10 @@ impl GroupWriter {
             }
         }
         for (id, dead_letter) in &snapshot.new_dead_letters {
-            changes.push(key.number(*id).put(&encode_dead_letter(dead_letter, codec)?));
+            changes.push(
+                key.number(*id)
+                    .put(&encode_dead_letter(dead_letter, codec)?),
+            );
         }
         (self.partitions, self.dead_letter_ids) = (partitions, new.clone());
         Ok(())

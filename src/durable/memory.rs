@@ -31,7 +31,9 @@ impl MemoryStore {
 
     /// Returns the stored offset of a group in a topic's first partition.
     pub fn offset(&self, topic: &str, group: &str) -> u64 {
-        let key = Key::group(topic, group).field(GroupField::Offset).number(0_u32);
+        let key = Key::group(topic, group)
+            .field(GroupField::Offset)
+            .number(0_u32);
         parse(&self.0.lock().unwrap()[&key.0]).unwrap()
     }
 }

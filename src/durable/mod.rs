@@ -155,12 +155,19 @@ impl StorageConfig {
         open: impl Fn(usize) -> Result<Arc<dyn Store>, StorageError> + Send + Sync + 'static,
     ) -> Self {
         let save_interval = Duration::from_millis(100);
-        Self { open: Arc::new(open), cache_bytes: 16 << 20, save_interval }
+        Self {
+            open: Arc::new(open),
+            cache_bytes: 16 << 20,
+            save_interval,
+        }
     }
 
     /// Sets the size of the database's page cache in bytes. The default is 16 MiB.
     pub fn cache_bytes(self, cache_bytes: usize) -> Self {
-        Self { cache_bytes, ..self }
+        Self {
+            cache_bytes,
+            ..self
+        }
     }
 
     /// Sets how long the changes to groups, such as acknowledgements, may stay unsaved, on the
@@ -169,7 +176,10 @@ impl StorageConfig {
     /// Every transaction that stores a record saves them too, so this matters only while nothing is
     /// published. A longer interval causes fewer syncs, and more redeliveries after a crash.
     pub fn save_interval(self, save_interval: Duration) -> Self {
-        Self { save_interval, ..self }
+        Self {
+            save_interval,
+            ..self
+        }
     }
 
     fn open_store(&self) -> Result<Arc<dyn Store>, StorageError> {

@@ -45,7 +45,8 @@ impl Chunks {
         mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
         let Range { start, end } = self.key().numbered(offset + 1..u64::MAX);
-        self.store.scan(&start[..]..&end[..], &mut |_, value| visit(value))
+        self.store
+            .scan(&start[..]..&end[..], &mut |_, value| visit(value))
     }
 
     /// Calls `read` with the first chunk that ends after `offset` and its length, if there is one.
@@ -64,7 +65,9 @@ impl Chunks {
 
     /// Returns an error about the record at `offset`.
     fn error(&self, kind: StorageErrorKind, offset: u64, reason: &str) -> StorageError {
-        let Self { topic, partition, .. } = self;
+        let Self {
+            topic, partition, ..
+        } = self;
         StorageError::new(kind, format_args!("{topic}/{partition}@{offset}: {reason}"))
     }
 }
@@ -76,7 +79,11 @@ impl LogSource for Chunks {
         self.scan(offset, |value| {
             values.push(value.to_vec());
             len += value.len();
-            if len < MIN_READ_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            if len < MIN_READ_BYTES {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
         })?;
         let max_records = (MAX_SLOT_BYTES / (self.config.codec.payload_size() + 16)).max(1);
         let mut records = Vec::new();
@@ -98,7 +105,11 @@ impl LogSource for Chunks {
     #[cfg(feature = "metrics")]
     fn timestamp(&self, offset: u64) -> Option<Timestamp> {
         let found = self.find(offset, |chunk, _| {
-            Ok(chunk.records().flatten().find(|(found, ..)| *found >= offset).map(|(_, t, _)| t))
+            Ok(chunk
+                .records()
+                .flatten()
+                .find(|(found, ..)| *found >= offset)
+                .map(|(_, t, _)| t))
         });
         found.ok()??
     }
@@ -155,11 +166,22 @@ pub(super) struct PartitionWriter {
 impl PartitionWriter {
     pub(super) fn new(chunks: Chunks, log: Arc<Log>, row: PartitionRow) -> Self {
         let (reader, record_waiter, commit_waiter) = (Reader::new(log.ring().clone()), None, None);
-        Self { chunks, log, reader, row, stored: row, oldest: None, record_waiter, commit_waiter }
+        Self {
+            chunks,
+            log,
+            reader,
+            row,
+            stored: row,
+            oldest: None,
+            record_waiter,
+            commit_waiter,
+        }
     }
 
     fn external(&self) -> &ExternalLog {
-        self.log.external().expect("a durable topic has an external log")
+        self.log
+            .external()
+            .expect("a durable topic has an external log")
     }
 
     /// Returns the end of the records that are stored or prepared.
@@ -180,25 +202,35 @@ impl PartitionWriter {
 
     /// Arranges for the next publish to wake `waker`. Returns `true` if one has already begun.
     pub(super) fn wait_for_record(&mut self, waker: &Waker) -> bool {
-        self.log.record_waiters().arm_and_fence(&mut self.record_waiter, waker);
+        self.log
+            .record_waiters()
+            .arm_and_fence(&mut self.record_waiter, waker);
         self.log.ring().synchronize(self.row.end)
     }
 
     /// Arranges for `waker` to be woken by a commit that the caller does not see when it next
     /// synchronizes with the groups' gating sequences.
     pub(super) fn wait_for_commit(&mut self, waker: &Waker) {
-        self.log.commit_waiters().arm_and_fence(&mut self.commit_waiter, waker);
+        self.log
+            .commit_waiters()
+            .arm_and_fence(&mut self.commit_waiter, waker);
     }
 
     /// Returns when retention will next have a chunk to remove.
     pub(super) fn next_removal(&mut self) -> Result<Timestamp, StorageError> {
-        let StoredTopicConfig { max_bytes, max_age, .. } = self.chunks.config;
+        let StoredTopicConfig {
+            max_bytes, max_age, ..
+        } = self.chunks.config;
         let is_too_large = max_bytes.is_some_and(|max| self.row.footprint > max);
         if self.row.start == self.stored.end || !(is_too_large || max_age.is_some()) {
             return Ok(Timestamp::MAX);
         }
         let oldest = self.oldest()?;
-        Ok(if is_too_large { Timestamp::ZERO } else { oldest.expiry })
+        Ok(if is_too_large {
+            Timestamp::ZERO
+        } else {
+            oldest.expiry
+        })
     }
 
     fn oldest(&mut self) -> Result<OldestChunk, StorageError> {
@@ -206,12 +238,19 @@ impl PartitionWriter {
             let Chunks { store, config, .. } = &self.chunks;
             let key_len = self.chunks.key().number(0_u64).0.len();
             self.oldest = self.chunks.find(self.row.start, |chunk, len| {
-                let expiry = config.max_age.map_or(Timestamp::MAX, |a| expiry(chunk.max_time, a));
+                let expiry = config
+                    .max_age
+                    .map_or(Timestamp::MAX, |a| expiry(chunk.max_time, a));
                 let footprint = store.footprint(key_len, len);
-                Ok(OldestChunk { end: chunk.offsets.end, footprint, expiry })
+                Ok(OldestChunk {
+                    end: chunk.offsets.end,
+                    footprint,
+                    expiry,
+                })
             })?;
         }
-        self.oldest.ok_or_else(|| corrupt("the oldest records of a partition are missing"))
+        self.oldest
+            .ok_or_else(|| corrupt("the oldest records of a partition are missing"))
     }
 
     /// Encodes the records below `end` as new chunks, or as many as fit in one transaction. After
@@ -244,8 +283,11 @@ impl PartitionWriter {
         let (Self { chunks, reader, .. }, mut payload) = (self, Vec::new());
         // Retention frees space only after a transaction, so a transaction must be much smaller
         // than the limit.
-        let max_len =
-            chunks.config.max_bytes.map_or(u64::MAX, |max| max / 16).min(MAX_APPEND_BYTES);
+        let max_len = chunks
+            .config
+            .max_bytes
+            .map_or(u64::MAX, |max| max / 16)
+            .min(MAX_APPEND_BYTES);
         while !offsets.is_empty() {
             let count = reader.fetch(offsets.start, offsets.end - offsets.start);
             let count = count.expect("the high watermark retains the record");
@@ -254,10 +296,15 @@ impl PartitionWriter {
                 yield_now();
             }
             for offset in offsets.by_ref().take(count as usize) {
-                let encoded = chunks.config.codec.encode_record(reader, offset, &mut payload);
+                let encoded = chunks
+                    .config
+                    .codec
+                    .encode_record(reader, offset, &mut payload);
                 encoded
                     .map_err(|message| chunks.error(StorageErrorKind::Encode, offset, &message))?;
-                let timestamp = reader.timestamp(offset).expect("a durable topic has timestamps");
+                let timestamp = reader
+                    .timestamp(offset)
+                    .expect("a durable topic has timestamps");
                 builder.push(timestamp, &payload);
                 if builder.len() as u64 >= max_len {
                     return Ok(());
@@ -276,16 +323,25 @@ impl PartitionWriter {
     ) -> Result<bool, StorageError> {
         let is_due = |time| time != Timestamp::MAX && time <= now;
         while is_due(self.next_removal()?) {
-            let OldestChunk { end, footprint, expiry } = self.oldest()?;
+            let OldestChunk {
+                end,
+                footprint,
+                expiry,
+            } = self.oldest()?;
             (self.row.start, self.oldest) = (end, None);
             self.row.footprint = self.row.footprint.saturating_sub(footprint);
             if expiry <= now {
                 self.row.expired_end = end;
             }
         }
-        let PartitionRow { start, expired_end, .. } = self.row;
+        let PartitionRow {
+            start, expired_end, ..
+        } = self.row;
         if start > self.stored.start {
-            self.log.advance_external_start(LogStart { offset: start, expired_end });
+            self.log.advance_external_start(LogStart {
+                offset: start,
+                expired_end,
+            });
             changes.push(Change::Remove(self.chunks.key().numbered(0..start + 1)));
         }
         Ok(start > self.stored.start)

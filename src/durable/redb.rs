@@ -117,11 +117,19 @@ impl RedbStore {
         file.defer_writes();
         let database = file.run(|| {
             let mut builder = Database::builder();
-            builder.set_cache_size(cache_bytes).set_check_integrity_on_open(true);
+            builder
+                .set_cache_size(cache_bytes)
+                .set_check_integrity_on_open(true);
             Ok(builder.create_with_backend(file.backend())?)
         })?;
-        let open = OpenDatabase { database, file: Arc::clone(&file), _lock: lock };
-        let store = Self { open: RwLock::new(Ok(open)) };
+        let open = OpenDatabase {
+            database,
+            file: Arc::clone(&file),
+            _lock: lock,
+        };
+        let store = Self {
+            open: RwLock::new(Ok(open)),
+        };
         store.check_version(&file)?;
         file.apply_deferred_writes()?;
         Ok(store)
@@ -129,11 +137,13 @@ impl RedbStore {
 
     fn check_version(&self, file: &DataFile) -> Result<(), StorageError> {
         let version =
-            self.with_database(|database| match database.begin_read()?.open_table(VERSION) {
-                Ok(table) => Ok(table.get(())?.map(|version| version.value())),
-                Err(redb::TableError::Storage(error)) => Err(error.into()),
-                Err(_) => Ok(None),
-            })?;
+            self.with_database(
+                |database| match database.begin_read()?.open_table(VERSION) {
+                    Ok(table) => Ok(table.get(())?.map(|version| version.value())),
+                    Err(redb::TableError::Storage(error)) => Err(error.into()),
+                    Err(_) => Ok(None),
+                },
+            )?;
         let details = match version {
             Some(FORMAT_VERSION) => return Ok(()),
             Some(version) => format!("found version {version}, expected {FORMAT_VERSION}"),
@@ -222,7 +232,9 @@ impl Store for RedbStore {
         let closed =
             || StorageError::new(StorageErrorKind::Closed, "the data file has been released");
         let error = cause.cloned().unwrap_or_else(closed);
-        let Ok(open) = std::mem::replace(&mut *guard, Err(error)) else { return Ok(()) };
+        let Ok(open) = std::mem::replace(&mut *guard, Err(error)) else {
+            return Ok(());
+        };
         open.file.run(|| Ok(open.database.close()?))
     }
 }
@@ -243,7 +255,9 @@ fn initialize(file: &Arc<DataFile>) -> Result<(), StorageError> {
     file.run(|| {
         let database = Database::builder().create_with_backend(file.backend())?;
         let transaction = database.begin_write()?;
-        transaction.open_table(VERSION)?.insert((), FORMAT_VERSION)?;
+        transaction
+            .open_table(VERSION)?
+            .insert((), FORMAT_VERSION)?;
         transaction.open_table(ROWS)?;
         transaction.commit()?;
         Ok(database.close()?)
@@ -251,9 +265,17 @@ fn initialize(file: &Arc<DataFile>) -> Result<(), StorageError> {
 }
 
 fn open_file(path: &Path, is_new: bool) -> Result<Arc<DataFile>, StorageError> {
-    let file = File::options().read(true).write(true).create(is_new).truncate(is_new).open(path);
+    let file = File::options()
+        .read(true)
+        .write(true)
+        .create(is_new)
+        .truncate(is_new)
+        .open(path);
     let file = file.map_err(|error| io_error(path.display(), &error))?;
-    Ok(DataFile::new(path.display().to_string(), FileBackend::new(file)))
+    Ok(DataFile::new(
+        path.display().to_string(),
+        FileBackend::new(file),
+    ))
 }
 
 /// Creates a directory and its missing ancestors.
@@ -269,7 +291,9 @@ fn sync_ancestors(dir: &Path) -> io::Result<()> {
     use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
 
     for ancestor in dir.ancestors().skip(1) {
-        let Err(error) = sync_dir(ancestor) else { continue };
+        let Err(error) = sync_dir(ancestor) else {
+            continue;
+        };
 
         // An ancestor can belong to another user, or be on a file system without syncs.
         let cannot_be_synced = matches!(
@@ -286,7 +310,11 @@ fn sync_ancestors(dir: &Path) -> io::Result<()> {
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
     // Only Unix can open a directory as a file.
-    if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
+    if cfg!(unix) {
+        File::open(dir)?.sync_all()
+    } else {
+        Ok(())
+    }
 }
 
 /// An exclusive lock, which the operating system releases if the process dies.
@@ -296,7 +324,11 @@ struct DirectoryLock(File);
 #[clippy::msrv = "1.90"]
 impl DirectoryLock {
     fn acquire(path: &Path) -> Result<Self, StorageError> {
-        let file = File::options().write(true).create(true).truncate(false).open(path);
+        let file = File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(path);
         let file = file.map_err(|error| io_error(path.display(), &error))?;
         match file.try_lock() {
             Ok(()) => Ok(Self(file)),

@@ -82,7 +82,10 @@ impl Storage {
     /// Opens the store and starts the writer.
     pub(crate) fn open(config: StorageConfig, runtime: &Runtime) -> Result<Arc<Self>, Error> {
         let store = config.open_store()?;
-        let state = State { topics: read_catalog(&*store)?, ..State::default() };
+        let state = State {
+            topics: read_catalog(&*store)?,
+            ..State::default()
+        };
         let storage = Arc::new(Self {
             store,
             save_interval: config.save_interval,
@@ -120,7 +123,11 @@ impl Storage {
         state.end.clone().map_or(Ok(()), Err)?;
         let is_new = !state.topics.contains_key(name);
         let new = CatalogEntry {
-            row: TopicRow { name: name.into(), log_id, partitions },
+            row: TopicRow {
+                name: name.into(),
+                log_id,
+                partitions,
+            },
             is_open: false,
         };
         let entry = state.topics.entry(name.into()).or_insert(new);
@@ -136,16 +143,28 @@ impl Storage {
         entry.is_open = true;
         let (storage, row) = (self.clone(), entry.row.clone());
         drop(state);
-        Ok(StoredTopic { storage, row, config, is_new })
+        Ok(StoredTopic {
+            storage,
+            row,
+            config,
+            is_new,
+        })
     }
 
     /// Requests that a stored topic is erased. Returns `None` if there is none, or if the topic has
     /// been declared and `is_declared` is `false`.
     pub(crate) fn erase_topic(&self, name: &str, is_declared: bool) -> Option<Ticket> {
         let mut state = self.state.lock();
-        state.topics.get_mut(name).filter(|entry| entry.is_open == is_declared)?.is_open = true;
+        state
+            .topics
+            .get_mut(name)
+            .filter(|entry| entry.is_open == is_declared)?
+            .is_open = true;
         drop(state);
-        Some(self.request(Request::RemoveTopic { name: name.into(), erase: true }))
+        Some(self.request(Request::RemoveTopic {
+            name: name.into(),
+            erase: true,
+        }))
     }
 
     /// Requests that the state of a deleted group is erased.
@@ -198,7 +217,11 @@ impl Storage {
 
     /// Returns the error with which the writer has finished, if any.
     pub(crate) fn failure(&self) -> Option<StorageError> {
-        self.state.lock().end.clone().filter(|end| end.kind() != StorageErrorKind::Closed)
+        self.state
+            .lock()
+            .end
+            .clone()
+            .filter(|end| end.kind() != StorageErrorKind::Closed)
     }
 
     /// Returns `true` if there are requests. Otherwise the next one wakes `waker`.
@@ -238,7 +261,11 @@ impl Storage {
         for (name, is_erased) in removed {
             match is_erased {
                 true => drop(state.topics.remove(&name)),
-                false => state.topics.get_mut(&name).into_iter().for_each(|e| e.is_open = false),
+                false => state
+                    .topics
+                    .get_mut(&name)
+                    .into_iter()
+                    .for_each(|e| e.is_open = false),
             }
         }
         drop(state);
@@ -257,7 +284,9 @@ impl Storage {
         state.end = Some(end.clone());
         let requests = std::mem::take(&mut state.requests);
         drop(state);
-        requests.into_iter().for_each(|request| fail_request(request, &end));
+        requests
+            .into_iter()
+            .for_each(|request| fail_request(request, &end));
         self.waiters.fence_and_wake();
         self.finished.cancel();
     }
@@ -278,9 +307,17 @@ fn read_catalog(store: &dyn Store) -> Result<BTreeMap<String, CatalogEntry>, Sto
             next = Some(parse::<TopicRow>(value));
             ControlFlow::Break(())
         })?;
-        let Some(row) = next.transpose()? else { return Ok(topics) };
+        let Some(row) = next.transpose()? else {
+            return Ok(topics);
+        };
         start = Key::topic(&row.name).prefixed().end;
-        topics.insert(row.name.clone(), CatalogEntry { row, is_open: false });
+        topics.insert(
+            row.name.clone(),
+            CatalogEntry {
+                row,
+                is_open: false,
+            },
+        );
     }
 }
 
@@ -301,8 +338,18 @@ impl StoredTopic {
     fn partition(&self, partition: u32) -> Result<(Chunks, PartitionRow), StorageError> {
         let (store, topic) = (self.storage.store.clone(), Arc::from(&*self.row.name));
         let rows = read_rows(&*store, &Key::partition(&topic, partition))?;
-        let row = rows.first().map_or(Ok(PartitionRow::default()), |value| parse(value))?;
-        Ok((Chunks { store, config: self.config.clone(), topic, partition }, row))
+        let row = rows
+            .first()
+            .map_or(Ok(PartitionRow::default()), |value| parse(value))?;
+        Ok((
+            Chunks {
+                store,
+                config: self.config.clone(),
+                topic,
+                partition,
+            },
+            row,
+        ))
     }
 
     /// Returns the external log of a partition whose ring has this capacity.
@@ -311,8 +358,19 @@ impl StoredTopic {
         partition: u32,
         capacity: usize,
     ) -> Result<Box<ExternalLog>, StorageError> {
-        let (chunks, PartitionRow { start, expired_end, end, .. }) = self.partition(partition)?;
-        let start = LogStart { offset: start, expired_end };
+        let (
+            chunks,
+            PartitionRow {
+                start,
+                expired_end,
+                end,
+                ..
+            },
+        ) = self.partition(partition)?;
+        let start = LogStart {
+            offset: start,
+            expired_end,
+        };
         Ok(ExternalLog::new(Box::new(chunks), start, end, capacity))
     }
 
@@ -339,7 +397,10 @@ impl StoredTopic {
     /// Frees the name of a topic that could not be created. What was stored before stays.
     pub(crate) fn abandon(&self) -> Ticket {
         let name = self.row.name.clone();
-        self.storage.request(Request::RemoveTopic { name, erase: self.is_new })
+        self.storage.request(Request::RemoveTopic {
+            name,
+            erase: self.is_new,
+        })
     }
 
     /// Reads the offsets and the dead letters of a group.

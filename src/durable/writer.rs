@@ -84,10 +84,17 @@ pub(super) struct TopicWriter {
 impl TopicWriter {
     /// Returns `true` if some group differs from what is stored.
     fn has_changed_group(&self) -> bool {
-        self.host.groups().iter().filter(|group| group.settings.is_stored()).any(|group| {
-            let writer = self.groups.get(&group.name).filter(|writer| writer.is_for(group));
-            writer.is_none_or(|writer| writer.has_changed(group))
-        })
+        self.host
+            .groups()
+            .iter()
+            .filter(|group| group.settings.is_stored())
+            .any(|group| {
+                let writer = self
+                    .groups
+                    .get(&group.name)
+                    .filter(|writer| writer.is_for(group));
+                writer.is_none_or(|writer| writer.has_changed(group))
+            })
     }
 
     /// Reads the state of all groups, or only of those that the writer has not seen before.
@@ -101,14 +108,23 @@ impl TopicWriter {
 
         let (all, mut selected) = (self.host.groups(), Vec::new());
         for group in all.iter().filter(|group| group.settings.is_stored()) {
-            let is_new = !self.groups.get(&group.name).is_some_and(|writer| writer.is_for(group));
+            let is_new = !self
+                .groups
+                .get(&group.name)
+                .is_some_and(|writer| writer.is_for(group));
             if is_new {
-                self.groups.insert(group.name.clone(), GroupWriter::new(&*storage.store, group)?);
+                self.groups.insert(
+                    group.name.clone(),
+                    GroupWriter::new(&*storage.store, group)?,
+                );
             }
             selected.extend((is_new || !only_new).then_some(group));
         }
         for upstream in all.iter().flat_map(|group| &group.settings.upstream) {
-            self.groups.get_mut(&upstream.name).into_iter().for_each(|up| up.has_stages = true);
+            self.groups
+                .get_mut(&upstream.name)
+                .into_iter()
+                .for_each(|up| up.has_stages = true);
         }
         // Read a stage before its upstream groups (invariant 4).
         selected.sort_by_key(|group| Reverse(group.cursor(0).depth()));
@@ -131,7 +147,10 @@ impl TopicWriter {
         for ((index, partition), &end) in (0..).zip(&mut self.partitions).zip(ends) {
             *encoded = encoded.clone().and(partition.append(end, changes));
             if partition.apply_retention(now, changes)? {
-                self.host.groups().iter().for_each(|group| _ = group.trim(index));
+                self.host
+                    .groups()
+                    .iter()
+                    .for_each(|group| _ = group.trim(index));
             }
             partition.save_row(changes);
         }
@@ -152,8 +171,16 @@ impl TopicWriter {
         changes: &mut Vec<Change>,
     ) -> Result<(), StorageError> {
         let ends = self.prepared_ends();
-        for GroupSnapshot { group, snapshot, is_late } in snapshots {
-            let writer = self.groups.get_mut(&group.name).filter(|writer| writer.is_for(group));
+        for GroupSnapshot {
+            group,
+            snapshot,
+            is_late,
+        } in snapshots
+        {
+            let writer = self
+                .groups
+                .get_mut(&group.name)
+                .filter(|writer| writer.is_for(group));
             if let Some(writer) = writer.filter(|writer| is_last || writer.is_new()) {
                 writer.save(snapshot, *is_late || !is_last, &ends, &*self.codec, changes)?;
             }
@@ -162,13 +189,20 @@ impl TopicWriter {
     }
 
     pub(super) fn fail(&self, error: &StorageError) {
-        self.partitions.iter().for_each(|partition| partition.fail(error));
+        self.partitions
+            .iter()
+            .for_each(|partition| partition.fail(error));
         self.host.seal();
 
         // A close or a deletion has already stopped the groups. After a failure, an ack or a seek
         // would succeed, although it can never be stored.
         if error.kind() != StorageErrorKind::Closed {
-            for group in self.host.groups().iter().filter(|group| group.settings.is_stored()) {
+            for group in self
+                .host
+                .groups()
+                .iter()
+                .filter(|group| group.settings.is_stored())
+            {
                 group.freeze();
             }
         }
@@ -187,20 +221,32 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn new(storage: Arc<Storage>) -> Self {
-        let outcome =
-            Err(StorageError::new(StorageErrorKind::Io, "the storage thread has stopped"));
-        Self { storage, topics: Vec::new(), save_at: None, request_waiter: None, outcome }
+        let outcome = Err(StorageError::new(
+            StorageErrorKind::Io,
+            "the storage thread has stopped",
+        ));
+        Self {
+            storage,
+            topics: Vec::new(),
+            save_at: None,
+            request_waiter: None,
+            outcome,
+        }
     }
 
     fn partitions(&mut self) -> impl Iterator<Item = &mut PartitionWriter> {
-        self.topics.iter_mut().flat_map(|topic| &mut topic.partitions)
+        self.topics
+            .iter_mut()
+            .flat_map(|topic| &mut topic.partitions)
     }
 
     /// Returns when the next round is due. If that is in the future, `waker` will be woken
     /// when a request or a change to a group makes it earlier.
     fn next_round(&mut self, waker: Option<&Waker>) -> Result<Timestamp, StorageError> {
         if self.storage.has_requests(&mut self.request_waiter, waker)
-            || self.partitions().any(|partition| partition.new_records() > 0)
+            || self
+                .partitions()
+                .any(|partition| partition.new_records() > 0)
         {
             return Ok(Timestamp::ZERO);
         }
@@ -208,11 +254,17 @@ impl Writer {
             // After the first change, further commits need not wake the writer.
             waker.inspect(|waker| self.partitions().for_each(|p| p.wait_for_commit(waker)));
             if self.topics.iter().any(TopicWriter::has_changed_group) {
-                self.save_at = Some(self.storage.now().saturating_add(self.storage.save_interval));
+                self.save_at = Some(
+                    self.storage
+                        .now()
+                        .saturating_add(self.storage.save_interval),
+                );
             }
         }
         let save_at = self.save_at.unwrap_or(Timestamp::MAX);
-        self.partitions().try_fold(save_at, |due, partition| Ok(due.min(partition.next_removal()?)))
+        self.partitions().try_fold(save_at, |due, partition| {
+            Ok(due.min(partition.next_removal()?))
+        })
     }
 
     /// Spins while records keep arriving and no caller waits for them. Otherwise the first record
@@ -225,7 +277,11 @@ impl Writer {
             && !self.storage.has_requests(&mut self.request_waiter, None)
             && !self.partitions().any(|partition| partition.is_urgent())
         {
-            match self.partitions().map(|partition| partition.new_records()).sum() {
+            match self
+                .partitions()
+                .map(|partition| partition.new_records())
+                .sum()
+            {
                 0 => return,
                 count if count > seen => (seen, last_publish) = (count, now),
                 _ => {}
@@ -267,7 +323,9 @@ impl Writer {
     fn remove_topic(&mut self, name: &str, erase: bool, changes: &mut Vec<Change>) {
         if let Some(index) = self.topics.iter().position(|topic| topic.row.name == name) {
             let error = format!("topic `{name}` has been deleted");
-            self.topics.remove(index).fail(&StorageError::new(StorageErrorKind::Closed, error));
+            self.topics
+                .remove(index)
+                .fail(&StorageError::new(StorageErrorKind::Closed, error));
         }
         if erase {
             let prefixes = [Key::topic(name), Key::chunks(name)];
@@ -276,23 +334,36 @@ impl Writer {
     }
 
     fn erase_group(&mut self, group: &Group, changes: &mut Vec<Change>) {
-        if let Some(topic) = self.topics.iter_mut().find(|t| t.row.log_id == group.topic.log_id) {
+        if let Some(topic) = self
+            .topics
+            .iter_mut()
+            .find(|t| t.row.log_id == group.topic.log_id)
+        {
             // If the name already has a new group, this makes the writer save all of it again.
             topic.groups.remove(&group.name);
-            changes.push(Change::Remove(Key::group(&topic.row.name, &group.name).prefixed()));
+            changes.push(Change::Remove(
+                Key::group(&topic.row.name, &group.name).prefixed(),
+            ));
         }
     }
 
     /// Performs steps 2 to 6. `changes` are those of the requests.
     fn store_topics(&mut self, mut changes: Vec<Change>) -> Result<(), StorageError> {
-        let snapshots = self.topics.iter_mut().map(|topic| topic.snapshots(&self.storage, false));
+        let snapshots = self
+            .topics
+            .iter_mut()
+            .map(|topic| topic.snapshots(&self.storage, false));
         let mut snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
         for topic in self.storage.take_new_topics() {
             self.add_topic(topic, &mut changes);
             snapshots.push(Vec::new());
         }
         let ends_of = |topic: &TopicWriter| -> Vec<_> {
-            topic.partitions.iter().map(|partition| partition.log.ring().end()).collect()
+            topic
+                .partitions
+                .iter()
+                .map(|partition| partition.log.ring().end())
+                .collect()
         };
         let ends: Vec<_> = self.topics.iter().map(ends_of).collect();
         for (topic, snapshots) in self.topics.iter_mut().zip(&mut snapshots) {
@@ -323,10 +394,17 @@ impl Writer {
         let recheck = waker.is_some_and(|w| self.partitions().any(|p| p.wait_for_record(w)));
         let due = self.next_round(waker)?;
         if due == Timestamp::MAX || due > self.storage.now() {
-            return Ok(Step::Idle(Sleep { until: due, recheck }));
+            return Ok(Step::Idle(Sleep {
+                until: due,
+                recheck,
+            }));
         }
         self.linger();
-        Ok(if self.run_round()? { Step::Progress } else { Step::Done })
+        Ok(if self.run_round()? {
+            Step::Progress
+        } else {
+            Step::Done
+        })
     }
 }
 
@@ -344,6 +422,7 @@ impl Job for Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.storage.finish(self.outcome.clone(), std::mem::take(&mut self.topics));
+        self.storage
+            .finish(self.outcome.clone(), std::mem::take(&mut self.topics));
     }
 }

@@ -96,7 +96,8 @@ impl<E: Executor + ?Sized> Executor for Arc<E> {
 /// Sends each task to the channel's receiver, which must run or poll it.
 impl Executor for mpsc::Sender<Task> {
     fn spawn(&self, task: Task) -> io::Result<()> {
-        self.send(task).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.send(task)
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -224,7 +225,11 @@ pub(crate) fn with_stack_for<R: Send>(payload_size: usize, mut f: impl FnMut() -
     }
 
     let builder = thread_builder(DELAY_THREAD.to_owned(), payload_size);
-    match thread::scope(|scope| builder.spawn_scoped(scope, &mut f).map(|thread| thread.join())) {
+    match thread::scope(|scope| {
+        builder
+            .spawn_scoped(scope, &mut f)
+            .map(|thread| thread.join())
+    }) {
         Ok(Ok(result)) => result,
         Ok(Err(panic)) => std::panic::resume_unwind(panic),
         // No thread can start, so the caller's own stack is the only one.
@@ -240,18 +245,33 @@ impl Task {
 
         impl<F: FnMut(&Waker) -> bool + Send> Job for FnJob<F> {
             fn poll(&mut self, waker: Option<&Waker>) -> Step {
-                if (self.0)(waker.unwrap()) { Step::Done } else { Step::Idle(Sleep::UNTIL_WOKEN) }
+                if (self.0)(waker.unwrap()) {
+                    Step::Done
+                } else {
+                    Step::Idle(Sleep::UNTIL_WOKEN)
+                }
             }
         }
 
-        let (clock, job) = (Arc::new(crate::time::ManualClock::new()), Box::new(FnJob(poll)));
-        Self { name: String::new(), payload_size: 0, clock, strategy: WaitStrategy::Park, job }
+        let (clock, job) = (
+            Arc::new(crate::time::ManualClock::new()),
+            Box::new(FnJob(poll)),
+        );
+        Self {
+            name: String::new(),
+            payload_size: 0,
+            clock,
+            strategy: WaitStrategy::Park,
+            job,
+        }
     }
 }
 
 impl fmt::Debug for Task {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Task").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("Task")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 
@@ -280,7 +300,15 @@ impl Runtime {
     ) -> Self {
         let timer = Timer::new(clock.clone());
         let closing = CancellationToken::new();
-        Self { clock, executor, system_executor, strategy, seed, timer, closing }
+        Self {
+            clock,
+            executor,
+            system_executor,
+            strategy,
+            seed,
+            timer,
+            closing,
+        }
     }
 
     /// Returns the settings for a wait with the broker's clock and strategy.
@@ -297,7 +325,9 @@ impl Runtime {
             strategy: WaitStrategy::Park,
             job: Box::new(job),
         };
-        self.system_executor.spawn(task).map_err(|error| Error::Spawn(error.into()))
+        self.system_executor
+            .spawn(task)
+            .map_err(|error| Error::Spawn(error.into()))
     }
 
     /// Starts the timer unless it is running.

@@ -44,22 +44,28 @@ impl PinnedThreads {
     /// Creates an executor whose threads may each run on any of `cpus`. CPUs are numbered from 0,
     /// as for `taskset`.
     pub fn new(cpus: impl IntoIterator<Item = usize>) -> Self {
-        Self { cpus: cpus.into_iter().collect() }
+        Self {
+            cpus: cpus.into_iter().collect(),
+        }
     }
 }
 
 impl Executor for PinnedThreads {
     fn spawn(&self, task: Task) -> io::Result<()> {
         let (cpus, (sender, receiver)) = (self.cpus.clone(), mpsc::channel());
-        task.thread_builder().spawn(move || match set_affinity(&cpus) {
-            Ok(()) => {
-                let _ = sender.send(Ok(()));
-                task.run();
-            }
-            // Return the task, so that its member has left when the caller sees the error.
-            Err(error) => _ = sender.send(Err((error, task))),
-        })?;
-        receiver.recv().map_err(io::Error::other)?.map_err(|(error, _task)| error)
+        task.thread_builder()
+            .spawn(move || match set_affinity(&cpus) {
+                Ok(()) => {
+                    let _ = sender.send(Ok(()));
+                    task.run();
+                }
+                // Return the task, so that its member has left when the caller sees the error.
+                Err(error) => _ = sender.send(Err((error, task))),
+            })?;
+        receiver
+            .recv()
+            .map_err(io::Error::other)?
+            .map_err(|(error, _task)| error)
     }
 }
 
@@ -70,17 +76,25 @@ fn set_affinity(cpus: &[usize]) -> io::Result<()> {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
     if cpus.is_empty() {
-        return Err(io::Error::new(ErrorKind::InvalidInput, "the CPU set is empty"));
+        return Err(io::Error::new(
+            ErrorKind::InvalidInput,
+            "the CPU set is empty",
+        ));
     }
     let mut requested = CpuSet::new();
-    cpus.iter().filter(|&&cpu| cpu < CpuSet::MAX_CPU).for_each(|&cpu| requested.set(cpu));
+    cpus.iter()
+        .filter(|&&cpu| cpu < CpuSet::MAX_CPU)
+        .for_each(|&cpu| requested.set(cpu));
     // The kernel ignores unavailable CPUs, and fails with `EINVAL` only if none remains.
     let effective = match sched_setaffinity(None, &requested) {
         Ok(()) => sched_getaffinity(None)?,
         Err(Errno::INVAL) => CpuSet::new(),
         Err(error) => return Err(error.into()),
     };
-    match cpus.iter().find(|&&cpu| cpu >= CpuSet::MAX_CPU || !effective.is_set(cpu)) {
+    match cpus
+        .iter()
+        .find(|&&cpu| cpu >= CpuSet::MAX_CPU || !effective.is_set(cpu))
+    {
         Some(cpu) => {
             let message = format!("CPU {cpu} is not available to this process");
             Err(io::Error::new(ErrorKind::InvalidInput, message))
@@ -91,5 +105,8 @@ fn set_affinity(cpus: &[usize]) -> io::Result<()> {
 
 #[cfg(not(target_os = "linux"))]
 fn set_affinity(_cpus: &[usize]) -> io::Result<()> {
-    Err(io::Error::new(ErrorKind::Unsupported, "thread affinity is supported only on Linux"))
+    Err(io::Error::new(
+        ErrorKind::Unsupported,
+        "thread affinity is supported only on Linux",
+    ))
 }

@@ -142,7 +142,11 @@ impl Pool {
 
     fn start(size: usize, max_threads: usize, spawn: Spawner) -> Result<Self, Error> {
         Error::require(size > 0, "threads", "a pool needs at least one thread")?;
-        Error::require(max_threads >= size, "max_threads", "must not be less than `threads`")?;
+        Error::require(
+            max_threads >= size,
+            "max_threads",
+            "must not be less than `threads`",
+        )?;
         // If a thread cannot start, dropping the handle stops the earlier ones.
         let handle = Handle(Arc::new(Scheduler {
             queue: BlockingQueue::new(),
@@ -163,7 +167,11 @@ impl Pool {
 
 impl Executor for Pool {
     fn spawn(&self, task: Task) -> io::Result<()> {
-        let Task { mut job, payload_size, .. } = task;
+        let Task {
+            mut job,
+            payload_size,
+            ..
+        } = task;
         if payload_size > MAX_PAYLOAD_SIZE {
             let message = format!(
                 "the payload type has {payload_size} bytes, but a pool thread's stack allows only \
@@ -201,7 +209,9 @@ type ThreadBody = Box<dyn FnOnce() + Send>;
 type Spawner = Box<dyn Fn(usize, ThreadBody) -> io::Result<()> + Send + Sync>;
 
 fn spawn_thread(index: usize, body: ThreadBody) -> io::Result<()> {
-    super::thread_builder(format!("ringlog-pool-{index}"), MAX_PAYLOAD_SIZE).spawn(body).map(drop)
+    super::thread_builder(format!("ringlog-pool-{index}"), MAX_PAYLOAD_SIZE)
+        .spawn(body)
+        .map(drop)
 }
 
 /// The state that a pool's handles, threads and tasks share.
@@ -237,7 +247,10 @@ impl Scheduler {
         self.users.fetch_add(1, Relaxed);
         Waker::from(Node::new(PoolTask {
             state: AtomicUsize::new(0),
-            work: Mutex::new(Some(Work { job, alarm: Alarm::default() })),
+            work: Mutex::new(Some(Work {
+                job,
+                alarm: Alarm::default(),
+            })),
             handover: RaceDetector::default(),
             scheduler: self.clone(),
         }))
@@ -347,7 +360,11 @@ impl Node<PoolTask> {
         // Pairs with the end of this function and with `wake_by_ref`.
         self.state.swap(RUNNING, Acquire);
         self.handover.write();
-        let mut work = self.work.lock().take().expect("a queued task is not running or finished");
+        let mut work = self
+            .work
+            .lock()
+            .take()
+            .expect("a queued task is not running or finished");
         let waker = Waker::from(self.clone());
         let end = unwind::contain(|| work.poll(&waker, &self.scheduler)).unwrap_or(TurnEnd::Done);
         if end == TurnEnd::Done {
@@ -427,7 +444,11 @@ mod tests {
         let (alive, freed) = mpsc::channel();
         let spawn = move |index, body| {
             let _owned_by_pool = &alive;
-            if index < limit { spawn_thread(index, body) } else { Err(io::Error::other("limit")) }
+            if index < limit {
+                spawn_thread(index, body)
+            } else {
+                Err(io::Error::other("limit"))
+            }
         };
         (Pool::start(size, usize::MAX, Box::new(spawn)), freed)
     }
@@ -469,14 +490,20 @@ mod tests {
     #[test]
     fn last_thread_may_not_block_if_no_thread_can_start() {
         let pool = pool(1, 1).0.unwrap();
-        assert_eq!([run(&pool, may_block), run(&pool, may_block)], [Some(false); 2]);
+        assert_eq!(
+            [run(&pool, may_block), run(&pool, may_block)],
+            [Some(false); 2]
+        );
     }
 
     #[test]
     fn panic_in_a_task_does_not_end_the_thread() {
         let (pool, freed) = pool(1, 1);
         let pool = pool.unwrap();
-        assert_eq!(run::<()>(&pool, || std::panic::resume_unwind(Box::new(()))), None);
+        assert_eq!(
+            run::<()>(&pool, || std::panic::resume_unwind(Box::new(()))),
+            None
+        );
         assert_eq!(run(&pool, || 1), Some(1));
         drop(pool);
         assert_freed(freed);
@@ -503,8 +530,15 @@ mod tests {
         impl Job for Recheck {
             fn poll(&mut self, _: Option<&Waker>) -> Step {
                 self.1 += 1;
-                let sleep = Sleep { recheck: true, ..Sleep::UNTIL_WOKEN };
-                if self.1 > 2 { Step::Done } else { Step::Idle(sleep) }
+                let sleep = Sleep {
+                    recheck: true,
+                    ..Sleep::UNTIL_WOKEN
+                };
+                if self.1 > 2 {
+                    Step::Done
+                } else {
+                    Step::Idle(sleep)
+                }
             }
 
             fn runtime(&self) -> Option<&Runtime> {
@@ -516,7 +550,10 @@ mod tests {
         let runtime = Runtime::new(clock, threads.clone(), threads, Default::default(), 0);
         let (pool, (sender, finished)) = (Pool::new(1).unwrap(), mpsc::channel());
         // A real job keeps its waker too.
-        let waker = pool.0.0.add_idle_task(Box::new(Recheck(runtime, 0, sender)));
+        let waker = pool
+            .0
+            .0
+            .add_idle_task(Box::new(Recheck(runtime, 0, sender)));
         waker.wake_by_ref();
         assert_freed(finished);
     }
@@ -543,7 +580,10 @@ mod tests {
         let locks = LOCKS_TAKEN.get();
         list.wake();
         assert_eq!(LOCKS_TAKEN.get(), locks);
-        let direct = woken_by.iter().take(100).filter(|&id| id == thread::current().id());
+        let direct = woken_by
+            .iter()
+            .take(100)
+            .filter(|&id| id == thread::current().id());
         assert_eq!(direct.count(), 16);
 
         let scheduler = pool.0.0.clone();

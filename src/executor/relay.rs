@@ -44,9 +44,14 @@ impl Waiter {
         scheduler: Option<&Arc<Scheduler>>,
     ) -> Self {
         let is_long = |_: &_| (MAX_DIRECT_WAITERS..).contains(&list.len());
-        let relay = scheduler.filter(is_long).map(|scheduler| Relay::of(list, scheduler));
+        let relay = scheduler
+            .filter(is_long)
+            .map(|scheduler| Relay::of(list, scheduler));
         let list = relay.as_ref().map_or(list, |relay| &relay.waiters);
-        Self { registration: list.register(waker), relay }
+        Self {
+            registration: list.register(waker),
+            relay,
+        }
     }
 
     /// Asks for one wake-up. The caller must then synchronize and check its condition.
@@ -82,7 +87,13 @@ impl Relay {
         let new = Arc::new_cyclic(|relay| {
             let task = scheduler.add_idle_task(Box::new(RelayJob(relay.clone())));
             let registration = Mutex::new(list.register(task.clone()));
-            Self { waiters: Arc::default(), registration, key, task, scheduler: scheduler.clone() }
+            Self {
+                waiters: Arc::default(),
+                registration,
+                key,
+                task,
+                scheduler: scheduler.clone(),
+            }
         });
         let mut relays = scheduler.relays.lock();
         let winner = find(&relays);
@@ -103,7 +114,10 @@ impl Drop for Relay {
     fn drop(&mut self) {
         let mut relays = self.scheduler.relays.lock();
         // A newer relay may have replaced this one.
-        if relays.get(&self.key).is_some_and(|relay| relay.strong_count() == 0) {
+        if relays
+            .get(&self.key)
+            .is_some_and(|relay| relay.strong_count() == 0)
+        {
             relays.remove(&self.key);
         }
         drop(relays);
@@ -116,7 +130,9 @@ struct RelayJob(Weak<Relay>);
 
 impl Job for RelayJob {
     fn poll(&mut self, _: Option<&Waker>) -> Step {
-        let Some(relay) = self.0.upgrade() else { return Step::Done };
+        let Some(relay) = self.0.upgrade() else {
+            return Step::Done;
+        };
         relay.waiters.wake();
         Step::Idle(Sleep::UNTIL_WOKEN)
     }

@@ -44,11 +44,19 @@ impl TaskWait {
     ) -> Poll<Result<R, Interrupted>> {
         let sleep = match checked {
             Ok(result) => return Poll::Ready(Ok(result)),
-            Err(sleep) => Sleep { until: sleep.until.min(self.deadline), ..sleep },
+            Err(sleep) => Sleep {
+                until: sleep.until.min(self.deadline),
+                ..sleep
+            },
         };
         let (clock, strategy) = (&*self.runtime.clock, self.runtime.strategy);
         let tokens = self.tokens.each_ref().map(Option::as_ref);
-        let wait = Wait { clock, strategy, deadline: self.deadline, tokens };
+        let wait = Wait {
+            clock,
+            strategy,
+            deadline: self.deadline,
+            tokens,
+        };
         wait.check_interrupted(&mut self.registrations, Some(waker))?;
         self.runtime.set_alarm(&mut self.alarm, sleep, waker);
         Poll::Pending

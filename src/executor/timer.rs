@@ -25,7 +25,9 @@ pub(crate) struct Alarm(Option<(Arc<Mutex<State>>, Key)>);
 
 impl Alarm {
     fn is_scheduled(&self) -> bool {
-        self.0.as_ref().is_some_and(|(state, key)| state.lock().alarms.contains_key(key))
+        self.0
+            .as_ref()
+            .is_some_and(|(state, key)| state.lock().alarms.contains_key(key))
     }
 }
 
@@ -82,23 +84,39 @@ struct State {
 impl State {
     fn new_key(&mut self, time: Timestamp) -> Key {
         self.scheduled += 1;
-        Key { time, sequence: self.scheduled }
+        Key {
+            time,
+            sequence: self.scheduled,
+        }
     }
 
     fn remove(&mut self, key: Key) -> [Option<Waker>; 2] {
-        [self.alarms.remove(&key), self.rechecks.as_mut().and_then(|(_, all)| all.remove(&key))]
+        [
+            self.alarms.remove(&key),
+            self.rechecks.as_mut().and_then(|(_, all)| all.remove(&key)),
+        ]
     }
 
     /// Returns the sleep after which the timer's task has work to do.
     fn next_sleep(&self) -> Sleep {
-        let until = self.alarms.keys().next().map_or(Timestamp::MAX, |key| key.time);
-        Sleep { until, recheck: self.rechecks.is_some() }
+        let until = self
+            .alarms
+            .keys()
+            .next()
+            .map_or(Timestamp::MAX, |key| key.time);
+        Sleep {
+            until,
+            recheck: self.rechecks.is_some(),
+        }
     }
 }
 
 impl Timer {
     pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
-        Self { clock, state: Arc::default() }
+        Self {
+            clock,
+            state: Arc::default(),
+        }
     }
 
     pub(super) fn start(
@@ -108,7 +126,10 @@ impl Timer {
         if mem::replace(&mut self.state.lock().started, true) {
             return Ok(());
         }
-        let job = TimerJob { clock: self.clock.clone(), state: self.state.clone() };
+        let job = TimerJob {
+            clock: self.clock.clone(),
+            state: self.state.clone(),
+        };
         spawn(job).inspect_err(|_| self.state.lock().started = false)
     }
 
@@ -136,12 +157,19 @@ impl Timer {
             state.alarms.extend(on_time.map(|waker| (key, waker)));
             if let Some(waker) = on_recheck {
                 let due = Instant::now() + Sleep::RECHECK_INTERVAL;
-                state.rechecks.get_or_insert((due, BTreeMap::new())).1.insert(key, waker);
+                state
+                    .rechecks
+                    .get_or_insert((due, BTreeMap::new()))
+                    .1
+                    .insert(key, waker);
             }
             (key, replaced)
         });
         alarm.0.get_or_insert_with(|| (self.state.clone(), key)).1 = key;
-        replaced.into_iter().flatten().for_each(unwind::drop_contained);
+        replaced
+            .into_iter()
+            .flatten()
+            .for_each(unwind::drop_contained);
     }
 
     /// Applies a change, and wakes the timer's task if that would now sleep for too long.
@@ -178,7 +206,11 @@ impl Job for TimerJob {
         }
         let rechecks = state.rechecks.take_if(|(due, _)| *due <= Instant::now());
         let mut due = Vec::from_iter(rechecks.into_iter().flat_map(|(_, all)| all.into_values()));
-        while let Some(alarm) = state.alarms.first_entry().filter(|alarm| alarm.key().time <= now) {
+        while let Some(alarm) = state
+            .alarms
+            .first_entry()
+            .filter(|alarm| alarm.key().time <= now)
+        {
             due.push(alarm.remove());
         }
         if due.is_empty() {
@@ -205,7 +237,10 @@ mod tests {
         let scheduled = || {
             let state = timer.state.lock();
             let times = Vec::from_iter(state.alarms.keys().map(|key| key.time));
-            (times, state.rechecks.as_ref().map_or(0, |(_, all)| all.len()))
+            (
+                times,
+                state.rechecks.as_ref().map_or(0, |(_, all)| all.len()),
+            )
         };
         for (nanos, recheck) in [(5, true), (5, true), (9, false), (2, true)] {
             let until = Timestamp::from_nanos(nanos);

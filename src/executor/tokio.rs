@@ -65,7 +65,9 @@ impl BlockedTime {
 
         // The previous sleep may have belonged to an earlier wait, so count only its own length.
         if then == now {
-            let slept = real_now.saturating_duration_since(real_then).min(THREAD_CHECK_INTERVAL);
+            let slept = real_now
+                .saturating_duration_since(real_then)
+                .min(THREAD_CHECK_INTERVAL);
             self.total.fetch_add(slept.as_nanos() as u64, Relaxed);
         }
     }
@@ -78,7 +80,11 @@ impl TokioClock {
         let start = sleep_until(Instant::now()).deadline();
 
         let origin = (start, SystemClock::new().now());
-        Self { handle: handle.clone(), origin, blocked_time: Arc::default() }
+        Self {
+            handle: handle.clone(),
+            origin,
+            blocked_time: Arc::default(),
+        }
     }
 
     fn runtime_now(&self) -> Instant {
@@ -138,7 +144,9 @@ impl TokioClock {
     async fn run_blocking(self, job: Weak<BlockingJob>, signal: Arc<Signal>) {
         loop {
             let job = job.clone();
-            let turn = self.handle.spawn_blocking(move || job.upgrade()?.run_until_idle());
+            let turn = self
+                .handle
+                .spawn_blocking(move || job.upgrade()?.run_until_idle());
             let Ok(Some(until)) = turn.await else { return };
 
             let mut timer = pin!(sleep_until(self.origin.0));
@@ -156,7 +164,9 @@ impl TokioClock {
 impl Clock for TokioClock {
     fn now(&self) -> Timestamp {
         let elapsed = self.runtime_now().saturating_duration_since(self.origin.0);
-        self.origin.1.saturating_add(elapsed + self.blocked_time.total())
+        self.origin
+            .1
+            .saturating_add(elapsed + self.blocked_time.total())
     }
 
     fn wake_at(&self, deadline: Timestamp, _: &Waker) -> Option<Duration> {
@@ -164,7 +174,11 @@ impl Clock for TokioClock {
             self.blocked_time.before_sleep(self.runtime_now());
         }
 
-        Some(deadline.saturating_duration_since(self.now()).min(THREAD_CHECK_INTERVAL))
+        Some(
+            deadline
+                .saturating_duration_since(self.now())
+                .min(THREAD_CHECK_INTERVAL),
+        )
     }
 }
 
@@ -183,8 +197,10 @@ impl Executor for TokioClock {
         });
 
         let builder = task.thread_builder();
-        let job =
-            Arc::new(BlockingJob { task: Mutex::new(Some(task)), waker: signal.clone().into() });
+        let job = Arc::new(BlockingJob {
+            task: Mutex::new(Some(task)),
+            waker: signal.clone().into(),
+        });
         let weak = Arc::downgrade(&job);
 
         builder.spawn(move || {
@@ -243,7 +259,11 @@ impl Signal {
         self.task.register(cx.waker());
 
         // Acquire: the next turn sees what the task was woken for. Pairs with `wake_by_ref`.
-        if self.is_woken.swap(false, Acquire) { Poll::Ready(()) } else { Poll::Pending }
+        if self.is_woken.swap(false, Acquire) {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
     }
 }
 

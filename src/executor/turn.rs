@@ -34,7 +34,10 @@ enum State {
 
 impl<'a> Turn<'a> {
     pub(super) fn new(scheduler: &'a Scheduler) -> Self {
-        Self { scheduler, state: State::Uncontended }
+        Self {
+            scheduler,
+            state: State::Uncontended,
+        }
     }
 
     /// Returns `true` if the task may call its handler once more. Call this between two calls.
@@ -51,7 +54,11 @@ impl<'a> Turn<'a> {
                 if is_timed && clock.now() >= *deadline {
                     // Another thread may have taken the task that was waiting.
                     let is_needed = self.scheduler.has_waiting_task();
-                    self.state = if is_needed { State::Over } else { State::Uncontended };
+                    self.state = if is_needed {
+                        State::Over
+                    } else {
+                        State::Uncontended
+                    };
                 }
             }
             State::Uncontended | State::Over => {}

@@ -51,7 +51,10 @@ impl Group {
             Some(Refusal::Backpressure(topic)) => {
                 self.await_topic(topic, Some(last));
                 if !self.is_awaited_by(topic, Self::listed_and_blocking_topics) {
-                    return (Outcome::Defer(delay.unwrap_or(DEFAULT_DELAY).max(MIN_DELAY)), None);
+                    return (
+                        Outcome::Defer(delay.unwrap_or(DEFAULT_DELAY).max(MIN_DELAY)),
+                        None,
+                    );
                 }
             }
             Some(Refusal::Closed(closed)) if closed.is_shutdown_of(self.runtime()) => {
@@ -75,7 +78,11 @@ impl Group {
     pub(crate) fn action_after_refusal(&self, first: Position) -> Action {
         let is_first_time = self.dropped_after_refusal.lock().insert(first);
 
-        if is_first_time { Action::Release } else { Action::Fail(self.shutdown_failure()) }
+        if is_first_time {
+            Action::Release
+        } else {
+            Action::Fail(self.shutdown_failure())
+        }
     }
 
     /// Returns the failure of a handler whose publish has been refused because of a shutdown.
@@ -85,8 +92,14 @@ impl Group {
 
     /// Returns the member of a delivery, if that member is stopping or its broker is closing.
     fn holder_in_shutdown(&self, partition: u32, id: DeliveryId) -> Option<Arc<Member>> {
-        let holder = self.cursor(partition).inspect(|window| window.holder_of(id))?;
-        let member = self.membership.members().into_iter().find(|member| member.id == holder)?;
+        let holder = self
+            .cursor(partition)
+            .inspect(|window| window.holder_of(id))?;
+        let member = self
+            .membership
+            .members()
+            .into_iter()
+            .find(|member| member.id == holder)?;
 
         let is_shutdown = self.runtime().closing.is_cancelled() || member.stopping.is_cancelled();
         is_shutdown.then_some(member)
@@ -106,7 +119,10 @@ impl Group {
                 return;
             }
         }
-        awaited.push(AwaitedTopic { topic: topic.clone(), record });
+        awaited.push(AwaitedTopic {
+            topic: topic.clone(),
+            record,
+        });
     }
 
     fn is_still_awaited(&self, entry: &AwaitedTopic) -> bool {
@@ -114,7 +130,9 @@ impl Group {
             return false;
         }
 
-        entry.record.is_none_or(|record| self.committed(record.partition) <= record.offset)
+        entry
+            .record
+            .is_none_or(|record| self.committed(record.partition) <= record.offset)
     }
 
     /// Returns the topics on the group's list that it still waits for.
@@ -142,7 +160,9 @@ impl Group {
         if !self.may_block_publishers() {
             return false;
         }
-        let Some(list) = self.list.upgrade() else { return false };
+        let Some(list) = self.list.upgrade() else {
+            return false;
+        };
 
         let mut visited: Vec<Backpressure> = Vec::new();
         let mut frontier = vec![topic.clone()];
@@ -220,7 +240,10 @@ impl WaitingDeliveries<'_> {
             Self::All => true,
         };
         group.cursor(partition).inspect(|window: &Window| {
-            window.deliveries().filter(|&(id, member, _)| is_included(id, member)).collect()
+            window
+                .deliveries()
+                .filter(|&(id, member, _)| is_included(id, member))
+                .collect()
         })
     }
 }
@@ -251,7 +274,9 @@ impl SuspendedLeases {
 
         for partition in group.partitions() {
             let found = deliveries.find(group, partition);
-            let Some(&(_, _, offset)) = found.last() else { continue };
+            let Some(&(_, _, offset)) = found.last() else {
+                continue;
+            };
 
             // In a cycle, an expiry may be the only way to free the capacity. A cycle of blocked
             // publishes needs none, because one of them fails.
@@ -280,7 +305,13 @@ impl SuspendedLeases {
 
 impl Drop for SuspendedLeases {
     fn drop(&mut self) {
-        for SuspendedPartition { group, partition, suspensions, consumers } in &self.0 {
+        for SuspendedPartition {
+            group,
+            partition,
+            suspensions,
+            consumers,
+        } in &self.0
+        {
             let now = group.runtime().clock.now();
             group.update(*partition, |window| window.resume_leases(suspensions, now));
             group.membership.resume_poll_deadlines(consumers, now);

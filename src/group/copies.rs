@@ -63,7 +63,14 @@ impl Copies {
             let (committed, role) = (cursor.sequence(), GatingRole::Copies(this.clone()));
             let (offset, group) = (committed.offset(), committed.group.clone());
             let sequence = GatingSequence::new(role, group, offset, ring.capacity());
-            Self { sequence, cursor, selector, ring, copy_records: copy, saved: ArcCell::default() }
+            Self {
+                sequence,
+                cursor,
+                selector,
+                ring,
+                copy_records: copy,
+                saved: ArcCell::default(),
+            }
         })
     }
 
@@ -74,7 +81,10 @@ impl Copies {
         self.sequence.synchronize();
         self.saved.read(|Saved { copies, .. }| {
             let index = copies.partition_point(|copy| copy.offsets().end <= offset);
-            copies.get(index).filter(|copy| copy.contains(offset)).cloned()
+            copies
+                .get(index)
+                .filter(|copy| copy.contains(offset))
+                .cloned()
         })
     }
 
@@ -84,7 +94,9 @@ impl Copies {
         self.saved.read(|Saved { copies, .. }| {
             let index = copies.partition_point(|c| c.timestamp(c.offsets().end - 1) < Some(time));
             let mut end = copies[..index].last().map_or(0, |copy| copy.offsets().end);
-            let Some(copy) = copies.get(index) else { return (end, None) };
+            let Some(copy) = copies.get(index) else {
+                return (end, None);
+            };
             for offset in copy.offsets().clone() {
                 match copy.timestamp(offset) {
                     next if next >= Some(time) => return (end, next),
@@ -99,11 +111,21 @@ impl Copies {
     pub(super) fn after_commit(&self) {
         let committed = self.cursor.sequence().offset();
         self.sequence.advance_to(committed);
-        let is_obsolete =
-            |saved: &Saved| saved.copies.last().is_some_and(|last| last.offsets().end <= committed);
+        let is_obsolete = |saved: &Saved| {
+            saved
+                .copies
+                .last()
+                .is_some_and(|last| last.offsets().end <= committed)
+        };
         if self.saved.read(is_obsolete) {
             self.saved.update(|saved| match is_obsolete(saved) {
-                true => (Saved { end: saved.end, copies: Vec::new() }, ()),
+                true => (
+                    Saved {
+                        end: saved.end,
+                        copies: Vec::new(),
+                    },
+                    (),
+                ),
                 false => (saved.clone(), ()),
             });
         }
@@ -111,7 +133,15 @@ impl Copies {
 
     /// Drops the copies of a deleted group. A publisher that is still cloning adds no more.
     pub(super) fn clear(&self) {
-        self.saved.update(|_| (Saved { end: UNLIMITED, copies: Vec::new() }, ()));
+        self.saved.update(|_| {
+            (
+                Saved {
+                    end: UNLIMITED,
+                    copies: Vec::new(),
+                },
+                (),
+            )
+        });
     }
 
     /// Clones the needed records among `offsets`. It stops early at one that is not published yet.
@@ -131,7 +161,10 @@ impl Copies {
                 }
             }
         }
-        Saved { end: offsets.end, copies }
+        Saved {
+            end: offsets.end,
+            copies,
+        }
     }
 }
 
@@ -148,14 +181,28 @@ impl AdvanceSequence for Copies {
 
         let is_needed = |copy: &&Arc<CopiedRecords>| {
             let index = needed.partition_point(|range| range.end <= copy.offsets().start);
-            needed.get(index).is_some_and(|range| range.start < copy.offsets().end)
+            needed
+                .get(index)
+                .is_some_and(|range| range.start < copy.offsets().end)
         };
         let saved_end = self.saved.update(|old| {
             if old.end != previous_end || new.end <= previous_end {
                 return (old.clone(), old.end);
             }
-            let copies = old.copies.iter().filter(is_needed).chain(&new.copies).cloned().collect();
-            (Saved { end: new.end, copies }, new.end)
+            let copies = old
+                .copies
+                .iter()
+                .filter(is_needed)
+                .chain(&new.copies)
+                .cloned()
+                .collect();
+            (
+                Saved {
+                    end: new.end,
+                    copies,
+                },
+                new.end,
+            )
         });
         self.sequence.advance_to(saved_end);
         // A faster publisher may have saved fewer records than this one needs, so try again.

@@ -114,7 +114,10 @@ impl DeadLetterQueue {
             state.push(dead_letter, Origin::Restored);
         }
 
-        Self { capacity, state: Mutex::new(state) }
+        Self {
+            capacity,
+            state: Mutex::new(state),
+        }
     }
 
     /// Appends a dead letter, and returns the one that this evicts, if any. The caller must drop
@@ -141,7 +144,11 @@ impl DeadLetterQueue {
     /// Returns the number of dead letters that a redrive can take.
     pub(crate) fn redrivable(&self) -> Result<usize, Frozen> {
         let state = self.state.lock();
-        if state.is_frozen { Err(Frozen) } else { Ok(state.queue.len()) }
+        if state.is_frozen {
+            Err(Frozen)
+        } else {
+            Ok(state.queue.len())
+        }
     }
 
     /// Takes the oldest dead letter. The caller must pass its id to
@@ -152,8 +159,14 @@ impl DeadLetterQueue {
             return Err(Frozen);
         }
 
-        let Some((id, dead_letter)) = state.queue.pop_first() else { return Ok(None) };
-        let origin = if state.evictable.remove(&id) { Origin::New } else { Origin::Restored };
+        let Some((id, dead_letter)) = state.queue.pop_first() else {
+            return Ok(None);
+        };
+        let origin = if state.evictable.remove(&id) {
+            Origin::New
+        } else {
+            Origin::Restored
+        };
 
         state.in_redrive.insert(id, (dead_letter.clone(), origin));
         Ok(Some((id, dead_letter)))

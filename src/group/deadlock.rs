@@ -81,9 +81,16 @@ enum HoldKind {
     Worker(Arc<Worker>),
     /// One of up to `concurrency` async handlers of a worker cannot settle its record.
     #[cfg_attr(not(feature = "async"), expect(dead_code))]
-    Handler { worker: Arc<Worker>, record: HeldRecord, concurrency: usize },
+    Handler {
+        worker: Arc<Worker>,
+        record: HeldRecord,
+        concurrency: usize,
+    },
     /// The record's dead letter cannot be finished, and the `receiver` cannot acquire records.
-    DeadLetter { record: HeldRecord, receiver: Option<MemberId> },
+    DeadLetter {
+        record: HeldRecord,
+        receiver: Option<MemberId>,
+    },
 }
 
 thread_local! {
@@ -160,7 +167,10 @@ pub(crate) fn partitions_in_hook(group: &Group) -> Vec<u32> {
         }
         _ => None,
     };
-    dead_letter_holds().into_iter().filter_map(partition_of).collect()
+    dead_letter_holds()
+        .into_iter()
+        .filter_map(partition_of)
+        .collect()
 }
 
 impl Hold {
@@ -168,7 +178,10 @@ impl Hold {
     /// whose handler the thread is running.
     pub(crate) fn of_thread(worker: Option<GroupWorker>) -> Vec<Self> {
         let worker = worker.and_then(|GroupWorker { group, worker }| {
-            Some(Self { group: group.upgrade()?, kind: HoldKind::Worker(worker) })
+            Some(Self {
+                group: group.upgrade()?,
+                kind: HoldKind::Worker(worker),
+            })
         });
         dead_letter_holds().into_iter().chain(worker).collect()
     }
@@ -183,7 +196,14 @@ impl Hold {
         let (record, concurrency) = HANDLER.with(Cell::get)?;
         let group = group.upgrade()?;
 
-        Some(vec![Self { group, kind: HoldKind::Handler { worker, record, concurrency } }])
+        Some(vec![Self {
+            group,
+            kind: HoldKind::Handler {
+                worker,
+                record,
+                concurrency,
+            },
+        }])
     }
 
     fn worker(&self) -> Option<&Arc<Worker>> {
@@ -195,7 +215,9 @@ impl Hold {
 
     /// Returns `true` if this is a dead letter that keeps the consumer `worker` from receiving.
     fn borrows(&self, worker: &Worker) -> bool {
-        let HoldKind::DeadLetter { receiver, .. } = self.kind else { return false };
+        let HoldKind::DeadLetter { receiver, .. } = self.kind else {
+            return false;
+        };
 
         // A push member can have other workers, and the calling one has a hold of its own.
         worker.member.kind == MemberKind::Pull && receiver == Some(worker.member.id)
@@ -256,7 +278,14 @@ fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
         if !hold.worker().is_some_and(|held| Arc::ptr_eq(held, worker)) {
             continue;
         }
-        let HoldKind::Handler { record, concurrency, .. } = hold.kind else { return true };
+        let HoldKind::Handler {
+            record,
+            concurrency,
+            ..
+        } = hold.kind
+        else {
+            return true;
+        };
 
         // The end of a lease drops the handler, which frees its place.
         let cursor = hold.group.cursor(record.position.partition);
@@ -278,7 +307,10 @@ fn is_occupied(worker: &Arc<Worker>, holds: &[(usize, &Hold)]) -> bool {
 pub(crate) enum Awaited {
     /// Capacity for a record, which has a weight if the topic has a byte limit. A group that
     /// filters may let the record pass its full queue, unless that is `queue`.
-    Capacity { weight: Option<u64>, queue: Option<QueueId> },
+    Capacity {
+        weight: Option<u64>,
+        queue: Option<QueueId>,
+    },
     /// A group, identified by its address, to commit the records below `end`.
     Commit { group: usize, end: u64 },
     /// The handlers of a member, identified by its address, to return.
@@ -287,11 +319,16 @@ pub(crate) enum Awaited {
 
 impl Awaited {
     pub(crate) fn commit(group: &Arc<Group>, end: u64) -> Self {
-        Self::Commit { group: address(group), end }
+        Self::Commit {
+            group: address(group),
+            end,
+        }
     }
 
     pub(crate) fn exit(member: &Arc<Member>) -> Self {
-        Self::Exit { member: address(member) }
+        Self::Exit {
+            member: address(member),
+        }
     }
 }
 
@@ -328,12 +365,21 @@ impl BlockedCall {
             }
             Awaited::Commit { group: target, end } => {
                 // A stage cannot commit past the groups that it runs after.
-                let target = downstream.iter().chain([group]).find(|g| address(g) == target);
+                let target = downstream
+                    .iter()
+                    .chain([group])
+                    .find(|g| address(g) == target);
                 let is_behind = target.is_some_and(|target| target.committed(self.partition) < end);
 
-                Needed { commit: is_behind && window.committed() < end, acquire: false }
+                Needed {
+                    commit: is_behind && window.committed() < end,
+                    acquire: false,
+                }
             }
-            Awaited::Exit { .. } => Needed { commit: false, acquire: false },
+            Awaited::Exit { .. } => Needed {
+                commit: false,
+                acquire: false,
+            },
         }
     }
 
@@ -359,7 +405,9 @@ impl BlockedCall {
             || stage_queues.any(|queue| queue.offset().max(stage_limit) + queue.capacity <= end);
 
         // A publisher can free the capacity that a record uses until it is filtered.
-        let acquire = cursor.queue_sequence().is_some_and(|queue| log.is_limited_by(queue))
+        let acquire = cursor
+            .queue_sequence()
+            .is_some_and(|queue| log.is_limited_by(queue))
             && (!group.settings.window.selects || window.unexamined(end).is_empty());
 
         Needed { commit, acquire }
@@ -381,7 +429,9 @@ impl BlockedCall {
         group.cursor(self.partition).inspect(|window| {
             let needed = self.needs_from(group, window, downstream.as_deref().unwrap_or_default());
 
-            let direct = holds.iter().filter(|(_, h)| h.prevents(needed, self.partition, window));
+            let direct = holds
+                .iter()
+                .filter(|(_, h)| h.prevents(needed, self.partition, window));
             let direct = Vec::from_iter(direct.map(|&(index, _)| index));
             if !direct.is_empty() {
                 return direct;
@@ -418,13 +468,17 @@ impl BlockedCall {
     /// Returns the indices of the calls that keep records in flight, if those fill the window.
     fn keepers_of_full_window(&self, holds: &[(usize, &Hold)], window: &Window) -> Vec<usize> {
         let keeper = |id, member| {
-            holds.iter().find(|(_, hold)| hold.keeps(self.partition, id, member, window))
+            holds
+                .iter()
+                .find(|(_, hold)| hold.keeps(self.partition, id, member, window))
         };
         if !window.is_filled_by(|id, member| keeper(id, member).is_some()) {
             return Vec::new();
         }
 
-        let keepers = window.deliveries().filter_map(|(id, member, _)| keeper(id, member));
+        let keepers = window
+            .deliveries()
+            .filter_map(|(id, member, _)| keeper(id, member));
         keepers.map(|&(index, _)| index).collect()
     }
 
@@ -438,13 +492,19 @@ impl BlockedCall {
 
     /// Returns the indices of those of `calls` without which this call cannot proceed.
     fn blockers(&self, calls: &[Arc<Self>]) -> Vec<usize> {
-        let waiting = calls.iter().enumerate().filter(|(_, call)| !call.is_cancelled());
+        let waiting = calls
+            .iter()
+            .enumerate()
+            .filter(|(_, call)| !call.is_cancelled());
         let holds = waiting.flat_map(|(index, call)| call.holds.iter().map(move |h| (index, h)));
 
         if let Awaited::Exit { member } = self.awaited {
             let is_member =
                 |hold: &Hold| hold.worker().is_some_and(|w| address(&w.member) == member);
-            return holds.filter(|(_, hold)| is_member(hold)).map(|(index, _)| index).collect();
+            return holds
+                .filter(|(_, hold)| is_member(hold))
+                .map(|(index, _)| index)
+                .collect();
         }
 
         // Expiry by age frees capacity without the help of any handler.
@@ -457,11 +517,17 @@ impl BlockedCall {
         let mut by_group = BTreeMap::<_, Vec<_>>::new();
         for (index, hold) in holds {
             if Arc::ptr_eq(&hold.group.topic, &self.topic) && !hold.group.deleted.is_cancelled() {
-                by_group.entry(address(&hold.group)).or_default().push((index, hold));
+                by_group
+                    .entry(address(&hold.group))
+                    .or_default()
+                    .push((index, hold));
             }
         }
 
-        by_group.values().flat_map(|holds| self.blockers_in(&holds[0].1.group, holds)).collect()
+        by_group
+            .values()
+            .flat_map(|holds| self.blockers_in(&holds[0].1.group, holds))
+            .collect()
     }
 }
 
@@ -483,8 +549,12 @@ impl BlockedCalls {
         let is_of_group = |hold: &Hold| std::ptr::eq(&*hold.group, group);
         let calls = self.0.lock();
 
-        let of_group = calls.values().filter(|call| call.holds.iter().any(is_of_group));
-        of_group.filter_map(|call| call.backpressure.clone()).collect()
+        let of_group = calls
+            .values()
+            .filter(|call| call.holds.iter().any(is_of_group));
+        of_group
+            .filter_map(|call| call.backpressure.clone())
+            .collect()
     }
 }
 
@@ -496,7 +566,12 @@ impl Blocked {
     pub(crate) fn register(call: BlockedCall) -> Self {
         let call = Arc::new(call);
         for hold in &call.holds {
-            hold.group.topic.blocked_calls.0.lock().insert(address(&call), call.clone());
+            hold.group
+                .topic
+                .blocked_calls
+                .0
+                .lock()
+                .insert(address(&call), call.clone());
         }
         Self(call)
     }
@@ -511,11 +586,16 @@ impl Blocked {
         let blocked = (!call.holds.is_empty()).then(|| Self::register(call));
 
         let result = wait.block_on(&mut Parker::default(), |waker| {
-            let Err(sleep) = condition(waker) else { return Ok(Ok(())) };
+            let Err(sleep) = condition(waker) else {
+                return Ok(Ok(()));
+            };
 
             match blocked.as_ref().map_or(Deadlock::No, Self::check) {
                 Deadlock::No => Err(sleep),
-                Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
+                Deadlock::Possible => Err(Sleep {
+                    recheck: true,
+                    ..sleep
+                }),
                 Deadlock::Certain => Ok(Err(Error::WouldDeadlock)),
             }
         });
@@ -528,7 +608,9 @@ impl Blocked {
         if holds.is_empty() {
             return false;
         }
-        let Some(group) = group.this.upgrade() else { return false };
+        let Some(group) = group.this.upgrade() else {
+            return false;
+        };
 
         let call = Self::register(BlockedCall {
             topic: group.topic.clone(),
@@ -548,7 +630,9 @@ impl Blocked {
     /// Checks whether the call waits for itself. If that is certain, the call must fail.
     pub(crate) fn check(&self) -> Deadlock {
         loop {
-            let Some(mut calls) = self.collect() else { return Deadlock::No };
+            let Some(mut calls) = self.collect() else {
+                return Deadlock::No;
+            };
             calls.retain(|call| call.time_limit >= self.0.time_limit);
 
             // A rebalance can complete the cycle without waking any of its calls.
@@ -600,7 +684,10 @@ impl Blocked {
                 break blockers;
             }
 
-            let stuck = calls.drain(..).zip(blockers).filter(|(_, blockers)| !blockers.is_empty());
+            let stuck = calls
+                .drain(..)
+                .zip(blockers)
+                .filter(|(_, blockers)| !blockers.is_empty());
             *calls = stuck.map(|(call, _)| call).collect();
         };
 
@@ -621,7 +708,12 @@ impl Blocked {
     fn unregister(&self) {
         // `self` keeps the call alive, so nothing is dropped under the lock.
         for hold in &self.0.holds {
-            hold.group.topic.blocked_calls.0.lock().remove(&address(&self.0));
+            hold.group
+                .topic
+                .blocked_calls
+                .0
+                .lock()
+                .remove(&address(&self.0));
         }
     }
 }
@@ -633,7 +725,14 @@ impl Drop for Blocked {
 }
 
 fn is_registered(call: &Arc<BlockedCall>) -> bool {
-    let is_in = |hold: &Hold| hold.group.topic.blocked_calls.0.lock().contains_key(&address(call));
+    let is_in = |hold: &Hold| {
+        hold.group
+            .topic
+            .blocked_calls
+            .0
+            .lock()
+            .contains_key(&address(call))
+    };
     call.holds.iter().all(is_in)
 }
 
@@ -645,7 +744,12 @@ fn blockers_of_each(calls: &[Arc<BlockedCall>]) -> Vec<Vec<usize>> {
 
     for call in calls {
         let key = (address(&call.topic), call.partition, call.awaited);
-        all.push(known.entry(key).or_insert_with(|| call.blockers(calls)).clone());
+        all.push(
+            known
+                .entry(key)
+                .or_insert_with(|| call.blockers(calls))
+                .clone(),
+        );
     }
     all
 }

@@ -39,11 +39,18 @@ pub(super) enum Loaded {
 
 impl History {
     pub(super) fn new(log: &Arc<Log>) -> Option<Arc<Self>> {
-        log.external().map(|_| Arc::new(Self { log: log.clone(), state: Mutex::default() }))
+        log.external().map(|_| {
+            Arc::new(Self {
+                log: log.clone(),
+                state: Mutex::default(),
+            })
+        })
     }
 
     fn external(&self) -> &ExternalLog {
-        self.log.external().expect("a group has a history only if there is an external log")
+        self.log
+            .external()
+            .expect("a group has a history only if there is an external log")
     }
 
     /// Gives `reader` a copy of the record at `offset`. This blocks and runs the codec.
@@ -54,8 +61,18 @@ impl History {
         } else if self.error_at(offset).is_some() {
             return Loaded::Unreadable;
         }
-        let cached = self.state.lock().copies.clone().filter(|copies| copies.contains(offset));
-        let read = || self.external().source.read(offset).map(|copies| copies.map(Arc::new));
+        let cached = self
+            .state
+            .lock()
+            .copies
+            .clone()
+            .filter(|copies| copies.contains(offset));
+        let read = || {
+            self.external()
+                .source
+                .read(offset)
+                .map(|copies| copies.map(Arc::new))
+        };
         match cached.map_or_else(read, |copies| Ok(Some(copies))) {
             Ok(None) => Loaded::Unavailable,
             Ok(Some(copies)) => {
@@ -88,8 +105,13 @@ impl History {
     /// reached or passed an unreadable record, so that the members which wait at it must be woken.
     pub(super) fn after_commit(&self, committed: u64) -> bool {
         let mut state = self.state.lock();
-        let old = state.copies.take_if(|copies| copies.offsets().end <= committed);
-        let is_reached = state.unreadable.as_ref().is_some_and(|(at, _)| *at <= committed);
+        let old = state
+            .copies
+            .take_if(|copies| copies.offsets().end <= committed);
+        let is_reached = state
+            .unreadable
+            .as_ref()
+            .is_some_and(|(at, _)| *at <= committed);
         state.unreadable.take_if(|(at, _)| *at < committed);
         drop((state, old));
         is_reached

@@ -79,7 +79,9 @@ impl Member {
 
     /// Returns `true` unless the member has asked for other partitions.
     pub(crate) fn may_read(&self, partition: u32) -> bool {
-        self.fixed.as_ref().is_none_or(|fixed| fixed.binary_search(&partition).is_ok())
+        self.fixed
+            .as_ref()
+            .is_none_or(|fixed| fixed.binary_search(&partition).is_ok())
     }
 
     /// Returns the partitions that the member had when it was stopped or its group was deleted.
@@ -131,12 +133,14 @@ impl Worker {
 
     /// Returns a number that is equal for workers that the same task or `Select` waits for.
     fn waiter_id(&self) -> Option<usize> {
-        self.waker.read(|waker| waker.as_ref().map(|waker| waker.data().addr()))
+        self.waker
+            .read(|waker| waker.as_ref().map(|waker| waker.data().addr()))
     }
 
     /// Returns `true` if the worker is known to run on the task of `waker`.
     pub(crate) fn is_woken_by(&self, waker: &Waker) -> bool {
-        self.waker.read(|own| own.as_ref().is_some_and(|own| own.will_wake(waker)))
+        self.waker
+            .read(|own| own.as_ref().is_some_and(|own| own.will_wake(waker)))
     }
 
     fn notify(self: &Arc<Self>) {
@@ -156,7 +160,8 @@ impl Wake for Worker {
             // A clock that panics must not cost the consumer its wake-up.
             unwind::contain(|| deadline.wake());
         }
-        self.waker.read(|waker| waker.iter().for_each(Waker::wake_by_ref));
+        self.waker
+            .read(|waker| waker.iter().for_each(Waker::wake_by_ref));
     }
 }
 
@@ -219,7 +224,10 @@ impl State {
 
     /// Returns `true` if the partitions of a stalled worker could go to another member.
     fn can_move_partitions(&self) -> bool {
-        let mut active = self.members.iter().filter(|(member, _)| !member.stopping.is_cancelled());
+        let mut active = self
+            .members
+            .iter()
+            .filter(|(member, _)| !member.stopping.is_cancelled());
         !self.closed && active.nth(1).is_some()
     }
 
@@ -234,7 +242,11 @@ impl State {
             if worker.stalled.load(Relaxed) || worker.member.stopping.is_cancelled() {
                 continue;
             }
-            if let Some(time) = worker.poll_deadline.as_ref().and_then(|deadline| deadline.get()) {
+            if let Some(time) = worker
+                .poll_deadline
+                .as_ref()
+                .and_then(|deadline| deadline.get())
+            {
                 deadlines.push((worker, time));
             }
         }
@@ -242,21 +254,29 @@ impl State {
     }
 
     fn consumers(&self) -> impl Iterator<Item = &Arc<Worker>> {
-        self.workers().filter(|worker| worker.member.kind == MemberKind::Pull)
+        self.workers()
+            .filter(|worker| worker.member.kind == MemberKind::Pull)
     }
 
     /// Returns the worker that each partition should be assigned to.
     fn plan(&self, assignor: Assignor) -> Vec<Option<Arc<Worker>>> {
         let worker_for = |workers: &[Arc<Worker>], partition| {
-            workers.iter().find(|worker| worker.covers(partition)).cloned()
+            workers
+                .iter()
+                .find(|worker| worker.covers(partition))
+                .cloned()
         };
         let mut plan = vec![None; self.owners.len()];
         let mut dynamic = Vec::new();
-        for (member, workers) in self.members.iter().filter(|(m, _)| !m.stopping.is_cancelled()) {
+        for (member, workers) in self
+            .members
+            .iter()
+            .filter(|(m, _)| !m.stopping.is_cancelled())
+        {
             match &member.fixed {
-                Some(fixed) => {
-                    fixed.iter().for_each(|&p| plan[p as usize] = worker_for(workers, p))
-                }
+                Some(fixed) => fixed
+                    .iter()
+                    .for_each(|&p| plan[p as usize] = worker_for(workers, p)),
                 None => dynamic.push(workers),
             }
         }
@@ -270,9 +290,15 @@ impl State {
                 index += 1;
             }
             // The partition of a stalled worker goes to the next member that can take it, if any.
-            if owner.as_ref().is_some_and(|owner| owner.stalled.load(Relaxed)) {
+            if owner
+                .as_ref()
+                .is_some_and(|owner| owner.stalled.load(Relaxed))
+            {
                 let (before, after) = dynamic.split_at(preferred);
-                let others = after.iter().chain(before).filter_map(|w| worker_for(w, partition));
+                let others = after
+                    .iter()
+                    .chain(before)
+                    .filter_map(|w| worker_for(w, partition));
                 let mut healthy = others.filter(|worker| !worker.stalled.load(Relaxed));
                 *owner = healthy.next().or(owner.take());
             }
@@ -329,14 +355,20 @@ impl Membership {
 
     #[inline(always)]
     pub(crate) fn origin(&self, partition: u32) -> Origin<'_> {
-        Origin { topic: &self.topic, group: &self.group, partition }
+        Origin {
+            topic: &self.topic,
+            group: &self.group,
+            partition,
+        }
     }
 
     /// Returns `true` if `worker` may acquire from a partition.
     fn reads(&self, state: &State, worker: &Arc<Worker>, partition: u32) -> bool {
         let owner = &state.owners[partition as usize];
         match self.assignor {
-            Some(_) => owner.as_ref().is_some_and(|owner| Arc::ptr_eq(owner, worker)),
+            Some(_) => owner
+                .as_ref()
+                .is_some_and(|owner| Arc::ptr_eq(owner, worker)),
             None => worker.shares(partition),
         }
     }
@@ -350,7 +382,11 @@ impl Membership {
     fn readers_in(&self, state: &State, partition: u32) -> Vec<Arc<Worker>> {
         match self.assignor {
             Some(_) => state.owners[partition as usize].iter().cloned().collect(),
-            None => state.workers().filter(|worker| worker.shares(partition)).cloned().collect(),
+            None => state
+                .workers()
+                .filter(|worker| worker.shares(partition))
+                .cloned()
+                .collect(),
         }
     }
 
@@ -361,14 +397,22 @@ impl Membership {
 
     /// Returns the workers that read a partition, or would if its reader were stalled.
     pub(super) fn candidates(&self, partition: u32) -> Vec<Arc<Worker>> {
-        self.state.lock().workers().filter(|worker| worker.shares(partition)).cloned().collect()
+        self.state
+            .lock()
+            .workers()
+            .filter(|worker| worker.shares(partition))
+            .cloned()
+            .collect()
     }
 
     /// Reads the clock for a window operation, and derives the jitter from the time.
     pub(crate) fn moment(&self, partition: u32) -> Moment {
         let now = self.runtime.clock.now();
         let seed = self.jitter_seed.wrapping_add(partition.into());
-        Moment { now, jitter: xxh3_64_with_seed(&now.as_nanos().to_le_bytes(), seed) }
+        Moment {
+            now,
+            jitter: xxh3_64_with_seed(&now.as_nanos().to_le_bytes(), seed),
+        }
     }
 
     /// Changes the members, rebalances, and wakes the affected workers. `change` adds any other
@@ -387,7 +431,11 @@ impl Membership {
             let is_sealed = state.closed && !state.deleted;
             let old = &mut state.owners[partition];
             // Another consumer may have received `Closed` already, and would not ask again.
-            if is_sealed && old.as_ref().is_some_and(|old| !old.member.stopping.is_cancelled()) {
+            if is_sealed
+                && old
+                    .as_ref()
+                    .is_some_and(|old| !old.member.stopping.is_cancelled())
+            {
                 continue;
             }
             if old.as_ref().map(Arc::as_ptr) != new.as_ref().map(Arc::as_ptr) {
@@ -400,12 +448,18 @@ impl Membership {
                 changed.extend(mem::replace(old, new.clone()).into_iter().chain(new));
             }
         }
-        changed.iter().for_each(|worker| worker.changed.store(true, Relaxed));
+        changed
+            .iter()
+            .for_each(|worker| worker.changed.store(true, Relaxed));
         drop(state);
         changed.iter().for_each(Worker::notify);
-        effects.into_iter().for_each(|(partition, effects)| self.apply(partition, effects));
+        effects
+            .into_iter()
+            .for_each(|(partition, effects)| self.apply(partition, effects));
         moves.for_each(|(partition, workers)| {
-            let [from, to] = workers.each_ref().map(|w| w.as_ref().map(|w| &*w.member.name));
+            let [from, to] = workers
+                .each_ref()
+                .map(|w| w.as_ref().map(|w| &*w.member.name));
             trace::partition_assigned(self.origin(partition), from, to);
         });
         self.schedule_poll_check();
@@ -417,7 +471,9 @@ impl Membership {
     /// The check is never more than a lease away, and no deadline moves to less than a lease from
     /// now. A check that is already scheduled is therefore early enough.
     fn schedule_poll_check(self: &Arc<Self>) {
-        let Some(interval) = self.max_poll_interval else { return };
+        let Some(interval) = self.max_poll_interval else {
+            return;
+        };
 
         let mut state = self.state.lock();
         if state.has_poll_check {
@@ -434,19 +490,25 @@ impl Membership {
         let time = earliest.min(now.saturating_add(interval));
         if time != Timestamp::MAX {
             let check = PollCheck(Arc::downgrade(self));
-            self.runtime.timer.wake_at(&self.lease_checks, time, Arc::new(check).into());
+            self.runtime
+                .timer
+                .wake_at(&self.lease_checks, time, Arc::new(check).into());
         }
     }
 
     /// Gives the push members of a partition one lease in which to ask for records, because a seek
     /// has ended their deliveries and the leases of those.
     pub(super) fn start_poll_deadlines(self: &Arc<Self>, partition: u32) {
-        let Some(lease) = self.max_poll_interval else { return };
+        let Some(lease) = self.max_poll_interval else {
+            return;
+        };
         let time = self.runtime.clock.now().saturating_add(lease);
 
         self.rebalance(|state, changed| {
             for worker in state.workers() {
-                let Some(deadline) = &worker.poll_deadline else { continue };
+                let Some(deadline) = &worker.poll_deadline else {
+                    continue;
+                };
                 if worker.member.kind != MemberKind::Pull && worker.covers(partition) {
                     deadline.postpone(time);
                     deadline.set_exempt(false);
@@ -464,7 +526,10 @@ impl Membership {
         let state = self.state.lock();
         let mut suspended = Vec::new();
 
-        for worker in state.consumers().filter(|worker| members.contains(&worker.member.id)) {
+        for worker in state
+            .consumers()
+            .filter(|worker| members.contains(&worker.member.id))
+        {
             if let Some(deadline) = &worker.poll_deadline {
                 deadline.suspend();
                 suspended.push(worker.clone());
@@ -474,7 +539,10 @@ impl Membership {
     }
 
     pub(super) fn resume_poll_deadlines(self: &Arc<Self>, workers: &[Arc<Worker>], now: Timestamp) {
-        for deadline in workers.iter().filter_map(|worker| worker.poll_deadline.as_ref()) {
+        for deadline in workers
+            .iter()
+            .filter_map(|worker| worker.poll_deadline.as_ref())
+        {
             deadline.resume(now);
             self.schedule_poll_check();
         }
@@ -503,26 +571,41 @@ impl Membership {
     /// Carries out the effects of a window operation, other than those on the log.
     pub(super) fn apply(self: &Arc<Self>, partition: u32, effects: Effects) {
         if let Some(time) = effects.timer {
-            let check = LeaseCheck { membership: Arc::downgrade(self), partition };
-            self.runtime.timer.wake_at(&self.lease_checks, time, Arc::new(check).into());
+            let check = LeaseCheck {
+                membership: Arc::downgrade(self),
+                partition,
+            };
+            self.runtime
+                .timer
+                .wake_at(&self.lease_checks, time, Arc::new(check).into());
         }
         if let Some(member) = effects.stalled {
             self.rebalance(|state, changed| {
-                let stalled =
-                    state.workers().filter(|w| w.member.id == member && w.covers(partition));
-                changed
-                    .extend(stalled.inspect(|worker| worker.stalled.store(true, Relaxed)).cloned());
+                let stalled = state
+                    .workers()
+                    .filter(|w| w.member.id == member && w.covers(partition));
+                changed.extend(
+                    stalled
+                        .inspect(|worker| worker.stalled.store(true, Relaxed))
+                        .cloned(),
+                );
             });
         }
         if effects.wake {
             self.readers(partition).iter().for_each(Worker::notify);
         }
         // Events come last, so that a slow subscriber does not delay the redelivery.
-        effects.expired.for_each(|ExpiredLease { member: id, offset, count }| {
-            let member = self.members().into_iter().find(|member| member.id == id);
-            let name = member.as_ref().map(|member| &*member.name);
-            trace::lease_expired(self.origin(partition), name, offset, count);
-        });
+        effects.expired.for_each(
+            |ExpiredLease {
+                 member: id,
+                 offset,
+                 count,
+             }| {
+                let member = self.members().into_iter().find(|member| member.id == id);
+                let name = member.as_ref().map(|member| &*member.name);
+                trace::lease_expired(self.origin(partition), name, offset, count);
+            },
+        );
     }
 
     /// Adds a member and returns its workers. Each of them must eventually leave.
@@ -544,7 +627,9 @@ impl Membership {
             _ => vec![None],
         };
         let clock = &self.runtime.clock;
-        let first_deadline = self.max_poll_interval.map(|lease| clock.now().saturating_add(lease));
+        let first_deadline = self
+            .max_poll_interval
+            .map(|lease| clock.now().saturating_add(lease));
         self.rebalance(|state, changed| {
             if state.closed {
                 return Err(Error::Closed);
@@ -618,13 +703,20 @@ impl Membership {
         if member.last_partitions().is_none() {
             let state = self.state.lock();
             if let Some((_, workers)) = state.members.iter().find(|(m, _)| m.id == member.id) {
-                member.last_partitions.get_or_init(|| self.partitions_of(&state, workers).into());
+                member
+                    .last_partitions
+                    .get_or_init(|| self.partitions_of(&state, workers).into());
             }
         }
 
         member.stopping.cancel();
         self.rebalance(|state, changed| {
-            changed.extend(state.workers().filter(|w| w.member.id == member.id).cloned());
+            changed.extend(
+                state
+                    .workers()
+                    .filter(|w| w.member.id == member.id)
+                    .cloned(),
+            );
         });
     }
 
@@ -635,7 +727,10 @@ impl Membership {
             workers.retain(|other| !Arc::ptr_eq(other, worker));
             !workers.is_empty()
         });
-        state.members.iter().all(|(member, _)| member.id != worker.member.id)
+        state
+            .members
+            .iter()
+            .all(|(member, _)| member.id != worker.member.id)
     }
 
     /// Records that a call that adds a member has succeeded.
@@ -651,7 +746,10 @@ impl Membership {
             return false;
         }
 
-        let is_empty = state.members.iter().all(|(member, _)| Some(member.id) == except);
+        let is_empty = state
+            .members
+            .iter()
+            .all(|(member, _)| Some(member.id) == except);
         state.closed |= is_empty;
         is_empty
     }
@@ -675,7 +773,9 @@ impl Membership {
         // Reading a waker can drop an earlier one, so it needs the lock to be released.
         let consumers = Vec::from_iter(self.state.lock().consumers().cloned());
 
-        let active = consumers.iter().filter(|worker| !worker.member.stopping.is_cancelled());
+        let active = consumers
+            .iter()
+            .filter(|worker| !worker.member.stopping.is_cancelled());
         active.filter_map(|worker| worker.waiter_id()).collect()
     }
 
@@ -737,7 +837,10 @@ impl Membership {
         // a sealed topic, tasks therefore run until `close` stops them.
         let is_closed = state.deleted || (state.closed && is_consumer);
         Assignment {
-            partitions: self.partitions().filter(|&p| self.reads(&state, worker, p)).collect(),
+            partitions: self
+                .partitions()
+                .filter(|&p| self.reads(&state, worker, p))
+                .collect(),
             is_final: is_closed || worker.member.stopping.is_cancelled(),
             is_closing: state.closing || state.closed,
             has_poll_deadline: is_consumer
@@ -749,19 +852,32 @@ impl Membership {
     /// Returns `true` if no member can join, and all that remain have been stopped.
     pub(super) fn has_ended(&self) -> bool {
         let state = self.state.lock();
-        state.closed && state.members.iter().all(|(member, _)| member.stopping.is_cancelled())
+        state.closed
+            && state
+                .members
+                .iter()
+                .all(|(member, _)| member.stopping.is_cancelled())
     }
 
     /// Returns `true` if no member can ever read a partition again.
     pub(super) fn is_abandoned(&self, partition: u32) -> bool {
         let state = self.state.lock();
-        let excludes =
-            |member: &Member| member.fixed.as_ref().is_some_and(|f| !f.contains(&partition));
+        let excludes = |member: &Member| {
+            member
+                .fixed
+                .as_ref()
+                .is_some_and(|f| !f.contains(&partition))
+        };
         state.closed && state.members.iter().all(|(member, _)| excludes(member))
     }
 
     pub(crate) fn members(&self) -> Vec<Arc<Member>> {
-        self.state.lock().members.iter().map(|(member, _)| member.clone()).collect()
+        self.state
+            .lock()
+            .members
+            .iter()
+            .map(|(member, _)| member.clone())
+            .collect()
     }
 
     pub(crate) fn workers(&self) -> Vec<Arc<Worker>> {
@@ -784,7 +900,9 @@ struct PollCheck(Weak<Membership>);
 
 impl Wake for PollCheck {
     fn wake(self: Arc<Self>) {
-        let Some(membership) = self.0.upgrade() else { return };
+        let Some(membership) = self.0.upgrade() else {
+            return;
+        };
         let now = unwind::contain(|| membership.runtime.clock.now()).unwrap_or_default();
 
         // The rebalance schedules the next check.

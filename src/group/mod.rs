@@ -119,7 +119,11 @@ impl GroupSettings {
 
     /// Returns how far publishers may get ahead of the group's committed offset in `log`.
     fn gating_capacity(&self, log: &Log) -> u64 {
-        if self.window.drops_records() { UNLIMITED } else { log.gating_capacity() }
+        if self.window.drops_records() {
+            UNLIMITED
+        } else {
+            log.gating_capacity()
+        }
     }
 
     /// Checks that a second declaration of an existing group asks for the settings that it has.
@@ -140,11 +144,20 @@ impl GroupSettings {
                 "assignor",
                 self.assignor.unwrap_or_default() == requested.assignor.unwrap_or_default(),
             ),
-            ("dead_letter_capacity", self.dead_letters.capacity == requested.dead_letters.capacity),
+            (
+                "dead_letter_capacity",
+                self.dead_letters.capacity == requested.dead_letters.capacity,
+            ),
             ("ephemeral", self.is_stored() == requested.is_stored()),
-            ("after", self.runs_after_all_of(requested) && requested.runs_after_all_of(self)),
+            (
+                "after",
+                self.runs_after_all_of(requested) && requested.runs_after_all_of(self),
+            ),
             ("prefetch", self.prefetch == requested.prefetch),
-            ("with_payload_copy", self.dead_letters.copy_type == requested.dead_letters.copy_type),
+            (
+                "with_payload_copy",
+                self.dead_letters.copy_type == requested.dead_letters.copy_type,
+            ),
         ];
 
         for (field, is_same) in comparisons {
@@ -226,12 +239,16 @@ impl GroupPartition {
                 _ => offset,
             };
             let new_cursor = |selector| {
-                let upstream =
-                    settings.upstream.iter().map(|group| group.cursor(partition).clone());
+                let upstream = settings
+                    .upstream
+                    .iter()
+                    .map(|group| group.cursor(partition).clone());
                 let (window, upstream) = (settings.window.clone(), upstream.collect());
                 let limits = LogLimits {
                     capacity,
-                    high_watermark: log.external().map(|external| external.high_watermark.clone()),
+                    high_watermark: log
+                        .external()
+                        .map(|external| external.high_watermark.clone()),
                     has_max_age: log.config().max_age.is_some(),
                 };
                 Arc::new(Cursor::new(name, window, start, limits, upstream, selector))
@@ -242,26 +259,51 @@ impl GroupPartition {
                     let (cursor, membership) = (new_cursor(Some(this.clone())), OnceLock::new());
                     let (log, history) = (log.clone(), history.clone());
                     let early_filter = settings.filter.clone();
-                    Selector { select, early_filter, cursor, log, history, partition, membership }
+                    Selector {
+                        select,
+                        early_filter,
+                        cursor,
+                        log,
+                        history,
+                        partition,
+                        membership,
+                    }
                 })
             });
-            let cursor = selector.as_ref().map_or_else(|| new_cursor(None), |s| s.cursor.clone());
+            let cursor = selector
+                .as_ref()
+                .map_or_else(|| new_cursor(None), |s| s.cursor.clone());
             // The group has no members yet, so there are no effects to carry out.
-            let expired_end =
-                history.as_ref().map_or(0, |_| log.bounds().0.expired_end.min(offset));
+            let expired_end = history
+                .as_ref()
+                .map_or(0, |_| log.bounds().0.expired_end.min(offset));
             let _ = cursor.update(|window| {
-                resumed.into_iter().for_each(|withheld| window.resume_withheld(withheld));
-                window.trim(LogStart { offset, expired_end });
+                resumed
+                    .into_iter()
+                    .for_each(|withheld| window.resume_withheld(withheld));
+                window.trim(LogStart {
+                    offset,
+                    expired_end,
+                });
             });
             let needs_copies = settings.window.keeps_copies() && history.is_none();
             let copy = settings.copy_records.filter(|_| needs_copies);
             let copies = copy.map(|copy| {
                 Copies::new(cursor.clone(), selector.clone(), log.ring().clone(), copy)
             });
-            let overflow = cursor.queue_sequence().or(copies.as_ref().map(|c| &c.sequence));
+            let overflow = cursor
+                .queue_sequence()
+                .or(copies.as_ref().map(|c| &c.sequence));
             let committed_key = log.add_sequence(cursor.sequence());
             let overflow_key = overflow.map(|sequence| log.add_sequence(sequence));
-            Self { cursor, selector, copies, history, committed_key, overflow_key }
+            Self {
+                cursor,
+                selector,
+                copies,
+                history,
+                committed_key,
+                overflow_key,
+            }
         })
     }
 }
@@ -361,17 +403,23 @@ impl Group {
                 }
             })
         };
-        let starts =
-            (0..topic.logs.len() as u32).map(start_of).collect::<Result<Vec<_>, Error>>()?;
+        let starts = (0..topic.logs.len() as u32)
+            .map(start_of)
+            .collect::<Result<Vec<_>, Error>>()?;
         let partitions: Box<[_]> = ((0..).zip(topic.logs.iter()).zip(starts))
             .map(|(log, target)| GroupPartition::new(&name, &settings, log, target))
             .collect();
-        let cursors = partitions.iter().map(|partition| partition.cursor.clone()).collect();
+        let cursors = partitions
+            .iter()
+            .map(|partition| partition.cursor.clone())
+            .collect();
         let assignor = settings.assignor.unwrap_or_default();
         let assignor = settings.window.is_partition_order().then_some(assignor);
         let lease = settings.window.lease;
         let leased_logs = topic.logs.iter().filter(|_| lease.is_some());
-        let waiters = leased_logs.map(|log| log.commit_waiters().clone()).collect();
+        let waiters = leased_logs
+            .map(|log| log.commit_waiters().clone())
+            .collect();
         let membership = Membership::new(
             topic.name.clone(),
             name.clone(),
@@ -382,7 +430,9 @@ impl Group {
             runtime,
         );
         for selector in partitions.iter().flat_map(|partition| &partition.selector) {
-            selector.membership.get_or_init(|| Arc::downgrade(&membership));
+            selector
+                .membership
+                .get_or_init(|| Arc::downgrade(&membership));
         }
         Ok(Arc::new_cyclic(|this| Self {
             membership,
@@ -435,7 +485,9 @@ impl Group {
 
     /// Gives `reader` the group's copy of an overwritten record. Returns `false` if there is none.
     pub(crate) fn load_copy(&self, partition: u32, offset: u64, reader: &mut Reader) -> bool {
-        let GroupPartition { copies, history, .. } = &self.partitions[partition as usize];
+        let GroupPartition {
+            copies, history, ..
+        } = &self.partitions[partition as usize];
         if let Some(history) = history {
             return history.load(offset, reader) == Loaded::Copies;
         }
@@ -446,7 +498,10 @@ impl Group {
     /// Returns the failure of storage that keeps the record at `offset` from
     /// being delivered.
     pub(crate) fn storage_error_at(&self, partition: u32, offset: u64) -> Option<StorageError> {
-        self.partitions[partition as usize].history.as_ref()?.error_at(offset)
+        self.partitions[partition as usize]
+            .history
+            .as_ref()?
+            .error_at(offset)
     }
 
     /// Returns the failure that keeps the group from advancing in a partition.
@@ -465,9 +520,13 @@ impl Group {
         self.storage_error(partition).or_else(|| {
             let error = Cell::new(None);
             let has_failed = |upstream: &Self| {
-                upstream.storage_error(partition).map(|found| error.set(Some(found))).is_some()
+                upstream
+                    .storage_error(partition)
+                    .map(|found| error.set(Some(found)))
+                    .is_some()
             };
-            self.is_stalled_by_upstream(partition, &has_failed).then(|| error.take())?
+            self.is_stalled_by_upstream(partition, &has_failed)
+                .then(|| error.take())?
         })
     }
 
@@ -500,7 +559,11 @@ impl Group {
         let selector = self.partitions[partition as usize].selector.as_ref()?;
         selector.history.as_ref()?;
 
-        Some(selector.cursor.inspect(|window| window.unexamined(u64::MAX).start))
+        Some(
+            selector
+                .cursor
+                .inspect(|window| window.unexamined(u64::MAX).start),
+        )
     }
 
     /// Carries out the check of a record whose filter or key function has failed, and ends its
@@ -518,11 +581,16 @@ impl Group {
             Check::Reject(message) => Failure::panicked(&message).into_rejection(),
             Check::Repeat => {
                 let selector = self.partitions[partition as usize].selector.as_ref();
-                match selector.expect("the group filters or conflates").repeat_verdict(reader) {
+                match selector
+                    .expect("the group filters or conflates")
+                    .repeat_verdict(reader)
+                {
                     Verdict::Failed(message) => Failure::panicked(&message),
                     verdict => {
                         let is_accepted = verdict != Verdict::Filtered;
-                        self.update(partition, |window| window.pass_check(id, offset, is_accepted));
+                        self.update(partition, |window| {
+                            window.pass_check(id, offset, is_accepted)
+                        });
                         return false;
                     }
                 }
@@ -600,8 +668,14 @@ impl Group {
         let mut records = Vec::new();
 
         for partition in self.partitions() {
-            let spans = self.cursor(partition).inspect(|window| window.collected_by(member))?;
-            records.extend(spans.into_iter().map(|(id, len)| Collected { partition, id, len }));
+            let spans = self
+                .cursor(partition)
+                .inspect(|window| window.collected_by(member))?;
+            records.extend(
+                spans
+                    .into_iter()
+                    .map(|(id, len)| Collected { partition, id, len }),
+            );
         }
         Some(records)
     }
@@ -614,7 +688,11 @@ impl Group {
             return false;
         };
 
-        let upstream_ends = self.settings.upstream.iter().map(|group| group.committed(partition));
+        let upstream_ends = self
+            .settings
+            .upstream
+            .iter()
+            .map(|group| group.committed(partition));
         !ring.is_sealed() && collected_end >= upstream_ends.fold(ring.end(), u64::min)
     }
 
@@ -673,7 +751,9 @@ impl Group {
     /// Carries out the effects of a window operation.
     pub(crate) fn apply(&self, partition: u32, mut effects: Effects) {
         if effects.sequence_moved {
-            let GroupPartition { copies, history, .. } = &self.partitions[partition as usize];
+            let GroupPartition {
+                copies, history, ..
+            } = &self.partitions[partition as usize];
             copies.iter().for_each(|copies| copies.after_commit());
             if let Some(history) = history {
                 effects.wake |= history.after_commit(self.committed(partition));
@@ -712,7 +792,9 @@ impl Group {
         };
 
         let moment = self.membership.moment(partition);
-        let result = self.update(partition, |window| window.settle(id, offsets, outcome, moment));
+        let result = self.update(partition, |window| {
+            window.settle(id, offsets, outcome, moment)
+        });
 
         if matches!(outcome, Outcome::Release) {
             self.after_return(partition);
@@ -731,7 +813,10 @@ impl Group {
         reader: Option<&Reader>,
     ) -> Result<Settled, SettleErrorKind> {
         let first = offsets.start;
-        let last = Position { partition, offset: offsets.end - 1 };
+        let last = Position {
+            partition,
+            offset: offsets.end - 1,
+        };
         let (outcome, member_to_stop) = self.outcome_of(&failure, id, last);
 
         let moment = self.membership.moment(partition);
@@ -779,7 +864,9 @@ impl Group {
         let Position { partition, offset } = position;
         let ack = |partition| {
             let moment = self.membership.moment(partition);
-            self.update(partition, |window| window.ack_through(member, offset, moment))
+            self.update(partition, |window| {
+                window.ack_through(member, offset, moment)
+            })
         };
         if self.partitions().contains(&partition) && ack(partition) {
             return Ok(());
@@ -790,7 +877,11 @@ impl Group {
     pub(crate) fn not_in_flight(&self, Position { partition, offset }: Position) -> SettleError {
         let state = self.partitions.get(partition as usize);
         let in_flight = state.and_then(|state| state.cursor.inspect(Window::in_flight_bounds));
-        SettleError::NotInFlight { offset, group: self.name.clone(), in_flight }
+        SettleError::NotInFlight {
+            offset,
+            group: self.name.clone(),
+            in_flight,
+        }
     }
 
     /// Builds and stores the dead letters of exhausted records, and commits those records. This
@@ -823,14 +914,20 @@ impl Group {
             let details = Details {
                 topic: self.topic.name.clone(),
                 group: self.name.clone(),
-                position: Position { partition, offset: record.offset },
+                position: Position {
+                    partition,
+                    offset: record.offset,
+                },
                 timestamp: reader.timestamp(record.offset),
                 attempts: record.attempts,
                 kind,
                 error: error.clone().into(),
                 failed_at,
             };
-            let held = HeldRecord { position: details.position, id: record.id };
+            let held = HeldRecord {
+                position: details.position,
+                id: record.id,
+            };
             let build = || self.settings.dead_letters.build(reader, details);
             let dead_letter = deadlock::while_building(self, held, receiver, build);
             // The dead letter is stored in the critical section that commits the record, so a
@@ -879,13 +976,17 @@ impl Group {
         let copies = self.partitions[partition as usize].copies.as_ref()?;
         let max_age = self.log(partition).config().max_age?;
         let (end, next) = copies.find_time(self.runtime().clock.now().saturating_sub(max_age));
-        Some((end, next.map_or(Timestamp::MAX, |time| expiry(time, max_age))))
+        Some((
+            end,
+            next.map_or(Timestamp::MAX, |time| expiry(time, max_age)),
+        ))
     }
 
     /// Returns when the next record in a partition's log, or the next copy, becomes too old.
     pub(crate) fn next_expiry(&self, partition: u32) -> Timestamp {
         let in_log = self.log(partition).expire_now().until;
-        self.expire_copies(partition).map_or(in_log, |(_, time)| time.min(in_log))
+        self.expire_copies(partition)
+            .map_or(in_log, |(_, time)| time.min(in_log))
     }
 
     pub(crate) fn committed(&self, partition: u32) -> u64 {
@@ -896,7 +997,11 @@ impl Group {
     /// returns the end of that log.
     pub(crate) fn trim(&self, partition: u32) -> u64 {
         let (start, end) = self.log_bounds(partition);
-        let horizon = if self.settings.window.drops_records() { end } else { start.offset };
+        let horizon = if self.settings.window.drops_records() {
+            end
+        } else {
+            start.offset
+        };
         if self.is_lossy() && self.committed(partition) < horizon {
             self.update(partition, |window| {
                 window.trim(start);
@@ -923,16 +1028,20 @@ impl Group {
         let store = self.settings.store.as_deref();
         let target = prepare_target(target, store, &self.name, &self.topic, partition)?;
         self.trim(partition);
-        self.partitions[partition as usize].history.iter().for_each(|history| history.clear());
+        self.partitions[partition as usize]
+            .history
+            .iter()
+            .for_each(|history| history.clear());
         let log = self.log(partition);
         let resolve = |start, end| resolve_target(target, log, start, end);
         let capacity = self.settings.target_capacity(log);
         let (result, effects) =
             log.with_retained(&self.name, capacity, resolve, |offset, bounds| {
-                self.cursor(partition).update(|window| match window.is_deleted() {
-                    true => Err(Error::Closed),
-                    false => operation(window, offset, bounds),
-                })
+                self.cursor(partition)
+                    .update(|window| match window.is_deleted() {
+                        true => Err(Error::Closed),
+                        false => operation(window, offset, bounds),
+                    })
             });
         self.apply(partition, effects);
         result
@@ -952,7 +1061,10 @@ impl Group {
     /// seek, other processes have settled or will settle the records in between.
     #[cfg(feature = "jetstream")]
     pub(crate) fn restart(&self, partition: u32, offset: u64, is_seek: bool) {
-        self.partitions[partition as usize].history.iter().for_each(|history| history.clear());
+        self.partitions[partition as usize]
+            .history
+            .iter()
+            .for_each(|history| history.clear());
         self.update(partition, |window| match is_seek {
             true => window.seek(offset, false),
             false => window.relocate(offset),
@@ -971,7 +1083,10 @@ impl Group {
                 return Ok(false);
             }
             if clamped != new {
-                return Err(Error::OffsetOutOfRange { offset: new, valid: start..=end });
+                return Err(Error::OffsetOutOfRange {
+                    offset: new,
+                    valid: start..=end,
+                });
             }
             window.seek(new, true);
             Ok(true)
@@ -987,7 +1102,9 @@ impl Group {
         self.paused.store(paused, Relaxed);
         for partition in self.partitions() {
             // Reading the flag under each lock makes concurrent calls agree on the final state.
-            self.update(partition, |window| window.set_paused(self.paused.load(Relaxed)));
+            self.update(partition, |window| {
+                window.set_paused(self.paused.load(Relaxed))
+            });
         }
     }
 
@@ -1002,15 +1119,19 @@ impl Group {
     ) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
         let (sequence, mut registration) = (self.cursor(partition).sequence(), None);
         move |waker| {
-            self.log(partition).check_commits(&mut registration, waker, |synchronize| {
-                // The log knows when its own records expire, but not when the group's copies do.
-                let next_expiry = self.next_expiry(partition);
-                self.trim(partition);
-                let committed =
-                    if synchronize { sequence.synchronize() } else { sequence.offset() };
-                let is_done = committed >= end || self.deleted.is_cancelled() || give_up();
-                is_done.then_some(()).ok_or(Sleep::until(next_expiry))
-            })
+            self.log(partition)
+                .check_commits(&mut registration, waker, |synchronize| {
+                    // The log knows when its own records expire, but not when the group's copies do.
+                    let next_expiry = self.next_expiry(partition);
+                    self.trim(partition);
+                    let committed = if synchronize {
+                        sequence.synchronize()
+                    } else {
+                        sequence.offset()
+                    };
+                    let is_done = committed >= end || self.deleted.is_cancelled() || give_up();
+                    is_done.then_some(()).ok_or(Sleep::until(next_expiry))
+                })
         }
     }
 
@@ -1024,13 +1145,19 @@ impl Group {
     /// Makes a member acquire no more records. It can still settle those that it has.
     pub(crate) fn stop_member(&self, member: &Member) {
         self.membership.stop(member);
-        self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
+        self.topic
+            .logs
+            .iter()
+            .for_each(|log| log.wake_commit_waiters());
     }
 
     /// Removes a worker and releases the records that it has in flight.
     pub(crate) fn leave(self: &Arc<Self>, worker: &Arc<Worker>) {
         self.stop_member(&worker.member);
-        for partition in self.partitions().filter(|&partition| worker.covers(partition)) {
+        for partition in self
+            .partitions()
+            .filter(|&partition| worker.covers(partition))
+        {
             self.update(partition, |window| window.leave(worker.member.id));
         }
         worker.set_waker(None);
@@ -1038,7 +1165,10 @@ impl Group {
             self.delete_if_unused();
             worker.member.finished.cancel();
             // A close waits for a stopped consumer until it has left.
-            self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
+            self.topic
+                .logs
+                .iter()
+                .for_each(|log| log.wake_commit_waiters());
         }
     }
 
@@ -1071,7 +1201,9 @@ impl Group {
         }
 
         self.membership.has_drain_ended()
-            && self.partitions().any(|partition| self.partition_stats(partition).unacked > 0)
+            && self
+                .partitions()
+                .any(|partition| self.partition_stats(partition).unacked > 0)
     }
 
     /// Tells the members that the partitions end permanently at these offsets.
@@ -1081,7 +1213,10 @@ impl Group {
         }
         self.membership.close(false);
         // If the group has no members, its downstream groups can now finish.
-        self.topic.logs.iter().for_each(|log| log.wake_commit_waiters());
+        self.topic
+            .logs
+            .iter()
+            .for_each(|log| log.wake_commit_waiters());
     }
 
     /// Fences all deliveries and refuses every later change of the offsets and the dead letters,
@@ -1150,7 +1285,9 @@ impl Group {
 
     /// Writes the committed offsets to the group's store, if it has one.
     pub(crate) fn save_offsets(&self) -> Result<(), Error> {
-        let Some(store) = &self.settings.store else { return Ok(()) };
+        let Some(store) = &self.settings.store else {
+            return Ok(());
+        };
         *self.saves.lock() += 1;
         self.partitions().try_for_each(|partition| {
             let key = OffsetKey::new(&*self.name, &*self.topic.name, partition);
@@ -1158,7 +1295,13 @@ impl Group {
                 let saves = *self.saves.lock();
                 let offset = self.committed(partition);
                 call_store(|| {
-                    store.save(&key, StoredOffset { log_id: self.topic.log_id, offset })
+                    store.save(
+                        &key,
+                        StoredOffset {
+                            log_id: self.topic.log_id,
+                            offset,
+                        },
+                    )
                 })?;
                 // If another call has started meanwhile, this write may have replaced a newer one.
                 if *self.saves.lock() == saves || self.committed(partition) == offset {
@@ -1176,13 +1319,22 @@ impl Group {
             let valid = self.log(partition).bounds().0.offset..=end;
             return Err(Error::OffsetOutOfRange { offset, valid });
         }
-        let state = self.cursor(partition).inspect(|window| window.delivery_state(offset));
-        let is_dead = || self.dead_letters.snapshot().iter().any(|d| d.position() == position);
-        Ok(if matches!(state, DeliveryState::Acked | DeliveryState::Passed) && is_dead() {
-            DeliveryState::DeadLettered
-        } else {
-            state
-        })
+        let state = self
+            .cursor(partition)
+            .inspect(|window| window.delivery_state(offset));
+        let is_dead = || {
+            self.dead_letters
+                .snapshot()
+                .iter()
+                .any(|d| d.position() == position)
+        };
+        Ok(
+            if matches!(state, DeliveryState::Acked | DeliveryState::Passed) && is_dead() {
+                DeliveryState::DeadLettered
+            } else {
+                state
+            },
+        )
     }
 
     pub(crate) fn diagnose(&self, partition: u32) -> Result<Diagnosis, Error> {
@@ -1195,21 +1347,35 @@ impl Group {
             Some(_) => PartitionStatus::StorageFailed,
             None => cursor.refine_status(diagnosis.status, diagnosis.offset),
         };
-        let member = self.membership.members().into_iter().find(|member| Some(member.id) == id);
-        Ok(Diagnosis { member: member.map(|member| member.name.clone()), ..diagnosis })
+        let member = self
+            .membership
+            .members()
+            .into_iter()
+            .find(|member| Some(member.id) == id);
+        Ok(Diagnosis {
+            member: member.map(|member| member.name.clone()),
+            ..diagnosis
+        })
     }
 
     pub(crate) fn partition_stats(&self, partition: u32) -> GroupPartitionStats {
         let (end, now) = (self.trim(partition), self.runtime().clock.now());
-        self.cursor(partition).inspect(|window| window.stats(end, now))
+        self.cursor(partition)
+            .inspect(|window| window.stats(end, now))
     }
 
     /// Returns the timestamp of a record, or of a later one if it has been overwritten.
     #[cfg(feature = "metrics")]
     pub(crate) fn timestamp(&self, partition: u32, offset: u64) -> Option<Timestamp> {
-        let (log, copies) = (self.log(partition), &self.partitions[partition as usize].copies);
+        let (log, copies) = (
+            self.log(partition),
+            &self.partitions[partition as usize].copies,
+        );
         let ring = log.ring();
-        match (copies.as_ref().and_then(|copies| copies.find(offset)), log.external()) {
+        match (
+            copies.as_ref().and_then(|copies| copies.find(offset)),
+            log.external(),
+        ) {
             (Some(copy), _) => copy.timestamp(offset),
             (_, Some(external)) if offset < ring.start(ring.end()) => {
                 external.source.timestamp(offset)
@@ -1221,7 +1387,9 @@ impl Group {
     pub(crate) fn stats(&self) -> GroupStats {
         let partitions: Vec<_> = self.partitions().map(|p| self.partition_stats(p)).collect();
         let mut counters = Counters::default();
-        partitions.iter().for_each(|partition| counters += partition.counters);
+        partitions
+            .iter()
+            .for_each(|partition| counters += partition.counters);
         let (dead_letters, dead_letters_evicted) = self.dead_letters.counts();
         GroupStats {
             topic: self.topic.name.to_string(),
@@ -1251,7 +1419,10 @@ fn check_start(start: StartAt, log: &Log) -> Result<(), Error> {
     match start {
         StartAt::Offset(offset) if offset > log.ring().end() => {
             let (start, end) = log.bounds();
-            Err(Error::OffsetOutOfRange { offset, valid: start.offset..=end })
+            Err(Error::OffsetOutOfRange {
+                offset,
+                valid: start.offset..=end,
+            })
         }
         _ => Ok(()),
     }
@@ -1266,16 +1437,18 @@ fn prepare_target(
     partition: u32,
 ) -> Result<StartAt, Error> {
     match (target, store) {
-        (StartAt::Time(_), _) if !topic.logs[0].config().timestamps => {
-            Err(Error::invalid("start", "`StartAt::Time` needs a topic with timestamps"))
-        }
+        (StartAt::Time(_), _) if !topic.logs[0].config().timestamps => Err(Error::invalid(
+            "start",
+            "`StartAt::Time` needs a topic with timestamps",
+        )),
         // This search reads from disk and can fail, so it cannot run while the log is retained.
-        (StartAt::Time(time), _) if topic.is_durable() => {
-            Ok(StartAt::Offset(topic.logs[partition as usize].find_time(time)?))
-        }
-        (StartAt::Committed, None) => {
-            Err(Error::invalid("start", "`StartAt::Committed` needs an offset store"))
-        }
+        (StartAt::Time(time), _) if topic.is_durable() => Ok(StartAt::Offset(
+            topic.logs[partition as usize].find_time(time)?,
+        )),
+        (StartAt::Committed, None) => Err(Error::invalid(
+            "start",
+            "`StartAt::Committed` needs an offset store",
+        )),
         (StartAt::Committed, Some(store)) => {
             let stored =
                 call_store(|| store.load(&OffsetKey::new(group, &*topic.name, partition)))?;

@@ -78,7 +78,13 @@ impl Selector {
         budget: &mut u64,
         apply: impl Fn(Effects),
     ) -> u64 {
-        self.examine_with(|offset| self.cursor.upstream_state(offset), reader, end, budget, apply)
+        self.examine_with(
+            |offset| self.cursor.upstream_state(offset),
+            reader,
+            end,
+            budget,
+            apply,
+        )
     }
 
     /// Does what [`examine`](Self::examine) does, for the records that `upstream_state` allows.
@@ -92,7 +98,10 @@ impl Selector {
     ) -> u64 {
         let mut verdicts = Vec::new();
         // A group can be far behind in an external log. Its queue must not grow with its lag.
-        let max_queued = self.history.as_ref().map_or(u64::MAX, |_| self.log.ring().capacity());
+        let max_queued = self
+            .history
+            .as_ref()
+            .map_or(u64::MAX, |_| self.log.ring().capacity());
         let unexamined = |window: &Window| match window.queued() < max_queued {
             true => window.unexamined(end),
             false => u64::MAX..u64::MAX,
@@ -144,7 +153,10 @@ impl Selector {
                 (self.select)(reader, verdicts);
             } else {
                 let message = "filters that call into the broker are nested too deeply";
-                verdicts.extend(iter::repeat_n(Verdict::Failed(message.into()), count as usize));
+                verdicts.extend(iter::repeat_n(
+                    Verdict::Failed(message.into()),
+                    count as usize,
+                ));
             }
         });
     }
@@ -190,14 +202,19 @@ impl Selector {
     /// `examined_end`, in a log that ends at `end`.
     pub(super) fn obstacle(&self, examined_end: u64, end: u64) -> Advance {
         let is_unpublished = examined_end < end && !self.cursor.awaits_upstream(examined_end);
-        if is_unpublished { Advance::Unpublished } else { Advance::Full }
+        if is_unpublished {
+            Advance::Unpublished
+        } else {
+            Advance::Full
+        }
     }
 
     /// Examines the records below `end`. Returns how far it got, and the records that the group
     /// still needs.
     pub(super) fn needed_records(&self, end: u64) -> (u64, Vec<Range<u64>>) {
         let end = end.min(self.examine_as_publisher(end));
-        self.cursor.inspect(|window| (end, window.needed_records(window.accepted_end())))
+        self.cursor
+            .inspect(|window| (end, window.needed_records(window.accepted_end())))
     }
 }
 
@@ -207,7 +224,10 @@ impl AdvanceSequence for Selector {
         // capacity an expiry has freed.
         self.skip_expired();
         let examined_end = self.examine_as_publisher(end);
-        let sequence = self.cursor.queue_sequence().expect("the group's overflow policy blocks");
+        let sequence = self
+            .cursor
+            .queue_sequence()
+            .expect("the group's overflow policy blocks");
         match sequence.offset() + sequence.capacity > end {
             true => Advance::Done,
             false => self.obstacle(examined_end, end),
@@ -223,7 +243,9 @@ impl AdvanceSequence for Selector {
     }
 
     fn exempts(&self, value: &dyn Any) -> bool {
-        let Some(filter) = &self.early_filter else { return false };
+        let Some(filter) = &self.early_filter else {
+            return false;
+        };
 
         // A record whose filter fails needs a place in the queue, where it is retried.
         limit_nesting(|may_run| may_run && unwind::contain(|| filter(value)) == Some(false))

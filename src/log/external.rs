@@ -17,7 +17,10 @@
 //!
 //! All records of a remote topic are in the external log. Its ring only tracks the end, and its
 //! high watermark is the end of the records that the process has fetched and may deliver.
-#![cfg_attr(not(feature = "durable"), allow(dead_code, reason = "only storage creates one"))]
+#![cfg_attr(
+    not(feature = "durable"),
+    allow(dead_code, reason = "only storage creates one")
+)]
 
 use std::sync::{Arc, OnceLock};
 
@@ -75,7 +78,10 @@ impl ExternalLog {
         end: u64,
         ring_capacity: usize,
     ) -> Box<Self> {
-        let role = GatingRole::Committed { depth: 0, settled: None };
+        let role = GatingRole::Committed {
+            depth: 0,
+            settled: None,
+        };
         let high_watermark = GatingSequence::new(role, "".into(), end, ring_capacity as u64);
         high_watermark.set_status(PartitionStatus::WaitingForStorage);
         Box::new(Self {

@@ -57,7 +57,11 @@ pub(crate) fn check_memory(
     let bytes = bytes_per_log.saturating_mul(partitions as usize);
 
     let reason = "the page tables of all partitions would take more than 1 GiB";
-    Error::require(single_producer || bytes <= MAX_TABLE_BYTES, "capacity", reason)?;
+    Error::require(
+        single_producer || bytes <= MAX_TABLE_BYTES,
+        "capacity",
+        reason,
+    )?;
 
     let asks_kernel = cfg!(all(target_os = "linux", not(miri))) && bytes > MAX_UNCHECKED_BYTES;
     if asks_kernel && available_bytes(Path::new("/")).is_some_and(|free| free < bytes as u64) {
@@ -67,14 +71,19 @@ pub(crate) fn check_memory(
     // One request for all of it fails at once and touches nothing. Allocating pages until one fails
     // would exhaust the memory, so that an allocation on any other thread could abort the process.
     let mut probe = Vec::<u8>::new();
-    probe.try_reserve_exact(bytes).map_err(|_| not_enough_memory())?;
+    probe
+        .try_reserve_exact(bytes)
+        .map_err(|_| not_enough_memory())?;
     // The compiler may otherwise remove the allocation, and assume that it succeeds.
     std::hint::black_box(&mut probe);
     Ok(())
 }
 
 pub(super) fn not_enough_memory() -> Error {
-    Error::invalid("capacity", "there is not enough memory for the topic's partitions")
+    Error::invalid(
+        "capacity",
+        "there is not enough memory for the topic's partitions",
+    )
 }
 
 /// Returns the bytes that this process can still use, if the files below `root` report that.
@@ -86,10 +95,14 @@ fn available_bytes(root: &Path) -> Option<u64> {
     let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     for line in groups.lines() {
         let fields: Vec<_> = line.splitn(3, ':').collect();
-        let [_, controllers, path] = fields[..] else { continue };
+        let [_, controllers, path] = fields[..] else {
+            continue;
+        };
 
         let is_listed = |h: &&Hierarchy| controllers.split(',').any(|name| name == h.controller);
-        let Some(hierarchy) = HIERARCHIES.iter().find(is_listed) else { continue };
+        let Some(hierarchy) = HIERARCHIES.iter().find(is_listed) else {
+            continue;
+        };
 
         // The limits of the parents apply too. In a container, only the topmost may be visible.
         for group in Path::new(path.trim_start_matches('/')).ancestors() {
@@ -114,7 +127,9 @@ impl Hierarchy {
 /// Returns the number that follows `name` on a line of the file.
 fn read_field(path: &Path, name: &str) -> Option<u64> {
     let text = fs::read_to_string(path).ok()?;
-    let line = text.lines().find(|line| line.split_whitespace().next() == Some(name))?;
+    let line = text
+        .lines()
+        .find(|line| line.split_whitespace().next() == Some(name))?;
 
     line.split_whitespace().nth(1)?.parse().ok()
 }
@@ -145,13 +160,19 @@ mod tests {
             ("proc/self/cgroup", "0::/a/b\n"),
             ("sys/fs/cgroup/a/b/memory.max", "max\n"),
             ("sys/fs/cgroup/a/memory.max", "1000\n"),
-            ("sys/fs/cgroup/a/memory.stat", "anon_thp 1\nanon 300\nfile 600\n"),
+            (
+                "sys/fs/cgroup/a/memory.stat",
+                "anon_thp 1\nanon 300\nfile 600\n",
+            ),
         ];
         assert_eq!(available_with(&limited_parent), Some(700));
 
         let version_1_container = [
             system,
-            ("proc/self/cgroup", "5:cpu:/other\n4:memory:/docker/id\n0::/\n"),
+            (
+                "proc/self/cgroup",
+                "5:cpu:/other\n4:memory:/docker/id\n0::/\n",
+            ),
             ("sys/fs/cgroup/memory/other/memory.limit_in_bytes", "1\n"),
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "1000\n"),
             ("sys/fs/cgroup/memory/memory.stat", "rss 1\ntotal_rss 100\n"),

@@ -111,7 +111,8 @@ pub(crate) struct GatingGroup {
 /// Returns when a record that was published at `time` is removed. A record that is exactly
 /// `max_age` old is kept.
 pub(crate) fn expiry(time: Timestamp, max_age: Duration) -> Timestamp {
-    time.saturating_add(max_age).saturating_add(Duration::from_nanos(1))
+    time.saturating_add(max_age)
+        .saturating_add(Duration::from_nanos(1))
 }
 
 pub(crate) struct Log {
@@ -160,13 +161,19 @@ impl Log {
         clock: Arc<dyn Clock>,
         external: Option<Box<ExternalLog>>,
     ) -> Result<Self, Error> {
-        let LogConfig { capacity, timestamps, .. } = config;
+        let LogConfig {
+            capacity,
+            timestamps,
+            ..
+        } = config;
         let weights = config.max_bytes.is_some();
         let eager_drop = weights || config.retention == RetentionPolicy::Unacked;
-        let first_offset = external.as_ref().map_or(0, |external| match external.is_remote {
-            true => UNLIMITED,
-            false => external.high_watermark.offset(),
-        });
+        let first_offset = external
+            .as_ref()
+            .map_or(0, |external| match external.is_remote {
+                true => UNLIMITED,
+                false => external.high_watermark.offset(),
+            });
         let ring = RingConfig {
             layout,
             capacity,
@@ -181,7 +188,9 @@ impl Log {
         if let Some(external) = external.as_ref().filter(|external| !external.is_remote) {
             gating.insert(&external.high_watermark);
             counters.counted_end.store(external.start(), Relaxed);
-            counters.expired_end.store(external.initial_expired_end, Relaxed);
+            counters
+                .expired_end
+                .store(external.initial_expired_end, Relaxed);
         }
         Ok(Self {
             ring: Arc::new(ring),
@@ -233,7 +242,10 @@ impl Log {
     /// Returns the failure after which the external log stores no more records. A close is not a
     /// failure, because it stores every record first.
     pub(crate) fn storage_failure(&self) -> Option<&StorageError> {
-        self.external()?.failure.get().filter(|error| error.kind() != StorageErrorKind::Closed)
+        self.external()?
+            .failure
+            .get()
+            .filter(|error| error.kind() != StorageErrorKind::Closed)
     }
 
     pub(crate) fn config(&self) -> &LogConfig {
@@ -284,21 +296,30 @@ impl Log {
     #[cfg(feature = "durable")]
     pub(crate) fn set_external_start(&self, offset: u64) {
         // Relaxed: the caller's commit or lock orders this store. Pairs with `ExternalLog::start`.
-        self.external().inspect(|external| external.start.store(offset, Relaxed));
+        self.external()
+            .inspect(|external| external.start.store(offset, Relaxed));
     }
 
     /// Returns the first offset whose timestamp is not before `time`, in the ring or before it.
     pub(crate) fn find_time(&self, time: Timestamp) -> Result<u64, StorageError> {
         let (in_ring, _) = self.ring.find_time(self.ring.start(self.ring.end()), time);
         // A record that was overwritten during that search is in the external log by now.
-        let stored = self.external().map(|external| external.source.find_time(time, in_ring));
-        Ok(stored.transpose()?.flatten().map_or(in_ring, |stored| stored.min(in_ring)))
+        let stored = self
+            .external()
+            .map(|external| external.source.find_time(time, in_ring));
+        Ok(stored
+            .transpose()?
+            .flatten()
+            .map_or(in_ring, |stored| stored.min(in_ring)))
     }
 
     /// Returns the timestamp for a record that is about to be appended, and removes old records.
     #[inline(always)]
     pub(crate) fn before_append(&self) -> Option<Timestamp> {
-        self.config.timestamps.then(|| self.clock.now()).inspect(|&now| _ = self.expire(now))
+        self.config
+            .timestamps
+            .then(|| self.clock.now())
+            .inspect(|&now| _ = self.expire(now))
     }
 
     /// Returns `true` if appending needs neither [`before_append`](Self::before_append) nor
@@ -324,7 +345,9 @@ impl Log {
         wait: impl FnOnce(Obstacle) -> Option<Wait<'a>>,
         check_deadlock: impl Fn(&NewRecord<'_>) -> Deadlock,
     ) -> Result<u64, AppendError> {
-        let mut result = self.try_append(record, false).unwrap_or(Err(AppendError::Full));
+        let mut result = self
+            .try_append(record, false)
+            .unwrap_or(Err(AppendError::Full));
         let is_full = result == Err(AppendError::Full);
         if let Some(wait) = is_full.then(|| wait(record.obstacle)).flatten() {
             self.count_blocked();
@@ -332,7 +355,10 @@ impl Log {
                 self.retry_append(record, synchronize).or_else(|sleep| {
                     match check_deadlock(record) {
                         Deadlock::No => Err(sleep),
-                        Deadlock::Possible => Err(Sleep { recheck: true, ..sleep }),
+                        Deadlock::Possible => Err(Sleep {
+                            recheck: true,
+                            ..sleep
+                        }),
                         Deadlock::Certain => Ok(Err(AppendError::WouldDeadlock)),
                     }
                 })
@@ -361,7 +387,8 @@ impl Log {
     /// Raises the claim limit if the gating sequences allow that, without waiting.
     #[cold]
     pub(crate) fn refresh_limit(&self) {
-        self.ring.refresh_limit(|end| self.claim_limit(end, false, &mut None));
+        self.ring
+            .refresh_limit(|end| self.claim_limit(end, false, &mut None));
     }
 
     /// Does what [`try_append`](Self::try_append) does, for a caller that is waiting for capacity.
@@ -383,9 +410,16 @@ impl Log {
     /// An expired record uses no capacity. But until its group skips it, that group cannot commit
     /// the later records that it has settled, so its stages cannot receive them.
     fn skip_expired(&self) -> bool {
-        let Some(trim_groups) = self.trim_groups.get() else { return false };
-        let Some(last_removed) = self.ring.retention_start().checked_sub(1) else { return false };
-        if self.min_committed(last_removed).is_none_or(|committed| committed > last_removed) {
+        let Some(trim_groups) = self.trim_groups.get() else {
+            return false;
+        };
+        let Some(last_removed) = self.ring.retention_start().checked_sub(1) else {
+            return false;
+        };
+        if self
+            .min_committed(last_removed)
+            .is_none_or(|committed| committed > last_removed)
+        {
             return false;
         }
 
@@ -420,7 +454,9 @@ impl Log {
 
         let mut owners = Vec::new();
         self.gating.for_each(|sequence| {
-            let Some(SettledRecords::Unlisted(owner)) = sequence.settled() else { return };
+            let Some(SettledRecords::Unlisted(owner)) = sequence.settled() else {
+                return;
+            };
             let has_expired = sequence.offset() < self.ring.retention_start();
             if has_expired && (self.is_limited_by(sequence) || self.lacks_bytes(sequence, weight)) {
                 owners.push(owner.clone());
@@ -446,7 +482,8 @@ impl Log {
                     self.claim_limit_except(is_exempt, end, synchronize, &mut to_advance)
                 })
             } else {
-                self.ring.refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_advance))
+                self.ring
+                    .refresh_limit(|end| self.claim_limit(end, synchronize, &mut to_advance))
             };
 
             match capacity {
@@ -472,7 +509,9 @@ impl Log {
             };
             record.obstacle = Obstacle::Queue(QueueId::of_owner(&owner));
 
-            let result = owner.upgrade().map_or(Advance::Done, |owner| owner.advance(end));
+            let result = owner
+                .upgrade()
+                .map_or(Advance::Done, |owner| owner.advance(end));
             // The owner's borrow may have kept acknowledged records alive.
             self.reclaim();
 
@@ -486,7 +525,12 @@ impl Log {
 
             match result {
                 Advance::Done => {}
-                Advance::Unpublished => return Err(Sleep { recheck: true, ..Sleep::UNTIL_WOKEN }),
+                Advance::Unpublished => {
+                    return Err(Sleep {
+                        recheck: true,
+                        ..Sleep::UNTIL_WOKEN
+                    });
+                }
                 Advance::Full => return Err(Sleep::UNTIL_WOKEN),
             }
         }
@@ -494,7 +538,9 @@ impl Log {
 
     /// Returns `true` if a record of this weight can never fit within the byte limit.
     pub(crate) fn is_too_large(&self, weight: Option<u64>) -> bool {
-        weight.zip(self.config.max_bytes).is_some_and(|(weight, max)| weight > max)
+        weight
+            .zip(self.config.max_bytes)
+            .is_some_and(|(weight, max)| weight > max)
     }
 
     /// Pushes the record once, unless it does not fit within the byte limit.
@@ -565,7 +611,10 @@ impl Log {
 
     /// Raises the retention start above `offset`, if that record exists and is not retained.
     fn try_remove(&self, offset: u64, synchronize: bool) -> bool {
-        let is_retained = || self.first_retained(offset, synchronize).is_some_and(|o| o <= offset);
+        let is_retained = || {
+            self.first_retained(offset, synchronize)
+                .is_some_and(|o| o <= offset)
+        };
         if offset >= self.ring.end() || is_retained() {
             return false;
         }
@@ -582,16 +631,22 @@ impl Log {
     /// Returns the oldest offset that publishers must wait for instead of removing it, or any such
     /// offset that is at most `floor`. Returns `None` if nothing applies backpressure.
     fn first_retained(&self, floor: u64, synchronize: bool) -> Option<u64> {
-        let first = self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
-            if !sequence.retains_bytes() {
-                return None;
-            }
+        let first = self
+            .gating
+            .min_or_floor(floor, &self.commit_scan, |sequence| {
+                if !sequence.retains_bytes() {
+                    return None;
+                }
 
-            Some(sequence.settled_end(floor).unwrap_or_else(|| match sequence.offset() {
-                offset if synchronize && offset <= floor => sequence.synchronize(),
-                offset => offset,
-            }))
-        });
+                Some(
+                    sequence
+                        .settled_end(floor)
+                        .unwrap_or_else(|| match sequence.offset() {
+                            offset if synchronize && offset <= floor => sequence.synchronize(),
+                            offset => offset,
+                        }),
+                )
+            });
         let keeps_backlog = self.config.retention == RetentionPolicy::Backlog
             && self.gating_capacity() != UNLIMITED
             && !self.has_groups();
@@ -601,9 +656,11 @@ impl Log {
 
     /// Returns `true` if a record of this weight does not fit until `sequence` advances.
     pub(crate) fn lacks_bytes(&self, sequence: &GatingSequence, weight: Option<u64>) -> bool {
-        weight.zip(self.config.max_bytes).is_some_and(|(weight, max)| {
-            sequence.retains_bytes() && self.ring.weight_from(sequence.offset()) + weight > max
-        })
+        weight
+            .zip(self.config.max_bytes)
+            .is_some_and(|(weight, max)| {
+                sequence.retains_bytes() && self.ring.weight_from(sequence.offset()) + weight > max
+            })
     }
 
     /// Returns the first offset that producers may not claim. If the caller can advance the
@@ -674,7 +731,10 @@ impl Log {
         // Whether the next record fits depends on its weight, but only the slowest groups can free
         // any bytes. Expired records have none.
         let offset = sequence.offset().max(self.retention_start());
-        let slowest = self.first_retained(0, false).unwrap_or(offset).max(self.retention_start());
+        let slowest = self
+            .first_retained(0, false)
+            .unwrap_or(offset)
+            .max(self.retention_start());
         offset <= slowest && offset < self.ring.end()
     }
 
@@ -766,11 +826,15 @@ impl Log {
     /// Returns the oldest offset from `start` on that a group, a join or a seek needs, or `end` if
     /// there is none of them.
     fn first_uncommitted(&self, start: u64, end: u64) -> u64 {
-        let oldest = self.gating.min_or_floor(start, &self.commit_scan, |sequence| {
-            let retains =
-                matches!(sequence.role, GatingRole::Committed { .. } | GatingRole::Target);
-            retains.then(|| sequence.offset())
-        });
+        let oldest = self
+            .gating
+            .min_or_floor(start, &self.commit_scan, |sequence| {
+                let retains = matches!(
+                    sequence.role,
+                    GatingRole::Committed { .. } | GatingRole::Target
+                );
+                retains.then(|| sequence.offset())
+            });
         oldest.unwrap_or(end).max(start)
     }
 
@@ -791,7 +855,9 @@ impl Log {
 
     /// Removes the records that are older than `max_age`, and returns when the next one will be.
     fn expire(&self, now: Timestamp) -> Sleep {
-        let Some(max_age) = self.config.max_age else { return Sleep::UNTIL_WOKEN };
+        let Some(max_age) = self.config.max_age else {
+            return Sleep::UNTIL_WOKEN;
+        };
         let end = self.ring.end();
         let start = self.ring.start(end);
         let (oldest, timestamp) = self.ring.find_time(start, now.saturating_sub(max_age));
@@ -803,7 +869,10 @@ impl Log {
         }
         match timestamp {
             Some(time) => Sleep::until(expiry(time, max_age)),
-            None => Sleep { recheck: oldest < end, ..Sleep::UNTIL_WOKEN },
+            None => Sleep {
+                recheck: oldest < end,
+                ..Sleep::UNTIL_WOKEN
+            },
         }
     }
 
@@ -811,7 +880,9 @@ impl Log {
     fn count_expired(&self, start: u64, end: u64) {
         self.count_dropped(start);
         let counted = self.counters.counted_end.fetch_max(end, Relaxed);
-        self.counters.expired.fetch_add(end.saturating_sub(counted), Relaxed);
+        self.counters
+            .expired
+            .fetch_add(end.saturating_sub(counted), Relaxed);
         self.counters.expired_end.fetch_max(end, Relaxed);
     }
 
@@ -821,7 +892,13 @@ impl Log {
         let end = self.ring.end();
         let offset = self.start(end);
         let expired_end = self.counters.expired_end.load(Relaxed).min(offset);
-        (LogStart { offset, expired_end }, end)
+        (
+            LogStart {
+                offset,
+                expired_end,
+            },
+            end,
+        )
     }
 
     /// Returns the bounds of the log for the group whose committed offset is `sequence`.
@@ -833,7 +910,10 @@ impl Log {
         let (mut start, end) = self.bounds();
 
         if sequence.capacity != UNLIMITED {
-            start.offset = start.offset.min(self.ring.retention_start()).max(start.expired_end);
+            start.offset = start
+                .offset
+                .min(self.ring.retention_start())
+                .max(start.expired_end);
         }
         (start, end)
     }
@@ -847,29 +927,36 @@ impl Log {
         }
         // A log that is not lossy only needs to know whether there is a group.
         let floor = if self.lossy { counted } else { u64::MAX };
-        let first_needed = self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
-            match sequence.role {
-                // A group that applies backpressure loses only expired records.
-                GatingRole::Committed { .. } if sequence.capacity != UNLIMITED => Some(u64::MAX),
-                GatingRole::Committed { .. } => Some(sequence.offset()),
-                _ => None,
-            }
-        });
+        let first_needed = self
+            .gating
+            .min_or_floor(floor, &self.commit_scan, |sequence| {
+                match sequence.role {
+                    // A group that applies backpressure loses only expired records.
+                    GatingRole::Committed { .. } if sequence.capacity != UNLIMITED => {
+                        Some(u64::MAX)
+                    }
+                    GatingRole::Committed { .. } => Some(sequence.offset()),
+                    _ => None,
+                }
+            });
         let consumed = match first_needed {
             Some(offset) if self.lossy => offset,
             Some(_) => start,
             None => self.counters.consumed_end.load(Relaxed),
         };
         let counted = self.counters.counted_end.fetch_max(start, Relaxed);
-        self.counters.dropped.fetch_add(start.saturating_sub(counted.max(consumed)), Relaxed);
+        self.counters
+            .dropped
+            .fetch_add(start.saturating_sub(counted.max(consumed)), Relaxed);
     }
 
     /// Returns the lowest committed offset of any group. If some groups are at or below `floor`, it
     /// returns the offset of any one of them instead.
     fn min_committed(&self, floor: u64) -> Option<u64> {
-        self.gating.min_or_floor(floor, &self.commit_scan, |sequence| {
-            matches!(sequence.role, GatingRole::Committed { .. }).then(|| sequence.offset())
-        })
+        self.gating
+            .min_or_floor(floor, &self.commit_scan, |sequence| {
+                matches!(sequence.role, GatingRole::Committed { .. }).then(|| sequence.offset())
+            })
     }
 
     fn has_groups(&self) -> bool {
@@ -896,7 +983,15 @@ impl Log {
             let has_not_refused = full_queue.is_some_and(|id| obstacle != Obstacle::Queue(id));
 
             let name = sequence.group.clone();
-            let rank = (is_copies, has_room, may_pass, has_not_refused, limit, depth, name);
+            let rank = (
+                is_copies,
+                has_room,
+                may_pass,
+                has_not_refused,
+                limit,
+                depth,
+                name,
+            );
             Some((rank, sequence.capacity, sequence.status() as u8))
                 .filter(|_| sequence.capacity != UNLIMITED)
                 .filter(|_| !lacks_bytes || sequence.retains_bytes())
@@ -977,7 +1072,9 @@ impl Log {
     /// call [`reclaim`](Self::reclaim) and wake the commit waiters.
     pub(crate) fn remove_group(&self, keys: impl Iterator<Item = usize>) {
         self.count_dropped(self.start(self.ring.end()));
-        let consumed = self.min_committed(self.counters.consumed_end.load(Relaxed)).unwrap_or(0);
+        let consumed = self
+            .min_committed(self.counters.consumed_end.load(Relaxed))
+            .unwrap_or(0);
         self.counters.consumed_end.fetch_max(consumed, Relaxed);
         keys.for_each(|key| self.gating.remove(key));
         if self.config.retention == RetentionPolicy::Backlog && !self.has_groups() {
@@ -1050,11 +1147,17 @@ mod tests {
         let name = Arc::from("g");
         let earliest = || log.with_retained(&name, 4, |start, _| start, |offset, _| offset);
 
-        let role = GatingRole::Committed { depth: 0, settled: None };
+        let role = GatingRole::Committed {
+            depth: 0,
+            settled: None,
+        };
         let group = GatingSequence::new(role, name.clone(), 0, 4);
         log.add_sequence(&group);
         log.refresh_limit();
-        assert_eq!(log.ring().push::<u64>(&mut Some(7_u64), 1, None, None), Some(0));
+        assert_eq!(
+            log.ring().push::<u64>(&mut Some(7_u64), 1, None, None),
+            Some(0)
+        );
         log.counters.removing_end.store(1, Relaxed);
         assert_eq!(earliest(), 0);
 

@@ -49,7 +49,9 @@ impl QueueId {
 
     /// Returns `None` unless `sequence` is that of such a queue.
     pub(crate) fn of_sequence(sequence: &GatingSequence) -> Option<Self> {
-        let GatingRole::Queue(Some(owner)) = &sequence.role else { return None };
+        let GatingRole::Queue(Some(owner)) = &sequence.role else {
+            return None;
+        };
         Some(Self::of_owner(owner))
     }
 }
@@ -81,7 +83,10 @@ impl<'a> NewRecord<'a> {
             return false;
         };
 
-        let is_exempt = self.pending.value().is_some_and(|value| sequence_owner.exempts(value));
+        let is_exempt = self
+            .pending
+            .value()
+            .is_some_and(|value| sequence_owner.exempts(value));
         if is_exempt {
             self.exemptions.push(owner.clone());
         }
@@ -94,7 +99,11 @@ impl<'a> NewRecord<'a> {
 
     /// Returns `true` if the record has been granted an exemption from `sequence`.
     pub(super) fn is_exempt_from(&self, sequence: &GatingSequence) -> bool {
-        let GatingRole::Queue(Some(owner)) = &sequence.role else { return false };
-        self.exemptions.iter().any(|exemption| exemption.ptr_eq(owner))
+        let GatingRole::Queue(Some(owner)) = &sequence.role else {
+            return false;
+        };
+        self.exemptions
+            .iter()
+            .any(|exemption| exemption.ptr_eq(owner))
     }
 }

@@ -74,7 +74,12 @@ impl Buffer {
         topic: Arc<str>,
         partition: u32,
     ) -> (Arc<Self>, Box<ExternalLog>) {
-        let buffer = Arc::new(Self { codec, topic, partition, state: Mutex::default() });
+        let buffer = Arc::new(Self {
+            codec,
+            topic,
+            partition,
+            state: Mutex::default(),
+        });
         let mut external = ExternalLog::new(Box::new(buffer.clone()), LogStart::default(), 0, 0);
         external.is_remote = true;
         (buffer, external)
@@ -86,7 +91,11 @@ impl Buffer {
         let mut state = self.state.lock();
         let result = change(&mut state);
         log.ring().extend(state.offsets().end);
-        let end = if state.may_deliver() { state.offsets().end } else { 0 };
+        let end = if state.may_deliver() {
+            state.offsets().end
+        } else {
+            0
+        };
         let has_grown = end > external.high_watermark.offset();
         // This read-modify-write makes armed waiters visible, so waking needs no fence. Pairs with
         // `GatingSequence::synchronize` in `Cursor::awaits_upstream`.
@@ -100,7 +109,9 @@ impl Buffer {
 
     /// Runs [`update`](Self::update) unless the buffer has been closed since `generation`.
     fn update_if(&self, log: &Log, generation: Generation, change: impl FnOnce(&mut State)) {
-        self.update(log, |state| (state.generation == generation.0).then(|| change(state)));
+        self.update(log, |state| {
+            (state.generation == generation.0).then(|| change(state))
+        });
     }
 
     /// Prepares a closed buffer for the records from `offset` on.
@@ -115,7 +126,11 @@ impl Buffer {
     pub(super) fn close(&self, log: &Log) {
         self.update(log, |state| {
             let (generation, deadline) = (state.generation + 1, state.deadline.take());
-            *state = State { generation, deadline, ..State::default() };
+            *state = State {
+                generation,
+                deadline,
+                ..State::default()
+            };
         });
     }
 
@@ -158,7 +173,9 @@ impl Buffer {
     pub(super) fn trim(&self, generation: Generation, committed: u64) -> (Range<u64>, usize) {
         let state = &mut *self.state.lock();
         while state.generation == generation.0 && state.first < committed {
-            let Some((_, payload)) = state.records.pop_front() else { break };
+            let Some((_, payload)) = state.records.pop_front() else {
+                break;
+            };
             (state.first, state.bytes) = (state.first + 1, state.bytes - payload.len());
         }
         (state.offsets(), state.bytes)
@@ -172,20 +189,34 @@ impl LogSource for Arc<Buffer> {
             return Ok(None);
         }
         let max = (MAX_SLOT_BYTES / (self.codec.payload_size() + 16)).clamp(1, MAX_READ_RECORDS);
-        let records = state.records.range((offset - state.first) as usize..).take(max);
+        let records = state
+            .records
+            .range((offset - state.first) as usize..)
+            .take(max);
         let records: Vec<_> = records.cloned().collect();
         drop(state);
-        let records: Vec<_> = records.iter().map(|(time, payload)| (*time, &payload[..])).collect();
-        self.codec.decode_records(offset, &records).map(Some).map_err(|reason| {
-            let details = format_args!("{}/{}@{offset}: {reason}", self.topic, self.partition);
-            StorageError::new(StorageErrorKind::Decode, details)
-        })
+        let records: Vec<_> = records
+            .iter()
+            .map(|(time, payload)| (*time, &payload[..]))
+            .collect();
+        self.codec
+            .decode_records(offset, &records)
+            .map(Some)
+            .map_err(|reason| {
+                let details = format_args!("{}/{}@{offset}: {reason}", self.topic, self.partition);
+                StorageError::new(StorageErrorKind::Decode, details)
+            })
     }
 
     #[cfg(feature = "metrics")]
     fn timestamp(&self, offset: u64) -> Option<Timestamp> {
         let state = self.state.lock();
-        Some(state.records.get(offset.checked_sub(state.first)? as usize)?.0)
+        Some(
+            state
+                .records
+                .get(offset.checked_sub(state.first)? as usize)?
+                .0,
+        )
     }
 
     /// A remote group searches the stream itself, because that needs requests to the server.

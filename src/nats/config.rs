@@ -41,13 +41,19 @@ impl JetStreamConfig {
     /// Sets the name under which [`owners`](crate::jetstream::RemoteGroup::owners) lists this
     /// process. It need not be unique. The default is `pid-` followed by the process id.
     pub fn process_name(self, name: impl Into<String>) -> Self {
-        Self { process_name: name.into(), ..self }
+        Self {
+            process_name: name.into(),
+            ..self
+        }
     }
 
     /// Sets the number of servers that store each stream, from 1 to 5. The default is 3 on a
     /// cluster and 1 on a single server.
     pub fn replicas(self, replicas: usize) -> Self {
-        Self { replicas: Some(replicas), ..self }
+        Self {
+            replicas: Some(replicas),
+            ..self
+        }
     }
 
     /// Sets how long the other processes of a group wait for a heartbeat from this one before they
@@ -59,13 +65,19 @@ impl JetStreamConfig {
     /// timeout interrupts delivery during one.
     #[doc(alias = "lease")]
     pub fn session_timeout(self, session_timeout: Duration) -> Self {
-        Self { session_timeout, ..self }
+        Self {
+            session_timeout,
+            ..self
+        }
     }
 
     /// Sets how long to wait for a reply before a request is repeated, from 100 ms to one minute.
     /// The default is 2 seconds.
     pub fn request_timeout(self, request_timeout: Duration) -> Self {
-        Self { request_timeout, ..self }
+        Self {
+            request_timeout,
+            ..self
+        }
     }
 
     pub(super) fn heartbeat_interval(&self) -> Duration {
@@ -73,12 +85,22 @@ impl JetStreamConfig {
     }
 
     pub(super) fn validate(&self) -> Result<(), Error> {
-        let is_valid = self.replicas.is_none_or(|replicas| (1..=5).contains(&replicas));
+        let is_valid = self
+            .replicas
+            .is_none_or(|replicas| (1..=5).contains(&replicas));
         Error::require(is_valid, "replicas", "must be from 1 to 5")?;
         let is_valid = (500..=3_600_000).contains(&self.session_timeout.as_millis());
-        Error::require(is_valid, "session_timeout", "must be from 500 ms to one hour")?;
+        Error::require(
+            is_valid,
+            "session_timeout",
+            "must be from 500 ms to one hour",
+        )?;
         let is_valid = (100..=60_000).contains(&self.request_timeout.as_millis());
-        Error::require(is_valid, "request_timeout", "must be from 100 ms to one minute")
+        Error::require(
+            is_valid,
+            "request_timeout",
+            "must be from 100 ms to one minute",
+        )
     }
 }
 

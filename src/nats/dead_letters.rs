@@ -56,7 +56,15 @@ impl DeadLetterStream {
     ) -> Self {
         let subject = format!("ringlog.{}.dead.{}", streams.topic, group.name).into();
         let epochs = Mutex::new(vec![String::new(); streams.partitions.len()]);
-        Self { group, streams, codec, runtime, subject, epochs, sending: Default::default() }
+        Self {
+            group,
+            streams,
+            codec,
+            runtime,
+            subject,
+            epochs,
+            sending: Default::default(),
+        }
     }
 
     pub(super) fn set_epoch(&self, partition: u32, epoch: String) {
@@ -72,7 +80,10 @@ impl DeadLetterStream {
     pub(super) async fn flush(&self) -> Result<(), StorageError> {
         let (_sending, queue) = (self.sending.lock().await, &self.group.dead_letters);
         for dead_letter in queue.snapshot() {
-            self.streams.server.publish(&self.subject, self.encode(dead_letter)).await?;
+            self.streams
+                .server
+                .publish(&self.subject, self.encode(dead_letter))
+                .await?;
             drop(queue.pop_oldest());
         }
         Ok(())
@@ -82,7 +93,13 @@ impl DeadLetterStream {
     /// committing. The partition's stream still has it.
     fn encode(&self, dead_letter: AnyDeadLetter) -> PublishMessage {
         let row = encode_dead_letter(&dead_letter, &*self.codec).or_else(|_| {
-            encode_dead_letter(&AnyDeadLetter { payload: None, ..dead_letter }, &*self.codec)
+            encode_dead_letter(
+                &AnyDeadLetter {
+                    payload: None,
+                    ..dead_letter
+                },
+                &*self.codec,
+            )
         });
         let row = row.expect("only a payload can fail to encode");
         let one_line = |text: &str| -> String {
@@ -106,7 +123,12 @@ impl DeadLetterStream {
         if let Some(timestamp) = row.timestamp {
             message = message.header(TIMESTAMP, timestamp.to_string());
         }
-        let max_len = self.streams.server.client.max_payload().saturating_sub(header_len);
+        let max_len = self
+            .streams
+            .server
+            .client
+            .max_payload()
+            .saturating_sub(header_len);
         match row.payload.filter(|payload| payload.len() <= max_len) {
             Some(payload) => message.payload(payload.into()),
             None => message.header(PAYLOAD_OMITTED, "true"),
@@ -139,7 +161,11 @@ impl DeadLetterStream {
     pub(crate) async fn read_all(
         self: &Arc<Self>,
     ) -> Result<Vec<(u64, AnyDeadLetter)>, StorageError> {
-        let Streams { server, dead_letters: stream, .. } = &*self.streams;
+        let Streams {
+            server,
+            dead_letters: stream,
+            ..
+        } = &*self.streams;
         let this = self.clone();
         let flush = async move { this.streams.server.retry(|| this.flush()).await };
         run_in_task(&self.runtime, flush).await?;
@@ -147,7 +173,10 @@ impl DeadLetterStream {
         // The subject's last message cannot serve as the end. After it has been deleted, server
         // 2.10.27 reports that the subject has none, although earlier messages remain.
         let info = || async {
-            stream.get_info().await.map_err(|error| request_failed("read dead letters", &error))
+            stream
+                .get_info()
+                .await
+                .map_err(|error| request_failed("read dead letters", &error))
         };
         let end = server.retry(info).await?.state.last_sequence;
         let mut sequence = 0;
@@ -155,10 +184,14 @@ impl DeadLetterStream {
             let next = || async {
                 optional_message(
                     stream,
-                    stream.get_first_raw_message_by_subject(subject, sequence + 1).await,
+                    stream
+                        .get_first_raw_message_by_subject(subject, sequence + 1)
+                        .await,
                 )
             };
-            let Some(message) = server.retry(next).await? else { break };
+            let Some(message) = server.retry(next).await? else {
+                break;
+            };
             sequence = message.sequence;
             all.push((sequence, self.decode(&message)));
         }
@@ -167,21 +200,39 @@ impl DeadLetterStream {
 
     /// Removes one dead letter, unless another process has already done so.
     pub(crate) async fn remove(&self, sequence: u64) -> Result<(), StorageError> {
-        let Streams { server, dead_letters: stream, .. } = &*self.streams;
+        let Streams {
+            server,
+            dead_letters: stream,
+            ..
+        } = &*self.streams;
         let remove = || async {
-            let Err(error) = stream.delete_message(sequence).await else { return Ok(()) };
+            let Err(error) = stream.delete_message(sequence).await else {
+                return Ok(());
+            };
             let remains = optional_message(stream, stream.get_raw_message(sequence).await)?;
-            remains.map_or(Ok(()), |_| Err(request_failed("remove a dead letter", &error)))
+            remains.map_or(Ok(()), |_| {
+                Err(request_failed("remove a dead letter", &error))
+            })
         };
         server.retry(remove).await
     }
 
     /// Removes the group's dead letters up to and including `sequence`.
     pub(crate) async fn remove_through(&self, sequence: u64) -> Result<(), StorageError> {
-        let Streams { server, dead_letters: stream, .. } = &*self.streams;
+        let Streams {
+            server,
+            dead_letters: stream,
+            ..
+        } = &*self.streams;
         let remove = || async {
-            let result = stream.purge().filter(self.subject.as_str()).sequence(sequence + 1).await;
-            result.map(drop).map_err(|error| request_failed("remove dead letters", &error))
+            let result = stream
+                .purge()
+                .filter(self.subject.as_str())
+                .sequence(sequence + 1)
+                .await;
+            result
+                .map(drop)
+                .map_err(|error| request_failed("remove dead letters", &error))
         };
         server.retry(remove).await
     }

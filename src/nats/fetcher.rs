@@ -68,9 +68,15 @@ impl Fetcher {
 
         let (capacity, request_timeout) =
             (log.config().capacity, streams.server.config.request_timeout);
-        let action = format!("read the stream `{}` from offset {}", stream.name(), self.next);
+        let action = format!(
+            "read the stream `{}` from offset {}",
+            stream.name(),
+            self.next
+        );
         let config = pull::Config {
-            deliver_policy: DeliverPolicy::ByStartSequence { start_sequence: self.next + 1 },
+            deliver_policy: DeliverPolicy::ByStartSequence {
+                start_sequence: self.next + 1,
+            },
             ack_policy: AckPolicy::None,
             inactive_threshold: request_timeout * 5,
             num_replicas: 1,
@@ -85,7 +91,10 @@ impl Fetcher {
             .max_bytes_per_batch(MAX_REQUEST_BYTES.max(2 * streams.server.client.max_payload()))
             .expires(request_timeout * 4)
             .heartbeat(request_timeout / 2);
-        let messages = messages.messages().await.map_err(|e| request_failed(&action, &e))?;
+        let messages = messages
+            .messages()
+            .await
+            .map_err(|e| request_failed(&action, &e))?;
 
         let (mut chunks, mut delivered) = (messages.ready_chunks(capacity.min(MAX_CHUNK)), 0);
         // It is normal for a consumer to end, but not before it has sent a record or been idle.
@@ -123,7 +132,10 @@ impl Fetcher {
             let (mut stream_end, mut is_intact) = (0, true);
             for message in chunk {
                 delivered += 1;
-                let info = message.as_ref().ok().and_then(|message| message.info().ok());
+                let info = message
+                    .as_ref()
+                    .ok()
+                    .and_then(|message| message.info().ok());
                 let Some(info) = info.filter(|info| info.consumer_sequence == delivered) else {
                     is_intact = false;
                     break;
@@ -131,9 +143,14 @@ impl Fetcher {
                 let (offset, time) = (info.stream_sequence - 1, timestamp(info.published));
                 stream_end = info.stream_sequence + info.pending;
                 if offset > self.next {
-                    self.buffer.append(&log, self.generation, records.drain(..), stream_end);
+                    self.buffer
+                        .append(&log, self.generation, records.drain(..), stream_end);
                     // The consumer may be on a replica that lacks records which the leader has.
-                    if stream.next_stored(self.next).await?.is_some_and(|next| next < offset) {
+                    if stream
+                        .next_stored(self.next)
+                        .await?
+                        .is_some_and(|next| next < offset)
+                    {
                         return Ok(());
                     }
                     self.skip_to(offset).await;
@@ -143,7 +160,8 @@ impl Fetcher {
                     self.next += 1;
                 }
             }
-            self.buffer.append(&log, self.generation, records.drain(..), stream_end);
+            self.buffer
+                .append(&log, self.generation, records.drain(..), stream_end);
             if !is_intact {
                 return Ok(());
             }
@@ -155,7 +173,8 @@ impl Fetcher {
     async fn skip_to(&mut self, start: u64) {
         if start > self.next {
             self.wait_for_commit(self.next).await;
-            self.buffer.skip_to(self.group.log(self.partition), self.generation, start);
+            self.buffer
+                .skip_to(self.group.log(self.partition), self.generation, start);
             self.group.trim(self.partition);
             self.next = start;
         }
@@ -163,10 +182,14 @@ impl Fetcher {
 
     /// Waits while the buffer is full, or while too many dead letters are unconfirmed.
     async fn wait_for_capacity(&self, capacity: u64) {
-        let trim = || self.buffer.trim(self.generation, self.group.committed(self.partition));
+        let trim = || {
+            self.buffer
+                .trim(self.generation, self.group.committed(self.partition))
+        };
         let (offsets, bytes) = trim();
         if offsets.end - offsets.start >= capacity || bytes >= MAX_BUFFER_BYTES {
-            self.wait_for_commit((offsets.start + 1).midpoint(offsets.end)).await;
+            self.wait_for_commit((offsets.start + 1).midpoint(offsets.end))
+                .await;
             trim();
         }
         while self.dead_letters.unsent() >= capacity {

@@ -66,17 +66,29 @@ impl Coordinator {
         // A start that is rejected must create no entry, so all partitions are checked first.
         if let StartAt::Offset(offset) = start {
             let read = |index| {
-                streams.server.retry(move || Partition::bounds_if_new(streams, name, index))
+                streams
+                    .server
+                    .retry(move || Partition::bounds_if_new(streams, name, index))
             };
             let all_bounds = try_join_all(partitions.clone().map(read)).await?;
 
-            if let Some(bounds) = all_bounds.iter().flatten().find(|bounds| offset > bounds.end) {
-                return Err(Error::OffsetOutOfRange { offset, valid: bounds.start..=bounds.end });
+            if let Some(bounds) = all_bounds
+                .iter()
+                .flatten()
+                .find(|bounds| offset > bounds.end)
+            {
+                return Err(Error::OffsetOutOfRange {
+                    offset,
+                    valid: bounds.start..=bounds.end,
+                });
             }
         }
 
-        let create =
-            |index| streams.server.retry(move || Partition::create(streams, name, index, start));
+        let create = |index| {
+            streams
+                .server
+                .retry(move || Partition::create(streams, name, index, start))
+        };
         try_join_all(partitions.map(create)).await?;
         Ok(())
     }
@@ -103,7 +115,12 @@ impl Coordinator {
         let partition = |(index, buffer)| Partition::new(shared.clone(), index, buffer);
         Arc::new(Self {
             partitions: (0..).zip(buffers).map(partition).collect(),
-            session: Session { id: None, next_id, observations: Observations::new() }.into(),
+            session: Session {
+                id: None,
+                next_id,
+                observations: Observations::new(),
+            }
+            .into(),
             wake: Notify::new(),
             last_error: LastError::default(),
             tasks: Mutex::default(),
@@ -143,9 +160,17 @@ impl Coordinator {
     async fn send_heartbeats(self: Arc<Self>) {
         let interval = self.shared.streams.server.config.heartbeat_interval();
         loop {
-            let delay = if self.heartbeat().await.is_ok() { interval } else { POLL_INTERVAL };
+            let delay = if self.heartbeat().await.is_ok() {
+                interval
+            } else {
+                POLL_INTERVAL
+            };
             // The jitter keeps processes from writing the entry at the same moments.
-            let _ = timeout(delay.mul_f64(1.0 - fastrand::f64() / 4.0), self.wake.notified()).await;
+            let _ = timeout(
+                delay.mul_f64(1.0 - fastrand::f64() / 4.0),
+                self.wake.notified(),
+            )
+            .await;
         }
     }
 
@@ -158,15 +183,23 @@ impl Coordinator {
             _ if self.partitions.iter().any(|p| p.obsolete.get().is_some()) => false,
             // A close stops the members, and then reports what they have left in their partitions.
             true => session.id.is_some(),
-            false => group.membership.members().iter().any(|m| !m.stopping.is_cancelled()),
+            false => group
+                .membership
+                .members()
+                .iter()
+                .any(|m| !m.stopping.is_cancelled()),
         }
     }
 
     fn assign(&self, session: &Option<Arc<str>>, partitions: &BTreeSet<u32>) {
         for (index, partition) in (0..).zip(&self.partitions) {
-            let new =
-                Assignment { session: session.clone(), is_assigned: partitions.contains(&index) };
-            partition.assignment.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
+            let new = Assignment {
+                session: session.clone(),
+                is_assigned: partitions.contains(&index),
+            };
+            partition
+                .assignment
+                .send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
         }
     }
 
@@ -189,7 +222,11 @@ impl Coordinator {
 
     /// Returns `false` if another process has written the entry first.
     async fn try_heartbeat(&self, session: &mut Session) -> Result<bool, StorageError> {
-        let Shared { streams, sessions_key, .. } = &*self.shared;
+        let Shared {
+            streams,
+            sessions_key,
+            ..
+        } = &*self.shared;
         let wants_partitions = self.wants_partitions(session);
         if !wants_partitions {
             self.assign(&session.id, &BTreeSet::new());
@@ -201,7 +238,10 @@ impl Coordinator {
         let (revision, sessions) = streams.read::<Sessions>(sessions_key).await?;
         streams.server.check_version()?;
         let mut sessions = sessions.unwrap_or_default();
-        let current = session.id.clone().filter(|id| sessions.timeout(id).is_some());
+        let current = session
+            .id
+            .clone()
+            .filter(|id| sessions.timeout(id).is_some());
         let id = current.unwrap_or_else(|| session.next_id.clone());
         let session_timeout = streams.server.config.session_timeout;
         // The session keeps other processes from claiming a partition until it is released.
@@ -215,16 +255,29 @@ impl Coordinator {
         sessions.rebalance(self.partitions.len() as u32);
 
         let until = Instant::now() + session_timeout;
-        if streams.write(sessions_key, revision, &sessions).await?.is_none() {
+        if streams
+            .write(sessions_key, revision, &sessions)
+            .await?
+            .is_none()
+        {
             return Ok(false);
         }
         if id == session.next_id {
             session.next_id = session_id(streams);
         }
-        let assigned = if wants_partitions { sessions.partitions(&id) } else { BTreeSet::new() };
+        let assigned = if wants_partitions {
+            sessions.partitions(&id)
+        } else {
+            BTreeSet::new()
+        };
         session.id = stays.then_some(id);
-        let deadline = session.id.clone().map(|session| SessionDeadline { session, until });
-        self.partitions.iter().for_each(|partition| partition.set_deadline(deadline.clone()));
+        let deadline = session
+            .id
+            .clone()
+            .map(|session| SessionDeadline { session, until });
+        self.partitions
+            .iter()
+            .for_each(|partition| partition.set_deadline(deadline.clone()));
         self.assign(&session.id, &assigned);
         Ok(true)
     }
@@ -240,7 +293,10 @@ impl Coordinator {
         let group = &self.shared.group;
         if group.deleted.is_cancelled() {
             // The process has left the group, and no longer knows what the others have committed.
-            return Err(StorageError::new(StorageErrorKind::Closed, "the broker has closed"));
+            return Err(StorageError::new(
+                StorageErrorKind::Closed,
+                "the broker has closed",
+            ));
         }
 
         self.heartbeat().await?;
@@ -258,7 +314,9 @@ impl Coordinator {
             }
             return Ok(());
         }
-        try_join_all(self.partitions.iter().map(Partition::update_end)).await.map(drop)
+        try_join_all(self.partitions.iter().map(Partition::update_end))
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn seek(
@@ -266,7 +324,10 @@ impl Coordinator {
         index: u32,
         to: StartAt,
     ) -> Result<u64, StorageError> {
-        let (server, partition) = (&self.shared.streams.server, &self.partitions[index as usize]);
+        let (server, partition) = (
+            &self.shared.streams.server,
+            &self.partitions[index as usize],
+        );
         let offset = server.retry(|| partition.stream().resolve(to)).await?;
         server.retry(|| partition.seek(offset)).await?;
         let reconcile = || {
@@ -319,7 +380,10 @@ impl Coordinator {
 
             // A process that is closing claims no partitions.
             if self.shared.group.log(0).ring().is_sealed() {
-                return Err(StorageError::new(StorageErrorKind::Closed, "the broker is closing"));
+                return Err(StorageError::new(
+                    StorageErrorKind::Closed,
+                    "the broker is closing",
+                ));
             }
             sleep(POLL_INTERVAL / 5).await;
         }
@@ -328,7 +392,11 @@ impl Coordinator {
     pub(crate) async fn owners(&self) -> Result<Vec<PartitionOwner>, StorageError> {
         let read = || try_join_all(self.partitions.iter().map(Partition::read));
         let entries = self.shared.streams.server.retry(read).await?.into_iter();
-        let name = |id: String| id.rsplit_once('/').map_or(&*id, |(name, _)| name).to_owned();
+        let name = |id: String| {
+            id.rsplit_once('/')
+                .map_or(&*id, |(name, _)| name)
+                .to_owned()
+        };
         let owners = entries.map(|(_, entry)| PartitionOwner {
             process: entry.owner.map(name),
             committed: entry.committed,
@@ -338,7 +406,11 @@ impl Coordinator {
 
     pub(super) fn errors(&self) -> Vec<StorageError> {
         let partitions = self.partitions.iter().flat_map(Partition::errors);
-        self.last_error.get().into_iter().chain(partitions).collect()
+        self.last_error
+            .get()
+            .into_iter()
+            .chain(partitions)
+            .collect()
     }
 
     /// Fences the deliveries, so that the offsets are final, and lets the consumers finish.
@@ -349,7 +421,9 @@ impl Coordinator {
     /// Commits, releases the partitions and ends the session. Call `stop_delivery` first.
     pub(super) async fn leave(&self) {
         for partition in &self.partitions {
-            partition.assignment.send_modify(|assignment| assignment.is_assigned = false);
+            partition
+                .assignment
+                .send_modify(|assignment| assignment.is_assigned = false);
         }
         loop {
             let result = async {
@@ -371,11 +445,17 @@ impl Coordinator {
     }
 
     pub(super) fn unfinished(&self) -> Option<StorageError> {
-        let Shared { group, dead_letters, .. } = &*self.shared;
+        let Shared {
+            group,
+            dead_letters,
+            ..
+        } = &*self.shared;
         let is_unfinished =
             dead_letters.unsent() > 0 || self.partitions.iter().any(Partition::has_uncommitted);
-        let what =
-            format!("{}/{} has not committed its last records", group.topic.name, group.name);
+        let what = format!(
+            "{}/{} has not committed its last records",
+            group.topic.name, group.name
+        );
         is_unfinished.then(|| super::unfinished(what, self.errors().into_iter().next()))
     }
 }

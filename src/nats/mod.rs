@@ -89,7 +89,9 @@ async fn run_in_task<T: Send + 'static>(
     operation: impl Future<Output = Result<T, StorageError>> + Send + 'static,
 ) -> Result<T, StorageError> {
     let mut task = AbortOnDrop(runtime.spawn(operation));
-    (&mut task.0).await.map_err(|error| StorageError::new(StorageErrorKind::Closed, error))?
+    (&mut task.0)
+        .await
+        .map_err(|error| StorageError::new(StorageErrorKind::Closed, error))?
 }
 
 /// Calls a function when it is dropped. In a task, that also happens if the runtime shuts down.
@@ -167,7 +169,9 @@ impl Connection {
         topic: &str,
         limits: StreamLimits,
     ) -> Result<Arc<Streams>, StorageError> {
-        Streams::open(self.server.clone(), topic, limits).await.map(Arc::new)
+        Streams::open(self.server.clone(), topic, limits)
+            .await
+            .map(Arc::new)
     }
 
     /// Starts to send the records of a topic.
@@ -181,7 +185,10 @@ impl Connection {
             return Err(Error::Closed);
         }
         let mut outboxes = self.outboxes.0.lock();
-        if outboxes.iter().any(|outbox| outbox.streams.topic == streams.topic) {
+        if outboxes
+            .iter()
+            .any(|outbox| outbox.streams.topic == streams.topic)
+        {
             return Err(Error::TopicExists(streams.topic.to_string()));
         }
         let outbox = Outbox::start(streams.clone(), capacity, &self.runtime);
@@ -201,7 +208,11 @@ impl Connection {
     }
 
     pub(crate) fn has_topic(&self, name: &str) -> bool {
-        self.outboxes.0.lock().iter().any(|outbox| &*outbox.streams.topic == name)
+        self.outboxes
+            .0
+            .lock()
+            .iter()
+            .any(|outbox| &*outbox.streams.topic == name)
     }
 
     fn groups(&self) -> Vec<Arc<Coordinator>> {
@@ -219,13 +230,23 @@ impl Connection {
 
     /// Returns the number of records that the remote topics have accepted.
     pub(crate) fn published(&self) -> u64 {
-        self.outboxes.all().iter().map(|outbox| outbox.accepted()).sum()
+        self.outboxes
+            .all()
+            .iter()
+            .map(|outbox| outbox.accepted())
+            .sum()
     }
 
     /// Returns the failures of the operations that are being retried.
     pub(crate) fn errors(&self) -> Vec<StorageError> {
-        let sends = self.outboxes.all().into_iter().filter_map(|outbox| outbox.error());
-        sends.chain(self.groups().iter().flat_map(|group| group.errors())).collect()
+        let sends = self
+            .outboxes
+            .all()
+            .into_iter()
+            .filter_map(|outbox| outbox.error());
+        sends
+            .chain(self.groups().iter().flat_map(|group| group.errors()))
+            .collect()
     }
 
     /// Starts a task that stores the output of `operation` in `output`. It cancels `ended` even if
@@ -262,14 +283,21 @@ impl Connection {
 
             let synchronize = async |group: &Arc<Coordinator>| loop {
                 use StorageErrorKind::{Closed, Corrupt, SettingsMismatch};
-                match group.synchronize(extent).await.map_err(|error| error.kind()) {
+                match group
+                    .synchronize(extent)
+                    .await
+                    .map_err(|error| error.kind())
+                {
                     Ok(()) => return true,
                     // A key or a stream has been deleted or replaced, so a retry would not help.
                     Err(Closed | Corrupt | SettingsMismatch) => return false,
                     Err(_) => sleep(POLL_INTERVAL).await,
                 }
             };
-            if !join_all(groups.iter().map(synchronize)).await.contains(&false) {
+            if !join_all(groups.iter().map(synchronize))
+                .await
+                .contains(&false)
+            {
                 done.cancel();
             }
         }))
@@ -304,7 +332,13 @@ impl Connection {
 
     /// Returns what the server has not stored of the work that was done before a close.
     pub(crate) fn unfinished(&self) -> Vec<StorageError> {
-        let sends = self.outboxes.all().into_iter().filter_map(|outbox| outbox.unfinished());
-        sends.chain(self.groups().iter().filter_map(|group| group.unfinished())).collect()
+        let sends = self
+            .outboxes
+            .all()
+            .into_iter()
+            .filter_map(|outbox| outbox.unfinished());
+        sends
+            .chain(self.groups().iter().filter_map(|group| group.unfinished()))
+            .collect()
     }
 }

@@ -96,7 +96,13 @@ pub(crate) struct Outbox {
 impl Outbox {
     pub(super) fn start(streams: Arc<Streams>, capacity: usize, runtime: &Handle) -> Arc<Self> {
         let (state, waiters) = Default::default();
-        let outbox = Arc::new(Self { streams, capacity, id: unique_id(), state, waiters });
+        let outbox = Arc::new(Self {
+            streams,
+            capacity,
+            id: unique_id(),
+            state,
+            waiters,
+        });
         // With tokio's cooperative budget, the task would poll most publishes without any effect.
         let task = runtime.spawn(tokio::task::unconstrained(outbox.clone().run()));
         outbox.state.lock().task = Some(AbortOnDrop(task));
@@ -105,7 +111,11 @@ impl Outbox {
 
     /// Returns the size of the largest payload that the server accepts.
     pub(crate) fn max_payload(&self) -> usize {
-        self.streams.server.client.max_payload().saturating_sub(HEADER_LEN)
+        self.streams
+            .server
+            .client
+            .max_payload()
+            .saturating_sub(HEADER_LEN)
     }
 
     /// Accepts a record, or returns `Ready(None)` if the outbox is sealed. If it is full, `waker`
@@ -121,13 +131,18 @@ impl Outbox {
             return Poll::Ready(None);
         } else if state.records.len() >= self.capacity || state.bytes >= MAX_BYTES {
             drop(state);
-            let Some(waker) = waker else { return Poll::Pending };
+            let Some(waker) = waker else {
+                return Poll::Pending;
+            };
             self.waiters.arm_and_fence(registration, waker);
             return self.try_push(record, registration, None);
         }
         let (id, (sender, receiver)) = (state.next_id, oneshot::channel());
-        let new =
-            Unconfirmed { record: record.clone(), confirmation: Some(sender), last_error: None };
+        let new = Unconfirmed {
+            record: record.clone(),
+            confirmation: Some(sender),
+            last_error: None,
+        };
         state.records.insert(id, new);
         state.next_id += 1;
         state.bytes += record.payload.len();
@@ -195,7 +210,13 @@ impl Outbox {
                         ready.push_back((id, record));
                         continue;
                     };
-                    confirmed.push((id, Position { partition: record.partition, offset }));
+                    confirmed.push((
+                        id,
+                        Position {
+                            partition: record.partition,
+                            offset,
+                        },
+                    ));
                     let key = (record.partition, record.key);
                     match waiting.get_mut(&key).and_then(VecDeque::pop_front) {
                         Some(next) => ready.push_back(next),
@@ -204,16 +225,27 @@ impl Outbox {
                 }
                 self.confirm(&mut confirmed);
                 let can_send = !ready.is_empty() && has_capacity(in_flight.len(), bytes_in_flight);
-                if can_send { Poll::Ready(()) } else { Poll::Pending }
+                if can_send {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
             })
             .await;
             while has_capacity(in_flight.len(), bytes_in_flight) {
-                let Some((id, record)) = ready.pop_front() else { break };
+                let Some((id, record)) = ready.pop_front() else {
+                    break;
+                };
                 message_id.clear();
                 let _ = write!(message_id, "{}-{id}", self.id);
                 let message = PublishMessage::build().payload(record.payload.clone());
                 let message = message.message_id(&message_id);
-                match self.streams.server.send(self.subject(&record), message).await {
+                match self
+                    .streams
+                    .server
+                    .send(self.subject(&record), message)
+                    .await
+                {
                     Ok(reply) => {
                         bytes_in_flight += record.payload.len();
                         in_flight.push(self.finish_attempt(id, record, reply));
@@ -246,7 +278,10 @@ impl Outbox {
         reply: PublishAckFuture,
     ) -> (u64, OutgoingRecord, Option<u64>) {
         let result = confirm(self.subject(&record), reply).await;
-        let sequence = result.map_err(|error| self.set_error(id, error)).ok().flatten();
+        let sequence = result
+            .map_err(|error| self.set_error(id, error))
+            .ok()
+            .flatten();
         if sequence.is_none() {
             sleep(POLL_INTERVAL).await;
         }
@@ -257,7 +292,10 @@ impl Outbox {
     fn set_error(&self, id: u64, error: StorageError) {
         let mut state = self.state.lock();
         let is_oldest = state.records.keys().next() == Some(&id);
-        let previous = state.records.get_mut(&id).map(|r| r.last_error.replace(error.clone()));
+        let previous = state
+            .records
+            .get_mut(&id)
+            .map(|r| r.last_error.replace(error.clone()));
         drop(state);
         if is_oldest && previous == Some(None) {
             trace::storage_failed(&error);
@@ -271,7 +309,11 @@ impl Outbox {
         }
         let mut state = self.state.lock();
         let remove = |(id, position)| {
-            let Unconfirmed { record, confirmation, .. } = state.records.remove(&id)?;
+            let Unconfirmed {
+                record,
+                confirmation,
+                ..
+            } = state.records.remove(&id)?;
             state.bytes -= record.payload.len();
             Some((confirmation?, position))
         };
@@ -285,7 +327,11 @@ impl Outbox {
 
     /// Returns the failure of the oldest unconfirmed record that has one.
     pub(super) fn error(&self) -> Option<StorageError> {
-        self.state.lock().records.values().find_map(|record| record.last_error.clone())
+        self.state
+            .lock()
+            .records
+            .values()
+            .find_map(|record| record.last_error.clone())
     }
 
     /// Makes the outbox accept no more records.
@@ -298,7 +344,11 @@ impl Outbox {
     pub(super) fn stop(&self) {
         let mut state = self.state.lock();
         state.stopped_at = state.stopped_at.or(state.records.keys().next().copied());
-        let senders: Vec<_> = state.records.values_mut().map(|r| r.confirmation.take()).collect();
+        let senders: Vec<_> = state
+            .records
+            .values_mut()
+            .map(|r| r.confirmation.take())
+            .collect();
         let task = state.task.take();
         drop((state, task));
         senders.into_iter().for_each(unwind::drop_contained);
@@ -318,6 +368,9 @@ impl Outbox {
         }
         self.stop();
         let records = std::mem::take(&mut self.state.lock().records);
-        records.values().filter_map(|unconfirmed| convert(&unconfirmed.record.payload)).collect()
+        records
+            .values()
+            .filter_map(|unconfirmed| convert(&unconfirmed.record.payload))
+            .collect()
     }
 }

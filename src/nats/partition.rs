@@ -133,12 +133,17 @@ impl Partition {
 
     /// Returns `true` if the process has settled records that it has not committed on the server.
     pub(super) fn has_uncommitted(&self) -> bool {
-        self.stored().is_some_and(|stored| stored < self.shared.group.committed(self.index))
+        self.stored()
+            .is_some_and(|stored| stored < self.shared.group.committed(self.index))
     }
 
     pub(super) fn errors(&self) -> impl Iterator<Item = StorageError> {
         let fetch_error = self.fetch_error.get().filter(|_| self.is_owned());
-        self.commit_error.get().into_iter().chain(fetch_error).chain(self.obsolete.get().cloned())
+        self.commit_error
+            .get()
+            .into_iter()
+            .chain(fetch_error)
+            .chain(self.obsolete.get().cloned())
     }
 
     /// Returns the offsets of the stored records, or `None` if the group has an entry.
@@ -161,7 +166,10 @@ impl Partition {
         index: u32,
         start: StartAt,
     ) -> Result<(), StorageError> {
-        let (key, stream) = (streams.key(group, index), &streams.partitions[index as usize]);
+        let (key, stream) = (
+            streams.key(group, index),
+            &streams.partitions[index as usize],
+        );
         loop {
             let (revision, start) = match streams.read::<Entry>(&key).await? {
                 (_, Some(entry)) if entry.log_id == stream.log_id() => return Ok(()),
@@ -176,7 +184,12 @@ impl Partition {
             };
 
             let log_id = stream.log_id().into();
-            let entry = Entry { owner: None, committed, epoch: unique_id(), log_id };
+            let entry = Entry {
+                owner: None,
+                committed,
+                epoch: unique_id(),
+                log_id,
+            };
             if streams.write(&key, revision, &entry).await?.is_some() {
                 return Ok(());
             }
@@ -189,19 +202,28 @@ impl Partition {
         let (kind, reason) = match entry {
             None => (StorageErrorKind::Closed, "has been deleted"),
             Some(entry) if entry.log_id != self.stream().log_id() => {
-                return Err(self.obsolete.get_or_init(|| self.stream().recreated()).clone());
+                return Err(self
+                    .obsolete
+                    .get_or_init(|| self.stream().recreated())
+                    .clone());
             }
             Some(entry) if entry.committed >= UNLIMITED / 2 => {
                 (StorageErrorKind::Corrupt, "has an impossible offset")
             }
             Some(entry) => return Ok((revision, entry)),
         };
-        Err(StorageError::new(kind, format_args!("the key `{}` {reason}", self.key)))
+        Err(StorageError::new(
+            kind,
+            format_args!("the key `{}` {reason}", self.key),
+        ))
     }
 
     /// Returns the offsets of the stored records that the group has not committed.
     pub(super) async fn backlog(&self) -> Result<Range<u64>, StorageError> {
-        let (committed, bounds) = (self.read().await?.1.committed, self.stream().bounds().await?);
+        let (committed, bounds) = (
+            self.read().await?.1.committed,
+            self.stream().bounds().await?,
+        );
         Ok(committed.max(bounds.start)..bounds.end)
     }
 
@@ -209,8 +231,18 @@ impl Partition {
     pub(super) async fn seek(&self, committed: u64) -> Result<(), StorageError> {
         loop {
             let (revision, entry) = self.read().await?;
-            let entry = Entry { committed, epoch: unique_id(), ..entry };
-            if self.shared.streams.write(&self.key, revision, &entry).await?.is_some() {
+            let entry = Entry {
+                committed,
+                epoch: unique_id(),
+                ..entry
+            };
+            if self
+                .shared
+                .streams
+                .write(&self.key, revision, &entry)
+                .await?
+                .is_some()
+            {
                 return Ok(());
             }
         }
@@ -235,7 +267,10 @@ impl Partition {
     /// if it has done so recently.
     pub(super) async fn reconcile(&self, verify: bool) -> Result<(), StorageError> {
         let state = &mut *self.state.lock().await;
-        let Assignment { session, is_assigned } = self.assignment.borrow().clone();
+        let Assignment {
+            session,
+            is_assigned,
+        } = self.assignment.borrow().clone();
         let is_fenced = |own: &Ownership| own.entry.owner.as_deref() != session.as_deref();
         if state.ownership.as_ref().is_some_and(is_fenced) {
             self.revoke(state);
@@ -256,7 +291,10 @@ impl Partition {
     /// Commits the records that are settled now, unless that fails or takes the request timeout.
     pub(super) async fn flush(&self) {
         let (group, start) = (&self.shared.group, Instant::now());
-        let (end, config) = (group.committed(self.index), &self.shared.streams.server.config);
+        let (end, config) = (
+            group.committed(self.index),
+            &self.shared.streams.server.config,
+        );
         // A seek can lower the offset in the meantime.
         let is_behind = |stored| stored < end.min(group.committed(self.index));
         while self.stored().is_some_and(is_behind) && start.elapsed() < config.request_timeout {
@@ -277,8 +315,14 @@ impl Partition {
 
     /// Becomes the owner, unless the previous one is still handing the partition over.
     async fn claim(&self, state: &mut State, session: &str) -> Result<(), StorageError> {
-        let (Shared { streams, sessions_key, .. }, (revision, entry)) =
-            (&*self.shared, self.read().await?);
+        let (
+            Shared {
+                streams,
+                sessions_key,
+                ..
+            },
+            (revision, entry),
+        ) = (&*self.shared, self.read().await?);
         if let Some(owner) = entry.owner.as_deref().filter(|&owner| owner != session) {
             // The sessions are read after the entry, so an owner that is missing from them has left
             // or expired.
@@ -286,13 +330,21 @@ impl Partition {
             // A live owner releases the partition within its timeout, unless it cannot write or
             // has not learned that its claim succeeded. After twice that time, this process takes
             // the partition anyway.
-            let waited = state.handover_start.map(|start| start.elapsed()).unwrap_or_default();
-            let must_wait = sessions.timeout(owner).is_some_and(|timeout| waited < timeout * 2);
+            let waited = state
+                .handover_start
+                .map(|start| start.elapsed())
+                .unwrap_or_default();
+            let must_wait = sessions
+                .timeout(owner)
+                .is_some_and(|timeout| waited < timeout * 2);
             if must_wait || !sessions.partitions(session).contains(&self.index) {
                 return Ok(());
             }
         }
-        let entry = Entry { owner: Some(session.into()), ..entry };
+        let entry = Entry {
+            owner: Some(session.into()),
+            ..entry
+        };
         if let Some(revision) = streams.write(&self.key, revision, &entry).await? {
             self.start(state, revision, entry, false);
             state.handover_start = None;
@@ -302,7 +354,12 @@ impl Partition {
 
     /// Starts to deliver the records from the entry's offset on, and fences earlier deliveries.
     fn start(&self, state: &mut State, revision: u64, entry: Entry, is_seek: bool) {
-        let Shared { group, streams, dead_letters, .. } = &*self.shared;
+        let Shared {
+            group,
+            streams,
+            dead_letters,
+            ..
+        } = &*self.shared;
         let (log, offset) = (self.log(), entry.committed);
         self.buffer.close(log);
         // The fetcher finds out where the stream starts.
@@ -339,7 +396,9 @@ impl Partition {
         *state = State::default();
         *self.stored.lock() = None;
         self.buffer.close(self.log());
-        self.shared.group.restart(self.index, self.log().ring().end(), false);
+        self.shared
+            .group
+            .restart(self.index, self.log().ring().end(), false);
     }
 
     /// Stops the fetcher after a close.
@@ -352,19 +411,29 @@ impl Partition {
     /// deliveries are settled and committed, or after the session timeout.
     async fn commit(&self, state: &mut State, verify: bool) -> Result<(), StorageError> {
         let Shared { group, streams, .. } = &*self.shared;
-        let (own, config) =
-            (state.ownership.as_mut().expect("this process is the owner"), &streams.server.config);
-        self.buffer.set_handing_over(self.log(), state.handover_start.is_some());
+        let (own, config) = (
+            state.ownership.as_mut().expect("this process is the owner"),
+            &streams.server.config,
+        );
+        self.buffer
+            .set_handing_over(self.log(), state.handover_start.is_some());
         let (is_idle, committed) = group.cursor(self.index).inspect(|window| {
             let is_busy = window.status() == PartitionStatus::InFlight;
-            (!is_busy && window.in_flight_bounds().is_none(), window.committed())
+            (
+                !is_busy && window.in_flight_bounds().is_none(),
+                window.committed(),
+            )
         });
         let checkpoint = self.checkpoint(own, committed).await;
         let is_release = state.handover_start.is_some_and(|start| {
             (is_idle && own.committable == committed) || start.elapsed() >= config.session_timeout
         });
         let owner = own.entry.owner.clone().filter(|_| !is_release);
-        let new = Entry { owner, committed: own.committable, ..own.entry.clone() };
+        let new = Entry {
+            owner,
+            committed: own.committable,
+            ..own.entry.clone()
+        };
 
         let is_unchanged = new == own.entry;
         let written = match is_unchanged {
@@ -400,7 +469,12 @@ impl Partition {
     /// Tries to raise `own.committable` to `committed`. If the server needs longer to confirm what
     /// the members have produced, a later call continues the wait.
     async fn checkpoint(&self, own: &mut Ownership, committed: u64) -> Result<(), StorageError> {
-        let Shared { outboxes, dead_letters, runtime, .. } = &*self.shared;
+        let Shared {
+            outboxes,
+            dead_letters,
+            runtime,
+            ..
+        } = &*self.shared;
         if own.checkpoint.is_none() && (committed > own.committable || dead_letters.unsent() > 0) {
             let (publishes, dead_letters) = (outboxes.flush(), dead_letters.clone());
             own.checkpoint = Some(AbortOnDrop(runtime.spawn(async move {
@@ -408,8 +482,12 @@ impl Partition {
                 publishes.await.map(|()| committed)
             })));
         }
-        let Some(AbortOnDrop(task)) = &mut own.checkpoint else { return Ok(()) };
-        let Ok(result) = timeout(POLL_INTERVAL, task).await else { return Ok(()) };
+        let Some(AbortOnDrop(task)) = &mut own.checkpoint else {
+            return Ok(());
+        };
+        let Ok(result) = timeout(POLL_INTERVAL, task).await else {
+            return Ok(());
+        };
         own.checkpoint = None;
         // The task is cancelled only if the runtime shuts down.
         own.committable = result.unwrap_or(Ok(own.committable))?;

@@ -27,11 +27,16 @@ pub(super) type Observations = HashMap<String, (u64, Instant)>;
 impl Sessions {
     /// Returns the timeout of a session, or `None` if the session has ended.
     pub(super) fn timeout(&self, id: &str) -> Option<Duration> {
-        self.0.get(id).map(|session| Duration::from_millis(session.timeout_ms))
+        self.0
+            .get(id)
+            .map(|session| Duration::from_millis(session.timeout_ms))
     }
 
     pub(super) fn partitions(&self, id: &str) -> BTreeSet<u32> {
-        self.0.get(id).map(|session| session.partitions.clone()).unwrap_or_default()
+        self.0
+            .get(id)
+            .map(|session| session.partitions.clone())
+            .unwrap_or_default()
     }
 
     /// Raises the counter of a session, which is added if it is new.
@@ -55,7 +60,9 @@ impl Sessions {
     ) {
         seen.retain(|id, (last, _)| self.0.get(id).is_some_and(|s| s.heartbeat == *last));
         self.0.retain(|id, session| {
-            let (_, since) = *seen.entry(id.clone()).or_insert((session.heartbeat, received));
+            let (_, since) = *seen
+                .entry(id.clone())
+                .or_insert((session.heartbeat, received));
             requested.saturating_duration_since(since) < Duration::from_millis(session.timeout_ms)
         });
     }
@@ -68,7 +75,11 @@ impl Sessions {
         let quota = |index| total / count + usize::from(index < total % count);
         let mut unassigned: BTreeSet<_> = (0..partitions).collect();
         for (index, own) in sessions.iter_mut().enumerate() {
-            **own = own.iter().filter_map(|p| unassigned.take(p)).take(quota(index)).collect();
+            **own = own
+                .iter()
+                .filter_map(|p| unassigned.take(p))
+                .take(quota(index))
+                .collect();
         }
         for (index, own) in sessions.iter_mut().enumerate() {
             let missing = quota(index) - own.len();
@@ -90,8 +101,11 @@ mod tests {
             let mut sessions = Sessions::default();
             for _ in 0..200 {
                 let id = rng.u8(..8).to_string();
-                let before: Vec<_> =
-                    sessions.0.keys().map(|id| (id.clone(), sessions.partitions(id))).collect();
+                let before: Vec<_> = sessions
+                    .0
+                    .keys()
+                    .map(|id| (id.clone(), sessions.partitions(id)))
+                    .collect();
                 let has_left = sessions.remove(&id);
                 if !has_left {
                     sessions.renew(&id, TIMEOUT);
@@ -108,7 +122,11 @@ mod tests {
                 assert!(sizes().max().unwrap() - sizes().min().unwrap() <= 1);
                 for (other, old) in before.iter().filter(|(other, _)| *other != id) {
                     let new = sessions.partitions(other);
-                    assert!(if has_left { new.is_superset(old) } else { new.is_subset(old) });
+                    assert!(if has_left {
+                        new.is_superset(old)
+                    } else {
+                        new.is_subset(old)
+                    });
                 }
             }
         }
@@ -128,6 +146,9 @@ mod tests {
 
         sessions.renew("live", TIMEOUT);
         sessions.expire(&mut seen, start + TIMEOUT + second, start + TIMEOUT * 2);
-        assert_eq!((sessions.timeout("silent"), sessions.timeout("live")), (None, Some(TIMEOUT)));
+        assert_eq!(
+            (sessions.timeout("silent"), sessions.timeout("live")),
+            (None, Some(TIMEOUT))
+        );
     }
 }

@@ -94,16 +94,22 @@ pub(super) async fn confirm(
     subject: &Subject,
     reply: PublishAckFuture,
 ) -> Result<Option<u64>, StorageError> {
-    const CONFLICTS: [ErrorCode; 2] =
-        [ErrorCode::STREAM_WRONG_LAST_SEQUENCE, ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT];
+    const CONFLICTS: [ErrorCode; 2] = [
+        ErrorCode::STREAM_WRONG_LAST_SEQUENCE,
+        ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT,
+    ];
     match reply.await {
         // A cluster can report a duplicate before it has stored the original.
-        Ok(ack) if ack.sequence == 0 => {
-            Err(StorageError::new(Kind::Unreachable, "an earlier attempt is not stored yet"))
-        }
+        Ok(ack) if ack.sequence == 0 => Err(StorageError::new(
+            Kind::Unreachable,
+            "an earlier attempt is not stored yet",
+        )),
         Ok(ack) => Ok(Some(ack.sequence)),
         Err(e) if api_error(&e).is_some_and(|e| CONFLICTS.contains(&e.error_code())) => Ok(None),
-        Err(error) => Err(request_failed(format_args!("publish to `{subject}`"), &error)),
+        Err(error) => Err(request_failed(
+            format_args!("publish to `{subject}`"),
+            &error,
+        )),
     }
 }
 
@@ -128,8 +134,15 @@ impl Server {
         // Each outbox limits its own publishes. A common limit would delay the heartbeats.
         let builder = ContextBuilder::new().max_ack_inflight(1 << 24);
         let timeout = config.request_timeout;
-        let context = builder.timeout(timeout).ack_timeout(timeout).build(client.clone());
-        let server = Self { client, context, config };
+        let context = builder
+            .timeout(timeout)
+            .ack_timeout(timeout)
+            .build(client.clone());
+        let server = Self {
+            client,
+            context,
+            config,
+        };
         server.retry(|| server.check_account()).await?;
         Ok(server)
     }
@@ -138,19 +151,28 @@ impl Server {
         self.check_connected()?;
         self.check_version()?;
         let action = "query the account (the user needs permission for `$JS.API.>`)";
-        self.context.query_account().await.map(drop).map_err(|error| match error.kind() {
-            AccountErrorKind::JetStream(error) => request_failed("query the account", &error),
-            AccountErrorKind::JetStreamUnavailable if !self.client.server_info().jetstream => {
-                StorageError::new(Kind::JetStreamDisabled, "start the server with `--jetstream`")
-            }
-            _ => request_failed(action, &error),
-        })
+        self.context
+            .query_account()
+            .await
+            .map(drop)
+            .map_err(|error| match error.kind() {
+                AccountErrorKind::JetStream(error) => request_failed("query the account", &error),
+                AccountErrorKind::JetStreamUnavailable if !self.client.server_info().jetstream => {
+                    StorageError::new(
+                        Kind::JetStreamDisabled,
+                        "start the server with `--jetstream`",
+                    )
+                }
+                _ => request_failed(action, &error),
+            })
     }
 
     /// Checks the server that the client is connected to now.
     pub(super) fn check_version(&self) -> Result<(), StorageError> {
         let version = self.client.server_info().version;
-        let numbers = version.split(['.', '-']).map_while(|number| number.parse::<u64>().ok());
+        let numbers = version
+            .split(['.', '-'])
+            .map_while(|number| number.parse::<u64>().ok());
         let [major, minor, patch] = MIN_VERSION;
         let details = format_args!("it has version {version}; {major}.{minor}.{patch} is needed");
         if numbers.ge(MIN_VERSION) {
@@ -220,15 +242,22 @@ impl Server {
             }
             Err((_, error)) => return Err(failed(&error)),
         }
-        self.context.create_stream(config.clone()).await.map_err(|error| match error.kind() {
-            CreateStreamErrorKind::JetStream(error) => failed(&error),
-            _ => failed(&error),
-        })
+        self.context
+            .create_stream(config.clone())
+            .await
+            .map_err(|error| match error.kind() {
+                CreateStreamErrorKind::JetStream(error) => failed(&error),
+                _ => failed(&error),
+            })
     }
 
     /// Returns a stream that has the settings in `config` which matter to ringlog.
     async fn open_stream(&self, mut config: Config) -> Result<Stream, StorageError> {
-        let default_replicas = if self.client.server_info().cluster.is_some() { 3 } else { 1 };
+        let default_replicas = if self.client.server_info().cluster.is_some() {
+            3
+        } else {
+            1
+        };
         config.num_replicas = self.config.replicas.unwrap_or(default_replicas);
         let stream = self.retry(|| self.get_or_create(&config)).await?;
         for ((setting, wanted), (_, actual)) in required_settings(&config)
@@ -251,7 +280,13 @@ impl Server {
 
 /// Returns the settings that an existing stream must have. An operator may change the others.
 fn required_settings(config: &Config) -> Vec<(&'static str, String)> {
-    let limit = |value: i64| if value > 0 { value.to_string() } else { "unlimited".into() };
+    let limit = |value: i64| {
+        if value > 0 {
+            value.to_string()
+        } else {
+            "unlimited".into()
+        }
+    };
     let max_age = match config.max_age {
         Duration::ZERO => limit(0),
         max_age => format!("{max_age:?}"),
@@ -270,11 +305,17 @@ fn required_settings(config: &Config) -> Vec<(&'static str, String)> {
         ("deny_delete", config.deny_delete.to_string()),
         ("discard", format!("{:?}", config.discard)),
         (LOG_ID, if is_partition { "an id" } else { "none" }.into()),
-        (PARTITIONS, config.metadata.get(PARTITIONS).cloned().unwrap_or_default()),
+        (
+            PARTITIONS,
+            config.metadata.get(PARTITIONS).cloned().unwrap_or_default(),
+        ),
     ];
     // In a bucket, this limit is the length of each key's history.
     if !config.name.starts_with("KV_") {
-        settings.push(("max_msgs_per_subject", limit(config.max_messages_per_subject)));
+        settings.push((
+            "max_msgs_per_subject",
+            limit(config.max_messages_per_subject),
+        ));
     }
     settings
 }
@@ -304,7 +345,10 @@ impl PartitionStream {
 
     pub(super) fn recreated(&self) -> StorageError {
         let reason = "has been deleted and created again; open the topic with a new broker";
-        StorageError::new(Kind::SettingsMismatch, format_args!("`{}` {reason}", self.name()))
+        StorageError::new(
+            Kind::SettingsMismatch,
+            format_args!("`{}` {reason}", self.name()),
+        )
     }
 
     /// Returns the offsets of the stored records.
@@ -314,13 +358,22 @@ impl PartitionStream {
         let info =
             info.map_err(|e| request_failed(format_args!("query the stream `{name}`"), &e))?;
         // Without a leader, any replica answers, and its state may be old.
-        if info.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_none()) {
+        if info
+            .cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.leader.is_none())
+        {
             return Err(StorageError::new(
                 Kind::Unreachable,
                 format_args!("`{name}` has no leader"),
             ));
         }
-        if info.config.metadata.get(LOG_ID).is_none_or(|id| id != self.log_id()) {
+        if info
+            .config
+            .metadata
+            .get(LOG_ID)
+            .is_none_or(|id| id != self.log_id())
+        {
             return Err(self.recreated());
         }
         Ok(info.state.first_sequence.saturating_sub(1)..info.state.last_sequence)
@@ -328,7 +381,10 @@ impl PartitionStream {
 
     /// Returns the first offset from `offset` on that has a record.
     pub(super) async fn next_stored(&self, offset: u64) -> Result<Option<u64>, StorageError> {
-        let next = self.stream.get_first_raw_message_by_subject(&self.subject, offset + 1).await;
+        let next = self
+            .stream
+            .get_first_raw_message_by_subject(&self.subject, offset + 1)
+            .await;
         Ok(optional_message(&self.stream, next)?.map(|message| message.sequence - 1))
     }
 
@@ -370,33 +426,55 @@ impl Streams {
         topic: &str,
         limits: StreamLimits,
     ) -> Result<Self, StorageError> {
-        let config = |name, subject| Config { name, subjects: vec![subject], ..Config::default() };
+        let config = |name, subject| Config {
+            name,
+            subjects: vec![subject],
+            ..Config::default()
+        };
         let open_partition = async |partition: u32| {
             let subject = format!("ringlog.{topic}.{partition}");
-            let metadata = [(PARTITIONS, limits.partitions.to_string()), (LOG_ID, unique_id())];
+            let metadata = [
+                (PARTITIONS, limits.partitions.to_string()),
+                (LOG_ID, unique_id()),
+            ];
             let config = Config {
                 max_age: limits.max_age.unwrap_or_default(),
-                max_bytes: limits.max_bytes.map_or(-1, |max| max.try_into().unwrap_or(i64::MAX)),
+                max_bytes: limits
+                    .max_bytes
+                    .map_or(-1, |max| max.try_into().unwrap_or(i64::MAX)),
                 deny_delete: true,
                 metadata: metadata.map(|(key, value)| (key.to_owned(), value)).into(),
                 ..config(format!("ringlog_{topic}_{partition}"), subject.clone())
             };
             let stream = server.open_stream(config).await?;
-            Ok::<_, StorageError>(PartitionStream { stream, subject: subject.into() })
+            Ok::<_, StorageError>(PartitionStream {
+                stream,
+                subject: subject.into(),
+            })
         };
         // A process with other settings fails at the first partition, before it creates anything.
         let mut partitions = vec![open_partition(0).await?];
         let others: Vec<_> = (1..limits.partitions).map(&open_partition).collect();
-        partitions.extend(stream::iter(others).buffered(8).try_collect::<Vec<_>>().await?);
-        let dead_letters =
-            config(format!("ringlog_{topic}_dead"), format!("ringlog.{topic}.dead.*"));
+        partitions.extend(
+            stream::iter(others)
+                .buffered(8)
+                .try_collect::<Vec<_>>()
+                .await?,
+        );
+        let dead_letters = config(
+            format!("ringlog_{topic}_dead"),
+            format!("ringlog.{topic}.dead.*"),
+        );
         let bucket = Config {
             max_messages_per_subject: 1,
             discard: DiscardPolicy::New,
             allow_direct: true,
             allow_rollup: true,
             deny_delete: true,
-            ..config(format!("KV_ringlog_{topic}"), format!("$KV.ringlog_{topic}.>"))
+            ..config(
+                format!("KV_ringlog_{topic}"),
+                format!("$KV.ringlog_{topic}.>"),
+            )
         };
         Ok(Self {
             topic: topic.into(),
@@ -423,10 +501,19 @@ impl Streams {
         key: &Subject,
     ) -> Result<(u64, Option<T>), StorageError> {
         self.server.check_connected()?;
-        let message =
-            optional_message(&self.bucket, self.bucket.get_last_raw_message_by_subject(key).await)?;
-        let Some(StreamMessage { sequence, payload, .. }) = message else { return Ok((0, None)) };
-        let value = (!payload.is_empty()).then(|| serde_json::from_slice(&payload)).transpose();
+        let message = optional_message(
+            &self.bucket,
+            self.bucket.get_last_raw_message_by_subject(key).await,
+        )?;
+        let Some(StreamMessage {
+            sequence, payload, ..
+        }) = message
+        else {
+            return Ok((0, None));
+        };
+        let value = (!payload.is_empty())
+            .then(|| serde_json::from_slice(&payload))
+            .transpose();
         let corrupt = |error| StorageError::new(Kind::Corrupt, format_args!("`{key}`: {error}"));
         Ok((sequence, value.map_err(corrupt)?))
     }
@@ -441,6 +528,8 @@ impl Streams {
     ) -> Result<Option<u64>, StorageError> {
         let json = serde_json::to_vec(value).expect("an entry has only strings as keys");
         let message = PublishMessage::build().payload(json.into());
-        self.server.publish(key, message.expected_last_subject_sequence(revision)).await
+        self.server
+            .publish(key, message.expected_last_subject_sequence(revision))
+            .await
     }
 }

@@ -19,7 +19,9 @@ impl CopiedRecords {
     /// enough memory.
     pub(crate) fn new<T: Clone + Send + Sync + 'static>(records: Records<'_, T>) -> Option<Self> {
         let offsets = records.offsets();
-        let has_timestamps = records.get(offsets.start).is_some_and(|(_, time)| time.is_some());
+        let has_timestamps = records
+            .get(offsets.start)
+            .is_some_and(|(_, time)| time.is_some());
         let mut copies = Self::empty::<T>(offsets.clone(), has_timestamps)?;
 
         for offset in offsets {

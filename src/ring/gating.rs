@@ -56,7 +56,10 @@ pub(crate) struct GatingSequence {
 pub(crate) enum GatingRole {
     /// The group's committed offset, with the length of the longest chain of its upstream groups.
     /// `settled` is present if records can expire and the group applies backpressure.
-    Committed { depth: usize, settled: Option<Box<SettledRecords>> },
+    Committed {
+        depth: usize,
+        settled: Option<Box<SettledRecords>>,
+    },
     /// The target of a join or a seek that is in progress.
     Target,
     /// The start of the queue of a group that has its own blocking capacity. It has an owner if the
@@ -114,7 +117,13 @@ impl GatingSequence {
     pub(crate) fn new(role: GatingRole, group: Arc<str>, offset: u64, capacity: u64) -> Arc<Self> {
         let word = AtomicU64::new(offset << Self::FLAG_BITS);
         let status = AtomicU8::new(PartitionStatus::NoMember as u8);
-        Arc::new(Self { word, role, group, capacity, status })
+        Arc::new(Self {
+            word,
+            role,
+            group,
+            capacity,
+            status,
+        })
     }
 
     /// Returns `true` if producers must wait for bytes rather than remove the record at the offset.
@@ -135,8 +144,15 @@ impl GatingSequence {
     /// shortens the list.
     #[inline]
     pub(crate) fn settled_end(&self, offset: u64) -> Option<u64> {
-        let SettledRecords::Listed(list) = self.settled()? else { return None };
-        list.read(|ranges| ranges.iter().find(|range| range.contains(&offset)).map(|r| r.end))
+        let SettledRecords::Listed(list) = self.settled()? else {
+            return None;
+        };
+        list.read(|ranges| {
+            ranges
+                .iter()
+                .find(|range| range.contains(&offset))
+                .map(|r| r.end)
+        })
     }
 
     pub(crate) fn set_status(&self, status: PartitionStatus) {
@@ -204,12 +220,14 @@ impl<S: Send + Sync + 'static> SequenceList<S> {
     }
 
     pub(crate) fn for_each(&self, mut f: impl FnMut(&S)) {
-        self.0.read(|list| list.iter().for_each(|sequence| f(sequence)));
+        self.0
+            .read(|list| list.iter().for_each(|sequence| f(sequence)));
     }
 
     /// Returns the lowest value that `f` gives for any sequence.
     pub(crate) fn min<V: Ord>(&self, mut f: impl FnMut(&S) -> Option<V>) -> Option<V> {
-        self.0.read(|list| list.iter().filter_map(|sequence| f(sequence)).min())
+        self.0
+            .read(|list| list.iter().filter_map(|sequence| f(sequence)).min())
     }
 
     /// As [`min`](Self::min), but stops early and returns any value that is at most `floor`.
@@ -260,7 +278,10 @@ const FIRST_TOKEN: u64 = 1 << 63;
 
 impl ClaimLimit {
     pub(super) fn new() -> Self {
-        Self { word: AtomicU64::new(FIRST_TOKEN), next_token: AtomicU64::new(FIRST_TOKEN + 1) }
+        Self {
+            word: AtomicU64::new(FIRST_TOKEN),
+            next_token: AtomicU64::new(FIRST_TOKEN + 1),
+        }
     }
 
     /// Returns how many offsets from `tail` on may be claimed, or `None` if there are none.
@@ -273,7 +294,9 @@ impl ClaimLimit {
     /// Does what [`available`](Self::available) does, but by the permit if there is one.
     #[inline(always)]
     pub(super) fn available_with(&self, tail: u64, permit: Option<&Permit>) -> Option<u64> {
-        let Some(permit) = permit else { return self.available(tail) };
+        let Some(permit) = permit else {
+            return self.available(tail);
+        };
 
         // Relaxed: this load takes the place of the one in `available`, and is ordered as that is.
         let is_valid = tail == permit.offset && self.word.load(Relaxed) == permit.token;
@@ -294,7 +317,10 @@ impl ClaimLimit {
         }
         let token = self.next_token.fetch_add(1, Relaxed);
         // Acquire: as above, because the limit may have been invalidated and set to the same value.
-        self.word.compare_exchange(word, token, Acquire, Relaxed).ok().map(|_| token)
+        self.word
+            .compare_exchange(word, token, Acquire, Relaxed)
+            .ok()
+            .map(|_| token)
     }
 
     /// Caches the result of a scan, unless the limit has changed since the scan began.
@@ -306,6 +332,7 @@ impl ClaimLimit {
     pub(super) fn invalidate(&self) {
         // Release: the caller's new gating sequence is visible to later scans. Pairs with
         // `begin_scan`.
-        self.word.swap(self.next_token.fetch_add(1, Relaxed), Release);
+        self.word
+            .swap(self.next_token.fetch_add(1, Relaxed), Release);
     }
 }

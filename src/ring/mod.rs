@@ -128,7 +128,11 @@ impl Ring {
         let pages = PageTable::new(&config)?;
         let eager_drop = config.eager_drop && (config.layout.needs_drop() || config.weights);
         let first = || AtomicU64::new(config.first_offset);
-        let end = if config.first_offset == UNLIMITED { 0 } else { config.first_offset };
+        let end = if config.first_offset == UNLIMITED {
+            0
+        } else {
+            config.first_offset
+        };
         Some(Self {
             tail: CachePadded::new(AtomicU64::new(end)),
             limit: CachePadded::new(ClaimLimit::new()),
@@ -139,8 +143,10 @@ impl Ring {
             producer_taken: AtomicBool::new(false),
             sealed: AtomicBool::new(false),
             retention_start: first(),
-            eager_drop: eager_drop
-                .then(|| EagerDrop { dropped_end: first(), ..Default::default() }),
+            eager_drop: eager_drop.then(|| EagerDrop {
+                dropped_end: first(),
+                ..Default::default()
+            }),
         })
     }
 
@@ -178,7 +184,8 @@ impl Ring {
     /// Returns the oldest offset that is retained when the log ends at `end`.
     #[inline]
     pub(crate) fn start(&self, end: u64) -> u64 {
-        self.retention_start().clamp(end.saturating_sub(self.capacity), end)
+        self.retention_start()
+            .clamp(end.saturating_sub(self.capacity), end)
     }
 
     /// Returns `false` if no claim has pushed `offset` out of the ring. Unlike [`end`](Self::end),
@@ -214,7 +221,10 @@ impl Ring {
         permit: Option<&Permit>,
     ) -> Option<u64> {
         self.pages.layout().assert_type::<T>();
-        assert!(self.single_producer.is_none(), "the ring has a single producer");
+        assert!(
+            self.single_producer.is_none(),
+            "the ring has a single producer"
+        );
         loop {
             // Acquire: the page table and the claim limit are at least as recent as this tail.
             // Pairs with the claim below, `synchronized_tail` and `seal`.
@@ -224,12 +234,20 @@ impl Ring {
                 self.pages.install(tail)?;
                 continue;
             };
-            let count = if max == 1 { 1 } else { max.min(available).min(page.remaining(tail)) };
+            let count = if max == 1 {
+                1
+            } else {
+                max.min(available).min(page.remaining(tail))
+            };
             preemption_point();
             // Acquire: the caller sees sleepers that registered earlier. Pairs with
             // `synchronized_tail`.
             // Release: later producers see the page that this one found. Pairs with the load above.
-            if self.tail.compare_exchange_weak(tail, tail + count, AcqRel, Relaxed).is_ok() {
+            if self
+                .tail
+                .compare_exchange_weak(tail, tail + count, AcqRel, Relaxed)
+                .is_ok()
+            {
                 preemption_point();
                 // SAFETY: The type was checked above. The claim gives this thread `count` slots of
                 // the page (invariants 1 and 2).
@@ -261,7 +279,9 @@ impl Ring {
         grant: impl FnOnce(Permit, u64) -> Option<Permit>,
     ) -> Capacity {
         let end = self.end();
-        let Some(token) = self.limit.begin_scan(end) else { return Capacity::Available(None) };
+        let Some(token) = self.limit.begin_scan(end) else {
+            return Capacity::Available(None);
+        };
         if self.sealed.load(Relaxed) {
             return Capacity::Sealed;
         }
@@ -373,7 +393,9 @@ impl Ring {
         // Acquire: the reader has finished with the records below its hazard offset. Pairs with
         // `Reader::protect` and `Reader::release`.
         let load = |hazard: &AtomicU64| Some(hazard.load(Acquire));
-        let hazard = eager.hazards.min_or_floor(dropped_end, &eager.scan_start, load);
+        let hazard = eager
+            .hazards
+            .min_or_floor(dropped_end, &eager.scan_start, load);
         let end = retention_start.min(hazard.unwrap_or(u64::MAX));
         loop {
             let from = eager.dropped_end.load(Relaxed);
@@ -391,7 +413,11 @@ impl Ring {
                 return;
             }
             preemption_point();
-            if eager.dropped_end.compare_exchange(from, to, Relaxed, Relaxed).is_ok() {
+            if eager
+                .dropped_end
+                .compare_exchange(from, to, Relaxed, Relaxed)
+                .is_ok()
+            {
                 match page {
                     // SAFETY: This thread has exclusive access to these records (invariant 4).
                     Ok(page) => (from..to).for_each(|offset| unsafe { page.drop_value(offset) }),
@@ -459,17 +485,34 @@ impl<T: 'static> SingleWriter<T> {
     /// Panics unless `ring` is a single-producer ring of `T` that has had no writer yet.
     pub(crate) fn new(ring: Arc<Ring>) -> Self {
         ring.pages.layout().assert_type::<T>();
-        let barrier = ring.single_producer.expect("the ring has multiple producers");
-        assert!(!ring.producer_taken.swap(true, Relaxed), "the ring already has a writer");
+        let barrier = ring
+            .single_producer
+            .expect("the ring has multiple producers");
+        assert!(
+            !ring.producer_taken.swap(true, Relaxed),
+            "the ring already has a writer"
+        );
         let (page, tail) = (NonNull::dangling(), ring.first_offset);
-        Self { ring, barrier, tail, page, page_end: 0, prepared_end: 0, payload: PhantomData }
+        Self {
+            ring,
+            barrier,
+            tail,
+            page,
+            page_end: 0,
+            prepared_end: 0,
+            payload: PhantomData,
+        }
     }
 
     /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit or
     /// more memory.
     #[inline(always)]
     fn prepare_page(&mut self, permit: Option<&Permit>) -> Option<()> {
-        if self.tail < self.page_end { Some(()) } else { self.advance_page(permit) }
+        if self.tail < self.page_end {
+            Some(())
+        } else {
+            self.advance_page(permit)
+        }
     }
 
     #[cold]
@@ -480,7 +523,10 @@ impl<T: 'static> SingleWriter<T> {
         self.barrier.light();
         self.ring.limit.available_with(self.tail, permit)?;
         pages.install(self.tail)?;
-        self.page = pages.find(self.tail).expect("only this writer replaces pages").into();
+        self.page = pages
+            .find(self.tail)
+            .expect("only this writer replaces pages")
+            .into();
         self.page_end = pages.base_of(self.tail) + pages.page_len();
         Some(())
     }
@@ -502,7 +548,9 @@ impl<T: 'static> SingleWriter<T> {
         if self.ring.limit.available(self.tail).is_none() {
             refresh_limit();
         }
-        let available = self.prepare_page(None).and_then(|()| self.ring.limit.available(self.tail));
+        let available = self
+            .prepare_page(None)
+            .and_then(|()| self.ring.limit.available(self.tail));
         self.prepared_end = self.page_end.min(self.tail + available.unwrap_or(0));
     }
 
@@ -526,7 +574,11 @@ impl<T: 'static> SingleWriter<T> {
             ring.tail.store(first, Release);
             return None;
         };
-        let count = if max == 1 { 1 } else { max.min(available).min(self.page_end - first) };
+        let count = if max == 1 {
+            1
+        } else {
+            max.min(available).min(self.page_end - first)
+        };
         // SAFETY: `prepare_page` set the pointer, and the ring keeps the page alive.
         publish(unsafe { self.page.as_ref() }, first, count);
         self.tail = first + count;

@@ -91,7 +91,10 @@ impl SlotLayout {
 
     #[inline(always)]
     pub(super) fn assert_type<T: 'static>(&self) {
-        assert!(self.type_id == TypeId::of::<T>(), "the ring stores a different payload type");
+        assert!(
+            self.type_id == TypeId::of::<T>(),
+            "the ring stores a different payload type"
+        );
     }
 
     fn page_layout(&self, slots: usize) -> Layout {
@@ -138,7 +141,12 @@ impl Page {
         let slots = NonNull::new(unsafe { alloc::alloc(page_layout) })?;
         for index in 0..len {
             // SAFETY: The slot is inside the allocation, and `repr(C)` puts its header first.
-            unsafe { slots.add(index * layout.size()).cast().write(SlotHeader::default()) };
+            unsafe {
+                slots
+                    .add(index * layout.size())
+                    .cast()
+                    .write(SlotHeader::default())
+            };
         }
 
         Some(Self {
@@ -244,7 +252,9 @@ impl Page {
     /// although the ring starts after that slot.
     pub(super) fn publish_empty(&self, offset: u64) {
         // Relaxed: the page is not shared yet.
-        self.header(offset).sequence.store(sequence_of(offset) & !OCCUPIED, Relaxed);
+        self.header(offset)
+            .sequence
+            .store(sequence_of(offset) & !OCCUPIED, Relaxed);
     }
 
     /// Returns the timestamps from that of `offset` to the end of the page.
@@ -339,7 +349,9 @@ impl Timestamps<'_> {
     /// Returns the timestamp of a published record, if the topic has timestamps.
     #[inline(always)]
     pub(super) fn get(&self, index: u64) -> Option<Timestamp> {
-        self.0.get(index as usize).map(|nanos| Timestamp::from_nanos(nanos.load(Relaxed)))
+        self.0
+            .get(index as usize)
+            .map(|nanos| Timestamp::from_nanos(nanos.load(Relaxed)))
     }
 }
 

@@ -80,7 +80,11 @@ impl Reader {
     /// Does what [`fetch`](Self::fetch) does, but falls back to the reader's copies.
     pub(crate) fn fetch_with_copies(&mut self, offset: u64, max: u64) -> Option<u64> {
         self.fetch(offset, max).or_else(|| {
-            let page = &self.copies.as_ref().filter(|copies| copies.contains(offset))?.page;
+            let page = &self
+                .copies
+                .as_ref()
+                .filter(|copies| copies.contains(offset))?
+                .page;
             let count = page.count_readable(offset, max.min(self.ring.page_len()));
             // SAFETY: The reader drops the guard before it drops or replaces its copies.
             self.page = Some(unsafe { PinnedPage::detached(page).extend_lifetime() });
@@ -103,7 +107,11 @@ impl Reader {
         if self.copies.is_some() {
             (self.page, self.base, self.borrowed) = (None, UNUSED, 0..0);
         }
-        assert!(copies.iter().all(|copies| copies.page.has_layout(self.ring.pages.layout())));
+        assert!(
+            copies
+                .iter()
+                .all(|copies| copies.page.has_layout(self.ring.pages.layout()))
+        );
         self.copies = copies;
     }
 
@@ -120,7 +128,11 @@ impl Reader {
         self.page = Some(unsafe { page.extend_lifetime() });
         // If the ring starts within this page, each fetch must repeat the first check above.
         let base = self.ring.pages.base_of(offset);
-        self.base = if base < self.ring.first_offset { UNUSED } else { base };
+        self.base = if base < self.ring.first_offset {
+            UNUSED
+        } else {
+            base
+        };
         Ok(())
     }
 
@@ -152,7 +164,9 @@ impl Reader {
     /// records that the borrow may have kept alive.
     #[inline(always)]
     pub(crate) fn release(&mut self) -> bool {
-        let Some((hazard, _)) = &self.hazard else { return false };
+        let Some((hazard, _)) = &self.hazard else {
+            return false;
+        };
         // Unpin too, because the values of a replaced page are dropped only once it is unpinned.
         // A ring with weights drops them through the pin instead.
         let page = self.page.take().filter(|_| !self.protected.is_empty());
@@ -161,7 +175,8 @@ impl Reader {
         // the hazard scans in `Ring`.
         hazard.store(NO_HAZARD, Release);
         if !self.protected.is_empty() {
-            self.ring.drop_skipped(std::mem::take(&mut self.protected), page.as_deref());
+            self.ring
+                .drop_skipped(std::mem::take(&mut self.protected), page.as_deref());
         }
         true
     }
@@ -179,8 +194,14 @@ impl Reader {
     /// On a ring with weights, stops borrowing the records below `offset`, and drops those that
     /// have left the log.
     pub(crate) fn release_below(&mut self, offset: u64) {
-        let Some((hazard, _)) = self.hazard.as_ref().filter(|_| self.has_weights()) else { return };
-        if self.page.as_ref().is_some_and(|page| page.base.load(Relaxed) == UNUSED) {
+        let Some((hazard, _)) = self.hazard.as_ref().filter(|_| self.has_weights()) else {
+            return;
+        };
+        if self
+            .page
+            .as_ref()
+            .is_some_and(|page| page.base.load(Relaxed) == UNUSED)
+        {
             // Only a page of copies has this base, which never changes. It has no weights.
             return;
         }
@@ -212,7 +233,11 @@ impl Reader {
 
     /// Returns the timestamp of a borrowed record, if the topic has timestamps.
     pub(crate) fn timestamp(&self, offset: u64) -> Option<Timestamp> {
-        self.page.as_ref().filter(|_| self.borrowed.contains(&offset))?.timestamps(offset).get(0)
+        self.page
+            .as_ref()
+            .filter(|_| self.borrowed.contains(&offset))?
+            .timestamps(offset)
+            .get(0)
     }
 }
 

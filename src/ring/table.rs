@@ -69,7 +69,11 @@ pub(super) enum Missing {
 
 /// Returns the number of slots on each page, and the number of entries in the table.
 fn dimensions(layout: &SlotLayout, capacity: usize, single_producer: bool) -> (usize, usize) {
-    let max_slots = if single_producer { MAX_SINGLE_PRODUCER_PAGE_SLOTS } else { MAX_PAGE_SLOTS };
+    let max_slots = if single_producer {
+        MAX_SINGLE_PRODUCER_PAGE_SLOTS
+    } else {
+        MAX_PAGE_SLOTS
+    };
     let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, max_slots);
     let slots = 1 << capacity.next_power_of_two().min(max_slots).ilog2();
 
@@ -97,7 +101,14 @@ pub(crate) fn initial_bytes(
 impl PageTable {
     /// Returns `None` if there is not enough memory.
     pub(super) fn new(config: &RingConfig) -> Option<Self> {
-        let RingConfig { layout, capacity, first_offset, timestamps, eager_drop, .. } = *config;
+        let RingConfig {
+            layout,
+            capacity,
+            first_offset,
+            timestamps,
+            eager_drop,
+            ..
+        } = *config;
         let single_producer = config.single_producer.is_some();
         let (slots, len) = dimensions(&layout, capacity, single_producer);
         let shift = slots.ilog2();
@@ -121,7 +132,9 @@ impl PageTable {
         let first_base = table.base_of(first_offset);
         if first_base < first_offset {
             table.install(first_base)?;
-            let page = table.find(first_base).expect("no other thread has the table");
+            let page = table
+                .find(first_base)
+                .expect("no other thread has the table");
             (first_base..first_offset).for_each(|offset| page.publish_empty(offset));
         }
 
@@ -177,7 +190,8 @@ impl PageTable {
     /// The result is reliable only if the tail is still `offset` afterwards (ring invariant 2).
     #[inline(always)]
     pub(super) fn find(&self, offset: u64) -> Option<&Page> {
-        self.load(self.entry(offset)).filter(|page| page.base.load(Relaxed) == self.base_of(offset))
+        self.load(self.entry(offset))
+            .filter(|page| page.base.load(Relaxed) == self.base_of(offset))
     }
 
     /// Pins the page that is in `entry`, if there is one.
@@ -189,7 +203,10 @@ impl PageTable {
             // Pairs with `PinnedPage::drop`.
             page.pins.fetch_add(1, Acquire);
             let pinned = PinnedPage::from_pinned(page);
-            if self.load(entry).is_some_and(|current| ptr::eq(current, page)) {
+            if self
+                .load(entry)
+                .is_some_and(|current| ptr::eq(current, page))
+            {
                 return Some(pinned);
             }
         }
@@ -197,7 +214,9 @@ impl PageTable {
 
     /// Pins the page of `offset`.
     pub(super) fn pin(&self, offset: u64) -> Result<PinnedPage<'_>, Missing> {
-        let page = self.pin_entry(self.entry(offset)).ok_or(Missing::NotInstalled)?;
+        let page = self
+            .pin_entry(self.entry(offset))
+            .ok_or(Missing::NotInstalled)?;
         match page.base.load(Relaxed) {
             base if base == self.base_of(offset) => Ok(page),
             base if base < offset => Err(Missing::NotInstalled),
@@ -222,7 +241,10 @@ impl PageTable {
     pub(super) fn install(&self, offset: u64) -> Option<()> {
         let (entry, base) = (self.entry(offset), self.base_of(offset));
         let old = self.pin_entry(entry);
-        if old.as_ref().is_some_and(|old| old.base.load(Relaxed) >= base) {
+        if old
+            .as_ref()
+            .is_some_and(|old| old.base.load(Relaxed) >= base)
+        {
             return Some(());
         }
         preemption_point();
@@ -242,15 +264,20 @@ impl PageTable {
             self.failed_allocations.fetch_add(1, Relaxed);
             return None;
         };
-        new.get().weights.iter().for_each(|word| word.store(0, Relaxed));
+        new.get()
+            .weights
+            .iter()
+            .for_each(|word| word.store(0, Relaxed));
         new.get().base.store(base, Relaxed);
         preemption_point();
-        let old = old.as_ref().map_or(ptr::null_mut(), |old| old.page.as_ptr());
+        let old = old
+            .as_ref()
+            .map_or(ptr::null_mut(), |old| old.page.as_ptr());
         // Release: the new page is ready before another thread finds it. Pairs with `load`.
         match entry.compare_exchange(old, new.0.as_ptr(), Release, Relaxed) {
-            Ok(old) => {
-                NonNull::new(old).into_iter().for_each(|old| self.spares.put(SparePage(old)))
-            }
+            Ok(old) => NonNull::new(old)
+                .into_iter()
+                .for_each(|old| self.spares.put(SparePage(old))),
             Err(_) => {
                 new.get().base.store(UNUSED, Relaxed);
                 self.spares.put(new);
@@ -296,7 +323,12 @@ impl PageTable {
 impl Drop for PageTable {
     fn drop(&mut self) {
         let spares = self.spares.cells().map(|cell| &cell.page);
-        for page in self.entries.iter().chain(spares).map(|page| page.load(Relaxed)) {
+        for page in self
+            .entries
+            .iter()
+            .chain(spares)
+            .map(|page| page.load(Relaxed))
+        {
             if !page.is_null() {
                 // SAFETY: `allocate` boxed the page. No producer is running, so each page is in
                 // exactly one entry or one spare cell.
@@ -329,7 +361,10 @@ unsafe impl Sync for PinnedPage<'_> {}
 impl<'a> PinnedPage<'a> {
     /// Takes over a pin that the caller has added to the page's count.
     fn from_pinned(page: &'a Page) -> Self {
-        Self { page: NonNull::from(page), lifetime: PhantomData }
+        Self {
+            page: NonNull::from(page),
+            lifetime: PhantomData,
+        }
     }
 
     /// Pins a page that is in no table, and so is never reused.
@@ -345,7 +380,10 @@ impl<'a> PinnedPage<'a> {
     pub(super) unsafe fn extend_lifetime(self) -> PinnedPage<'static> {
         // The new guard takes over the pin.
         let page = ManuallyDrop::new(self).page;
-        PinnedPage { page, lifetime: PhantomData }
+        PinnedPage {
+            page,
+            lifetime: PhantomData,
+        }
     }
 }
 
@@ -387,7 +425,10 @@ struct Spares {
 
 impl Spares {
     fn new() -> Self {
-        Self { page: AtomicPtr::new(ptr::null_mut()), next: AtomicPtr::new(ptr::null_mut()) }
+        Self {
+            page: AtomicPtr::new(ptr::null_mut()),
+            next: AtomicPtr::new(ptr::null_mut()),
+        }
     }
 
     fn cells(&self) -> impl Iterator<Item = &Self> {
@@ -406,7 +447,9 @@ impl Spares {
 
     fn try_put(&self, page: &SparePage) -> bool {
         // Release: this thread has finished with the page. Pairs with `take`.
-        self.page.compare_exchange(ptr::null_mut(), page.0.as_ptr(), Release, Relaxed).is_ok()
+        self.page
+            .compare_exchange(ptr::null_mut(), page.0.as_ptr(), Release, Relaxed)
+            .is_ok()
     }
 
     fn take_if(&self, accept: impl Fn(&Page) -> bool) -> Option<SparePage> {
@@ -426,12 +469,19 @@ impl Spares {
         if self.cells().any(|cell| cell.try_put(&page)) {
             return;
         }
-        let cell = Self { page: AtomicPtr::new(page.0.as_ptr()), ..Self::new() };
+        let cell = Self {
+            page: AtomicPtr::new(page.0.as_ptr()),
+            ..Self::new()
+        };
         let cell = Box::into_raw(Box::new(cell));
         loop {
             let last = self.cells().last().unwrap_or(self);
             // Release: the cell is initialized before it is linked. Pairs with `cells`.
-            if last.next.compare_exchange(ptr::null_mut(), cell, Release, Relaxed).is_ok() {
+            if last
+                .next
+                .compare_exchange(ptr::null_mut(), cell, Release, Relaxed)
+                .is_ok()
+            {
                 return;
             }
         }

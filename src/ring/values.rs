@@ -52,7 +52,12 @@ impl<'a, T> ValueBatch<'a, T> {
         let len = buffer.len();
         // SAFETY: Shortening a vector is always valid. This type now owns the elements.
         unsafe { buffer.set_len(0) };
-        Self { buffer, displaced: 0, next: 0, len }
+        Self {
+            buffer,
+            displaced: 0,
+            next: 0,
+            len,
+        }
     }
 
     /// Drops the displaced values, and returns the next value with the number of values left.
@@ -81,7 +86,10 @@ impl<T> Values<T> for ValueBatch<'_, T> {
     #[inline(always)]
     fn store(&mut self, count: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
         let (elements, first, count) = (self.buffer.as_mut_ptr(), self.next, count as usize);
-        assert!(count <= self.len - first, "more slots were claimed than there are values");
+        assert!(
+            count <= self.len - first,
+            "more slots were claimed than there are values"
+        );
         self.next += count;
         for index in 0..count {
             // SAFETY: The element is initialized, and is now below `next`, so it is read once.

@@ -65,7 +65,11 @@ fn is_protected_by(offset: u64, hazard: u64) -> bool {
 /// the count.
 pub(super) fn remove(page: &Page, offset: u64, bytes: &AtomicU64) -> bool {
     let word = page.weight(offset).fetch_or(REMOVED, Relaxed);
-    let weight = if word & REMOVED == 0 { word & WEIGHT } else { 0 };
+    let weight = if word & REMOVED == 0 {
+        word & WEIGHT
+    } else {
+        0
+    };
     preemption_point();
     bytes.fetch_sub(weight, Relaxed);
     weight > 0
@@ -82,17 +86,24 @@ impl Ring {
     pub(crate) fn reserve(&self, weight: u64, max: u64) -> bool {
         let add = |bytes: u64| bytes.checked_add(weight).filter(|&sum| sum <= max);
         preemption_point();
-        self.pages.bytes().is_some_and(|bytes| bytes.fetch_update(Relaxed, Relaxed, add).is_ok())
+        self.pages
+            .bytes()
+            .is_some_and(|bytes| bytes.fetch_update(Relaxed, Relaxed, add).is_ok())
     }
 
     pub(crate) fn refund(&self, weight: u64) {
-        self.pages.bytes().inspect(|bytes| _ = bytes.fetch_sub(weight, Relaxed));
+        self.pages
+            .bytes()
+            .inspect(|bytes| _ = bytes.fetch_sub(weight, Relaxed));
     }
 
     /// Transfers a reservation to the record that the caller has just published. This drops the
     /// record if it has already been removed.
     pub(crate) fn set_weight(&self, offset: u64, weight: u64) {
-        let word = self.pages.pin(offset).map(|page| page.weight(offset).fetch_or(weight, Relaxed));
+        let word = self
+            .pages
+            .pin(offset)
+            .map(|page| page.weight(offset).fetch_or(weight, Relaxed));
         if word.unwrap_or(REMOVED) & REMOVED != 0 {
             self.refund(weight);
         }
@@ -104,7 +115,9 @@ impl Ring {
         let (end, mut sum) = (self.end(), 0);
         self.for_each_page(offset.max(self.start(end))..end, |page, offsets| {
             let Some(page) = page else { return };
-            sum += offsets.map(|offset| page.weight(offset).load(Relaxed) & WEIGHT).sum::<u64>();
+            sum += offsets
+                .map(|offset| page.weight(offset).load(Relaxed) & WEIGHT)
+                .sum::<u64>();
         });
         sum
     }
@@ -118,7 +131,9 @@ impl Ring {
             if depth >= MAX_DEPTH {
                 // An outer or a later sweep drops these records.
                 return page.into_iter().for_each(|page| {
-                    offsets.clone().for_each(|offset| is_refunded |= remove(page, offset, bytes));
+                    offsets
+                        .clone()
+                        .for_each(|offset| is_refunded |= remove(page, offset, bytes));
                 });
             }
             for offset in offsets.clone() {
@@ -151,7 +166,9 @@ impl Ring {
 
     /// Drops a record that is below the retention start, if it is published and not borrowed.
     fn drop_unless_borrowed(&self, page: &Page, offset: u64) {
-        let Some(eager) = &self.eager_drop else { return };
+        let Some(eager) = &self.eager_drop else {
+            return;
+        };
         // Either this thread sees a reader's hazard word, or the reader sees the retention start.
         // Pairs with the fences in `Reader::protect` and `drop_skipped`.
         fence(SeqCst);
@@ -159,7 +176,10 @@ impl Ring {
         // with the stores in `Reader`.
         let protects = |hazard: &AtomicU64| is_protected_by(offset, hazard.load(Acquire));
         if page.count_readable(offset, 1) == 1
-            && eager.hazards.min(|hazard| protects(hazard).then_some(())).is_none()
+            && eager
+                .hazards
+                .min(|hazard| protects(hazard).then_some(()))
+                .is_none()
             && page.weight(offset).fetch_or(DROPPED, Relaxed) & DROPPED == 0
         {
             // SAFETY: The page is pinned, and this thread has exclusive access to the record
@@ -172,7 +192,9 @@ impl Ring {
     /// replaced is `None`.
     fn for_each_page(&self, mut offsets: Range<u64>, mut f: impl FnMut(Option<&Page>, Range<u64>)) {
         while !offsets.is_empty() {
-            let end = offsets.end.min(self.pages.base_of(offsets.start) + self.pages.page_len());
+            let end = offsets
+                .end
+                .min(self.pages.base_of(offsets.start) + self.pages.page_len());
             match self.pages.pin(offsets.start) {
                 Err(Missing::NotInstalled) => return,
                 page => f(page.as_deref().ok(), offsets.start..end),

@@ -123,12 +123,19 @@ impl Select {
         timeout: Duration,
     ) -> Result<usize, RecvError> {
         let clock = consumers.first().ok_or(RecvError::Closed)?.clock();
-        let strategies = consumers.iter().filter_map(|consumer| consumer.own_strategy());
+        let strategies = consumers
+            .iter()
+            .filter_map(|consumer| consumer.own_strategy());
         let strategy = strategies.fold(WaitStrategy::Park, WaitStrategy::faster);
         let wait = Wait::new(&*clock, strategy, timeout);
-        let wait = Wait { tokens: [self.token.as_ref(), None, None], ..wait };
+        let wait = Wait {
+            tokens: [self.token.as_ref(), None, None],
+            ..wait
+        };
 
-        let tokens = consumers.iter().filter_map(|consumer| consumer.token().cloned());
+        let tokens = consumers
+            .iter()
+            .filter_map(|consumer| consumer.token().cloned());
         let mut tokens: Vec<_> = tokens.map(|token| (token, None)).collect();
 
         let waker = self.parker.waker().clone();
@@ -142,7 +149,9 @@ impl Select {
             let result = if timeout.is_zero() {
                 poll_without_yielding(consumers, &mut self.next, &waker)
             } else {
-                poll_in_turn(consumers, &mut self.next, |consumer| consumer.poll_one_step(&waker))?
+                poll_in_turn(consumers, &mut self.next, |consumer| {
+                    consumer.poll_one_step(&waker)
+                })?
             };
 
             Some(match result {
@@ -177,8 +186,10 @@ fn poll_without_yielding(
         return result;
     }
 
-    poll_in_turn(consumers, next, |consumer| Some(consumer.poll_has_records(waker)))
-        .expect("every consumer has examined its whole backlog")
+    poll_in_turn(consumers, next, |consumer| {
+        Some(consumer.poll_has_records(waker))
+    })
+    .expect("every consumer has examined its whole backlog")
 }
 
 /// Returns the first consumer from `next` on that `poll` finds ready. Returns `None` if there is
@@ -209,7 +220,9 @@ fn poll_in_turn(
 
 impl fmt::Debug for Select {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Select").field("token", &self.token).finish_non_exhaustive()
+        f.debug_struct("Select")
+            .field("token", &self.token)
+            .finish_non_exhaustive()
     }
 }
 

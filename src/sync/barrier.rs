@@ -36,7 +36,9 @@ impl AsymmetricBarrier {
     /// The first request in a process registers with the kernel, which can take tens of
     /// milliseconds. If `use_membarrier` is false, the barrier never makes the system call.
     pub(crate) fn new(use_membarrier: bool) -> Self {
-        Self { uses_membarrier: use_membarrier && membarrier::register() }
+        Self {
+            uses_membarrier: use_membarrier && membarrier::register(),
+        }
     }
 
     /// Executes the barrier of the frequent side.

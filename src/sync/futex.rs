@@ -35,7 +35,9 @@ mod linux {
 
     impl Futex {
         pub(crate) fn new(value: u32) -> Self {
-            Self { value: AtomicU32::new(value) }
+            Self {
+                value: AtomicU32::new(value),
+            }
         }
 
         /// Sleeps if the value equals `expected`, for at most `timeout`. May return spuriously.
@@ -79,7 +81,12 @@ mod linux {
 /// Either the sleeper sees the new value, or the waker sees the sleeper. A sleeper claims itself
 /// before it returns, so no wake-up is used up by a thread that will not check the value again.
 #[cfg(any(not(target_os = "linux"), ringlog_loom, test))]
-#[allow(unreachable_pub, missing_docs, missing_debug_implementations, reason = "public for loom")]
+#[allow(
+    unreachable_pub,
+    missing_docs,
+    missing_debug_implementations,
+    reason = "public for loom"
+)]
 mod portable {
     use std::ops::Deref;
     use std::sync::Arc;
@@ -103,13 +110,19 @@ mod portable {
 
     impl Futex {
         pub fn new(value: u32) -> Self {
-            Self { value: AtomicU32::new(value), sleepers: ArcCell::default() }
+            Self {
+                value: AtomicU32::new(value),
+                sleepers: ArcCell::default(),
+            }
         }
 
         /// Sleeps if the value equals `expected`, for at most `timeout`. May return spuriously.
         pub fn wait(&self, expected: u32, timeout: Option<Duration>) {
             let is_claimed = AtomicBool::new(false);
-            let sleeper = Arc::new(Sleeper { thread: thread::current(), is_claimed });
+            let sleeper = Arc::new(Sleeper {
+                thread: thread::current(),
+                is_claimed,
+            });
             self.change_sleepers(|sleepers| sleepers.push(sleeper.clone()));
 
             // Pairs with the fence in `wake_one`.
@@ -182,7 +195,11 @@ mod model {
 
     impl Futex {
         pub(crate) fn new(value: u32) -> Self {
-            Self { value: AtomicU32::new(value), lock: Mutex::new(()), condvar: Condvar::new() }
+            Self {
+                value: AtomicU32::new(value),
+                lock: Mutex::new(()),
+                condvar: Condvar::new(),
+            }
         }
 
         /// Sleeps if the value equals `expected`, for at most `timeout`. May return spuriously.

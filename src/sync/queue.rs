@@ -54,7 +54,10 @@ impl<T> Node<T> {
     const UNLINKED: *mut Self = ptr::without_provenance_mut(1);
 
     pub(crate) fn new(value: T) -> Arc<Self> {
-        Arc::new(Self { next: AtomicPtr::new(Self::UNLINKED), value })
+        Arc::new(Self {
+            next: AtomicPtr::new(Self::UNLINKED),
+            value,
+        })
     }
 }
 
@@ -94,7 +97,9 @@ impl<T> BlockingQueue<T> {
     ///
     /// May panic unless this call happens after the `pop` that last returned the item.
     pub(crate) fn push(&self, item: Arc<Node<T>>) {
-        let claimed = item.next.compare_exchange(Node::UNLINKED, ptr::null_mut(), Relaxed, Relaxed);
+        let claimed = item
+            .next
+            .compare_exchange(Node::UNLINKED, ptr::null_mut(), Relaxed, Relaxed);
         assert!(claimed.is_ok(), "the item is already in a queue");
 
         let item = Arc::into_raw(item).cast_mut();
@@ -104,7 +109,10 @@ impl<T> BlockingQueue<T> {
             unsafe { &*item }.next.store(top, Relaxed);
 
             // Release: the consumer sees the item and its link. Pairs with `move_incoming`.
-            match self.incoming.compare_exchange_weak(top, item, Release, Relaxed) {
+            match self
+                .incoming
+                .compare_exchange_weak(top, item, Release, Relaxed)
+            {
                 Ok(_) => break,
                 Err(actual) => top = actual,
             }
@@ -192,7 +200,10 @@ impl<T> BlockingQueue<T> {
                 permits = self.permits.load(Relaxed);
                 continue;
             }
-            match self.permits.compare_exchange(permits, permits - 1, Relaxed, Relaxed) {
+            match self
+                .permits
+                .compare_exchange(permits, permits - 1, Relaxed, Relaxed)
+            {
                 Ok(_) => return,
                 Err(actual) => permits = actual,
             }

@@ -12,7 +12,10 @@ pub(crate) struct Slab<T> {
 
 impl<T> Default for Slab<T> {
     fn default() -> Self {
-        Self { entries: VectorSync::new_sync(), vacant: RedBlackTreeSetSync::new_sync() }
+        Self {
+            entries: VectorSync::new_sync(),
+            vacant: RedBlackTreeSetSync::new_sync(),
+        }
     }
 }
 
@@ -21,9 +24,21 @@ impl<T> Slab<T> {
     pub(crate) fn insert(&self, value: T) -> (Self, usize) {
         let Some(&key) = self.vacant.first() else {
             let entries = self.entries.push_back(Some(value));
-            return (Self { entries, vacant: self.vacant.clone() }, self.entries.len());
+            return (
+                Self {
+                    entries,
+                    vacant: self.vacant.clone(),
+                },
+                self.entries.len(),
+            );
         };
-        (Self { entries: self.replace(key, Some(value)), vacant: self.vacant.remove(&key) }, key)
+        (
+            Self {
+                entries: self.replace(key, Some(value)),
+                vacant: self.vacant.remove(&key),
+            },
+            key,
+        )
     }
 
     /// Returns a set without the value at `key`, which must be occupied.
@@ -44,7 +59,9 @@ impl<T> Slab<T> {
     }
 
     fn replace(&self, key: usize, entry: Option<T>) -> VectorSync<Option<T>> {
-        self.entries.set(key, entry).expect("the key came from `insert`")
+        self.entries
+            .set(key, entry)
+            .expect("the key came from `insert`")
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
@@ -56,8 +73,14 @@ impl<T> Slab<T> {
     pub(crate) fn iter_from(&self, first: usize) -> impl Iterator<Item = (usize, &T)> {
         // Indexing is slower than the vector's own iterator, but that iterator allocates.
         let len = self.entries.len();
-        let first = if first < len { first } else { first % len.max(1) };
-        (first..len).chain(0..first).filter_map(|key| Some((key, self.entries[key].as_ref()?)))
+        let first = if first < len {
+            first
+        } else {
+            first % len.max(1)
+        };
+        (first..len)
+            .chain(0..first)
+            .filter_map(|key| Some((key, self.entries[key].as_ref()?)))
     }
 }
 
@@ -68,9 +91,14 @@ mod tests {
     #[test]
     fn shrinks_to_the_highest_key_in_use() {
         let slab = (0..100).fold(Slab::default(), |slab, value| slab.insert(value).0);
-        let slab = (1..100).filter(|&key| key != 3).fold(slab, |slab, key| slab.remove(key));
+        let slab = (1..100)
+            .filter(|&key| key != 3)
+            .fold(slab, |slab, key| slab.remove(key));
         assert_eq!(slab.entries.len(), 4);
         let (slab, key) = slab.insert(7);
-        assert_eq!((key, Vec::from_iter(slab.iter().copied())), (1, vec![0, 7, 3]));
+        assert_eq!(
+            (key, Vec::from_iter(slab.iter().copied())),
+            (1, vec![0, 7, 3])
+        );
     }
 }

@@ -71,7 +71,10 @@ mod imp {
 
     impl<T> ArcCell<T> {
         pub(crate) fn new(value: T) -> Self {
-            Self { versions: Mutex::new(vec![Arc::new(value)]), current: AtomicUsize::new(0) }
+            Self {
+                versions: Mutex::new(vec![Arc::new(value)]),
+                current: AtomicUsize::new(0),
+            }
         }
 
         fn load(&self) -> (usize, Arc<T>) {
@@ -92,7 +95,11 @@ mod imp {
                 versions.push(Arc::new(new));
                 drop(versions);
                 let (success, failure) = (Ordering::Release, Ordering::Relaxed);
-                if self.current.compare_exchange(index, new_index, success, failure).is_ok() {
+                if self
+                    .current
+                    .compare_exchange(index, new_index, success, failure)
+                    .is_ok()
+                {
                     return result;
                 }
             }

@@ -86,7 +86,10 @@ impl<T: ?Sized> Deref for ContainedArc<T> {
 }
 
 impl<T: ?Sized> Drop for ContainedArc<T> {
-    #[allow(unsafe_code, reason = "an `Option` would add a check to each keyed publish")]
+    #[allow(
+        unsafe_code,
+        reason = "an `Option` would add a check to each keyed publish"
+    )]
     fn drop(&mut self) {
         // SAFETY: This is the only place that takes the value, and `self` is not used again.
         drop_contained(unsafe { ManuallyDrop::take(&mut self.0) });

@@ -77,7 +77,10 @@ enum Operation {
 impl SimulatedDisk {
     /// Creates an empty disk. The seed determines which unsynced data survives a power failure.
     pub fn new(seed: u64) -> Self {
-        Self::from_state(State { seed, ..State::default() })
+        Self::from_state(State {
+            seed,
+            ..State::default()
+        })
     }
 
     /// Lets `operations` more writes, syncs and resizes succeed. The power fails during the next
@@ -157,7 +160,9 @@ impl SimulatedDisk {
 
     /// Blocks until a sync is paused by [`pause_syncs`](Self::pause_syncs) or the power fails.
     pub fn wait_for_paused_sync(&self) {
-        drop(self.wait_until(self.state(), |state| state.pauses_syncs && state.paused_syncs > 0));
+        drop(self.wait_until(self.state(), |state| {
+            state.pauses_syncs && state.paused_syncs > 0
+        }));
     }
 
     /// Makes later syncs report success without making anything permanent.
@@ -183,7 +188,10 @@ impl SimulatedDisk {
     pub(crate) fn open(&self, cache_bytes: usize) -> Result<RedbStore, StorageError> {
         let mut state = self.state();
         if mem::replace(&mut state.is_open, true) {
-            return Err(StorageError::new(StorageErrorKind::Locked, "the simulated disk is open"));
+            return Err(StorageError::new(
+                StorageErrorKind::Locked,
+                "the simulated disk is open",
+            ));
         }
         if !state.is_created {
             // A directory also discards a data file whose creation was interrupted.
@@ -196,7 +204,10 @@ impl SimulatedDisk {
     }
 
     fn from_state(state: State) -> Self {
-        Self(Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() }))
+        Self(Arc::new(Shared {
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+        }))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -209,7 +220,10 @@ impl SimulatedDisk {
         state: MutexGuard<'a, State>,
         condition: impl Fn(&State) -> bool,
     ) -> MutexGuard<'a, State> {
-        let result = self.0.changed.wait_while(state, |state| !state.is_off && !condition(state));
+        let result = self
+            .0
+            .changed
+            .wait_while(state, |state| !state.is_off && !condition(state));
         result.unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -240,7 +254,9 @@ impl SimulatedDisk {
 
 impl fmt::Debug for SimulatedDisk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimulatedDisk").field("syncs", &self.syncs()).finish_non_exhaustive()
+        f.debug_struct("SimulatedDisk")
+            .field("syncs", &self.syncs())
+            .finish_non_exhaustive()
     }
 }
 
@@ -271,7 +287,9 @@ impl State {
 
     /// Counts a sync, and fails it if it is the one that `fail_sync_after` has chosen.
     fn check_sync(&mut self) -> io::Result<()> {
-        let Some(syncs) = self.syncs_until_failure else { return Ok(()) };
+        let Some(syncs) = self.syncs_until_failure else {
+            return Ok(());
+        };
         self.syncs_until_failure = syncs.checked_sub(1);
         if syncs > 0 {
             return Ok(());
@@ -289,7 +307,11 @@ impl State {
     }
 
     fn check_power(&self) -> io::Result<()> {
-        if self.is_off { Err(io::Error::other("the simulated disk has no power")) } else { Ok(()) }
+        if self.is_off {
+            Err(io::Error::other("the simulated disk has no power"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -327,7 +349,9 @@ impl StorageBackend for Backend {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.disk.state();
         state.check_power()?;
-        let data = state.current.get(offset as usize..offset as usize + out.len());
+        let data = state
+            .current
+            .get(offset as usize..offset as usize + out.len());
         out.copy_from_slice(data.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
@@ -337,7 +361,8 @@ impl StorageBackend for Backend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        self.disk.modify(Operation::Write(offset as usize, data.to_vec()))
+        self.disk
+            .modify(Operation::Write(offset as usize, data.to_vec()))
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {

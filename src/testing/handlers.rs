@@ -42,7 +42,10 @@ impl<T> RecordingHandler<T> {
     /// Creates an empty recording.
     pub fn new() -> Self {
         Self {
-            shared: Arc::new(Recording { records: Mutex::default(), record_added: Condvar::new() }),
+            shared: Arc::new(Recording {
+                records: Mutex::default(),
+                record_added: Condvar::new(),
+            }),
         }
     }
 
@@ -81,11 +84,17 @@ impl<T> RecordingHandler<T> {
     }
 
     fn snapshot(&self) -> Vec<Arc<T>> {
-        self.lock().iter().map(|(_, payload)| Arc::clone(payload)).collect()
+        self.lock()
+            .iter()
+            .map(|(_, payload)| Arc::clone(payload))
+            .collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<(Position, Arc<T>)>> {
-        self.shared.records.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared
+            .records
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -104,7 +113,10 @@ impl<T: Clone> RecordingHandler<T> {
 
     /// Returns the payloads, in the order in which they were received.
     pub fn payloads(&self) -> Vec<T> {
-        self.snapshot().iter().map(|payload| T::clone(payload)).collect()
+        self.snapshot()
+            .iter()
+            .map(|payload| T::clone(payload))
+            .collect()
     }
 }
 
@@ -122,7 +134,9 @@ impl<P: Clone> RecordingHandler<Message<P>> {
 
 impl<T> Clone for RecordingHandler<T> {
     fn clone(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared) }
+        Self {
+            shared: Arc::clone(&self.shared),
+        }
     }
 }
 
@@ -134,7 +148,9 @@ impl<T> Default for RecordingHandler<T> {
 
 impl<T> fmt::Debug for RecordingHandler<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RecordingHandler").field("len", &self.len()).finish_non_exhaustive()
+        f.debug_struct("RecordingHandler")
+            .field("len", &self.len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -185,7 +201,10 @@ impl<T: Clone> FlakyHandler<T> {
     /// The predicate replaces any previous one. Existing clones and handlers are not affected.
     #[must_use]
     pub fn poison(self, predicate: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
-        Self { is_poison: Arc::new(predicate), ..self }
+        Self {
+            is_poison: Arc::new(predicate),
+            ..self
+        }
     }
 
     /// Returns a handler that fails as configured and records every attempt.
@@ -202,7 +221,11 @@ impl<T: Clone> FlakyHandler<T> {
     where
         T: PartialEq,
     {
-        self.attempted.snapshot().iter().map(|attempted| u32::from(**attempted == *payload)).sum()
+        self.attempted
+            .snapshot()
+            .iter()
+            .map(|attempted| u32::from(**attempted == *payload))
+            .sum()
     }
 
     /// Returns the payloads that were processed successfully, in the order of their success.
@@ -280,7 +303,10 @@ pub struct BlockingHandler<T> {
 impl<T> BlockingHandler<T> {
     /// Creates a `BlockingHandler` that has not been released.
     pub fn new() -> Self {
-        Self { started: RecordingHandler::new(), is_released: Arc::default() }
+        Self {
+            started: RecordingHandler::new(),
+            is_released: Arc::default(),
+        }
     }
 
     /// Blocks until at least `count` handler calls have started. Returns `false` on timeout.
@@ -350,7 +376,10 @@ mod tests {
     use crate::time::Timestamp;
 
     const fn at(offset: u64) -> Position {
-        Position { partition: 0, offset }
+        Position {
+            partition: 0,
+            offset,
+        }
     }
 
     // A-T23
@@ -390,8 +419,14 @@ mod tests {
             [1, 2, 3].map(|n| flaky.clone().handle(at(0), n, &"good").is_ok()),
             [false, false, true]
         );
-        assert_eq!([1, 2, 3, 4].map(|n| flaky.handle(at(1), n, &"bad").is_ok()), [false; 4]);
-        assert_eq!(["good", "bad", "other"].map(|payload| flaky.attempts(&payload)), [3, 4, 0]);
+        assert_eq!(
+            [1, 2, 3, 4].map(|n| flaky.handle(at(1), n, &"bad").is_ok()),
+            [false; 4]
+        );
+        assert_eq!(
+            ["good", "bad", "other"].map(|payload| flaky.attempts(&payload)),
+            [3, 4, 0]
+        );
         assert_eq!(flaky.payloads(), ["good"]);
     }
 }

@@ -69,7 +69,10 @@ impl Simulator {
     /// Creates a simulator whose broker has these settings, apart from the clock and the executor.
     pub fn with_config(seed: u64, mut config: BrokerConfig) -> Self {
         let scheduler = Scheduler::install(seed, &mut config);
-        Self { broker: Broker::with_config(config), scheduler }
+        Self {
+            broker: Broker::with_config(config),
+            scheduler,
+        }
     }
 
     /// Creates a simulator whose broker has [durable](crate::durable) topics, usually on a
@@ -86,7 +89,10 @@ impl Simulator {
         mut config: BrokerConfig,
     ) -> Result<Self, crate::types::error::Error> {
         let scheduler = Scheduler::install(seed, &mut config);
-        Ok(Self { broker: Broker::open_with_config(storage, config)?, scheduler })
+        Ok(Self {
+            broker: Broker::open_with_config(storage, config)?,
+            scheduler,
+        })
     }
 
     /// Returns the simulated broker.
@@ -117,7 +123,9 @@ impl Simulator {
         let target = self.now().saturating_add(duration);
         self.run_until_idle();
         while self.now() < target {
-            self.scheduler.clock.advance_to(self.scheduler.next_deadline().min(target));
+            self.scheduler
+                .clock
+                .advance_to(self.scheduler.next_deadline().min(target));
             self.run_until_idle();
         }
     }
@@ -135,7 +143,9 @@ impl Drop for Simulator {
 
 impl fmt::Debug for Simulator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Simulator").field("now", &self.now()).finish_non_exhaustive()
+        f.debug_struct("Simulator")
+            .field("now", &self.now())
+            .finish_non_exhaustive()
     }
 }
 
@@ -171,10 +181,18 @@ impl Wake for Woken {
 impl Scheduler {
     /// Creates a scheduler, and makes it the clock and the executor of `config`.
     fn install(seed: u64, config: &mut BrokerConfig) -> Self {
-        let state =
-            State { tasks: Vec::new(), rng: fastrand::Rng::with_seed(seed), stopped: false };
-        let scheduler = Self { clock: ManualClock::new(), state: Arc::new(Mutex::new(state)) };
-        config.ids.get_or_insert_with(|| Arc::new(SequentialIds::new()));
+        let state = State {
+            tasks: Vec::new(),
+            rng: fastrand::Rng::with_seed(seed),
+            stopped: false,
+        };
+        let scheduler = Self {
+            clock: ManualClock::new(),
+            state: Arc::new(Mutex::new(state)),
+        };
+        config
+            .ids
+            .get_or_insert_with(|| Arc::new(SequentialIds::new()));
         config.clock = Arc::new(scheduler.clone());
         config.executor = Arc::new(scheduler.clone());
         config.system_executor = config.executor.clone();
@@ -187,13 +205,20 @@ impl Scheduler {
         let mut state = self.state.lock();
         let is_ready =
             |s: &Scheduled| s.woken.0.load(SeqCst) || (s.due <= now && s.due < Timestamp::MAX);
-        let ready: Vec<_> = (0..state.tasks.len()).filter(|&i| is_ready(&state.tasks[i])).collect();
-        let Some(index) = state.rng.choice(ready) else { return false };
+        let ready: Vec<_> = (0..state.tasks.len())
+            .filter(|&i| is_ready(&state.tasks[i]))
+            .collect();
+        let Some(index) = state.rng.choice(ready) else {
+            return false;
+        };
         let mut scheduled = state.tasks.remove(index);
         drop(state);
 
         scheduled.woken.0.store(false, SeqCst);
-        scheduled.due = match scheduled.task.poll(Some(&Waker::from(scheduled.woken.clone()))) {
+        scheduled.due = match scheduled
+            .task
+            .poll(Some(&Waker::from(scheduled.woken.clone())))
+        {
             Step::Done => return true,
             Step::Idle(sleep) if !sleep.recheck => sleep.until,
             Step::Idle(_) | Step::Progress => Timestamp::ZERO,
@@ -205,12 +230,21 @@ impl Scheduler {
     /// Steps, and counts the step against the limit of one call.
     fn counted_step(&self, steps: &mut u32) -> bool {
         *steps += 1;
-        assert!(*steps <= MAX_STEPS, "the simulation is livelocked: its tasks never become idle");
+        assert!(
+            *steps <= MAX_STEPS,
+            "the simulation is livelocked: its tasks never become idle"
+        );
         self.step()
     }
 
     fn next_deadline(&self) -> Timestamp {
-        self.state.lock().tasks.iter().map(|task| task.due).min().unwrap_or(Timestamp::MAX)
+        self.state
+            .lock()
+            .tasks
+            .iter()
+            .map(|task| task.due)
+            .min()
+            .unwrap_or(Timestamp::MAX)
     }
 }
 
@@ -221,7 +255,11 @@ impl Executor for Scheduler {
             drop(state);
             return Err(io::Error::other("the simulator has been dropped"));
         }
-        state.tasks.push(Scheduled { task, woken: Arc::default(), due: Timestamp::ZERO });
+        state.tasks.push(Scheduled {
+            task,
+            woken: Arc::default(),
+            due: Timestamp::ZERO,
+        });
         Ok(())
     }
 }
@@ -239,7 +277,10 @@ impl Clock for Scheduler {
             }
 
             let next = self.next_deadline().min(deadline);
-            assert!(next < Timestamp::MAX, "the simulation is deadlocked: all tasks are idle");
+            assert!(
+                next < Timestamp::MAX,
+                "the simulation is deadlocked: all tasks are idle"
+            );
             self.clock.advance_to(next);
         }
         true

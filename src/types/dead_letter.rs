@@ -102,15 +102,25 @@ impl<T: ?Sized> DeadLetter<T> {
 impl AnyDeadLetter {
     pub(crate) fn downcast<T: Send + Sync + 'static>(self) -> DeadLetter<T> {
         let downcast = |payload: ContainedArc<dyn Any + Send + Sync>| {
-            payload.into_arc().downcast::<T>().expect("the group has this payload type").into()
+            payload
+                .into_arc()
+                .downcast::<T>()
+                .expect("the group has this payload type")
+                .into()
         };
-        DeadLetter { payload: self.payload.map(downcast), details: self.details }
+        DeadLetter {
+            payload: self.payload.map(downcast),
+            details: self.details,
+        }
     }
 }
 
 impl<T: ?Sized> Clone for DeadLetter<T> {
     fn clone(&self) -> Self {
-        Self { payload: self.payload.clone(), details: self.details.clone() }
+        Self {
+            payload: self.payload.clone(),
+            details: self.details.clone(),
+        }
     }
 }
 
@@ -129,9 +139,20 @@ impl<T: fmt::Debug + ?Sized> fmt::Debug for DeadLetter<T> {
 
 impl<T: ?Sized> fmt::Display for DeadLetter<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Details { topic, group, position, attempts, kind, error, .. } = &self.details;
+        let Details {
+            topic,
+            group,
+            position,
+            attempts,
+            kind,
+            error,
+            ..
+        } = &self.details;
         let plural = if *attempts == 1 { "" } else { "s" };
-        write!(f, "{topic}/{position} failed in {group} after {attempts} attempt{plural}: ")?;
+        write!(
+            f,
+            "{topic}/{position} failed in {group} after {attempts} attempt{plural}: "
+        )?;
         write!(f, "{kind}: {}", &**error)?;
         let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
         causes.try_for_each(|cause| write!(f, ": {cause}"))

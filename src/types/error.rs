@@ -90,17 +90,28 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn invalid(field: &'static str, reason: impl Into<String>) -> Self {
-        Self::InvalidConfig { field, reason: reason.into() }
+        Self::InvalidConfig {
+            field,
+            reason: reason.into(),
+        }
     }
 
     /// Returns `InvalidConfig` unless `valid` is true.
     pub(crate) fn require(valid: bool, field: &'static str, reason: &str) -> Result<(), Self> {
-        if valid { Ok(()) } else { Err(Self::invalid(field, reason)) }
+        if valid {
+            Ok(())
+        } else {
+            Err(Self::invalid(field, reason))
+        }
     }
 
     /// Returns `Incomplete` unless `unacked` is zero.
     pub(crate) fn require_settled(unacked: u64) -> Result<(), Self> {
-        if unacked == 0 { Ok(()) } else { Err(Self::Incomplete { unacked }) }
+        if unacked == 0 {
+            Ok(())
+        } else {
+            Err(Self::Incomplete { unacked })
+        }
     }
 }
 
@@ -110,8 +121,15 @@ impl fmt::Display for Error {
             Self::InvalidConfig { field, reason } => write!(f, "invalid {field}: {reason}"),
             Self::TopicExists(topic) => write!(f, "topic `{topic}` already exists"),
             Self::TopicNotFound(topic) => write!(f, "unknown topic `{topic}`"),
-            Self::WrongType { topic, actual, requested } => {
-                write!(f, "wrong payload type: topic `{topic}` stores {actual}, not {requested}")
+            Self::WrongType {
+                topic,
+                actual,
+                requested,
+            } => {
+                write!(
+                    f,
+                    "wrong payload type: topic `{topic}` stores {actual}, not {requested}"
+                )
             }
             Self::GroupNotFound(group) => write!(f, "unknown group `{group}`"),
             Self::MemberExists { group, member } => {
@@ -124,7 +142,10 @@ impl fmt::Display for Error {
                 write!(f, "the log starts at {start} and its next offset is {end}")
             }
             Self::OutputCycle { from, to } => {
-                write!(f, "an output from `{from}` to `{to}` would form a cycle of blocking topics")
+                write!(
+                    f,
+                    "an output from `{from}` to `{to}` would form a cycle of blocking topics"
+                )
             }
             Self::Closed => f.write_str("the broker is closed, or the topic or group is deleted"),
             Self::WouldDeadlock => {
@@ -133,7 +154,10 @@ impl fmt::Display for Error {
             Self::TimedOut => f.write_str("the operation timed out"),
             Self::Incomplete { unacked } => {
                 let plural = if *unacked == 1 { "" } else { "s" };
-                write!(f, "delivery stopped with {unacked} unacknowledged record{plural}")
+                write!(
+                    f,
+                    "delivery stopped with {unacked} unacknowledged record{plural}"
+                )
             }
             Self::Spawn(error) => write!(f, "failed to start a task: {error}"),
             Self::Store(error) => write!(f, "the offset store failed: {error}"),
@@ -363,22 +387,54 @@ impl<T> PublishError<T> {
                 },
                 old,
             ),
-            TooLarge { value: old, weight, max_bytes } => {
-                (TooLarge { value, weight, max_bytes }, old)
-            }
-            WouldDeadlock { value: old, topic, partition, group } => {
-                (WouldDeadlock { value, topic, partition, group }, old)
-            }
-            DelayQueueFull { value: old, topic, capacity, source } => {
-                (DelayQueueFull { value, topic, capacity, source }, old)
-            }
+            TooLarge {
+                value: old,
+                weight,
+                max_bytes,
+            } => (
+                TooLarge {
+                    value,
+                    weight,
+                    max_bytes,
+                },
+                old,
+            ),
+            WouldDeadlock {
+                value: old,
+                topic,
+                partition,
+                group,
+            } => (
+                WouldDeadlock {
+                    value,
+                    topic,
+                    partition,
+                    group,
+                },
+                old,
+            ),
+            DelayQueueFull {
+                value: old,
+                topic,
+                capacity,
+                source,
+            } => (
+                DelayQueueFull {
+                    value,
+                    topic,
+                    capacity,
+                    source,
+                },
+                old,
+            ),
             Spawn { value: old } => (Spawn { value }, old),
             OutOfMemory { value: old } => (OutOfMemory { value }, old),
             Closed { value: old, source } => (Closed { value, source }, old),
             Cancelled { value: old, source } => (Cancelled { value, source }, old),
-            PartitionNotFound { value: old, partition } => {
-                (PartitionNotFound { value, partition }, old)
-            }
+            PartitionNotFound {
+                value: old,
+                partition,
+            } => (PartitionNotFound { value, partition }, old),
             SingleProducer { value: old } => (SingleProducer { value }, old),
             Storage { value: old, error } => (Storage { value, error }, old),
             DelayNotDurable { value: old } => (DelayNotDurable { value }, old),
@@ -414,19 +470,34 @@ impl<T> fmt::Display for PublishError<T> {
                     (_, None) => f.write_str(": the topic keeps its backlog and has no groups"),
                 }
             }
-            Self::TooLarge { weight: u64::MAX, .. } => {
-                f.write_str("publish failed: the weigher panicked or returned `u64::MAX`")
-            }
-            Self::TooLarge { weight, max_bytes, .. } => {
+            Self::TooLarge {
+                weight: u64::MAX, ..
+            } => f.write_str("publish failed: the weigher panicked or returned `u64::MAX`"),
+            Self::TooLarge {
+                weight, max_bytes, ..
+            } => {
                 write!(f, "publish failed: the record weighs {weight} bytes, ")?;
                 write!(f, "and the topic's limit is {max_bytes}")
             }
-            Self::WouldDeadlock { topic, partition, group, .. } => {
+            Self::WouldDeadlock {
+                topic,
+                partition,
+                group,
+                ..
+            } => {
                 write!(f, "publish would deadlock: {topic}/{partition} is full, ")?;
-                write!(f, "and stays full until the calling handler of group `{group}` returns")
+                write!(
+                    f,
+                    "and stays full until the calling handler of group `{group}` returns"
+                )
             }
-            Self::DelayQueueFull { topic, capacity, .. } => {
-                write!(f, "the delay queue of {topic} is full (capacity {capacity})")
+            Self::DelayQueueFull {
+                topic, capacity, ..
+            } => {
+                write!(
+                    f,
+                    "the delay queue of {topic} is full (capacity {capacity})"
+                )
             }
             Self::Spawn { .. } => {
                 f.write_str("publish failed: the thread for delayed records could not be started")
@@ -455,7 +526,9 @@ impl<T> fmt::Display for PublishError<T> {
 // This omits the value, so that `unwrap` and `?` work for any `T`.
 impl<T> fmt::Debug for PublishError<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("PublishError").field(&format_args!("{self}")).finish()
+        f.debug_tuple("PublishError")
+            .field(&format_args!("{self}"))
+            .finish()
     }
 }
 
@@ -541,7 +614,11 @@ impl fmt::Display for SettleError {
                 "the delivery is fenced: the group has taken the records back, for example after \
                  an expired lease or a seek",
             ),
-            Self::NotInFlight { offset, group, in_flight } => {
+            Self::NotInFlight {
+                offset,
+                group,
+                in_flight,
+            } => {
                 write!(f, "offset {offset} is not in flight for {group} ")?;
                 match in_flight {
                     Some(range) => write!(f, "({}..{} are)", range.start(), range.end()),

@@ -107,7 +107,12 @@ impl Failure {
     #[cold]
     pub(crate) fn internal(kind: &'static str, message: &str) -> Failure {
         let disposition = Disposition::Retry;
-        Self(Box::new(Inner { disposition, refusal: None, kind, error: message.into() }))
+        Self(Box::new(Inner {
+            disposition,
+            refusal: None,
+            kind,
+            error: message.into(),
+        }))
     }
 
     pub(crate) fn lease_expired() -> Failure {
@@ -154,7 +159,12 @@ impl Failure {
             Disposition::Reject => None,
         };
 
-        Self(Box::new(Inner { disposition, refusal, kind, error }))
+        Self(Box::new(Inner {
+            disposition,
+            refusal,
+            kind,
+            error,
+        }))
     }
 }
 
@@ -167,7 +177,12 @@ impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for Failure {
 
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Inner { disposition, kind, error, .. } = &*self.0;
+        let Inner {
+            disposition,
+            kind,
+            error,
+            ..
+        } = &*self.0;
         f.debug_struct("Failure")
             .field("disposition", disposition)
             .field("kind", kind)
@@ -235,8 +250,14 @@ mod tests {
     fn constructors_set_disposition() {
         let delay = Duration::from_secs(3);
         assert_eq!(Failure::from("x").disposition(), Disposition::Retry);
-        assert_eq!(Failure::internal("LeaseExpired", "x").disposition(), Disposition::Retry);
-        assert_eq!(Failure::retry_after(delay, "x").disposition(), Disposition::RetryAfter(delay));
+        assert_eq!(
+            Failure::internal("LeaseExpired", "x").disposition(),
+            Disposition::Retry
+        );
+        assert_eq!(
+            Failure::retry_after(delay, "x").disposition(),
+            Disposition::RetryAfter(delay)
+        );
         assert_eq!(Failure::reject("x").disposition(), Disposition::Reject);
     }
 
@@ -247,7 +268,10 @@ mod tests {
         assert_eq!(describe(ConsumerError(vec![String::new()])), expected);
         assert_eq!(describe(ConsumerError(None::<fn() -> u8>)), expected);
         assert_eq!(kind_of(type_name::<&ConsumerError<u8>>()), "ConsumerError");
-        assert_eq!(kind_of("<app::Job<u8> as app::Run>::run::LocalError"), "LocalError");
+        assert_eq!(
+            kind_of("<app::Job<u8> as app::Run>::run::LocalError"),
+            "LocalError"
+        );
     }
 
     #[test]
@@ -272,7 +296,13 @@ mod tests {
     #[test]
     fn from_panic_keeps_message() {
         assert_eq!(describe(Failure::from_panic(&"literal")), "Panic: literal");
-        assert_eq!(describe(Failure::from_panic(&String::from("formatted"))), "Panic: formatted");
-        assert_eq!(describe(Failure::from_panic(&7)), "Panic: the panic payload is not a string");
+        assert_eq!(
+            describe(Failure::from_panic(&String::from("formatted"))),
+            "Panic: formatted"
+        );
+        assert_eq!(
+            describe(Failure::from_panic(&7)),
+            "Panic: the panic payload is not a string"
+        );
     }
 }

@@ -43,7 +43,14 @@ pub struct Message<P> {
 
 impl<P> Message<P> {
     pub(crate) fn new(id: String, topic: Arc<str>, payload: P, created: Timestamp) -> Self {
-        Self { id, topic, payload, key: None, headers: BTreeMap::new(), created }
+        Self {
+            id,
+            topic,
+            payload,
+            key: None,
+            headers: BTreeMap::new(),
+            created,
+        }
     }
 
     /// Sets the key, replacing any previous key.
@@ -176,7 +183,10 @@ pub(crate) struct DefaultIds {
 impl DefaultIds {
     pub(crate) fn new(random: [u64; 2]) -> Self {
         let random = (u128::from(random[0]) << 64) | u128::from(random[1]);
-        Self { random, counters: SequentialIds::new() }
+        Self {
+            random,
+            counters: SequentialIds::new(),
+        }
     }
 }
 

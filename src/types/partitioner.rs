@@ -228,7 +228,11 @@ pub(crate) fn xxh3_partition(key: &[u8], partitions: u32) -> u32 {
         xxh3_64(key)
     }
 
-    let hash = if key.len() == 8 { xxh3_64(key) } else { hash_any_length(key) };
+    let hash = if key.len() == 8 {
+        xxh3_64(key)
+    } else {
+        hash_any_length(key)
+    };
     ((u128::from(hash) * u128::from(partitions)) >> 64) as u32
 }
 
@@ -243,7 +247,9 @@ fn java_partition(key: &[u8], partitions: u32) -> u32 {
 fn java_hash_code(key: &[u8]) -> i32 {
     String::from_utf8_lossy(key)
         .encode_utf16()
-        .fold(0, |hash, unit| hash.wrapping_mul(31).wrapping_add(unit.into()))
+        .fold(0, |hash, unit| {
+            hash.wrapping_mul(31).wrapping_add(unit.into())
+        })
 }
 
 /// A partitioner that ignores keys and uses each partition in turn, starting with partition 0.
@@ -311,7 +317,10 @@ impl Sticky {
 
     /// Creates a partitioner that moves to the next partition after `batch_size` records.
     pub fn with_batch_size(batch_size: NonZeroU32) -> Self {
-        Self { batch_size, count: AtomicU64::new(0) }
+        Self {
+            batch_size,
+            count: AtomicU64::new(0),
+        }
     }
 }
 
@@ -374,7 +383,10 @@ mod tests {
     // X10. The constant is the published XXH3 hash of the empty input.
     #[test]
     fn key_hash_is_stable() {
-        assert_eq!(route(&KeyHash::new(), "", 1 << 16), (0x2d06_8005_38d3_94c2_u64 >> 48) as u32);
+        assert_eq!(
+            route(&KeyHash::new(), "", 1 << 16),
+            (0x2d06_8005_38d3_94c2_u64 >> 48) as u32
+        );
         assert_eq!(
             route(&KeyHash::new(), 7_u64, 1 << 16),
             (xxh3_64(&7_u64.to_le_bytes()) >> 48) as u32
@@ -411,8 +423,11 @@ mod tests {
     fn records_without_key_use_fallback() {
         let keyless =
             |partitioner: &dyn Partitioner| [None::<u8>; 4].map(|key| route(partitioner, key, 3));
-        for partitioner in [&KeyHash::new() as &dyn Partitioner, &Crc32::new(), &JavaString::new()]
-        {
+        for partitioner in [
+            &KeyHash::new() as &dyn Partitioner,
+            &Crc32::new(),
+            &JavaString::new(),
+        ] {
             route(partitioner, "a key does not advance the rotation", 3);
             assert_eq!(keyless(partitioner), [0, 1, 2, 0]);
         }
@@ -423,7 +438,10 @@ mod tests {
     #[test]
     fn round_robin_ignores_keys_and_is_shared() {
         let partitioner = RoundRobin::new();
-        assert_eq!(["key"; 3].map(|key| route(&partitioner, key, 200)), [0, 1, 2]);
+        assert_eq!(
+            ["key"; 3].map(|key| route(&partitioner, key, 200)),
+            [0, 1, 2]
+        );
         let mut used = thread::scope(|scope| {
             let threads = [(); 2]
                 .map(|()| scope.spawn(|| ["key"; 100].map(|key| route(&partitioner, key, 200))));

@@ -36,7 +36,10 @@ impl Refusal {
 
 /// The source of an error that can go away when a topic's groups advance.
 #[derive(Clone, Debug)]
-#[allow(unreachable_pub, reason = "it is the type of a hidden field of `PublishError`")]
+#[allow(
+    unreachable_pub,
+    reason = "it is the type of a hidden field of `PublishError`"
+)]
 pub struct Backpressure {
     /// The state of the topic, if it is local and known. Its type belongs to a higher layer.
     topic: Option<Weak<dyn Any + Send + Sync>>,
@@ -57,7 +60,9 @@ impl Backpressure {
 
     /// Returns `true` if the topic is local and no longer exists.
     pub(crate) fn is_topic_dropped(&self) -> bool {
-        self.topic.as_ref().is_some_and(|topic| topic.strong_count() == 0)
+        self.topic
+            .as_ref()
+            .is_some_and(|topic| topic.strong_count() == 0)
     }
 
     pub(crate) fn is_same_topic(&self, other: &Self) -> bool {
@@ -87,7 +92,10 @@ impl Error for Backpressure {}
 
 /// The source of [`PublishError::Closed`](crate::PublishError::Closed).
 #[derive(Clone, Debug)]
-#[allow(unreachable_pub, reason = "it is the type of a hidden field of `PublishError`")]
+#[allow(
+    unreachable_pub,
+    reason = "it is the type of a hidden field of `PublishError`"
+)]
 pub struct Closed {
     /// The runtime of the topic's broker, unless the topic has been deleted. Its type belongs to a
     /// higher layer.
@@ -100,12 +108,16 @@ impl Closed {
     /// Returns the source for a shutdown of the broker that has `runtime`, or of a member of it.
     pub(crate) fn by_shutdown<R: Any + Send + Sync>(runtime: &Arc<R>) -> Self {
         let runtime: Weak<R> = Arc::downgrade(runtime);
-        Self { runtime: Some(runtime) }
+        Self {
+            runtime: Some(runtime),
+        }
     }
 
     /// Returns `true` if the cause is a shutdown in the broker that has `runtime`.
     pub(crate) fn is_shutdown_of<R>(&self, runtime: &Arc<R>) -> bool {
-        self.runtime.as_ref().is_some_and(|own| ptr::addr_eq(own.as_ptr(), Arc::as_ptr(runtime)))
+        self.runtime
+            .as_ref()
+            .is_some_and(|own| ptr::addr_eq(own.as_ptr(), Arc::as_ptr(runtime)))
     }
 }
 

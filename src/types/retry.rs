@@ -56,7 +56,10 @@ impl RetryPolicy {
     /// assert_eq!(policy.delay_for(3), Duration::from_millis(300));
     /// ```
     pub const fn linear(max_attempts: u32, step: Duration) -> Self {
-        Self { linear: true, ..Self::fixed(max_attempts, step) }
+        Self {
+            linear: true,
+            ..Self::fixed(max_attempts, step)
+        }
     }
 
     /// Creates a policy that waits for `delay` before every retry.
@@ -119,7 +122,10 @@ impl RetryPolicy {
     /// assert_eq!(policy.delay_for(1_000), Duration::from_secs(30));
     /// ```
     pub const fn unlimited_attempts(self) -> Self {
-        Self { max_attempts: None, ..self }
+        Self {
+            max_attempts: None,
+            ..self
+        }
     }
 
     /// Returns the maximum number of attempts, or `None` if there is no limit.
@@ -140,8 +146,11 @@ impl RetryPolicy {
     /// The result saturates at [`Duration::MAX`]. Attempt 0 is treated as attempt 1.
     pub fn delay_for(&self, attempt: u32) -> Duration {
         let attempt = attempt.max(1);
-        let base =
-            if self.linear { self.first_delay.saturating_mul(attempt) } else { self.first_delay };
+        let base = if self.linear {
+            self.first_delay.saturating_mul(attempt)
+        } else {
+            self.first_delay
+        };
         scale(base, power(self.multiplier, attempt - 1)).min(self.max_delay)
     }
 
@@ -196,8 +205,9 @@ fn scale(duration: Duration, factor: f64) -> Duration {
     }
     // The cast saturates. It also converts NaN, the product of zero and infinity, to zero.
     let nanos = (duration.as_nanos() as f64 * factor).round() as u128;
-    u64::try_from(nanos / NANOS_PER_SEC)
-        .map_or(Duration::MAX, |secs| Duration::new(secs, (nanos % NANOS_PER_SEC) as u32))
+    u64::try_from(nanos / NANOS_PER_SEC).map_or(Duration::MAX, |secs| {
+        Duration::new(secs, (nanos % NANOS_PER_SEC) as u32)
+    })
 }
 
 #[cfg(test)]
@@ -216,7 +226,10 @@ mod tests {
             [1, 2, 3, 6, 7, u32::MAX].map(|n| policy.delay_for(n)),
             [1, 2, 4, 32, 50, 50].map(ms)
         );
-        assert_eq!([1, 2, 3, 4].map(|n| policy.should_retry(n)), [true, true, false, false]);
+        assert_eq!(
+            [1, 2, 3, 4].map(|n| policy.should_retry(n)),
+            [true, true, false, false]
+        );
     }
 
     // X7
@@ -224,14 +237,24 @@ mod tests {
     fn delays_are_exact_and_not_capped() {
         for (policy, expected) in [
             (RetryPolicy::default(), [100, 200, 400, 800]),
-            (RetryPolicy::exponential(5, ms(5_000)), [5_000, 10_000, 20_000, 40_000]),
-            (RetryPolicy::exponential(5, ms(1_000)).multiplier(1.1), [1_000, 1_100, 1_210, 1_331]),
+            (
+                RetryPolicy::exponential(5, ms(5_000)),
+                [5_000, 10_000, 20_000, 40_000],
+            ),
+            (
+                RetryPolicy::exponential(5, ms(1_000)).multiplier(1.1),
+                [1_000, 1_100, 1_210, 1_331],
+            ),
             (RetryPolicy::linear(3, ms(100)), [100, 200, 300, 400]),
             (RetryPolicy::fixed(3, ms(7)), [7; 4]),
             (RetryPolicy::immediate(3), [0; 4]),
             (RetryPolicy::unlimited(), [0; 4]),
         ] {
-            assert_eq!([1, 2, 3, 4].map(|n| policy.delay_for(n)), expected.map(ms), "{policy:?}");
+            assert_eq!(
+                [1, 2, 3, 4].map(|n| policy.delay_for(n)),
+                expected.map(ms),
+                "{policy:?}"
+            );
             assert_eq!(policy.validate(), Ok(()));
         }
         assert_eq!(RetryPolicy::default().max_attempts(), Some(5));
@@ -244,8 +267,14 @@ mod tests {
         assert_eq!(RetryPolicy::default().delay_for(0), ms(100));
         assert_eq!(RetryPolicy::default().delay_for(100), Duration::MAX);
         assert_eq!(RetryPolicy::default().delay_for(u32::MAX), Duration::MAX);
-        assert_eq!(RetryPolicy::linear(3, Duration::MAX).delay_for(2), Duration::MAX);
-        assert_eq!(RetryPolicy::exponential(3, Duration::ZERO).delay_for(u32::MAX), Duration::ZERO);
+        assert_eq!(
+            RetryPolicy::linear(3, Duration::MAX).delay_for(2),
+            Duration::MAX
+        );
+        assert_eq!(
+            RetryPolicy::exponential(3, Duration::ZERO).delay_for(u32::MAX),
+            Duration::ZERO
+        );
     }
 
     // A-29: there is no jitter unless it is set.
@@ -255,8 +284,14 @@ mod tests {
             [0, 1 << 63, u64::MAX].map(|random| policy.jittered_delay(1, random))
         };
         assert_eq!(delays(RetryPolicy::default()), [100; 3].map(ms));
-        assert_eq!(delays(RetryPolicy::default().jitter(0.2)), [100, 90, 80].map(ms));
-        assert_eq!(delays(RetryPolicy::default().jitter(1.0)), [100, 50, 0].map(ms));
+        assert_eq!(
+            delays(RetryPolicy::default().jitter(0.2)),
+            [100, 90, 80].map(ms)
+        );
+        assert_eq!(
+            delays(RetryPolicy::default().jitter(1.0)),
+            [100, 50, 0].map(ms)
+        );
     }
 
     // A-31. A `Duration` cannot be negative.
@@ -265,7 +300,10 @@ mod tests {
         let field = |policy: RetryPolicy| policy.validate().unwrap_err().0;
         assert_eq!(field(RetryPolicy::immediate(0)), "max_attempts");
         for multiplier in [0.5, -2.0, f64::INFINITY, f64::NAN] {
-            assert_eq!(field(RetryPolicy::default().multiplier(multiplier)), "multiplier");
+            assert_eq!(
+                field(RetryPolicy::default().multiplier(multiplier)),
+                "multiplier"
+            );
         }
         for jitter in [-0.1, 1.1, f64::NAN] {
             assert_eq!(field(RetryPolicy::default().jitter(jitter)), "jitter");

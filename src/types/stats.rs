@@ -158,7 +158,9 @@ impl fmt::Display for Diagnosis {
             write!(f, ", member `{member}`")?;
         }
         write!(f, ": {}", self.status)?;
-        self.storage_error.iter().try_for_each(|error| write!(f, " ({error})"))?;
+        self.storage_error
+            .iter()
+            .try_for_each(|error| write!(f, " ({error})"))?;
         if self.was_deferred {
             f.write_str(" (deferred by backpressure)")?;
         }
@@ -321,9 +323,21 @@ impl GroupStats {
     /// else is a bug in this library.
     pub fn is_consistent(&self) -> bool {
         self.partitions.iter().all(|partition| {
-            let Counters { acked, dead_lettered, skipped, expired, dropped, .. } =
-                partition.counters;
-            let Counters { filtered, conflated, withheld, replayed, .. } = partition.counters;
+            let Counters {
+                acked,
+                dead_lettered,
+                skipped,
+                expired,
+                dropped,
+                ..
+            } = partition.counters;
+            let Counters {
+                filtered,
+                conflated,
+                withheld,
+                replayed,
+                ..
+            } = partition.counters;
             let settled = acked
                 + dead_lettered
                 + skipped
@@ -444,12 +458,23 @@ impl fmt::Display for CloseReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let unacked = self.unacked();
         let plural = if unacked == 1 { "" } else { "s" };
-        let state = if self.in_progress { "still closing" } else { "closed" };
+        let state = if self.in_progress {
+            "still closing"
+        } else {
+            "closed"
+        };
         write!(f, "{state} with {unacked} unacknowledged record{plural}")?;
         if !self.store_errors.is_empty() {
             f.write_str(" and errors")?;
         }
-        for GroupStats { topic, name, counters, unacked, dead_letters_evicted, .. } in &self.groups
+        for GroupStats {
+            topic,
+            name,
+            counters,
+            unacked,
+            dead_letters_evicted,
+            ..
+        } in &self.groups
         {
             write!(f, "\n{topic}/{name}: {} acked", counters.acked)?;
             let counts = [
@@ -476,6 +501,8 @@ impl fmt::Display for CloseReport {
         for member in &self.running_members {
             write!(f, "\n{member} is still running")?;
         }
-        self.store_errors.iter().try_for_each(|error| write!(f, "\n{error}"))
+        self.store_errors
+            .iter()
+            .try_for_each(|error| write!(f, "\n{error}"))
     }
 }

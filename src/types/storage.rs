@@ -55,7 +55,10 @@ pub enum StorageErrorKind {
 impl StorageError {
     #[cfg(feature = "durable")]
     pub(crate) fn new(kind: StorageErrorKind, details: impl fmt::Display) -> Self {
-        Self { kind, details: details.to_string() }
+        Self {
+            kind,
+            details: details.to_string(),
+        }
     }
 
     #[cfg(feature = "jetstream")]

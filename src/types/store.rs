@@ -23,7 +23,11 @@ pub struct OffsetKey {
 impl OffsetKey {
     /// Creates a key from its fields.
     pub fn new(group: impl Into<String>, topic: impl Into<String>, partition: u32) -> Self {
-        Self { group: group.into(), topic: topic.into(), partition }
+        Self {
+            group: group.into(),
+            topic: topic.into(),
+            partition,
+        }
     }
 }
 
@@ -95,7 +99,10 @@ impl MemoryOffsetStore {
 
     /// Returns the stored offset for `key`, or 0 if there is no entry.
     pub fn offset(&self, key: &OffsetKey) -> u64 {
-        self.entries.lock().get(key).map_or(0, |stored| stored.offset)
+        self.entries
+            .lock()
+            .get(key)
+            .map_or(0, |stored| stored.offset)
     }
 
     /// Atomically stores `new` if the current [`offset`](Self::offset) equals `expected`.
@@ -152,12 +159,23 @@ mod tests {
     #[test]
     fn entries_are_per_group_topic_and_partition() {
         let store = MemoryOffsetStore::new();
-        store.clone().save(&OffsetKey::new("g", "t", 0), at(3)).unwrap();
-        assert_eq!(store.load(&OffsetKey::new("g", "t", 0)).unwrap(), Some(at(3)));
-        for other in
-            [OffsetKey::new("h", "t", 0), OffsetKey::new("g", "u", 0), OffsetKey::new("g", "t", 1)]
-        {
-            assert_eq!((store.load(&other).unwrap(), store.offset(&other)), (None, 0));
+        store
+            .clone()
+            .save(&OffsetKey::new("g", "t", 0), at(3))
+            .unwrap();
+        assert_eq!(
+            store.load(&OffsetKey::new("g", "t", 0)).unwrap(),
+            Some(at(3))
+        );
+        for other in [
+            OffsetKey::new("h", "t", 0),
+            OffsetKey::new("g", "u", 0),
+            OffsetKey::new("g", "t", 1),
+        ] {
+            assert_eq!(
+                (store.load(&other).unwrap(), store.offset(&other)),
+                (None, 0)
+            );
         }
     }
 

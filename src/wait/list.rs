@@ -52,9 +52,17 @@ impl Drop for Entry {
 impl WaitList {
     /// Adds a disarmed entry, which stays in the list until the registration is dropped.
     pub(crate) fn register(self: &Arc<Self>, waker: Waker) -> Registration {
-        let entry = Arc::new(Entry { generation: AtomicU64::new(DISARMED), waker });
+        let entry = Arc::new(Entry {
+            generation: AtomicU64::new(DISARMED),
+            waker,
+        });
         let key = self.entries.update(|entries| entries.insert(entry.clone()));
-        Registration { list: self.clone(), entry, key, generation: DISARMED }
+        Registration {
+            list: self.clone(),
+            entry,
+            key,
+            generation: DISARMED,
+        }
     }
 
     /// Arms an entry for `waker`, for a condition whose changes are followed by `fence_and_wake`.
@@ -65,7 +73,9 @@ impl WaitList {
         waker: &Waker,
     ) {
         registration.take_if(|registration| !registration.entry.waker.will_wake(waker));
-        registration.get_or_insert_with(|| self.register(waker.clone())).arm();
+        registration
+            .get_or_insert_with(|| self.register(waker.clone()))
+            .arm();
         // Pairs with the fence in `fence_and_wake`.
         fence(SeqCst);
     }
@@ -107,7 +117,10 @@ impl WaitList {
                 }
                 unwind::contain(|| entry.waker.wake_by_ref());
                 preemption_point();
-                if entry.generation.compare_exchange(generation, DISARMED, Relaxed, Relaxed).is_ok()
+                if entry
+                    .generation
+                    .compare_exchange(generation, DISARMED, Relaxed, Relaxed)
+                    .is_ok()
                 {
                     self.armed.fetch_sub(1, Relaxed);
                 }
@@ -145,6 +158,8 @@ impl Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         self.replace_generation(DISARMED);
-        self.list.entries.update(|entries| (entries.remove(self.key), ()));
+        self.list
+            .entries
+            .update(|entries| (entries.remove(self.key), ()));
     }
 }

@@ -57,7 +57,10 @@ impl WaitStrategy {
     /// Returns the one of two strategies that notices a change sooner.
     pub(crate) fn faster(self, other: Self) -> Self {
         let by_latency = [Self::BusySpin, Self::Yield, Self::Adaptive];
-        by_latency.into_iter().find(|&next| next == self || next == other).unwrap_or(Self::Park)
+        by_latency
+            .into_iter()
+            .find(|&next| next == self || next == other)
+            .unwrap_or(Self::Park)
     }
 
     /// Returns `true` if a thread should park after this many pauses.
@@ -113,7 +116,10 @@ impl Sleep {
     pub(crate) const UNTIL_WOKEN: Self = Self::until(Timestamp::MAX);
 
     pub(crate) const fn until(until: Timestamp) -> Self {
-        Self { until, recheck: false }
+        Self {
+            until,
+            recheck: false,
+        }
     }
 }
 
@@ -153,7 +159,12 @@ impl<'a> Wait<'a> {
             Duration::MAX => Timestamp::MAX,
             _ => clock.now().saturating_add(timeout),
         };
-        Self { clock, strategy, deadline, tokens: [None; 3] }
+        Self {
+            clock,
+            strategy,
+            deadline,
+            tokens: [None; 3],
+        }
     }
 
     /// Fails if the wait must end. Otherwise the tokens will wake `waker`, if there is one.
@@ -231,8 +242,10 @@ impl<'a> Wait<'a> {
             };
             let timeout = (until != Timestamp::MAX).then(|| self.clock.wake_at(until, waker));
             if timeout == Some(None) && clock_registration.is_none() {
-                clock_registration =
-                    Some(ClockRegistration { clock: self.clock, waker: waker.clone() });
+                clock_registration = Some(ClockRegistration {
+                    clock: self.clock,
+                    waker: waker.clone(),
+                });
             }
 
             let recheck = sleep.recheck.then_some(Sleep::RECHECK_INTERVAL);

@@ -34,7 +34,9 @@ impl Keys {
 
     /// Adds a record and returns `true`, unless its key is busy.
     pub(super) fn push_if_free(&mut self, offset: u64, key: u64) -> bool {
-        let Entry::Vacant(count) = self.counts.entry(key) else { return false };
+        let Entry::Vacant(count) = self.counts.entry(key) else {
+            return false;
+        };
         count.insert(1);
         self.records.push_back((offset, key));
         true
@@ -42,7 +44,9 @@ impl Keys {
 
     /// Forgets the records among `offsets` that are Done, and unblocks their successors.
     pub(super) fn remove_done(&mut self, offsets: Range<u64>, spans: &mut Spans) {
-        let mut index = self.records.partition_point(|&(offset, _)| offset < offsets.start);
+        let mut index = self
+            .records
+            .partition_point(|&(offset, _)| offset < offsets.start);
         while let Some(&(offset, key)) = self.records.get(index).filter(|r| r.0 < offsets.end) {
             if spans.state_of(offset) == Some(State::Done) {
                 self.remove_at(index);
@@ -67,7 +71,9 @@ impl Keys {
     pub(super) fn remove(&mut self, offset: u64, spans: &mut Spans) {
         let record = match self.records.front() {
             Some(first) if first.0 == offset => self.records.pop_front(),
-            _ => self.records.remove(self.records.partition_point(|record| record.0 < offset)),
+            _ => self
+                .records
+                .remove(self.records.partition_point(|record| record.0 < offset)),
         };
         if self.release_key(record.expect("the record is in the window").1, spans) {
             spans.normalize();
@@ -87,9 +93,15 @@ impl Keys {
     #[inline(never)]
     fn unblock_oldest(&mut self, key: u64, remaining: u64, spans: &mut Spans) {
         self.counts.insert(key, remaining);
-        let oldest = self.records.iter().find(|record| record.1 == key).map(|record| record.0);
+        let oldest = self
+            .records
+            .iter()
+            .find(|record| record.1 == key)
+            .map(|record| record.0);
         if let Some(oldest) = oldest.filter(|&at| spans.state_of(at) == Some(State::Blocked)) {
-            spans.isolate(oldest..oldest + 1).for_each(|span| span.state = State::Pending);
+            spans
+                .isolate(oldest..oldest + 1)
+                .for_each(|span| span.state = State::Pending);
         }
     }
 }

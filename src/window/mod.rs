@@ -91,7 +91,10 @@ impl WindowConfig {
 
     /// Returns `true` if the group drops records instead of making publishers wait.
     pub(crate) fn drops_records(&self) -> bool {
-        matches!(self.overflow, Some(Overflow::DropOldest(_) | Overflow::DropNewest(_)))
+        matches!(
+            self.overflow,
+            Some(Overflow::DropOldest(_) | Overflow::DropNewest(_))
+        )
     }
 
     /// Returns `true` if publishers clone the group's records before they overwrite them.
@@ -160,7 +163,11 @@ pub(crate) enum Acquired {
     NeedsKeys,
     /// The caller has one record in flight that it must not pass to a handler. It must either fail
     /// the record or call [`Window::pass_check`], and try again.
-    Unchecked { id: DeliveryId, offset: u64, check: Check },
+    Unchecked {
+        id: DeliveryId,
+        offset: u64,
+        check: Check,
+    },
     /// The caller asked for no records, and at least one could be delivered.
     Ready,
     /// The caller must build the dead letter of a record whose last lease expired.
@@ -431,7 +438,10 @@ impl Window {
             return nothing(self.final_end);
         }
         if self.is_partition_order()
-            && self.spans.in_flight().any(|(_, other)| other.member != member)
+            && self
+                .spans
+                .in_flight()
+                .any(|(_, other)| other.member != member)
         {
             self.awaiting_ack = true;
             return nothing(self.final_end);
@@ -457,7 +467,11 @@ impl Window {
         now: Timestamp,
         failed: &mut FailedAttempts,
     ) -> Acquired {
-        let Eligible { mut offsets, is_open, until } = self.eligible(first_retry, now);
+        let Eligible {
+            mut offsets,
+            is_open,
+            until,
+        } = self.eligible(first_retry, now);
         let mut free = if is_open { self.free_capacity() } else { 0 };
         if offsets.is_empty() && self.keys.is_some() {
             free -= self.admit_blocked(available, free);
@@ -468,24 +482,36 @@ impl Window {
         let needs_keys =
             offsets.is_empty() && self.keys.is_some() && available.key_hash(first).is_none();
         let wanted = wanted.min(max.max(if needs_keys { MIN_KEYS } else { 1 }));
-        match if wanted == 0 { Some(0) } else { available.fetch(first, wanted) } {
+        match if wanted == 0 {
+            Some(0)
+        } else {
+            available.fetch(first, wanted)
+        } {
             None => Acquired::Lost(first),
             Some(0) => {
                 let awaits_record = wanted > 0 || (free > 0 && self.final_end.is_none());
-                let has_blocked = self.keys.as_ref().is_some_and(|keys| keys.has_blocked_records());
+                let has_blocked = self
+                    .keys
+                    .as_ref()
+                    .is_some_and(|keys| keys.has_blocked_records());
                 self.awaiting_ack |= !awaits_record || has_blocked;
                 let awaits_loss = has_blocked
                     || (!awaits_record && until != Timestamp::MAX)
                     || ((wanted > 0 || self.config.selects) && self.final_end.is_some());
-                Acquired::Empty { awaiting: awaits_record.then_some(first), until, awaits_loss }
+                Acquired::Empty {
+                    awaiting: awaits_record.then_some(first),
+                    until,
+                    awaits_loss,
+                }
             }
             Some(_) if needs_keys && available.key_failure(first).is_none() => Acquired::NeedsKeys,
             Some(_) if max == 0 => Acquired::Ready,
             Some(count) => {
                 let end = if needs_keys {
                     // The record enters the window without a key, so it holds up no other record.
-                    let message =
-                        available.key_failure(first).expect("the key function has failed");
+                    let message = available
+                        .key_failure(first)
+                        .expect("the key function has failed");
                     self.add_unchecked(first, Check::Reject(message));
                     first + 1
                 } else {
@@ -497,24 +523,45 @@ impl Window {
                 // An unchecked record reaches no handler, so a later record must report the gap.
                 let check = self.unchecked.next_check(first);
                 let reports_gap = first >= self.gap.end && check.is_none();
-                let gap = if reports_gap { mem::take(&mut self.gap).count } else { 0 };
+                let gap = if reports_gap {
+                    mem::take(&mut self.gap).count
+                } else {
+                    0
+                };
 
                 let id = self.new_id();
                 let delivery = self.new_delivery(id, member, now);
                 self.deliver(first..end, delivery, failed);
-                self.next_retry =
-                    if failed.is_empty() || self.is_partition_order() { 0 } else { end };
+                self.next_retry = if failed.is_empty() || self.is_partition_order() {
+                    0
+                } else {
+                    end
+                };
 
                 match check {
-                    Some(check) => Acquired::Unchecked { id, offset: first, check },
-                    None => Acquired::Records { id, offsets: first..end, gap },
+                    Some(check) => Acquired::Unchecked {
+                        id,
+                        offset: first,
+                        check,
+                    },
+                    None => Acquired::Records {
+                        id,
+                        offsets: first..end,
+                        gap,
+                    },
                 }
             }
         }
     }
 
     fn new_delivery(&self, id: DeliveryId, member: MemberId, since: Timestamp) -> InFlight {
-        InFlight { id, member, since, deadline: self.deadline(since), is_collected: false }
+        InFlight {
+            id,
+            member,
+            since,
+            deadline: self.deadline(since),
+            is_collected: false,
+        }
     }
 
     /// Keeps a record from being delivered until `check` has succeeded.
@@ -539,7 +586,11 @@ impl Window {
 
         self.unchecked.remove(offset);
         for span in self.spans.isolate(offset..offset + 1) {
-            span.state = if is_accepted { State::Pending } else { State::Done };
+            span.state = if is_accepted {
+                State::Pending
+            } else {
+                State::Done
+            };
         }
         self.counters.filtered += u64::from(!is_accepted);
 
@@ -549,17 +600,25 @@ impl Window {
 
     /// Returns the deadline of a delivery made at `now`.
     pub(crate) fn deadline(&self, now: Timestamp) -> Timestamp {
-        self.config.lease.map_or(Timestamp::MAX, |lease| now.saturating_add(lease))
+        self.config
+            .lease
+            .map_or(Timestamp::MAX, |lease| now.saturating_add(lease))
     }
 
     fn free_capacity(&self) -> u64 {
-        self.config.max_in_flight.saturating_sub(self.spans.unsettled())
+        self.config
+            .max_in_flight
+            .saturating_sub(self.spans.unsettled())
     }
 
     /// Returns how many consecutive new records may enter the window, published or not.
     fn admissible(&self) -> u64 {
-        let end = self.queue.as_ref().map_or(u64::MAX, |queue| queue.front().end);
-        end.min(self.final_end.unwrap_or(u64::MAX)).saturating_sub(self.spans.next())
+        let end = self
+            .queue
+            .as_ref()
+            .map_or(u64::MAX, |queue| queue.front().end);
+        end.min(self.final_end.unwrap_or(u64::MAX))
+            .saturating_sub(self.spans.next())
     }
 
     /// Adds the new records below `end` to the window, and skips any settled ones that follow them.
@@ -592,9 +651,14 @@ impl Window {
     /// In key order, takes the keys of the new records below `end`, up to the first one that is
     /// busy or unknown. Returns the end of the records that may be delivered.
     fn admit_free_keys(&mut self, available: &impl Available, end: u64) -> u64 {
-        let Some(keys) = &mut self.keys else { return end };
+        let Some(keys) = &mut self.keys else {
+            return end;
+        };
         for offset in self.spans.next()..end {
-            if !available.key_hash(offset).is_some_and(|key| keys.push_if_free(offset, key)) {
+            if !available
+                .key_hash(offset)
+                .is_some_and(|key| keys.push_if_free(offset, key))
+            {
                 return offset;
             }
         }
@@ -617,7 +681,9 @@ impl Window {
             self.counters.dropped +=
                 queue.offer(end, drops_newest.map_or(u64::MAX, Overflow::capacity));
         }
-        let Some(Overflow::DropOldest(capacity)) = overflow else { return };
+        let Some(Overflow::DropOldest(capacity)) = overflow else {
+            return;
+        };
         let oldest = match &self.queue {
             None => end.saturating_sub(capacity as u64),
             Some(queue) if queue.len() <= capacity as u64 => return,
@@ -669,7 +735,9 @@ impl Window {
     }
 
     fn queue(&mut self) -> &mut Queue {
-        self.queue.as_mut().expect("a group that filters or conflates has a queue")
+        self.queue
+            .as_mut()
+            .expect("a group that filters or conflates has a queue")
     }
 
     /// Accepts a record, and settles the previous record of its key if that is waiting.
@@ -722,15 +790,25 @@ impl Window {
             queue.take_gaps(offsets.end, &mut self.gap);
             queue.remove_below(offsets.end)
         });
-        for span in self.spans.isolate(offsets.clone()).filter(|span| span.state.is_waiting()) {
+        for span in self
+            .spans
+            .isolate(offsets.clone())
+            .filter(|span| span.state.is_waiting())
+        {
             span.state = State::Done;
-            finished.add(Gap { count: span.len(), end: span.offsets.end });
+            finished.add(Gap {
+                count: span.len(),
+                end: span.offsets.end,
+            });
         }
         match finished.count {
             0 => self.spans.normalize(),
             _ => self.commit(offsets),
         }
-        Gap { count: finished.count - new + accepted, ..finished }
+        Gap {
+            count: finished.count - new + accepted,
+            ..finished
+        }
     }
 
     /// Skips the waiting and the new records among `offsets`, which an upstream group withholds.
@@ -744,7 +822,10 @@ impl Window {
     }
 
     fn add_withheld(&mut self, offsets: Range<u64>) {
-        self.withheld.insert(offsets, self.committed().saturating_sub(self.config.history));
+        self.withheld.insert(
+            offsets,
+            self.committed().saturating_sub(self.config.history),
+        );
     }
 
     /// Returns the first records that end after `offset` and that downstream groups must skip.
@@ -770,9 +851,17 @@ impl Window {
         let (start, committed) = (self.start, self.committed());
         // A drop-newest group would accept the records that it has dropped, instead of new ones.
         let drops_newest = matches!(self.config.overflow, Some(Overflow::DropNewest(_)));
-        let unreported =
-            if self.gap.end == committed && !drops_newest { self.gap.count } else { 0 };
-        Checkpoint { start, committed, unreported, withheld: self.withheld.clone() }
+        let unreported = if self.gap.end == committed && !drops_newest {
+            self.gap.count
+        } else {
+            0
+        };
+        Checkpoint {
+            start,
+            committed,
+            unreported,
+            withheld: self.withheld.clone(),
+        }
     }
 
     /// Withholds every record below `end`, which frees the memory of the ranges among them.
@@ -787,13 +876,20 @@ impl Window {
     }
 
     fn claim_exhausted(&mut self) -> Option<Exhausted> {
-        let span = self.spans.iter().find(|span| span.state == State::Exhausted(None))?;
+        let span = self
+            .spans
+            .iter()
+            .find(|span| span.state == State::Exhausted(None))?;
         let (offset, attempts) = (span.offsets.start, span.attempts);
         let id = self.new_id();
         for span in self.spans.isolate(offset..offset + 1) {
             span.state = State::Exhausted(Some(id));
         }
-        Some(Exhausted { id, offset, attempts })
+        Some(Exhausted {
+            id,
+            offset,
+            attempts,
+        })
     }
 
     fn eligible(&self, first_retry: u64, now: Timestamp) -> Eligible {
@@ -831,7 +927,11 @@ impl Window {
             }
             true
         });
-        Eligible { offsets: run.unwrap_or(self.spans.next()..self.spans.next()), is_open, until }
+        Eligible {
+            offsets: run.unwrap_or(self.spans.next()..self.spans.next()),
+            is_open,
+            until,
+        }
     }
 
     fn deliver(&mut self, offsets: Range<u64>, delivery: InFlight, failed: &mut FailedAttempts) {
@@ -856,8 +956,11 @@ impl Window {
     /// In partition order, all records in flight share one deadline.
     fn extend_common_deadline(&mut self, deadline: Timestamp) {
         if self.is_partition_order() && self.config.lease.is_some() {
-            let deadline =
-                self.spans.in_flight().map(|(_, old)| old.deadline).fold(deadline, Ord::max);
+            let deadline = self
+                .spans
+                .in_flight()
+                .map(|(_, old)| old.deadline)
+                .fold(deadline, Ord::max);
             for span in self.spans.iter_mut() {
                 if let State::InFlight(delivery) = &mut span.state {
                     delivery.deadline = deadline;
@@ -874,10 +977,16 @@ impl Window {
         outcome: Outcome,
         moment: Moment,
     ) -> Result<Settled, SettleErrorKind> {
-        let mut live = self.spans.in_flight().filter(|(_, delivery)| delivery.id == id).peekable();
+        let mut live = self
+            .spans
+            .in_flight()
+            .filter(|(_, delivery)| delivery.id == id)
+            .peekable();
         let member = live.peek().ok_or(SettleErrorKind::Fenced)?.1.member;
         let overlap = |span: Range<u64>| {
-            span.end.min(offsets.end).saturating_sub(span.start.max(offsets.start))
+            span.end
+                .min(offsets.end)
+                .saturating_sub(span.start.max(offsets.start))
         };
         let count: u64 = live.map(|(span, _)| overlap(span)).sum();
         if count == 0 {
@@ -885,7 +994,10 @@ impl Window {
         }
         let exhausted = self.apply(id, offsets, count, outcome, moment);
         Ok(Settled {
-            has_remaining: self.spans.in_flight().any(|(_, delivery)| delivery.id == id),
+            has_remaining: self
+                .spans
+                .in_flight()
+                .any(|(_, delivery)| delivery.id == id),
             interrupted: !self.may_deliver_to(member),
             exhausted,
         })
@@ -945,7 +1057,10 @@ impl Window {
                 }
                 Outcome::Extend(by) => {
                     let deadline = delivery.deadline.max(now.saturating_add(by));
-                    State::InFlight(InFlight { deadline, ..delivery })
+                    State::InFlight(InFlight {
+                        deadline,
+                        ..delivery
+                    })
                 }
                 // When several records fail together the culprit is unknown, so none is exhausted.
                 Outcome::Nack(delay) if count > 1 || retry.should_retry(attempts) => {
@@ -955,7 +1070,11 @@ impl Window {
                 }
                 Outcome::Nack(_) | Outcome::Reject => {
                     let offsets = span.offsets.clone();
-                    exhausted.extend(offsets.map(|offset| Exhausted { id, offset, attempts }));
+                    exhausted.extend(offsets.map(|offset| Exhausted {
+                        id,
+                        offset,
+                        attempts,
+                    }));
                     State::Exhausted(Some(id))
                 }
             };
@@ -986,12 +1105,18 @@ impl Window {
     /// Acknowledges every record up to `offset` that `member` has in flight. Returns `false`, and
     /// changes nothing, unless `offset` is one of them.
     pub(crate) fn ack_through(&mut self, member: MemberId, offset: u64, moment: Moment) -> bool {
-        let own = || self.spans.in_flight().filter(|(_, delivery)| delivery.member == member);
+        let own = || {
+            self.spans
+                .in_flight()
+                .filter(|(_, delivery)| delivery.member == member)
+        };
         if !own().any(|(span, _)| span.contains(&offset)) {
             return false;
         }
-        let ids: Vec<_> =
-            own().filter(|(span, _)| span.start <= offset).map(|(_, d)| d.id).collect();
+        let ids: Vec<_> = own()
+            .filter(|(span, _)| span.start <= offset)
+            .map(|(_, d)| d.id)
+            .collect();
         for id in ids {
             // An id appears once for each of its spans, and only the first settle finds them.
             let _ = self.settle(id, 0..offset + 1, Outcome::Ack, moment);
@@ -1005,7 +1130,9 @@ impl Window {
         if self.spans.state_of(offset) != Some(State::Exhausted(Some(id))) {
             return false;
         }
-        self.spans.isolate(offset..offset + 1).for_each(|span| span.state = State::Done);
+        self.spans
+            .isolate(offset..offset + 1)
+            .for_each(|span| span.state = State::Done);
         self.counters.dead_lettered += 1;
         self.add_withheld(offset..offset + 1);
         self.commit(offset..offset + 1);
@@ -1021,12 +1148,24 @@ impl Window {
 
         loop {
             let has_expired = |d: &InFlight| d.is_overdue(moment.now) && !self.is_suspended(d.id);
-            let overdue = self.spans.in_flight().find(|(_, delivery)| has_expired(delivery));
-            let Some((first, InFlight { id, member, .. })) = overdue else { return };
+            let overdue = self
+                .spans
+                .in_flight()
+                .find(|(_, delivery)| has_expired(delivery));
+            let Some((first, InFlight { id, member, .. })) = overdue else {
+                return;
+            };
             self.notifications.expired.push_with(|| {
-                let own = self.spans.in_flight().filter(|(_, delivery)| delivery.id == id);
+                let own = self
+                    .spans
+                    .in_flight()
+                    .filter(|(_, delivery)| delivery.id == id);
                 let count = own.map(|(span, _)| span.end - span.start).sum();
-                ExpiredLease { member, offset: first.start, count }
+                ExpiredLease {
+                    member,
+                    offset: first.start,
+                    count,
+                }
             });
             let settled = self.settle(id, 0..u64::MAX, Outcome::Nack(None), moment);
             for Exhausted { offset, .. } in settled.map_or(Vec::new(), |settled| settled.exhausted)
@@ -1048,15 +1187,24 @@ impl Window {
             return Timestamp::MAX;
         }
 
-        let running = self.spans.in_flight().filter(|(_, d)| !self.is_suspended(d.id));
-        running.map(|(_, delivery)| delivery.deadline).min().unwrap_or(Timestamp::MAX)
+        let running = self
+            .spans
+            .in_flight()
+            .filter(|(_, d)| !self.is_suspended(d.id));
+        running
+            .map(|(_, delivery)| delivery.deadline)
+            .min()
+            .unwrap_or(Timestamp::MAX)
     }
 
     /// Returns the earliest time at which the lease of a delivery can expire, unless the delivery
     /// has been settled or fenced.
     #[cfg(feature = "async")]
     pub(crate) fn deadline_of(&self, id: DeliveryId, now: Timestamp) -> Option<Timestamp> {
-        let (_, delivery) = self.spans.in_flight().find(|(_, delivery)| delivery.id == id)?;
+        let (_, delivery) = self
+            .spans
+            .in_flight()
+            .find(|(_, delivery)| delivery.id == id)?;
         if self.is_suspended(id) {
             return Some(delivery.deadline.max(self.deadline(now)));
         }
@@ -1065,7 +1213,10 @@ impl Window {
 
     /// Returns `true` if a lease of `member` will expire unless it settles the records.
     pub(crate) fn has_running_lease(&self, member: MemberId) -> bool {
-        let mut own = self.spans.in_flight().filter(|(_, delivery)| delivery.member == member);
+        let mut own = self
+            .spans
+            .in_flight()
+            .filter(|(_, delivery)| delivery.member == member);
         own.any(|(_, delivery)| self.is_lease_running(delivery.id))
     }
 
@@ -1104,7 +1255,11 @@ impl Window {
                 Resume::Continue => delivery.deadline,
             };
             let time_left = deadline.saturating_duration_since(moment.now);
-            suspensions.push(Suspension { id: delivery.id, member: delivery.member, time_left });
+            suspensions.push(Suspension {
+                id: delivery.id,
+                member: delivery.member,
+                time_left,
+            });
         }
 
         // A delivery can have several spans, and expires with the first of them.
@@ -1128,7 +1283,9 @@ impl Window {
         }
 
         for span in self.spans.iter_mut() {
-            let State::InFlight(delivery) = &mut span.state else { continue };
+            let State::InFlight(delivery) = &mut span.state else {
+                continue;
+            };
             let Ok(index) = suspensions.binary_search_by_key(&delivery.id, |s| s.id) else {
                 continue;
             };
@@ -1141,7 +1298,9 @@ impl Window {
 
     /// Returns the id, the member and the last offset of each span in flight.
     pub(crate) fn deliveries(&self) -> impl Iterator<Item = (DeliveryId, MemberId, u64)> {
-        self.spans.in_flight().map(|(span, delivery)| (delivery.id, delivery.member, span.end - 1))
+        self.spans
+            .in_flight()
+            .map(|(span, delivery)| (delivery.id, delivery.member, span.end - 1))
     }
 
     /// Gives the partition to `member`. The previous member can still settle what it has.
@@ -1163,7 +1322,10 @@ impl Window {
     /// [`first_undelivered`](Self::first_undelivered).
     pub(crate) fn collected_end(&self) -> Option<u64> {
         let has_in_flight = self.spans.in_flight().next().is_some();
-        let are_collected = self.spans.in_flight().all(|(_, delivery)| delivery.is_collected);
+        let are_collected = self
+            .spans
+            .in_flight()
+            .all(|(_, delivery)| delivery.is_collected);
 
         (has_in_flight && are_collected).then(|| self.first_undelivered())
     }
@@ -1171,8 +1333,12 @@ impl Window {
     /// Returns the id and the length of each span that `member` has in flight, or `None` if one of
     /// them is not collected.
     pub(crate) fn collected_by(&self, member: MemberId) -> Option<Vec<(DeliveryId, u64)>> {
-        let own = self.spans.in_flight().filter(|(_, delivery)| delivery.member == member);
-        own.map(|(span, d)| d.is_collected.then_some((d.id, span.end - span.start))).collect()
+        let own = self
+            .spans
+            .in_flight()
+            .filter(|(_, delivery)| delivery.member == member);
+        own.map(|(span, d)| d.is_collected.then_some((d.id, span.end - span.start)))
+            .collect()
     }
 
     /// Returns the lowest offset that a member has yet to acquire, if no delivery fails.
@@ -1185,12 +1351,17 @@ impl Window {
 
     /// Returns `true` if the window is sealed, and has no record left unless a delivery fails.
     pub(crate) fn has_delivered_all(&self) -> bool {
-        self.final_end.is_some_and(|end| self.first_undelivered() >= end)
+        self.final_end
+            .is_some_and(|end| self.first_undelivered() >= end)
     }
 
     /// Releases the records of a member that has left.
     pub(crate) fn leave(&mut self, member: MemberId) {
-        if self.spans.in_flight().any(|(_, delivery)| delivery.member == member) {
+        if self
+            .spans
+            .in_flight()
+            .any(|(_, delivery)| delivery.member == member)
+        {
             self.release_where(|_, holder| holder == member);
             self.spans.normalize();
             self.wake();
@@ -1231,12 +1402,18 @@ impl Window {
         gap: u64,
         moment: Moment,
     ) {
-        if self.settle(id, 0..u64::MAX, Outcome::Release, moment).is_err() {
+        if self
+            .settle(id, 0..u64::MAX, Outcome::Release, moment)
+            .is_err()
+        {
             // The delivery is fenced, so the records will be checked again.
             return;
         }
 
-        self.gap.add(Gap { count: gap, end: expired.start });
+        self.gap.add(Gap {
+            count: gap,
+            end: expired.start,
+        });
         self.counters.expired += self.discard(expired.clone());
         self.add_withheld(expired);
         self.skip_settled();
@@ -1260,7 +1437,11 @@ impl Window {
             }
             _ => self.accepted_end()..end.max(self.accepted_end()),
         };
-        unsettled.map(|span| span.offsets.clone()).chain(queued).chain([new]).collect()
+        unsettled
+            .map(|span| span.offsets.clone())
+            .chain(queued)
+            .chain([new])
+            .collect()
     }
 
     /// Returns the settled records that [`trim`](Self::trim) could commit, in order: those that
@@ -1269,7 +1450,9 @@ impl Window {
         let spans = self.spans.iter();
         let reachable = spans.take_while(|s| s.state.is_waiting() || s.state == State::Done);
 
-        reachable.filter(|span| span.state == State::Done).map(|span| span.offsets.clone())
+        reachable
+            .filter(|span| span.state == State::Done)
+            .map(|span| span.offsets.clone())
     }
 
     /// Returns the number of failed attempts of a record that is not settled.
@@ -1279,13 +1462,17 @@ impl Window {
 
     /// Returns the offset from which publishers may fill the group's own capacity.
     pub(crate) fn queue_start(&self) -> u64 {
-        self.queue.as_ref().map_or(self.spans.next(), |queue| queue.end() - queue.len())
+        self.queue
+            .as_ref()
+            .map_or(self.spans.next(), |queue| queue.end() - queue.len())
     }
 
     /// Returns the first offset that the overflow policy has neither accepted nor dropped. A queue
     /// of the group's own capacity from here covers every new record that the group could accept.
     pub(crate) fn accepted_end(&self) -> u64 {
-        self.queue.as_ref().map_or(self.spans.next(), |queue| queue.end())
+        self.queue
+            .as_ref()
+            .map_or(self.spans.next(), |queue| queue.end())
     }
 
     /// Returns `true` if the group will receive no records that are published from now on.
@@ -1310,8 +1497,11 @@ impl Window {
                 self.add_withheld(unsettled.start..split);
             }
         }
-        let counter =
-            if acknowledge { &mut self.counters.acked } else { &mut self.counters.skipped };
+        let counter = if acknowledge {
+            &mut self.counters.acked
+        } else {
+            &mut self.counters.skipped
+        };
         *counter += passed;
         self.counters.replayed += end - offset - ahead;
         self.spans.reset(offset);
@@ -1345,7 +1535,11 @@ impl Window {
     pub(crate) fn delete(&mut self, end: u64) {
         self.seal(end);
         self.deleted = true;
-        for span in self.spans.iter_mut().filter(|span| span.state != State::Done) {
+        for span in self
+            .spans
+            .iter_mut()
+            .filter(|span| span.state != State::Done)
+        {
             span.state = State::Pending;
         }
     }
@@ -1374,12 +1568,17 @@ impl Window {
         self.counters.acked += in_flight.start - self.committed();
         self.spans.reset(in_flight.start);
         let delivery = self.new_delivery(id, member, since);
-        self.spans.extend_to(in_flight.end, State::InFlight(delivery));
+        self.spans
+            .extend_to(in_flight.end, State::InFlight(delivery));
     }
 
     /// Returns the lowest and the highest offset in flight.
     pub(crate) fn in_flight_bounds(&self) -> Option<RangeInclusive<u64>> {
-        let (first, last) = self.spans.in_flight().next().zip(self.spans.in_flight().last())?;
+        let (first, last) = self
+            .spans
+            .in_flight()
+            .next()
+            .zip(self.spans.in_flight().last())?;
         Some(first.0.start..=last.0.end - 1)
     }
 
@@ -1387,20 +1586,31 @@ impl Window {
         match self.spans.state_of(offset) {
             Some(state) => state == State::Done,
             None if offset < self.committed() => true,
-            None => self.queue.as_ref().is_some_and(|queue| queue.has_settled(offset)),
+            None => self
+                .queue
+                .as_ref()
+                .is_some_and(|queue| queue.has_settled(offset)),
         }
     }
 
     /// Returns `true` if a settled record cannot have been settled by anything but an ack.
     fn is_known_acked(&self, offset: u64) -> bool {
         // These records are only counted, so any settled record could be one of them.
-        let Counters { dropped, filtered, conflated, .. } = self.counters;
+        let Counters {
+            dropped,
+            filtered,
+            conflated,
+            ..
+        } = self.counters;
         if dropped + filtered + conflated > 0 {
             return false;
         }
 
         // The counters do not cover what the group did before it resumed from a stored offset.
-        let is_withheld = self.withheld.next(offset).is_some_and(|next| next.contains(&offset));
+        let is_withheld = self
+            .withheld
+            .next(offset)
+            .is_some_and(|next| next.contains(&offset));
         offset >= self.start && !is_withheld
     }
 
@@ -1417,7 +1627,10 @@ impl Window {
 
     /// Returns `true` if the committed offset cannot advance until `member` settles its records.
     pub(crate) fn commit_waits_for(&self, member: MemberId) -> bool {
-        let mut own = self.spans.in_flight().filter(|(_, delivery)| delivery.member == member);
+        let mut own = self
+            .spans
+            .in_flight()
+            .filter(|(_, delivery)| delivery.member == member);
         own.any(|(span, _)| self.is_partition_order() || span.start == self.committed())
     }
 
@@ -1439,7 +1652,10 @@ impl Window {
 
     /// Returns the member that has the records of a delivery, unless it has been settled or fenced.
     pub(crate) fn holder_of(&self, id: DeliveryId) -> Option<MemberId> {
-        self.spans.in_flight().find(|(_, delivery)| delivery.id == id).map(|(_, d)| d.member)
+        self.spans
+            .in_flight()
+            .find(|(_, delivery)| delivery.id == id)
+            .map(|(_, d)| d.member)
     }
 
     /// Returns the delivery that has a record in flight, or is building its dead letter.
@@ -1478,14 +1694,21 @@ impl Window {
         let diagnosis = Diagnosis {
             offset: self.committed(),
             lag,
-            status: if lag == 0 { PartitionStatus::CaughtUp } else { self.status() },
+            status: if lag == 0 {
+                PartitionStatus::CaughtUp
+            } else {
+                self.status()
+            },
             member: None,
             failed_attempts: oldest.map_or(0, |span| span.attempts),
             was_deferred: oldest.is_some_and(|span| span.was_deferred),
             retry_at,
             storage_error: None,
         };
-        (diagnosis, member.or(self.assigned.filter(|_| self.is_partition_order())))
+        (
+            diagnosis,
+            member.or(self.assigned.filter(|_| self.is_partition_order())),
+        )
     }
 
     /// Returns the end of the group's records, given an earlier end of the log.
@@ -1497,9 +1720,16 @@ impl Window {
     pub(crate) fn stats(&self, end: u64, now: Timestamp) -> GroupPartitionStats {
         let (committed, next) = (self.committed(), self.spans.next());
         let end = self.end(end);
-        let new = self.queue.as_ref().map_or(end - next, |queue| queue.len_until(end));
+        let new = self
+            .queue
+            .as_ref()
+            .map_or(end - next, |queue| queue.len_until(end));
         let waiting = self.spans.iter().find(|span| span.state.is_waiting());
-        let oldest = self.spans.in_flight().map(|(_, delivery)| delivery.since).min();
+        let oldest = self
+            .spans
+            .in_flight()
+            .map(|(_, delivery)| delivery.since)
+            .min();
         GroupPartitionStats {
             start: self.start,
             committed,
@@ -1507,7 +1737,11 @@ impl Window {
             end,
             lag: end - committed,
             unacked: new + self.spans.unsettled(),
-            in_flight: self.spans.in_flight().map(|(span, _)| span.end - span.start).sum(),
+            in_flight: self
+                .spans
+                .in_flight()
+                .map(|(span, _)| span.end - span.start)
+                .sum(),
             oldest_unacked_age: self
                 .config
                 .lease

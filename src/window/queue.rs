@@ -22,7 +22,10 @@ pub(super) struct Gap {
 impl Gap {
     pub(super) fn add(&mut self, other: Self) {
         if other.count > 0 {
-            *self = Self { count: self.count + other.count, end: self.end.max(other.end) };
+            *self = Self {
+                count: self.count + other.count,
+                end: self.end.max(other.end),
+            };
         }
     }
 }
@@ -41,7 +44,10 @@ pub(super) struct Queue {
 
 impl Queue {
     pub(super) fn new(start: u64) -> Self {
-        Self { end: start, ..Self::default() }
+        Self {
+            end: start,
+            ..Self::default()
+        }
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -94,7 +100,10 @@ impl Queue {
         let accepted = self.acceptable(end, capacity);
         self.len += accepted.end - accepted.start;
         self.end = self.end.max(end);
-        let gap = Gap { count: self.end - accepted.end, end: self.end };
+        let gap = Gap {
+            count: self.end - accepted.end,
+            end: self.end,
+        };
         if !accepted.is_empty() {
             self.accepted.insert(accepted);
         }
@@ -134,7 +143,9 @@ impl Queue {
     /// Moves the dropped records below `end` to `gap`.
     pub(super) fn take_gaps(&mut self, end: u64, gap: &mut Gap) {
         let count = self.gaps.partition_point(|gap| gap.end <= end);
-        self.gaps.drain(..count).for_each(|dropped| gap.add(dropped));
+        self.gaps
+            .drain(..count)
+            .for_each(|dropped| gap.add(dropped));
     }
 }
 
@@ -171,7 +182,10 @@ impl Conflation {
 
     /// Returns the record as if its key had just begun to wait.
     pub(super) fn restart(&self, record: Newest) -> Newest {
-        Newest { since: self.admitted, ..record }
+        Newest {
+            since: self.admitted,
+            ..record
+        }
     }
 
     /// Adds a record, with which the queue has `len` records.

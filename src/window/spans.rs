@@ -55,7 +55,12 @@ pub(super) struct Span {
 
 impl Span {
     fn new(offsets: Range<u64>, state: State) -> Self {
-        Self { offsets, attempts: 0, was_deferred: false, state }
+        Self {
+            offsets,
+            attempts: 0,
+            was_deferred: false,
+            state,
+        }
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -81,7 +86,10 @@ pub(super) struct Spans {
 
 impl Spans {
     pub(super) fn new(committed: u64) -> Self {
-        Self { committed, spans: Vec::new() }
+        Self {
+            committed,
+            spans: Vec::new(),
+        }
     }
 
     /// Removes all spans and sets both `committed` and `next` to `offset`.
@@ -96,7 +104,9 @@ impl Spans {
 
     /// Returns the first offset that is not in the window yet.
     pub(super) fn next(&self) -> u64 {
-        self.spans.last().map_or(self.committed, |span| span.offsets.end)
+        self.spans
+            .last()
+            .map_or(self.committed, |span| span.offsets.end)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Span> {
@@ -116,16 +126,22 @@ impl Spans {
 
     /// Returns the number of records that are not Done.
     pub(super) fn unsettled(&self) -> u64 {
-        self.iter().filter(|span| span.state != State::Done).map(Span::len).sum()
+        self.iter()
+            .filter(|span| span.state != State::Done)
+            .map(Span::len)
+            .sum()
     }
 
     /// Returns the index of the first span that ends after `offset`.
     fn index_of(&self, offset: u64) -> usize {
-        self.spans.partition_point(|span| span.offsets.end <= offset)
+        self.spans
+            .partition_point(|span| span.offsets.end <= offset)
     }
 
     pub(super) fn span_of(&self, offset: u64) -> Option<&Span> {
-        self.spans.get(self.index_of(offset)).filter(|span| span.offsets.contains(&offset))
+        self.spans
+            .get(self.index_of(offset))
+            .filter(|span| span.offsets.contains(&offset))
     }
 
     pub(super) fn state_of(&self, offset: u64) -> Option<State> {
@@ -179,11 +195,17 @@ impl Spans {
     /// Makes sure that no span straddles `offset`, and returns the number of spans below it.
     fn split_at(&mut self, offset: u64) -> usize {
         let index = self.index_of(offset);
-        let Some(span) = self.spans.get_mut(index).filter(|span| span.offsets.start < offset)
+        let Some(span) = self
+            .spans
+            .get_mut(index)
+            .filter(|span| span.offsets.start < offset)
         else {
             return index;
         };
-        let upper = Span { offsets: offset..span.offsets.end, ..span.clone() };
+        let upper = Span {
+            offsets: offset..span.offsets.end,
+            ..span.clone()
+        };
         span.offsets.end = offset;
         self.spans.insert(index + 1, upper);
         index + 1
@@ -198,7 +220,11 @@ impl Spans {
             }
             merge
         });
-        if self.spans.first().is_some_and(|span| span.state == State::Done) {
+        if self
+            .spans
+            .first()
+            .is_some_and(|span| span.state == State::Done)
+        {
             self.committed = self.spans.remove(0).offsets.end;
         }
     }

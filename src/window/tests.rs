@@ -46,7 +46,9 @@ impl Available for FakeLog {
     }
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
-        let count = max.min(self.end() - offset).min(PAGE_LEN - offset % PAGE_LEN);
+        let count = max
+            .min(self.end() - offset)
+            .min(PAGE_LEN - offset % PAGE_LEN);
         let count = (offset >= self.start.offset).then_some(count);
         self.borrowed = offset..offset + count.unwrap_or(0);
         if self.overwrite_after_fetch {
@@ -76,12 +78,23 @@ impl Fixture {
     fn new(config: WindowConfig, keys: impl IntoIterator<Item = u64>) -> Self {
         let mut window = Window::new(config.into(), 0);
         window.assign(Some(A));
-        let log = FakeLog { keys: keys.into_iter().collect(), ..FakeLog::default() };
-        Self { window, log, moment: Moment { now: Timestamp::ZERO, jitter: u64::MAX / 3 } }
+        let log = FakeLog {
+            keys: keys.into_iter().collect(),
+            ..FakeLog::default()
+        };
+        Self {
+            window,
+            log,
+            moment: Moment {
+                now: Timestamp::ZERO,
+                jitter: u64::MAX / 3,
+            },
+        }
     }
 
     fn acquire(&mut self, member: MemberId, max: u64) -> Acquired {
-        self.window.acquire(member, &mut self.log, max, self.moment, &mut Vec::new())
+        self.window
+            .acquire(member, &mut self.log, max, self.moment, &mut Vec::new())
     }
 
     /// Acquires records, which must be exactly `expected`.
@@ -103,7 +116,9 @@ impl Fixture {
         id: DeliveryId,
         outcome: Outcome,
     ) -> Result<Vec<Exhausted>, SettleErrorKind> {
-        self.window.settle(id, 0..u64::MAX, outcome, self.moment).map(|settled| settled.exhausted)
+        self.window
+            .settle(id, 0..u64::MAX, outcome, self.moment)
+            .map(|settled| settled.exhausted)
     }
 
     fn advance(&mut self, millis: u64) {
@@ -117,8 +132,19 @@ impl Fixture {
             records.extend(span.offsets.clone().map(|_| (span.state, span.attempts)));
         }
         for offset in records.len() as u64..self.log.end() {
-            let is_dropped = self.window.queue.as_ref().is_some_and(|q| q.has_settled(offset));
-            records.push((if is_dropped { State::Done } else { State::Pending }, 0));
+            let is_dropped = self
+                .window
+                .queue
+                .as_ref()
+                .is_some_and(|q| q.has_settled(offset));
+            records.push((
+                if is_dropped {
+                    State::Done
+                } else {
+                    State::Pending
+                },
+                0,
+            ));
         }
         records
     }
@@ -150,8 +176,15 @@ fn key_order_acks_a_long_queue_after_its_first_record_fails() {
         let id = fixture.receive(MemberId(offset % MEMBERS), 10, offset..offset + 1);
         fixture.settle(id, Outcome::Ack).unwrap();
     }
-    let expected = Counters { acked: 8000, retried: 1, ..Counters::default() };
-    assert_eq!((fixture.window.committed(), fixture.window.counters), (8000, expected));
+    let expected = Counters {
+        acked: 8000,
+        retried: 1,
+        ..Counters::default()
+    };
+    assert_eq!(
+        (fixture.window.committed(), fixture.window.counters),
+        (8000, expected)
+    );
 }
 
 #[test]
@@ -187,9 +220,15 @@ fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
         let mut fixture = Fixture::new(config(order), 0..6);
         let (first, second) = (fixture.receive(A, 3, 0..3), fixture.receive(B, 3, 3..6));
         let window = &mut fixture.window;
-        assert_eq!([3, 4, 5].map(|offset| window.try_ack(second, offset)), [true, true, false]);
+        assert_eq!(
+            [3, 4, 5].map(|offset| window.try_ack(second, offset)),
+            [true, true, false]
+        );
         assert_eq!(window.committed(), 0);
-        assert_eq!([0, 1, 2].map(|offset| window.try_ack(first, offset)), [true, true, false]);
+        assert_eq!(
+            [0, 1, 2].map(|offset| window.try_ack(first, offset)),
+            [true, true, false]
+        );
         assert_eq!((window.committed(), window.counters.acked), (2, 4));
     }
 }
@@ -212,12 +251,22 @@ fn shared_order_delivers_past_a_retry() {
 #[test]
 fn failed_batch_is_redelivered_one_record_at_a_time() {
     let retry = RetryPolicy::immediate(1);
-    let mut fixture = Fixture::new(WindowConfig { retry, ..config(Order::Partition) }, 0..2);
+    let mut fixture = Fixture::new(
+        WindowConfig {
+            retry,
+            ..config(Order::Partition)
+        },
+        0..2,
+    );
     let batch = fixture.receive(A, 10, 0..2);
     assert_eq!(fixture.settle(batch, Outcome::Nack(None)), Ok(Vec::new()));
 
     let id = fixture.receive(A, 10, 0..1);
-    let exhausted = Exhausted { id, offset: 0, attempts: 2 };
+    let exhausted = Exhausted {
+        id,
+        offset: 0,
+        attempts: 2,
+    };
     assert_eq!(fixture.settle(id, Outcome::Nack(None)), Ok(vec![exhausted]));
     assert!(fixture.window.dead_letter(exhausted));
     fixture.receive(A, 10, 1..2);
@@ -239,7 +288,10 @@ fn handover_wakes_the_new_member_after_the_last_ack() {
 // B-8
 #[test]
 fn lease_ends_when_its_expiry_is_detected() {
-    let config = WindowConfig { lease: Some(ms(5)), ..config(Order::Partition) };
+    let config = WindowConfig {
+        lease: Some(ms(5)),
+        ..config(Order::Partition)
+    };
     let mut fixture = Fixture::new(config, 0..2);
     let undetected = fixture.receive(A, 1, 0..1);
     fixture.advance(5);
@@ -248,14 +300,19 @@ fn lease_ends_when_its_expiry_is_detected() {
     let detected = fixture.receive(A, 1, 1..2);
     fixture.advance(5);
     fixture.window.expire(fixture.moment);
-    assert_eq!(fixture.settle(detected, Outcome::Ack), Err(SettleErrorKind::Fenced));
+    assert_eq!(
+        fixture.settle(detected, Outcome::Ack),
+        Err(SettleErrorKind::Fenced)
+    );
     assert_eq!(fixture.window.take_notifications().stalled, Some(A));
 }
 
 #[test]
 fn drop_oldest_drops_the_oldest_new_records() {
-    let config =
-        WindowConfig { overflow: Some(Overflow::DropOldest(2)), ..config(Order::Partition) };
+    let config = WindowConfig {
+        overflow: Some(Overflow::DropOldest(2)),
+        ..config(Order::Partition)
+    };
     let mut fixture = Fixture::new(config, 0..5);
     fixture.receive(A, 10, 3..5);
     assert_eq!(fixture.window.counters.dropped, 3);
@@ -322,18 +379,28 @@ fn configs() -> impl Strategy<Value = WindowConfig> {
         1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropOldest(capacity))),
         1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropNewest(capacity))),
     ];
-    (order, overflow, lease, retry, select(vec![1, 2, 5, 1024]), any::<[bool; 2]>()).prop_map(
-        |(order, overflow, lease, retry, max_in_flight, [selects, conflates])| WindowConfig {
-            selects,
-            conflates: selects && conflates && !matches!(overflow, Some(Overflow::DropNewest(_))),
-            history: 100,
-            order,
-            overflow,
-            lease,
-            retry,
-            max_in_flight,
-        },
+    (
+        order,
+        overflow,
+        lease,
+        retry,
+        select(vec![1, 2, 5, 1024]),
+        any::<[bool; 2]>(),
     )
+        .prop_map(
+            |(order, overflow, lease, retry, max_in_flight, [selects, conflates])| WindowConfig {
+                selects,
+                conflates: selects
+                    && conflates
+                    && !matches!(overflow, Some(Overflow::DropNewest(_))),
+                history: 100,
+                order,
+                overflow,
+                lease,
+                retry,
+                max_in_flight,
+            },
+        )
 }
 
 fn operations() -> impl Strategy<Value = Operation> {
@@ -390,7 +457,13 @@ struct Checker {
 impl Checker {
     fn new(config: WindowConfig) -> Self {
         let fixture = Fixture::new(config, []);
-        Self { fixture, config, deliveries: vec![], exhausted: vec![], sleepers: vec![] }
+        Self {
+            fixture,
+            config,
+            deliveries: vec![],
+            exhausted: vec![],
+            sleepers: vec![],
+        }
     }
 
     fn verdict(&self, offset: u64) -> Verdict {
@@ -421,18 +494,38 @@ impl Checker {
     fn check_try_ack(&self) {
         let Fixture { window, moment, .. } = &self.fixture;
         let state = |window: &Window| {
-            let spans = window.spans.iter().map(|span| (span.offsets.clone(), span.state));
-            let Window { counters, awaiting_ack, notifications, keys, .. } = window;
+            let spans = window
+                .spans
+                .iter()
+                .map(|span| (span.offsets.clone(), span.state));
+            let Window {
+                counters,
+                awaiting_ack,
+                notifications,
+                keys,
+                ..
+            } = window;
             let keys = keys.as_ref().map(|keys| format!("{keys:?}"));
             let flags = (*awaiting_ack, notifications.wake);
-            (window.committed(), Vec::from_iter(spans), *counters, flags, keys)
+            (
+                window.committed(),
+                Vec::from_iter(spans),
+                *counters,
+                flags,
+                keys,
+            )
         };
         for (offsets, delivery) in window.spans.in_flight() {
             let (mut tried, mut settled) = (window.clone(), window.clone());
-            assert!(!tried.try_ack(DeliveryId::default(), offsets.start), "a wrong id is accepted");
+            assert!(
+                !tried.try_ack(DeliveryId::default(), offsets.start),
+                "a wrong id is accepted"
+            );
             if tried.try_ack(delivery.id, offsets.start) {
                 let first = offsets.start..offsets.start + 1;
-                let result = settled.settle(delivery.id, first, Outcome::Ack, *moment).unwrap();
+                let result = settled
+                    .settle(delivery.id, first, Outcome::Ack, *moment)
+                    .unwrap();
                 assert!(result.has_remaining && !result.interrupted);
                 // The cursor relies on these staying the same.
                 assert_eq!(tried.status(), window.status());
@@ -443,7 +536,11 @@ impl Checker {
     }
 
     fn apply(&mut self, operation: &Operation) {
-        let Fixture { window, log, moment } = &mut self.fixture;
+        let Fixture {
+            window,
+            log,
+            moment,
+        } = &mut self.fixture;
         match *operation {
             Operation::Publish(ref keys) if window.final_end.is_none() => log.keys.extend(keys),
             Operation::Publish(_) => {}
@@ -461,7 +558,9 @@ impl Checker {
                 let end = new.end.min(log.end()).min(new.start.saturating_add(count));
                 let verdicts = Vec::from_iter((first..end).map(|offset| self.verdict(offset)));
                 if first < end {
-                    self.fixture.window.apply_verdicts(first, verdicts.into_iter());
+                    self.fixture
+                        .window
+                        .apply_verdicts(first, verdicts.into_iter());
                 }
             }
             Operation::Withhold { ahead, len } if !self.config.keeps_copies() => {
@@ -470,7 +569,11 @@ impl Checker {
             }
             Operation::Offer(_) | Operation::Withhold { .. } => {}
             Operation::Acquire { member, max } => self.acquire(MemberId(member), max),
-            Operation::Settle { delivery, part, outcome } => {
+            Operation::Settle {
+                delivery,
+                part,
+                outcome,
+            } => {
                 let recent = &self.deliveries[self.deliveries.len().saturating_sub(4)..];
                 if !recent.is_empty() {
                     let (id, all) = delivery.get(recent).clone();
@@ -508,11 +611,17 @@ impl Checker {
             Operation::Assign(member) => {
                 window.assign(member.map(MemberId));
                 // The group, not the window, wakes a member whose assignment changes.
-                self.sleepers.retain(|sleeper| Some(sleeper.0) != window.assigned);
+                self.sleepers
+                    .retain(|sleeper| Some(sleeper.0) != window.assigned);
             }
             Operation::Leave(member) => {
                 window.leave(MemberId(member));
-                assert!(window.spans.in_flight().all(|(_, d)| d.member != MemberId(member)));
+                assert!(
+                    window
+                        .spans
+                        .in_flight()
+                        .all(|(_, d)| d.member != MemberId(member))
+                );
             }
             Operation::SetPaused(paused) => window.set_paused(paused),
             Operation::Seek { .. } if self.config.keeps_copies() => {}
@@ -536,7 +645,11 @@ impl Checker {
         let mut before = self.fixture.clone();
         before.window.expire(before.moment);
         let has_records = !matches!(before.clone().acquire(member, 1), Acquired::Empty { .. });
-        let Fixture { window, log, moment } = &mut self.fixture;
+        let Fixture {
+            window,
+            log,
+            moment,
+        } = &mut self.fixture;
         let mut failed = Vec::new();
         let acquired = window.acquire(member, log, max, *moment, &mut failed);
         assert_eq!(has_records, !matches!(acquired, Acquired::Empty { .. }));
@@ -545,7 +658,10 @@ impl Checker {
         }
         match acquired {
             Acquired::Records { id, offsets, .. } => {
-                assert!(self.deliveries.iter().all(|(old, _)| *old != id), "an id is reused");
+                assert!(
+                    self.deliveries.iter().all(|(old, _)| *old != id),
+                    "an id is reused"
+                );
                 assert!((1..=max).contains(&(offsets.end - offsets.start)));
                 assert!(!window.paused && offsets.start >= log.start.offset);
                 let is_partition_order = self.config.order == Order::Partition;
@@ -578,9 +694,14 @@ impl Checker {
             }
             Acquired::Ready => assert_eq!(max, 0),
             Acquired::Exhausted(record) => self.exhausted.push(record),
-            Acquired::Empty { awaiting, until, .. } => {
+            Acquired::Empty {
+                awaiting, until, ..
+            } => {
                 assert!(until > moment.now, "the member would spin until {until:?}");
-                assert!(awaiting.is_none_or(|offset| offset == log.end()), "the member would spin");
+                assert!(
+                    awaiting.is_none_or(|offset| offset == log.end()),
+                    "the member would spin"
+                );
                 // A member also waits for the next record that needs a verdict.
                 let awaiting = awaiting.or(self.config.selects.then(|| log.end()));
                 self.sleepers.push((member, awaiting, until));
@@ -604,10 +725,21 @@ impl Checker {
     /// Invariant 2: only the live id settles a record, and a refused settle changes nothing.
     fn settle(&mut self, id: DeliveryId, offsets: Range<u64>, outcome: Outcome) {
         let before = self.fixture.clone();
-        let own = before.window.spans.in_flight().filter(|(_, delivery)| delivery.id == id);
+        let own = before
+            .window
+            .spans
+            .in_flight()
+            .filter(|(_, delivery)| delivery.id == id);
         let live: Vec<_> = own.flat_map(|(offsets, _)| offsets).collect();
-        let chosen: Vec<_> = live.iter().copied().filter(|at| offsets.contains(at)).collect();
-        let result = self.fixture.window.settle(id, offsets, outcome, before.moment);
+        let chosen: Vec<_> = live
+            .iter()
+            .copied()
+            .filter(|at| offsets.contains(at))
+            .collect();
+        let result = self
+            .fixture
+            .window
+            .settle(id, offsets, outcome, before.moment);
         if chosen.is_empty() {
             let reason = if live.is_empty() {
                 SettleErrorKind::Fenced
@@ -615,7 +747,10 @@ impl Checker {
                 SettleErrorKind::NotInFlight
             };
             assert_eq!(result.unwrap_err(), reason);
-            assert_eq!(format!("{:?}", self.fixture.window), format!("{:?}", before.window));
+            assert_eq!(
+                format!("{:?}", self.fixture.window),
+                format!("{:?}", before.window)
+            );
             return;
         }
         let exhausted = result.unwrap().exhausted;
@@ -626,7 +761,10 @@ impl Checker {
             (0..).zip(before.records().into_iter().zip(self.fixture.records()))
         {
             let is_exhausted = exhausted.iter().any(|record| record.offset == offset);
-            assert_eq!(is_exhausted, old != new && matches!(new.0, State::Exhausted(_)));
+            assert_eq!(
+                is_exhausted,
+                old != new && matches!(new.0, State::Exhausted(_))
+            );
             let attempts = old.1 + 1;
             match (outcome, old.0, new.0) {
                 (Outcome::Extend(by), State::InFlight(old), State::InFlight(new)) => {
@@ -635,7 +773,14 @@ impl Checker {
                 }
                 (_, State::InFlight(_), _) if !chosen.contains(&offset) => {
                     let is_released = releases_later && offset > chosen[0];
-                    assert_eq!(new, if is_released { (State::Pending, old.1) } else { old });
+                    assert_eq!(
+                        new,
+                        if is_released {
+                            (State::Pending, old.1)
+                        } else {
+                            old
+                        }
+                    );
                 }
                 (_, State::Blocked, State::Pending) => {}
                 _ if !chosen.contains(&offset) => assert_eq!(new.0, old.0),
@@ -654,12 +799,22 @@ impl Checker {
 
     /// Invariants 1, 5 and 6.
     fn check_structure(&self) {
-        let Fixture { window, log, moment } = &self.fixture;
+        let Fixture {
+            window,
+            log,
+            moment,
+        } = &self.fixture;
         let (mut next, mut follows_done, mut unsettled) = (window.committed(), true, 0);
         for span in window.spans.iter() {
-            assert!(span.offsets.start == next && !span.offsets.is_empty(), "{window:?}");
+            assert!(
+                span.offsets.start == next && !span.offsets.is_empty(),
+                "{window:?}"
+            );
             let is_done = span.state == State::Done;
-            assert!(!(is_done && follows_done), "a Done span is not merged or not committed");
+            assert!(
+                !(is_done && follows_done),
+                "a Done span is not merged or not committed"
+            );
             unsettled += if is_done { 0 } else { span.len() };
             (next, follows_done) = (span.offsets.end, is_done);
         }
@@ -667,14 +822,29 @@ impl Checker {
         assert!(unsettled <= self.config.max_in_flight);
 
         let stats = window.stats(log.end(), moment.now);
-        let Counters { acked, dead_lettered, skipped, expired, dropped, replayed, .. } =
-            stats.counters;
-        let Counters { filtered, conflated, withheld, .. } = stats.counters;
+        let Counters {
+            acked,
+            dead_lettered,
+            skipped,
+            expired,
+            dropped,
+            replayed,
+            ..
+        } = stats.counters;
+        let Counters {
+            filtered,
+            conflated,
+            withheld,
+            ..
+        } = stats.counters;
         let excluded = filtered + conflated + withheld;
         let settled = acked + dead_lettered + skipped + expired + dropped + excluded;
         assert_eq!(log.end() + replayed, settled + stats.unacked, "{stats:?}");
         let records = self.fixture.records();
-        assert_eq!(stats.unacked, records.iter().filter(|r| r.0 != State::Done).count() as u64);
+        assert_eq!(
+            stats.unacked,
+            records.iter().filter(|r| r.0 != State::Done).count() as u64
+        );
         assert!(stats.committed <= stats.next && stats.next <= stats.end);
         if let (Some(queue), true) = (&window.queue, self.config.keeps_copies()) {
             assert!(Some(queue.len()) <= self.config.overflow.map(Overflow::capacity));
@@ -684,11 +854,21 @@ impl Checker {
     /// Invariant 3.
     fn check_order(&self) {
         let (mut holders, mut keys, mut has_waiting) = (HashSet::new(), HashSet::new(), false);
-        for ((state, _), key) in self.fixture.records().into_iter().zip(&self.fixture.log.keys) {
+        for ((state, _), key) in self
+            .fixture
+            .records()
+            .into_iter()
+            .zip(&self.fixture.log.keys)
+        {
             let is_oldest_of_key = state != State::Done && keys.insert(key);
             has_waiting |= state.is_waiting();
-            assert!(!(state == State::Blocked && is_oldest_of_key), "a free key is blocked");
-            let State::InFlight(delivery) = state else { continue };
+            assert!(
+                !(state == State::Blocked && is_oldest_of_key),
+                "a free key is blocked"
+            );
+            let State::InFlight(delivery) = state else {
+                continue;
+            };
             holders.insert((delivery.member.0, delivery.deadline));
             match self.config.order {
                 Order::Partition => assert!(holders.len() == 1 && !has_waiting, "{holders:?}"),
@@ -701,17 +881,27 @@ impl Checker {
     /// Invariants 1 and 4: what an operation other than a seek may do to each record.
     fn check_transitions(&self, before: &Fixture, operation: &Operation) {
         use Operation::{AckThrough, Acquire, DeadLetter, Expire, Offer, Settle, Trim, Withhold};
-        let Fixture { window, log, moment } = &self.fixture;
+        let Fixture {
+            window,
+            log,
+            moment,
+        } = &self.fixture;
         assert!(window.committed() >= before.window.committed());
         assert!(window.spans.next() >= before.window.spans.next());
         let may_expire = matches!(operation, Acquire { .. } | Expire);
         let offered = before.window.accepted_end()..window.accepted_end();
-        let is_withheld = |offset| window.next_withheld(offset).is_some_and(|w| w.start <= offset);
+        let is_withheld = |offset| {
+            window
+                .next_withheld(offset)
+                .is_some_and(|w| w.start <= offset)
+        };
         let is_excluded = |offset| match self.verdict(offset) {
             Verdict::Accept => false,
             Verdict::Filtered => offered.contains(&offset),
             Verdict::Withheld => offered.contains(&offset) && is_withheld(offset),
-            same_key => offered.clone().any(|new| new > offset && self.verdict(new) == same_key),
+            same_key => offered
+                .clone()
+                .any(|new| new > offset && self.verdict(new) == same_key),
         };
         let droppable = match self.config.overflow {
             _ if self.config.selects && !matches!(operation, Offer(_)) => 0..0,
@@ -760,7 +950,11 @@ impl Checker {
 
     /// Checks that no member sleeps while it could acquire.
     fn check_sleepers(&mut self) {
-        let Fixture { window, log, moment } = &mut self.fixture;
+        let Fixture {
+            window,
+            log,
+            moment,
+        } = &mut self.fixture;
         let wake = window.take_notifications().wake;
         self.sleepers.retain(|&(_, awaiting, until)| {
             !wake && until > moment.now && awaiting.is_none_or(|offset| offset >= log.end())
@@ -795,13 +989,20 @@ impl Checker {
             }
             self.check_sleepers();
             if let Some(&(_, _, until)) = self.sleepers.iter().find(|sleeper| sleeper.0 == A) {
-                assert!(until < Timestamp::MAX, "deadlock: {:?}", self.fixture.window);
+                assert!(
+                    until < Timestamp::MAX,
+                    "deadlock: {:?}",
+                    self.fixture.window
+                );
                 self.fixture.moment.now = until;
             }
             if self.fixture.clone().acquire(A, 0) == Acquired::Closed {
                 return;
             }
-            self.step(&Operation::Acquire { member: A.0, max: u64::MAX });
+            self.step(&Operation::Acquire {
+                member: A.0,
+                max: u64::MAX,
+            });
         }
         panic!("the records are never finished: {:?}", self.fixture.window);
     }

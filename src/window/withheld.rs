@@ -19,7 +19,10 @@ pub(crate) struct Withheld {
 
 impl Withheld {
     pub(crate) fn new(start: u64) -> Self {
-        Self { start, ranges: None }
+        Self {
+            start,
+            ranges: None,
+        }
     }
 
     /// Returns the offset after the last withheld record.
@@ -46,7 +49,11 @@ impl Withheld {
         if offset < self.start {
             return Some(0..self.start);
         }
-        self.ranges.as_ref()?.overlapping(offset..u64::MAX).next().cloned()
+        self.ranges
+            .as_ref()?
+            .overlapping(offset..u64::MAX)
+            .next()
+            .cloned()
     }
 
     /// Adds records. To bound the memory, it also withholds everything below `log_start`.
@@ -72,6 +79,8 @@ impl Withheld {
     /// Removes the records from `offset` on, because the group will receive them again.
     pub(super) fn truncate(&mut self, offset: u64) {
         self.start = self.start.min(offset);
-        self.ranges.iter_mut().for_each(|ranges| Arc::make_mut(ranges).remove(offset..u64::MAX));
+        self.ranges
+            .iter_mut()
+            .for_each(|ranges| Arc::make_mut(ranges).remove(offset..u64::MAX));
     }
 }

@@ -12,7 +12,9 @@ use crate::support::threaded_broker;
 /// Subscribes with a CPU set that must be refused, and checks that no trace of the member remains.
 fn spawn_error(cpus: &[usize]) -> Arc<io::Error> {
     let broker = threaded_broker();
-    let topic = broker.create_topic("ticks", TopicConfig::<u64>::new().partitions(2)).unwrap();
+    let topic = broker
+        .create_topic("ticks", TopicConfig::<u64>::new().partitions(2))
+        .unwrap();
     let group = topic.group("risk", GroupConfig::earliest()).unwrap();
     let member = MemberConfig::new("worker").executor(PinnedThreads::new(cpus.iter().copied()));
     let Err(Error::Spawn(error)) = group.subscribe_with(member, |_| |_| Ok(())) else {
@@ -27,7 +29,9 @@ fn allowed_cpus() -> Vec<usize> {
     use rustix::thread::{CpuSet, sched_getaffinity};
 
     let set = sched_getaffinity(None).unwrap();
-    (0..CpuSet::MAX_CPU).filter(|&cpu| set.is_set(cpu)).collect()
+    (0..CpuSet::MAX_CPU)
+        .filter(|&cpu| set.is_set(cpu))
+        .collect()
 }
 
 #[cfg(target_os = "linux")]
@@ -40,12 +44,21 @@ fn handler_runs_on_a_named_thread_with_the_requested_cpus() -> crate::support::T
         topic.publish(1)?;
         let member = MemberConfig::new("worker").executor(PinnedThreads::new(cpus.to_vec()));
         let (sender, receiver) = std::sync::mpsc::channel();
-        topic.group("risk", GroupConfig::earliest())?.subscribe(member, move |_| {
-            Ok(sender.send((std::thread::current(), allowed_cpus()))?)
-        })?;
+        topic
+            .group("risk", GroupConfig::earliest())?
+            .subscribe(member, move |_| {
+                Ok(sender.send((std::thread::current(), allowed_cpus()))?)
+            })?;
         let (thread, actual) = receiver.recv_timeout(crate::support::WATCHDOG).unwrap();
-        assert_eq!((thread.name(), &actual[..]), (Some("risk-ticks-worker"), cpus));
-        assert_eq!(allowed_cpus(), allowed, "the subscribing thread keeps its affinity");
+        assert_eq!(
+            (thread.name(), &actual[..]),
+            (Some("risk-ticks-worker"), cpus)
+        );
+        assert_eq!(
+            allowed_cpus(),
+            allowed,
+            "the subscribing thread keeps its affinity"
+        );
     }
     Ok(())
 }
@@ -61,7 +74,10 @@ fn invalid_cpu_set_fails_subscribe() {
         (vec![allowed_cpus()[0], usize::MAX], unavailable(usize::MAX)),
     ] {
         let error = spawn_error(&cpus);
-        assert_eq!((error.kind(), error.to_string()), (ErrorKind::InvalidInput, message));
+        assert_eq!(
+            (error.kind(), error.to_string()),
+            (ErrorKind::InvalidInput, message)
+        );
     }
 }
 

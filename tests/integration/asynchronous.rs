@@ -55,7 +55,9 @@ fn bounded_topic(broker: &Broker, name: &str, capacity: usize) -> Topic<u64> {
 }
 
 fn group_with(topic: &Topic<u64>, order: Order) -> Group<u64> {
-    let config = GroupConfig::earliest().order(order).retry(RetryPolicy::fixed(3, secs(1)));
+    let config = GroupConfig::earliest()
+        .order(order)
+        .retry(RetryPolicy::fixed(3, secs(1)));
     topic.group("g", config).unwrap()
 }
 
@@ -65,7 +67,10 @@ fn poll_with<F: Future + Unpin>(future: &mut F, waker: &Arc<CountingWaker>) -> P
 
 fn dead_letters(group: &Group<u64>) -> Vec<(u64, u32, &'static str)> {
     let dead_letters = group.dead_letters();
-    dead_letters.iter().map(|d| (*d.payload().unwrap(), d.attempts(), d.kind())).collect()
+    dead_letters
+        .iter()
+        .map(|d| (*d.payload().unwrap(), d.attempts(), d.kind()))
+        .collect()
 }
 
 mod publishing {
@@ -102,11 +107,16 @@ mod publishing {
     #[tokio::test(start_paused = true)]
     async fn single_producer_waits_for_capacity() -> TestResult {
         let broker = paused_broker();
-        let config = TopicConfig::<u64>::new().partitions(2).capacity(2).key(|value| value);
+        let config = TopicConfig::<u64>::new()
+            .partitions(2)
+            .capacity(2)
+            .key(|value| value);
         let (topic, mut producer) = broker.create_single_producer("t", config)?;
         let error = topic.publish_async(0).await.unwrap_err();
         assert!(matches!(error, PublishError::SingleProducer { value: 0 }));
-        let stream = group_with(&topic, Order::Partition).consumer("m")?.into_stream();
+        let stream = group_with(&topic, Order::Partition)
+            .consumer("m")?
+            .into_stream();
         let receive = stream.take(30).map(|delivery| {
             assert_eq!(topic.partition_for(&delivery), Some(delivery.partition()));
             let (value, receipt) = delivery.split();
@@ -116,7 +126,10 @@ mod publishing {
             for value in 0..10 {
                 producer.publish_async(value).await.unwrap();
             }
-            producer.publish_batch_async(&mut (10..30).collect()).await.unwrap();
+            producer
+                .publish_batch_async(&mut (10..30).collect())
+                .await
+                .unwrap();
         };
         let (mut values, ()) = finish(future::join(receive.collect::<Vec<_>>(), publish)).await;
         values.sort_unstable();
@@ -140,9 +153,18 @@ mod publishing {
             );
             assert_eq!((start.elapsed(), publish.into_inner()), (limit, None));
             let stats = &topic.stats().partitions[0];
-            assert_eq!((stats.blocked, stats.rejected), (u64::from(!limit.is_zero()), 1));
+            assert_eq!(
+                (stats.blocked, stats.rejected),
+                (u64::from(!limit.is_zero()), 1)
+            );
             let error = topic.publish_to_async(1, 3).await.unwrap_err();
-            assert!(matches!(error, PublishError::PartitionNotFound { value: 3, partition: 1 }));
+            assert!(matches!(
+                error,
+                PublishError::PartitionNotFound {
+                    value: 3,
+                    partition: 1
+                }
+            ));
         }
         Ok(())
     }
@@ -150,7 +172,10 @@ mod publishing {
     #[tokio::test(start_paused = true)]
     async fn waiting_publish_continues_when_a_record_expires() -> TestResult {
         let broker = paused_broker();
-        let config = TopicConfig::new().capacity(1).block(Duration::MAX).max_age(secs(9));
+        let config = TopicConfig::new()
+            .capacity(1)
+            .block(Duration::MAX)
+            .max_age(secs(9));
         let topic = broker.create_topic("t", config)?;
         group_with(&topic, Order::Partition);
         topic.publish_async(1).await?;
@@ -185,7 +210,11 @@ mod publishing {
                 }
                 unexpected => panic!("{unexpected:?}"),
             }
-            assert_eq!(Arc::strong_count(&new), 1, "a completed publish keeps no waker");
+            assert_eq!(
+                Arc::strong_count(&new),
+                1,
+                "a completed publish keeps no waker"
+            );
         }
         Ok(())
     }
@@ -213,7 +242,11 @@ mod cancellation {
         let topic = bounded_topic(&broker, "t", 2);
         let mut consumer = group_with(&topic, Order::Partition).consumer("m")?;
         let mut values = vec![1, 2, 3, 4];
-        assert!(timeout(secs(1), topic.publish_batch_async(&mut values)).await.is_err());
+        assert!(
+            timeout(secs(1), topic.publish_batch_async(&mut values))
+                .await
+                .is_err()
+        );
         assert_eq!(values, [3, 4]);
 
         let mut publish = topic.publish_async(5);
@@ -239,8 +272,13 @@ mod cancellation {
         drop(cancelled);
         assert_eq!(group.stats().partitions[0].in_flight, 0);
         assert!(wakers[1].take());
-        let Poll::Ready(Ok(batch)) = poll_with(&mut kept, &wakers[1]) else { panic!() };
-        assert_eq!(batch.iter().map(|r| (*r, r.attempt())).collect::<Vec<_>>(), [(7, 1)]);
+        let Poll::Ready(Ok(batch)) = poll_with(&mut kept, &wakers[1]) else {
+            panic!()
+        };
+        assert_eq!(
+            batch.iter().map(|r| (*r, r.attempt())).collect::<Vec<_>>(),
+            [(7, 1)]
+        );
         Ok(())
     }
 
@@ -360,9 +398,15 @@ mod cancellation {
         drop(first);
 
         assert_eq!(broker.state(), BrokerState::Stopped);
-        assert!(matches!(output.try_publish(1), Err(PublishError::Closed { .. })));
+        assert!(matches!(
+            output.try_publish(1),
+            Err(PublishError::Closed { .. })
+        ));
         let report = second.now_or_never().unwrap();
-        assert_eq!((report.unacked(), report.running_members), (1, vec!["t/g/m".into()]));
+        assert_eq!(
+            (report.unacked(), report.running_members),
+            (1, vec!["t/g/m".into()])
+        );
         tasks.recv().unwrap().run();
         assert_eq!(group.stats().counters.acked, 0);
         wait_until(|| store.load(&OffsetKey::new("g", "t", 0)).unwrap().is_some());
@@ -382,8 +426,14 @@ mod scheduling {
             topic.publish_batch(&mut (0..1000).collect())?;
             let mut consumer = group.consumer("m")?;
             let mut task = match driver {
-                "stream" => consumer.into_stream().for_each(async |d| d.ack().unwrap()).boxed(),
-                "run" => consumer.run(4, async |_| Ok(())).map(Result::unwrap).boxed(),
+                "stream" => consumer
+                    .into_stream()
+                    .for_each(async |d| d.ack().unwrap())
+                    .boxed(),
+                "run" => consumer
+                    .run(4, async |_| Ok(()))
+                    .map(Result::unwrap)
+                    .boxed(),
                 _ => Box::pin(async move {
                     while let Ok(batch) = consumer.recv_async(1).await {
                         batch.ack().unwrap();
@@ -469,7 +519,9 @@ mod scheduling {
     #[test]
     #[should_panic = "timers are disabled"]
     fn tokio_clock_needs_the_time_driver() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
         let _ = BrokerConfig::new().tokio_clock(runtime.handle().clone());
     }
 
@@ -478,7 +530,10 @@ mod scheduling {
         const COUNT: u64 = if cfg!(miri) { 10 } else { 2000 };
         for order in ORDERS {
             let broker = threaded_broker();
-            let config = TopicConfig::<u64>::new().partitions(2).capacity(4).key(|value| value);
+            let config = TopicConfig::<u64>::new()
+                .partitions(2)
+                .capacity(4)
+                .key(|value| value);
             let topic = broker.create_topic("t", config.block(Duration::MAX))?;
             let group = group_with(&topic, order);
             let ((to_test, by_thread), by_task) = (mpsc::channel(), RefCell::new(Vec::new()));
@@ -490,11 +545,16 @@ mod scheduling {
             let publisher = topic.clone();
             let thread = spawn_blocking(move || publisher.publish_batch(&mut (0..COUNT).collect()));
             let publish = async {
-                topic.publish_batch_async(&mut (COUNT..2 * COUNT).collect()).await.unwrap();
+                topic
+                    .publish_batch_async(&mut (COUNT..2 * COUNT).collect())
+                    .await
+                    .unwrap();
                 thread.await.unwrap().unwrap();
                 assert!(broker.close_async().await.is_drained());
             };
-            finish_within(WATCHDOG, future::join(member, publish)).await.0?;
+            finish_within(WATCHDOG, future::join(member, publish))
+                .await
+                .0?;
             let shares = [by_thread.try_iter().collect(), by_task.into_inner()];
             assert!(order != Order::Partition || shares.iter().all(|share| !share.is_empty()));
             let mut values = shares.concat();
@@ -523,7 +583,10 @@ mod stream {
             sleep(millis(value + 1)).await;
             let fails = is_first && [2, 5].contains(&value);
             let result = delivery.settle(if fails { Err("failed".into()) } else { Ok(()) });
-            assert_eq!(result.is_err(), order == Order::Partition && is_first && value > 2);
+            assert_eq!(
+                result.is_err(),
+                order == Order::Partition && is_first && value > 2
+            );
         });
         let ((), report) = finish(future::join(process, broker.close_async())).await;
         assert_eq!(report.groups[0].counters.acked, 8);
@@ -532,7 +595,10 @@ mod stream {
 
     #[tokio::test(start_paused = true)]
     async fn shared_order_redelivers_exactly_the_failed_records() {
-        assert_eq!(process_concurrently(Order::Shared).await, [0, 1, 2, 3, 4, 5, 6, 7, 2, 5]);
+        assert_eq!(
+            process_concurrently(Order::Shared).await,
+            [0, 1, 2, 3, 4, 5, 6, 7, 2, 5]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -569,9 +635,15 @@ mod stream {
         let topic = keyed_topic(&broker);
         let group = group_with(&topic, Order::Partition);
         topic.publish_batch(&mut vec![1, 2, 3])?;
-        let mut stream = group.consumer("first")?.with_cancellation(token.clone()).into_stream();
+        let mut stream = group
+            .consumer("first")?
+            .with_cancellation(token.clone())
+            .into_stream();
         let mut successor = group.consumer("second")?;
-        let (one, two) = (stream.next().await.unwrap(), stream.next().await.unwrap().split().1);
+        let (one, two) = (
+            stream.next().await.unwrap(),
+            stream.next().await.unwrap().split().1,
+        );
         token.cancel();
         assert!(stream.next().await.is_none() && stream.next().await.is_none());
         drop(stream);
@@ -590,7 +662,11 @@ mod stream {
 
         impl Clone for PanicOnClone {
             fn clone(&self) -> Self {
-                if self.0 { std::panic::resume_unwind(Box::new("failed")) } else { Self(false) }
+                if self.0 {
+                    std::panic::resume_unwind(Box::new("failed"))
+                } else {
+                    Self(false)
+                }
             }
         }
 
@@ -607,13 +683,22 @@ mod stream {
     #[tokio::test(start_paused = true)]
     async fn delivery_has_details_and_can_be_released() -> TestResult {
         let broker = Broker::with_config(BrokerConfig::new().clock(ManualClock::new()));
-        let config = TopicConfig::new().partitions(2).capacity(1).drop_oldest().timestamps();
+        let config = TopicConfig::new()
+            .partitions(2)
+            .capacity(1)
+            .drop_oldest()
+            .timestamps();
         let topic = broker.create_topic("t", config)?;
-        let mut stream = group_with(&topic, Order::Partition).consumer("m")?.into_stream();
+        let mut stream = group_with(&topic, Order::Partition)
+            .consumer("m")?
+            .into_stream();
         topic.publish_to(1, 6)?;
         topic.publish_to(1, 7)?;
         let delivery = stream.next().await.unwrap();
-        assert_eq!((delivery.to_string(), delivery.gap()), ("t/1@1 7".into(), 1));
+        assert_eq!(
+            (delivery.to_string(), delivery.gap()),
+            ("t/1@1 7".into(), 1)
+        );
         assert!(delivery.timestamp().is_some());
         delivery.release()?;
         assert_eq!(stream.next().await.unwrap().attempt(), 1);
@@ -643,30 +728,46 @@ mod run {
         for ((order, max_calls), limit) in cases.into_iter().flat_map(|c| [1, 2, 8].map(|n| (c, n)))
         {
             let broker = paused_broker();
-            let config = TopicConfig::<u64>::new().partitions(3).key_with(|value| value % 6);
+            let config = TopicConfig::<u64>::new()
+                .partitions(3)
+                .key_with(|value| value % 6);
             let topic = broker.create_topic("t", config)?;
             let group = group_with(&topic, order);
             (0..60).try_for_each(|value| topic.publish_to(value as u32 % 3, value).map(drop))?;
 
             let (running, peak) = (Cell::new(0), Cell::new(0));
             let finished = RefCell::new(BTreeMap::<u64, Vec<u64>>::new());
-            let run = group.consumer("m")?.run(limit, async |record: OwnedRecord<u64>| {
-                running.set(running.get() + 1);
-                peak.set(peak.get().max(running.get()));
-                // Later records would finish first if they were allowed to overlap.
-                sleep(millis(100 - *record)).await;
-                running.set(running.get() - 1);
-                if record.is_multiple_of(7) && record.attempt() == 1 {
-                    return Err("failed".into());
-                }
-                finished.borrow_mut().entry(*record % max_calls).or_default().push(*record);
-                Ok(())
-            });
+            let run = group
+                .consumer("m")?
+                .run(limit, async |record: OwnedRecord<u64>| {
+                    running.set(running.get() + 1);
+                    peak.set(peak.get().max(running.get()));
+                    // Later records would finish first if they were allowed to overlap.
+                    sleep(millis(100 - *record)).await;
+                    running.set(running.get() - 1);
+                    if record.is_multiple_of(7) && record.attempt() == 1 {
+                        return Err("failed".into());
+                    }
+                    finished
+                        .borrow_mut()
+                        .entry(*record % max_calls)
+                        .or_default()
+                        .push(*record);
+                    Ok(())
+                });
             finish(future::join(run, broker.close_async())).await.0?;
-            assert_eq!(peak.get(), limit.min(max_calls as usize), "{order:?} with {limit}");
+            assert_eq!(
+                peak.get(),
+                limit.min(max_calls as usize),
+                "{order:?} with {limit}"
+            );
             let expected =
                 (0..max_calls).map(|n| (n, Vec::from_iter((n..60).step_by(max_calls as usize))));
-            assert_eq!(finished.into_inner(), expected.collect(), "{order:?} with {limit}");
+            assert_eq!(
+                finished.into_inner(),
+                expected.collect(),
+                "{order:?} with {limit}"
+            );
         }
         Ok(())
     }
@@ -713,16 +814,25 @@ mod run {
             let config = GroupConfig::earliest().order(order).lease(secs(30));
             let group = topic.group("g", config.retry(RetryPolicy::fixed(3, Duration::ZERO)))?;
             topic.publish_batch(&mut vec![1, 2])?;
-            let run = group.consumer("m")?.run(1, async |record: OwnedRecord<u64>| {
-                let _live = live.clone();
-                assert_eq!(Arc::strong_count(&live), 2);
-                if *record == 1 { pending().await } else { Ok(()) }
-            });
+            let run = group
+                .consumer("m")?
+                .run(1, async |record: OwnedRecord<u64>| {
+                    let _live = live.clone();
+                    assert_eq!(Arc::strong_count(&live), 2);
+                    if *record == 1 {
+                        pending().await
+                    } else {
+                        Ok(())
+                    }
+                });
             let start = Instant::now();
             let (result, report) = finish(future::join(run, broker.close_async())).await;
             result?;
             assert_eq!(dead_letters(&group), [(1, 3, "LeaseExpired")]);
-            assert_eq!((report.groups[0].counters.acked, start.elapsed()), (1, secs(90)));
+            assert_eq!(
+                (report.groups[0].counters.acked, start.elapsed()),
+                (1, secs(90))
+            );
         }
         Ok(())
     }
@@ -732,9 +842,14 @@ mod run {
         let clock = ManualClock::new();
         let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
         let topic = keyed_topic(&broker);
-        let config = GroupConfig::earliest().lease(secs(1)).retry(RetryPolicy::immediate(1));
+        let config = GroupConfig::earliest()
+            .lease(secs(1))
+            .retry(RetryPolicy::immediate(1));
         let in_hook = clock.clone();
-        let group = topic.group("g", config.on_dead_letter(move |_| in_hook.advance(secs(2))))?;
+        let group = topic.group(
+            "g",
+            config.on_dead_letter(move |_| in_hook.advance(secs(2))),
+        )?;
         topic.publish_batch(&mut vec![1, 2])?;
         let mut consumer = group.consumer("m")?;
         let _expired = consumer.try_recv(1)?.detach();
@@ -775,7 +890,10 @@ mod run {
         let topic = keyed_topic(&broker);
         let group = group_with(&topic, Order::Partition);
         topic.publish_batch(&mut (1..=5).collect())?;
-        group.consumer("m")?.recv(5)?.nack(Failure::reject(std::fmt::Error))?;
+        group
+            .consumer("m")?
+            .recv(5)?
+            .nack(Failure::reject(std::fmt::Error))?;
         let handler = async |record: OwnedRecord<u64>| {
             sleep(secs(10)).await;
             match *record {
@@ -784,8 +902,17 @@ mod run {
                 _ => Ok(()),
             }
         };
-        assert!(timeout(secs(35), group.redrive_async(handler)).await.is_err());
-        let expected = [(5, 1, "Error"), (2, 2, "ParseIntError"), (3, 2, "Panic"), (4, 1, "Error")];
+        assert!(
+            timeout(secs(35), group.redrive_async(handler))
+                .await
+                .is_err()
+        );
+        let expected = [
+            (5, 1, "Error"),
+            (2, 2, "ParseIntError"),
+            (3, 2, "Panic"),
+            (4, 1, "Error"),
+        ];
         assert_eq!(dead_letters(&group), expected);
 
         let redrive = tokio::spawn(async move { group.redrive_async(handler).await });
@@ -797,7 +924,10 @@ mod run {
     async fn seek_does_not_overlap_calls_of_one_partition() -> TestResult {
         let broker = paused_broker();
         let topic = keyed_topic(&broker);
-        let (group, starts) = (group_with(&topic, Order::Partition), RefCell::new(Vec::new()));
+        let (group, starts) = (
+            group_with(&topic, Order::Partition),
+            RefCell::new(Vec::new()),
+        );
         topic.publish(7)?;
         let start = Instant::now();
         let mut run = pin!(group.consumer("m")?.run(4, |_| {
@@ -817,7 +947,10 @@ mod stages {
 
     /// Starts a stage with a backlog of 100 records and a slow sink behind a topic of capacity 2.
     fn start_pipeline(broker: &Broker, driver: &str) -> [Group<u64>; 2] {
-        let (from, to) = (bounded_topic(broker, "from", 100), bounded_topic(broker, "to", 2));
+        let (from, to) = (
+            bounded_topic(broker, "from", 100),
+            bounded_topic(broker, "to", 2),
+        );
         let groups = [&from, &to].map(|topic| group_with(topic, Order::Partition));
         let output = groups[0].output(&to).unwrap();
         let [stage, sink] = groups.each_ref().map(|group| group.consumer("m").unwrap());
@@ -869,7 +1002,10 @@ mod stages {
     async fn close_waits_for_the_deliveries_of_a_dropped_stream() -> TestResult {
         for is_acked in [true, false] {
             let broker = paused_broker();
-            let (from, to) = (bounded_topic(&broker, "from", 1), bounded_topic(&broker, "to", 1));
+            let (from, to) = (
+                bounded_topic(&broker, "from", 1),
+                bounded_topic(&broker, "to", 1),
+            );
             let group = group_with(&from, Order::Partition);
             let output = group.output(&to)?;
             from.publish(7)?;
@@ -877,7 +1013,12 @@ mod stages {
             let forward = async {
                 sleep(secs(1)).await;
                 output.publish_async(7).await.unwrap();
-                if is_acked { delivery.ack() } else { delivery.release() }.unwrap();
+                if is_acked {
+                    delivery.ack()
+                } else {
+                    delivery.release()
+                }
+                .unwrap();
             };
             let start = Instant::now();
             let (report, ()) = finish(future::join(broker.close_async(), forward)).await;
@@ -916,10 +1057,17 @@ mod stages {
         for driver in ["run", "run with a plain topic"] {
             let broker = paused_broker();
             let [stage, _] = start_pipeline(&broker, driver);
-            assert!(!finish(broker.close_timeout_async(secs(35))).await.is_drained());
+            assert!(
+                !finish(broker.close_timeout_async(secs(35)))
+                    .await
+                    .is_drained()
+            );
             sleep(secs(100_000)).await;
             let stats = stage.stats();
-            assert_eq!((stats.counters.acked, stats.unacked, stats.counters.retried), (5, 95, 0));
+            assert_eq!(
+                (stats.counters.acked, stats.unacked, stats.counters.retried),
+                (5, 95, 0)
+            );
             assert_eq!(stats.members, [], "{driver}");
         }
     }
@@ -927,7 +1075,10 @@ mod stages {
     #[tokio::test(start_paused = true)]
     async fn panic_after_a_publish_to_a_closed_broker_releases_the_record() -> TestResult {
         let broker = paused_broker();
-        let (from, to) = (bounded_topic(&broker, "from", 4), bounded_topic(&broker, "to", 4));
+        let (from, to) = (
+            bounded_topic(&broker, "from", 4),
+            bounded_topic(&broker, "to", 4),
+        );
         let group = group_with(&from, Order::Partition);
         let (consumer, output) = (group.consumer("m")?, group.output(&to)?);
         from.publish_batch(&mut vec![1, 2, 3])?;
@@ -937,7 +1088,10 @@ mod stages {
             future::ok(())
         }))
         .await;
-        assert!(matches!(result, Err(ringlog::Error::Incomplete { unacked: 3 })), "{result:?}");
+        assert!(
+            matches!(result, Err(ringlog::Error::Incomplete { unacked: 3 })),
+            "{result:?}"
+        );
         assert_eq!((dead_letters(&group), group.lag()), (vec![], 3));
         Ok(())
     }
@@ -958,7 +1112,10 @@ mod stages {
             Ok(())
         }))
         .await?;
-        assert_eq!((start.elapsed(), topic.stats().groups[0].counters.acked), (secs(0), 1));
+        assert_eq!(
+            (start.elapsed(), topic.stats().groups[0].counters.acked),
+            (secs(0), 1)
+        );
         Ok(())
     }
 }

@@ -45,7 +45,13 @@ fn slow_topic(broker: &Broker) -> Result<(Topic<u64>, Group<u64>), Error> {
     let topic = full_topic(broker, "slow")?;
     let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(20)));
     let sink = topic.group("sink", config)?;
-    sink.subscribe("m", |record| if record.attempt() == 1 { Err("busy".into()) } else { Ok(()) })?;
+    sink.subscribe("m", |record| {
+        if record.attempt() == 1 {
+            Err("busy".into())
+        } else {
+            Ok(())
+        }
+    })?;
     Ok((topic, sink))
 }
 
@@ -60,7 +66,10 @@ fn source(broker: &Broker, config: GroupConfig<u64>, count: u64) -> Result<Group
 #[track_caller]
 fn assert_no_attempt_used(group: &Group<u64>, acked: u64) {
     let counters = group.stats().counters;
-    assert_eq!((counters.acked, counters.retried, counters.dead_lettered), (acked, 0, 0));
+    assert_eq!(
+        (counters.acked, counters.retried, counters.dead_lettered),
+        (acked, 0, 0)
+    );
 }
 
 #[test]
@@ -69,7 +78,12 @@ fn error_from_a_full_topic_uses_no_attempt() {
     let ways: [Forward; 5] = [
         |target, value| Ok(target.try_publish(value).map(drop)?),
         |target, value| Ok(target.try_publish(value).map(drop).map_err(Error::from)?),
-        |target, value| Ok(target.try_publish(value).map(drop).map_err(io::Error::other)?),
+        |target, value| {
+            Ok(target
+                .try_publish(value)
+                .map(drop)
+                .map_err(io::Error::other)?)
+        },
         |target, value| {
             let result = target.try_publish(value).map(drop);
             result.map_err(|error| Failure::retry_after(millis(50), error))
@@ -77,7 +91,11 @@ fn error_from_a_full_topic_uses_no_attempt() {
         |target, value| {
             let token = CancellationToken::new();
             token.cancel();
-            Ok(target.clone().with_cancellation(token).publish(value).map(drop)?)
+            Ok(target
+                .clone()
+                .with_cancellation(token)
+                .publish(value)
+                .map(drop)?)
         },
     ];
 
@@ -115,9 +133,13 @@ fn error_from_a_full_topic_uses_no_attempt() {
 #[test]
 fn error_from_a_full_delay_queue_uses_no_attempt() -> TestResult {
     let simulator = Simulator::new(0);
-    let target = simulator.broker().create_topic("later", TopicConfig::new().delay_capacity(1))?;
+    let target = simulator
+        .broker()
+        .create_topic("later", TopicConfig::new().delay_capacity(1))?;
     let group = source(simulator.broker(), strict(), 3)?;
-    group.subscribe("m", move |record| Ok(target.publish_after(*record, secs(5))?))?;
+    group.subscribe("m", move |record| {
+        Ok(target.publish_after(*record, secs(5))?)
+    })?;
 
     simulator.advance(secs(20));
     assert_no_attempt_used(&group, 3);
@@ -151,7 +173,9 @@ fn other_failure_uses_an_attempt_while_a_topic_is_full() {
 #[test]
 fn batch_that_exceeds_the_capacity_of_its_target_is_forwarded() -> TestResult {
     let simulator = Simulator::new(0);
-    let target = simulator.broker().create_topic("target", TopicConfig::new().capacity(2))?;
+    let target = simulator
+        .broker()
+        .create_topic("target", TopicConfig::new().capacity(2))?;
     target.subscribe(|_| Ok(()))?;
     let group = source(simulator.broker(), strict(), 10)?;
     group.subscribe_batch("m", move |batch| {
@@ -187,7 +211,13 @@ fn cycle_of_full_topics_ends_with_a_dead_letter() -> TestResult {
         }
 
         simulator.broker().drain(secs(5))?;
-        assert_eq!(groups.iter().map(|group| group.dead_letters().len()).sum::<usize>(), 1);
+        assert_eq!(
+            groups
+                .iter()
+                .map(|group| group.dead_letters().len())
+                .sum::<usize>(),
+            1
+        );
     }
     Ok(())
 }
@@ -195,7 +225,9 @@ fn cycle_of_full_topics_ends_with_a_dead_letter() -> TestResult {
 #[test]
 fn own_topic_that_another_group_has_filled_uses_no_attempt() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(2))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().capacity(2))?;
     let mut slow = topic.consumer(GroupConfig::earliest())?;
     topic.publish_batch(&mut vec![0, 1])?;
     let group = topic.group("forward", strict())?;
@@ -216,7 +248,9 @@ fn own_topic_that_another_group_has_filled_uses_no_attempt() -> TestResult {
 fn pool_at_its_thread_limit_uses_no_attempt() -> TestResult {
     const STAGES: usize = 30;
     let clock = ManualClock::new();
-    let config = BrokerConfig::new().clock(clock.clone()).executor(Pool::with_max_threads(2, 4)?);
+    let config = BrokerConfig::new()
+        .clock(clock.clone())
+        .executor(Pool::with_max_threads(2, 4)?);
     let broker = Broker::with_config(config);
     let input = broker.create_topic("input", TopicConfig::new())?;
     let target = full_topic(&broker, "target")?;
@@ -250,7 +284,10 @@ fn redrive_into_a_full_topic_leaves_the_dead_letter_unchanged() -> TestResult {
     let group = source(&broker, strict(), 1)?;
     group.consumer("m")?.recv(1)?.nack("malformed")?;
 
-    assert_eq!(group.redrive(|record| Ok(target.try_publish(*record).map(drop)?))?, 0);
+    assert_eq!(
+        group.redrive(|record| Ok(target.try_publish(*record).map(drop)?))?,
+        0
+    );
     let dead_letter = &group.dead_letters()[0];
     assert_eq!((dead_letter.attempts(), dead_letter.kind()), (1, "Error"));
     Ok(())
@@ -259,7 +296,9 @@ fn redrive_into_a_full_topic_leaves_the_dead_letter_unchanged() -> TestResult {
 #[test]
 fn default_publish_outwaits_the_default_retries() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())?;
     let subscription = topic.subscribe(|record| match (*record, record.attempt()) {
         (0, ..=4) => Err("failed".into()),
         _ => Ok(()),
@@ -297,7 +336,9 @@ mod leases {
             let output = group.output(&target)?;
             topic.publish_batch(&mut vec![0, 1, 2])?;
 
-            f.join_with(&group, "m", move |record| Ok(output.publish(*record).map(drop)?));
+            f.join_with(&group, "m", move |record| {
+                Ok(output.publish(*record).map(drop)?)
+            });
             f.run();
             assert_no_attempt_used(&group, 3);
             Ok(())
@@ -310,7 +351,9 @@ mod leases {
         let (target, _) = slow_topic(simulator.broker())?;
         let group = source(simulator.broker(), strict().lease(secs(1)), 3)?;
         let member = MemberConfig::new("m").prefetch(3);
-        group.subscribe(member, move |record| Ok(target.publish(*record).map(drop)?))?;
+        group.subscribe(member, move |record| {
+            Ok(target.publish(*record).map(drop)?)
+        })?;
 
         simulator.run_until_idle();
         assert_no_attempt_used(&group, 3);
@@ -380,7 +423,11 @@ mod leases {
     fn leases_of_a_concurrent_stream_outlast_a_pending_output() -> TestResult {
         let simulator = Simulator::new(0);
         let (target, _) = slow_topic(simulator.broker())?;
-        let group = source(simulator.broker(), strict().order(Order::Shared).lease(secs(1)), 3)?;
+        let group = source(
+            simulator.broker(),
+            strict().order(Order::Shared).lease(secs(1)),
+            3,
+        )?;
         let output = group.output(&target)?;
         let deliveries = group.consumer("m")?.into_stream();
 
@@ -389,7 +436,11 @@ mod leases {
                 output.publish_async(**delivery).await.unwrap();
                 delivery.ack().unwrap();
             };
-            deliveries.map(forward).buffer_unordered(3).collect::<()>().await;
+            deliveries
+                .map(forward)
+                .buffer_unordered(3)
+                .collect::<()>()
+                .await;
         });
         assert_no_attempt_used(&group, 3);
         Ok(())
@@ -473,7 +524,11 @@ mod leases {
             let begin_wait = || {
                 let mut publish = output.publish_async(0);
                 let waker = Waker::from(Arc::<CountingWaker>::default());
-                assert!(publish.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+                assert!(
+                    publish
+                        .poll_unpin(&mut Context::from_waker(&waker))
+                        .is_pending()
+                );
                 publish
             };
 
@@ -505,10 +560,17 @@ mod leases {
 
             // Only the time outside of the waits counts.
             for _ in 0..3 {
-                assert_eq!(group.stats().counters.retried + group.dead_letters().len() as u64, 0);
+                assert_eq!(
+                    group.stats().counters.retried + group.dead_letters().len() as u64,
+                    0
+                );
                 let mut publish = output.publish_async(0);
                 let waker = Waker::from(Arc::<CountingWaker>::default());
-                assert!(publish.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+                assert!(
+                    publish
+                        .poll_unpin(&mut Context::from_waker(&waker))
+                        .is_pending()
+                );
 
                 simulator.advance(secs(5));
                 consume(&mut sink);
@@ -547,7 +609,11 @@ mod leases {
     fn run_drops_a_hung_call_and_keeps_one_that_waits_to_publish() -> TestResult {
         let simulator = Simulator::new(0);
         let (target, _) = slow_topic(simulator.broker())?;
-        let group = source(simulator.broker(), strict().order(Order::Shared).lease(secs(1)), 2)?;
+        let group = source(
+            simulator.broker(),
+            strict().order(Order::Shared).lease(secs(1)),
+            2,
+        )?;
         let start = simulator.now();
 
         let run = group.consumer("m")?.run(2, move |record| {
@@ -600,7 +666,10 @@ mod shutdown {
 
         let is_drained = close_during(&broker, || {
             // The thread may publish only while it has records.
-            assert!(matches!(target.publish(0), Err(PublishError::Closed { .. })));
+            assert!(matches!(
+                target.publish(0),
+                Err(PublishError::Closed { .. })
+            ));
             while let Ok(batch) = consumer.recv(7) {
                 if batch.iter().all(|record| target.publish(*record).is_ok()) {
                     batch.ack().unwrap();
@@ -617,7 +686,9 @@ mod shutdown {
         let broker = Broker::new();
         let (target, recorder) = recorded_topic(&broker)?;
         let mut consumer = source(&broker, strict(), 100)?.consumer("m")?;
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
 
         let task = runtime.spawn(async move {
             while let Ok(batch) = consumer.recv_async(1).await {
@@ -681,7 +752,10 @@ mod shutdown {
 
             let report = simulator.broker().close();
             assert!(report.is_drained(), "{report}");
-            assert_eq!((group.stats().counters.acked, group.dead_letters().len()), (2, 1));
+            assert_eq!(
+                (group.stats().counters.acked, group.dead_letters().len()),
+                (2, 1)
+            );
         }
         Ok(())
     }
@@ -744,13 +818,18 @@ mod shutdown {
     fn stream_forwards_its_last_chunk_during_a_close() -> TestResult {
         let broker = Broker::new();
         let (target, recorder) = recorded_topic(&broker)?;
-        let mut chunks = source(&broker, strict(), 15)?.consumer("m")?.into_stream().chunks(10);
+        let mut chunks = source(&broker, strict(), 15)?
+            .consumer("m")?
+            .into_stream()
+            .chunks(10);
 
         let forward = async move {
             while let Some(chunk) = chunks.next().await {
                 for delivery in chunk {
                     let result = target.publish_async(**delivery).await;
-                    delivery.settle(result.map(drop).map_err(Failure::from)).unwrap();
+                    delivery
+                        .settle(result.map(drop).map_err(Failure::from))
+                        .unwrap();
                 }
             }
         };
@@ -798,7 +877,9 @@ mod shutdown {
                 delivery.ack().unwrap();
             }
         };
-        assert!(close_during(&broker, || futures::executor::block_on(consume)));
+        assert!(close_during(&broker, || futures::executor::block_on(
+            consume
+        )));
         assert_no_attempt_used(&group, 3);
         Ok(())
     }
@@ -814,7 +895,9 @@ mod shutdown {
         thread::scope(|scope| {
             scope.spawn(|| {
                 let batch = consumer.recv(1).unwrap();
-                batch.settle(0, target.publish(0).map(drop).map_err(Failure::from)).unwrap();
+                batch
+                    .settle(0, target.publish(0).map(drop).map_err(Failure::from))
+                    .unwrap();
             });
             wait_until(|| target.stats().partitions[0].blocked == 1);
             close_during(&broker, || {
@@ -880,7 +963,10 @@ mod shutdown {
         let subscription = group.subscribe_batch("m", move |batch| {
             for record in batch {
                 let result = output.publish(*record).map(drop);
-                batch.settle(record.offset(), result.map_err(|error| error.to_string().into()))?;
+                batch.settle(
+                    record.offset(),
+                    result.map_err(|error| error.to_string().into()),
+                )?;
             }
             Ok(())
         })?;
@@ -895,7 +981,10 @@ mod shutdown {
 #[test]
 fn cancelled_publish_to_the_own_full_topic_ends_with_a_dead_letter() {
     each_driver(|f| {
-        let topic = f.simulator.broker().create_topic("t", TopicConfig::new().capacity(1))?;
+        let topic = f
+            .simulator
+            .broker()
+            .create_topic("t", TopicConfig::new().capacity(1))?;
         let group = topic.group("g", strict())?;
         let token = CancellationToken::new();
         token.cancel();
@@ -913,7 +1002,9 @@ fn cancelled_publish_to_the_own_full_topic_ends_with_a_dead_letter() {
 #[test]
 fn record_whose_output_never_fits_is_diagnosed_and_reported_by_a_close() -> TestResult {
     let simulator = Simulator::new(0);
-    let target = simulator.broker().create_topic("target", TopicConfig::new().capacity(1))?;
+    let target = simulator
+        .broker()
+        .create_topic("target", TopicConfig::new().capacity(1))?;
     target.subscribe(|_| Ok(()))?;
 
     let group = source(simulator.broker(), strict(), 1)?;
@@ -925,7 +1016,10 @@ fn record_whose_output_never_fits_is_diagnosed_and_reported_by_a_close() -> Test
     simulator.advance(secs(1));
 
     let diagnosis = group.diagnose(0)?.to_string();
-    assert!(diagnosis.contains("deferred by backpressure"), "{diagnosis}");
+    assert!(
+        diagnosis.contains("deferred by backpressure"),
+        "{diagnosis}"
+    );
 
     let report = simulator.broker().close();
     assert!(!report.is_drained(), "{report}");

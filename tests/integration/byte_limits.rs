@@ -89,7 +89,10 @@ fn live_payloads_stay_within_the_limit() -> TestResult {
             Ok::<_, Error>(peak)
         })?;
         assert_eq!(peak, Some(LIMIT), "{driver:?}");
-        assert_eq!((retained(&topic), live.load(SeqCst)), ((5000 - 256, LIMIT), LIMIT));
+        assert_eq!(
+            (retained(&topic), live.load(SeqCst)),
+            ((5000 - 256, LIMIT), LIMIT)
+        );
         assert_eq!(group.stats().counters.acked, 5000);
     }
     Ok(())
@@ -106,7 +109,11 @@ fn every_driver_receives_all_records_and_the_newest_stay_for_replay() {
         let mut values = member.values();
         values.sort_unstable();
         assert_eq!(values, Vec::from_iter(0..=20));
-        let expected = if f.capacity == 2 { (19, 19 + 20) } else { (18, 18 + 19 + 20) };
+        let expected = if f.capacity == 2 {
+            (19, 19 + 20)
+        } else {
+            (18, 18 + 19 + 20)
+        };
         assert_eq!((retained(&topic), log(&topic).dropped), (expected, 0));
         assert_eq!(group.seek(0, StartAt::Earliest)?, expected.0);
         f.run();
@@ -119,7 +126,10 @@ fn every_driver_receives_all_records_and_the_newest_stay_for_replay() {
 fn handler_stops_borrowing_each_record_that_it_acknowledges() -> TestResult {
     let (simulator, live) = (Simulator::new(0), Arc::<AtomicU64>::default());
     let topic = simulator.broker().create_topic("t", Frame::topic(3))?;
-    let (group, seen) = (topic.group("g", Frame::group())?, Arc::new(Mutex::new(Vec::new())));
+    let (group, seen) = (
+        topic.group("g", Frame::group())?,
+        Arc::new(Mutex::new(Vec::new())),
+    );
     topic.publish_batch(&mut Vec::from_iter((0..3).map(|_| Frame::new(1, &live))))?;
     let (output, counter, log) = (topic.clone(), live.clone(), seen.clone());
     group.subscribe("m", move |record| {
@@ -147,14 +157,25 @@ fn full_error_names_the_limit_that_ran_out_and_its_group() -> TestResult {
     assert!(error.to_string().starts_with(expected), "{error}");
     assert!(matches!(
         error,
-        PublishError::Full { value: 5, is_byte_limit: true, capacity: 10, .. }
+        PublishError::Full {
+            value: 5,
+            is_byte_limit: true,
+            capacity: 10,
+            ..
+        }
     ));
 
     topic.publish(4)?;
     let error = topic.try_publish(0).unwrap_err();
     let expected = "t/0 is full (capacity 1) because of group `queue`";
     assert!(error.to_string().starts_with(expected), "{error}");
-    let PartitionStats { bytes, max_bytes, blocked, rejected, .. } = log(&topic);
+    let PartitionStats {
+        bytes,
+        max_bytes,
+        blocked,
+        rejected,
+        ..
+    } = log(&topic);
     assert_eq!((bytes, max_bytes, blocked, rejected), (10, Some(10), 1, 2));
     Ok(())
 }
@@ -162,14 +183,27 @@ fn full_error_names_the_limit_that_ran_out_and_its_group() -> TestResult {
 #[test]
 fn heavy_record_or_panicking_weigher_returns_the_value() -> TestResult {
     let broker = Broker::new();
-    let weigher = |&value: &u64| if value == 7 { panic!("cannot weigh") } else { value };
+    let weigher = |&value: &u64| {
+        if value == 7 {
+            panic!("cannot weigh")
+        } else {
+            value
+        }
+    };
     let topic = broker.create_topic("t", TopicConfig::new().max_bytes(10, weigher))?;
     topic.publish(10)?;
     for (value, expected) in [(11, 11), (7, u64::MAX)] {
-        let results =
-            [topic.publish(value), futures::executor::block_on(topic.publish_async(value))];
+        let results = [
+            topic.publish(value),
+            futures::executor::block_on(topic.publish_async(value)),
+        ];
         for result in results {
-            let Err(PublishError::TooLarge { value: returned, weight, max_bytes: 10, .. }) = result
+            let Err(PublishError::TooLarge {
+                value: returned,
+                weight,
+                max_bytes: 10,
+                ..
+            }) = result
             else {
                 panic!("{result:?}");
             };
@@ -179,11 +213,17 @@ fn heavy_record_or_panicking_weigher_returns_the_value() -> TestResult {
     assert_eq!(retained(&topic), (0, 10));
 
     let mut values = vec![1, 2, 7, 3];
-    assert!(matches!(topic.publish_batch(&mut values), Err(PublishError::TooLarge { .. })));
+    assert!(matches!(
+        topic.publish_batch(&mut values),
+        Err(PublishError::TooLarge { .. })
+    ));
     assert_eq!((values, retained(&topic)), (vec![7, 3], (1, 3)));
     let mut values = vec![4, 5, 11, 3];
     let result = futures::executor::block_on(topic.publish_batch_async(&mut values));
-    assert!(matches!(result, Err(PublishError::TooLarge { weight: 11, .. })));
+    assert!(matches!(
+        result,
+        Err(PublishError::TooLarge { weight: 11, .. })
+    ));
     assert_eq!((values, retained(&topic)), (vec![11, 3], (3, 9)));
     Ok(())
 }
@@ -204,7 +244,10 @@ fn waiting_or_failed_publish_holds_no_reservation() -> TestResult {
     let token = CancellationToken::new();
     token.cancel();
     let result = topic.clone().with_cancellation(token).publish(2);
-    assert!(matches!(result, Err(PublishError::Cancelled { value: 2, .. })));
+    assert!(matches!(
+        result,
+        Err(PublishError::Cancelled { value: 2, .. })
+    ));
     assert_eq!(retained(&topic), (0, 7));
 
     consumer.try_recv(1)?.ack()?;
@@ -225,7 +268,10 @@ fn waiting_or_failed_publish_holds_no_reservation() -> TestResult {
 fn borrowed_record_neither_blocks_publishers_nor_keeps_later_records_alive() -> TestResult {
     let cases = [
         (Frame::topic(30).drop_oldest(), Frame::group()),
-        (Frame::topic(30), Frame::group().overflow(Overflow::DropOldest(2))),
+        (
+            Frame::topic(30),
+            Frame::group().overflow(Overflow::DropOldest(2)),
+        ),
     ];
     for (config, group) in cases {
         let (broker, live) = (Broker::new(), Arc::default());
@@ -256,7 +302,10 @@ fn drop_oldest_skips_removed_values_that_have_no_destructor() {
         topic.publish_batch(&mut vec![1, 2, 3, 4, 5])?;
         f.run();
         assert_eq!(member.values(), [4, 5]);
-        assert_eq!((group.stats().counters.skipped, log(&topic).dropped), (3, 3));
+        assert_eq!(
+            (group.stats().counters.skipped, log(&topic).dropped),
+            (3, 3)
+        );
         Ok(())
     });
 }
@@ -270,7 +319,11 @@ fn each_retention_rule_refunds_what_it_removes() -> TestResult {
     backlog.publish(6)?;
     assert!(matches!(
         backlog.try_publish(6),
-        Err(PublishError::Full { is_byte_limit: true, capacity: 10, .. })
+        Err(PublishError::Full {
+            is_byte_limit: true,
+            capacity: 10,
+            ..
+        })
     ));
 
     let unacked = create("unacked", limited(10).retention(RetentionPolicy::Unacked))?;
@@ -306,7 +359,10 @@ fn handler_that_waits_for_its_own_bytes_gets_would_deadlock() -> TestResult {
     while simulator.step() {}
     let errors = errors.get().unwrap();
     use PublishError::{Full, WouldDeadlock};
-    assert!(matches!(errors, [WouldDeadlock { .. }, Full { .. }]), "{errors:?}");
+    assert!(
+        matches!(errors, [WouldDeadlock { .. }, Full { .. }]),
+        "{errors:?}"
+    );
     Ok(())
 }
 
@@ -318,17 +374,25 @@ fn output_and_producer_wait_for_bytes() -> TestResult {
     let sink = broker.create_topic("sink", limited(10).block(Duration::ZERO))?;
     let stage = source.group("stage", GroupConfig::earliest())?;
     let output = stage.output(&sink)?;
-    stage.subscribe("m", move |value| output.publish(*value).map(drop).map_err(Into::into))?;
+    stage.subscribe("m", move |value| {
+        output.publish(*value).map(drop).map_err(Into::into)
+    })?;
     let last = sink.group("last", GroupConfig::earliest())?;
     last.subscribe("m", |_| Ok(()))?;
 
     producer.publish_batch(&mut vec![5, 5, 6])?;
     producer.publish_in_place(0, |value| *value += 7)?;
     let result = producer.publish_in_place(0, |value| *value += 11);
-    assert!(matches!(result, Err(PublishError::TooLarge { weight: 11, .. })));
+    assert!(matches!(
+        result,
+        Err(PublishError::TooLarge { weight: 11, .. })
+    ));
     broker.drain(secs(1)).unwrap();
     assert_eq!((retained(&source), retained(&sink)), ((3, 7), (3, 7)));
-    assert_eq!((last.stats().counters.acked, stage.stats().counters.retried), (4, 0));
+    assert_eq!(
+        (last.stats().counters.acked, stage.stats().counters.retried),
+        (4, 0)
+    );
     Ok(())
 }
 
@@ -337,12 +401,17 @@ fn stage_with_a_filter_retains_its_records_until_it_commits() {
     each_driver(|f| {
         let topic = f.topic(limited(20));
         let first = f.group(&topic, "first", GroupConfig::earliest())?;
-        let config = GroupConfig::earliest().after(["first"]).filter(|value| value % 2 == 0);
+        let config = GroupConfig::earliest()
+            .after(["first"])
+            .filter(|value| value % 2 == 0);
         let second = f.group(&topic, "second", config)?;
         let members = [f.join(&first, "m"), f.join(&second, "m")];
         f.publish(&topic, 1..=10);
         f.run();
-        assert_eq!((members[1].values(), retained(&topic)), (vec![2, 4, 6, 8, 10], (8, 19)));
+        assert_eq!(
+            (members[1].values(), retained(&topic)),
+            (vec![2, 4, 6, 8, 10], (8, 19))
+        );
         Ok(())
     });
 }
@@ -354,7 +423,10 @@ fn delayed_record_is_weighed_at_once_and_waits_for_bytes_when_due() -> TestResul
     let topic = simulator.broker().create_topic("t", limited(10))?;
     let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
     let result = topic.publish_after(11, millis(1));
-    assert!(matches!(result, Err(PublishError::TooLarge { value: 11, .. })));
+    assert!(matches!(
+        result,
+        Err(PublishError::TooLarge { value: 11, .. })
+    ));
     topic.publish_after(7, millis(1))?;
     topic.publish(6)?;
     simulator.advance(millis(1));
@@ -371,7 +443,11 @@ fn concurrent_publishers_leave_an_exact_count() -> TestResult {
     for (capacity, blocks) in [(1, false), (3, false), (64, false), (3, true), (64, true)] {
         let (broker, live) = (threaded_broker(), Arc::default());
         let config = Frame::topic(20).capacity(capacity);
-        let config = if blocks { config.block(WATCHDOG) } else { config.drop_oldest() };
+        let config = if blocks {
+            config.block(WATCHDOG)
+        } else {
+            config.drop_oldest()
+        };
         let topic = broker.create_topic("t", config)?;
         let group = topic.group("g", Frame::group())?;
         group.subscribe("m", |frame| {
@@ -386,7 +462,10 @@ fn concurrent_publishers_leave_an_exact_count() -> TestResult {
         broker.drain(WATCHDOG).unwrap();
         assert!(log(&topic).bytes <= 20);
         let counters = group.delete().unwrap().counters;
-        assert_eq!(counters.acked + if blocks { 0 } else { counters.skipped }, 3 * count);
+        assert_eq!(
+            counters.acked + if blocks { 0 } else { counters.skipped },
+            3 * count
+        );
         // Empty frames replace every page, so any weight or payload that remains has leaked.
         (0..4 * capacity).try_for_each(|_| topic.publish(Frame::new(0, &live)).map(drop))?;
         assert_eq!((log(&topic).bytes, live.load(SeqCst)), (0, 0));
@@ -402,13 +481,21 @@ fn invalid_settings_name_the_field() -> TestResult {
     };
     let config = BrokerConfig::new().auto_create(TopicConfig::new().max_bytes(1, |()| 1));
     let broker = Broker::with_config(config);
-    assert_eq!(field(broker.create_topic("t", limited(0)).unwrap_err()), "max_bytes");
-    assert_eq!(field(broker.create_topic("t", limited(u64::MAX)).unwrap_err()), "max_bytes");
+    assert_eq!(
+        field(broker.create_topic("t", limited(0)).unwrap_err()),
+        "max_bytes"
+    );
+    assert_eq!(
+        field(broker.create_topic("t", limited(u64::MAX)).unwrap_err()),
+        "max_bytes"
+    );
     assert_eq!(field(broker.topic::<u64>("t").unwrap_err()), "max_bytes");
     let topic = broker.create_topic("t", limited(1))?;
     let config = GroupConfig::latest().overflow(Overflow::DropNewest(1));
     assert_eq!(field(topic.group("g", config).unwrap_err()), "overflow");
-    let config = GroupConfig::latest().overflow(Overflow::DropOldest(1)).filter(|_| true);
+    let config = GroupConfig::latest()
+        .overflow(Overflow::DropOldest(1))
+        .filter(|_| true);
     assert_eq!(field(topic.group("g", config).unwrap_err()), "overflow");
     Ok(())
 }

@@ -25,10 +25,19 @@ fn drain_returns_at_the_last_commit_or_at_its_timeout() -> TestResult {
     topic.subscribe(|_| Ok(()))?;
     topic.publish(0)?;
 
-    assert!(matches!(simulator.broker().drain(secs(1)), Err(Error::TimedOut)));
-    assert_eq!((simulator.now().as_nanos(), group.lag()), (1_000_000_000, 1));
+    assert!(matches!(
+        simulator.broker().drain(secs(1)),
+        Err(Error::TimedOut)
+    ));
+    assert_eq!(
+        (simulator.now().as_nanos(), group.lag()),
+        (1_000_000_000, 1)
+    );
     simulator.broker().drain(secs(1)).unwrap();
-    assert_eq!((simulator.now().as_nanos(), group.lag()), (1_500_000_001, 0));
+    assert_eq!(
+        (simulator.now().as_nanos(), group.lag()),
+        (1_500_000_001, 0)
+    );
     Ok(())
 }
 
@@ -45,7 +54,9 @@ fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
         });
         let drain = |timeout| {
             let broker = f.simulator.broker().clone();
-            let is_drained = f.complete(async move { broker.drain_async(timeout).await }).is_ok();
+            let is_drained = f
+                .complete(async move { broker.drain_async(timeout).await })
+                .is_ok();
             (is_drained, f.simulator.now().as_nanos() / 1_000_000)
         };
         f.publish(&topic, [0]);
@@ -54,7 +65,10 @@ fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
 
         f.publish(&topic, [1]);
         let broker = f.simulator.broker().clone();
-        assert!(f.complete(async move { broker.close_async().await }).is_drained());
+        assert!(
+            f.complete(async move { broker.close_async().await })
+                .is_drained()
+        );
         assert_eq!(member.calls(), [(0, 1), (0, 2), (1, 1), (1, 2)]);
         // An async member ends by itself. A pull member stays until its owner drops it.
         f.run();
@@ -67,12 +81,19 @@ fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
 #[test]
 fn consumer_of_a_paused_group_is_woken_when_its_last_record_expires_after_close() -> TestResult {
     let (simulator, waker) = (Simulator::new(0), Arc::<CountingWaker>::default());
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().max_age(secs(10)))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().max_age(secs(10)))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let mut consumer = group.consumer("m")?;
     group.pause();
     topic.publish(0)?;
-    assert!(!simulator.broker().close_timeout(Duration::ZERO).is_drained());
+    assert!(
+        !simulator
+            .broker()
+            .close_timeout(Duration::ZERO)
+            .is_drained()
+    );
     assert!(waker.poll(&mut consumer).is_pending());
     waker.take();
     simulator.advance(secs(11));
@@ -87,25 +108,46 @@ fn close_delivers_accepted_records_and_refuses_new_work() {
     each_order(|order| {
         let simulator = Simulator::new(0);
         let broker = simulator.broker();
-        let topic = broker
-            .create_topic("t", handbook::topic::<u64>().key_with(|value| *value).partitions(2))?;
-        let (group, recorder) =
-            (topic.group("g", handbook::group().order(order))?, RecordingHandler::new());
+        let topic = broker.create_topic(
+            "t",
+            handbook::topic::<u64>()
+                .key_with(|value| *value)
+                .partitions(2),
+        )?;
+        let (group, recorder) = (
+            topic.group("g", handbook::group().order(order))?,
+            RecordingHandler::new(),
+        );
         group.subscribe_with("m", |_| recorder.handler())?;
         topic.publish_batch(&mut (0..100).collect())?;
         assert_eq!(broker.state(), BrokerState::Running);
 
         assert!(broker.close().is_drained());
-        assert_eq!((recorder.len(), broker.state()), (100, BrokerState::Stopped));
+        assert_eq!(
+            (recorder.len(), broker.state()),
+            (100, BrokerState::Stopped)
+        );
         assert!(group.stats().members.is_empty());
-        assert!(matches!(topic.publish(7), Err(PublishError::Closed { value: 7, .. })));
+        assert!(matches!(
+            topic.publish(7),
+            Err(PublishError::Closed { value: 7, .. })
+        ));
         assert!(matches!(
             broker.create_topic("u", TopicConfig::<u8>::new().key_with(|value| *value)),
             Err(Error::Closed)
         ));
-        assert!(matches!(topic.group("h", handbook::group().order(order)), Err(Error::Closed)));
-        assert!(matches!(group.subscribe("n", |_| Ok(())), Err(Error::Closed)));
-        assert!(matches!(broker.topic::<i32>("unknown"), Err(Error::TopicNotFound(_))));
+        assert!(matches!(
+            topic.group("h", handbook::group().order(order)),
+            Err(Error::Closed)
+        ));
+        assert!(matches!(
+            group.subscribe("n", |_| Ok(())),
+            Err(Error::Closed)
+        ));
+        assert!(matches!(
+            broker.topic::<i32>("unknown"),
+            Err(Error::TopicNotFound(_))
+        ));
         Ok(())
     });
 }
@@ -116,16 +158,24 @@ fn close_stops_after_two_seconds_and_reports_each_group() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(60)));
-    topic.group("failing", config.clone())?.subscribe("m", FlakyHandler::new(1).handler())?;
+    topic
+        .group("failing", config.clone())?
+        .subscribe("m", FlakyHandler::new(1).handler())?;
     topic.group("healthy", config)?.subscribe("m", |_| Ok(()))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
 
     // The second call returns the same report without waiting again.
     for _ in 0..2 {
         let report = simulator.broker().close();
-        let rows = report.groups.iter().map(|g| (&*g.name, g.counters.acked, g.unacked));
+        let rows = report
+            .groups
+            .iter()
+            .map(|g| (&*g.name, g.counters.acked, g.unacked));
         assert_eq!(Vec::from_iter(rows), [("failing", 0, 3), ("healthy", 3, 0)]);
-        assert_eq!((report.is_drained(), simulator.now().as_nanos()), (false, 2_000_000_000));
+        assert_eq!(
+            (report.is_drained(), simulator.now().as_nanos()),
+            (false, 2_000_000_000)
+        );
     }
     Ok(())
 }
@@ -136,8 +186,12 @@ fn close_without_a_limit_waits_for_a_long_backoff() {
     each_order(|order| {
         let simulator = Simulator::new(0);
         let topic = keyed_topic(simulator.broker());
-        let config = GroupConfig::earliest().order(order).retry(RetryPolicy::fixed(2, secs(3600)));
-        topic.group("g", config)?.subscribe("m", FlakyHandler::new(1).handler())?;
+        let config = GroupConfig::earliest()
+            .order(order)
+            .retry(RetryPolicy::fixed(2, secs(3600)));
+        topic
+            .group("g", config)?
+            .subscribe("m", FlakyHandler::new(1).handler())?;
         topic.publish(0)?;
         assert!(simulator.broker().close_timeout(Duration::MAX).is_drained());
         Ok(())
@@ -150,7 +204,9 @@ fn consumer_reads_its_backlog_after_close() {
     each_order(|order| {
         let simulator = Simulator::new(0);
         let topic = keyed_topic(simulator.broker());
-        let mut consumer = topic.group("g", GroupConfig::earliest().order(order))?.consumer("m")?;
+        let mut consumer = topic
+            .group("g", GroupConfig::earliest().order(order))?
+            .consumer("m")?;
         topic.publish_batch(&mut vec![0, 1])?;
         assert_eq!(simulator.broker().close().unacked(), 2);
         assert_eq!(consume(&mut consumer), [0, 1]);
@@ -174,8 +230,15 @@ fn dead_letter_hook_of_a_consumer_publishes_during_close() -> TestResult {
     std::thread::scope(|scope| {
         scope.spawn(|| broker.close());
         wait_until(|| broker.state() == BrokerState::Draining);
-        assert!(matches!(failed.publish(1), Err(PublishError::Closed { .. })));
-        consumer.recv(1).unwrap().nack(ringlog::Failure::reject("bad")).unwrap();
+        assert!(matches!(
+            failed.publish(1),
+            Err(PublishError::Closed { .. })
+        ));
+        consumer
+            .recv(1)
+            .unwrap()
+            .nack(ringlog::Failure::reject("bad"))
+            .unwrap();
     });
     assert_eq!(failed.stats().partitions[0].end, 1);
     Ok(())
@@ -183,8 +246,10 @@ fn dead_letter_hook_of_a_consumer_publishes_during_close() -> TestResult {
 
 #[test]
 fn drain_or_close_in_a_dead_letter_hook_does_not_wait_for_its_record() {
-    let calls: [fn(&Broker) -> bool; 2] =
-        [|broker| broker.drain(secs(60)).is_ok(), |broker| broker.close().is_drained()];
+    let calls: [fn(&Broker) -> bool; 2] = [
+        |broker| broker.drain(secs(60)).is_ok(),
+        |broker| broker.close().is_drained(),
+    ];
 
     for call in calls {
         each_driver_and_order(|f| {
@@ -199,7 +264,10 @@ fn drain_or_close_in_a_dead_letter_hook_does_not_wait_for_its_record() {
             topic.publish(0)?;
             f.run();
 
-            assert_eq!((results.try_recv(), f.simulator.now().as_nanos()), (Ok(false), 0));
+            assert_eq!(
+                (results.try_recv(), f.simulator.now().as_nanos()),
+                (Ok(false), 0)
+            );
             assert_eq!(group.dead_letters().len(), 1);
             Ok(())
         });
@@ -220,7 +288,9 @@ fn close_in_a_dead_letter_hook_does_not_wait_for_a_close_that_waits_for_the_hook
         let own = broker.clone();
         let first_close = std::thread::spawn(move || own.close());
         wait_until(|| broker.state() == BrokerState::Draining);
-        consumer.recv(1)?.nack(ringlog::Failure::reject("malformed"))?;
+        consumer
+            .recv(1)?
+            .nack(ringlog::Failure::reject("malformed"))?;
 
         assert!(first_close.join().unwrap().is_drained());
         Ok(())
@@ -230,10 +300,15 @@ fn close_in_a_dead_letter_hook_does_not_wait_for_a_close_that_waits_for_the_hook
 #[test]
 fn close_report_names_every_loss() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(2))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new().capacity(2))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
     let group = topic.group("g", GroupConfig::earliest().dead_letter_capacity(0))?;
-    group.consumer("m")?.recv(1)?.nack(ringlog::Failure::reject("bad"))?;
+    group
+        .consumer("m")?
+        .recv(1)?
+        .nack(ringlog::Failure::reject("bad"))?;
     assert_eq!(
         simulator.broker().close().to_string(),
         "closed with 1 unacknowledged record\n\
@@ -247,7 +322,9 @@ fn close_report_names_every_loss() -> TestResult {
 #[test]
 fn consumer_keeps_its_backlog_when_another_leaves_after_close() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().partitions(3))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().partitions(3))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let [mut first, mut second, mut third] = ["a", "b", "c"].map(|m| group.consumer(m).unwrap());
     let partition = group.stats().members[1].partitions[0];
@@ -285,7 +362,11 @@ fn finished_partition_does_not_stop_its_member_during_close() -> TestResult {
     let stage = source.group("stage", GroupConfig::earliest())?;
     let waker = Waker::from(Arc::new(PublishOnWake(stage.output(&sink)?)));
     let mut consumer = stage.consumer("m")?;
-    assert!(consumer.poll_ready(&mut Context::from_waker(&waker)).is_pending());
+    assert!(
+        consumer
+            .poll_ready(&mut Context::from_waker(&waker))
+            .is_pending()
+    );
 
     let report = broker.close();
     assert!(sink.stats().partitions[1].end > 0);
@@ -308,8 +389,15 @@ fn drain_and_close_follow_a_record_that_handlers_pass_between_topics() -> TestRe
             })?;
         }
         a.publish(20)?;
-        assert!(if close { broker.close().is_drained() } else { broker.drain(secs(1)).is_ok() });
-        assert_eq!([a, b].map(|topic| topic.stats().partitions[0].end), [11, 10]);
+        assert!(if close {
+            broker.close().is_drained()
+        } else {
+            broker.drain(secs(1)).is_ok()
+        });
+        assert_eq!(
+            [a, b].map(|topic| topic.stats().partitions[0].end),
+            [11, 10]
+        );
     }
     Ok(())
 }
@@ -323,7 +411,10 @@ fn drain_in_a_handler_does_not_wait_for_that_handler() -> TestResult {
     topic.subscribe(move |_| Ok(sender.send(broker.drain(secs(60)).is_ok())?))?;
     topic.publish(0)?;
     simulator.run_until_idle();
-    assert_eq!((results.try_recv(), simulator.now().as_nanos()), (Ok(false), 0));
+    assert_eq!(
+        (results.try_recv(), simulator.now().as_nanos()),
+        (Ok(false), 0)
+    );
     Ok(())
 }
 

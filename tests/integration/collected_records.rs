@@ -23,7 +23,9 @@ fn paused_broker() -> Broker {
 }
 
 fn topic(broker: &Broker, name: &str, partitions: u32) -> Topic<u64> {
-    let config = TopicConfig::<u64>::new().partitions(partitions).key_with(|value| *value);
+    let config = TopicConfig::<u64>::new()
+        .partitions(partitions)
+        .key_with(|value| *value);
     broker.create_topic(name, config).unwrap()
 }
 
@@ -32,7 +34,11 @@ fn ack_in_chunks(
     deliveries: impl Stream<Item = Delivery<u64>> + Send + 'static,
 ) -> JoinHandle<usize> {
     tokio::spawn(deliveries.chunks(100).fold(0, async |total, chunk| {
-        total + chunk.into_iter().map(|delivery| delivery.ack().unwrap()).count()
+        total
+            + chunk
+                .into_iter()
+                .map(|delivery| delivery.ack().unwrap())
+                .count()
     }))
 }
 
@@ -56,7 +62,9 @@ async fn close_ends_a_stream_that_holds_a_partial_chunk() -> TestResult {
 
             let mut tasks = Vec::new();
             for member in 0..members {
-                tasks.push(ack_in_chunks(group.consumer(format!("m{member}"))?.into_stream()));
+                tasks.push(ack_in_chunks(
+                    group.consumer(format!("m{member}"))?.into_stream(),
+                ));
             }
             topic.publish_batch(&mut (0..150).collect())?;
             close_at_once(&broker).await;
@@ -115,7 +123,9 @@ async fn close_ends_a_stage_and_its_upstream_group_that_both_hold_chunks() -> Te
     let broker = paused_broker();
     let topic = topic(&broker, "t", 1);
     let first = topic.group("first", GroupConfig::earliest())?;
-    let second = GroupConfig::earliest().after(["first"]).filter(|value| value % 2 == 0);
+    let second = GroupConfig::earliest()
+        .after(["first"])
+        .filter(|value| value % 2 == 0);
     let second = topic.group("second", second)?;
 
     let first = ack_in_chunks(first.consumer("m")?.into_stream());
@@ -151,8 +161,11 @@ async fn last_chunk_can_be_forwarded_to_a_topic_whose_consumer_also_holds_a_chun
         async move { Ok(result.map(drop)?) }
     }));
 
-    let task =
-        ack_in_chunks(sink.group("g", GroupConfig::earliest())?.consumer("m")?.into_stream());
+    let task = ack_in_chunks(
+        sink.group("g", GroupConfig::earliest())?
+            .consumer("m")?
+            .into_stream(),
+    );
     sink.publish(1000)?;
     source.publish_batch(&mut (0..150).collect())?;
     close_at_once(&broker).await;
@@ -165,7 +178,9 @@ async fn last_chunk_can_be_forwarded_to_a_topic_whose_consumer_also_holds_a_chun
 fn stage_that_holds_receipts_is_closed_when_its_upstream_group_has_no_member() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = topic(simulator.broker(), "t", 1);
-    let mut upstream = topic.group("first", GroupConfig::earliest())?.consumer("m")?;
+    let mut upstream = topic
+        .group("first", GroupConfig::earliest())?
+        .consumer("m")?;
     let stage = topic.group("second", GroupConfig::earliest().after(["first"]))?;
     let mut consumer = stage.consumer("m")?;
 
@@ -259,12 +274,18 @@ async fn run_retries_a_call_that_fails_during_the_close() -> TestResult {
     for order in ORDERS {
         let broker = paused_broker();
         let topic = topic(&broker, "t", 1);
-        let config = GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(2));
+        let config = GroupConfig::earliest()
+            .order(order)
+            .retry(RetryPolicy::immediate(2));
         let group = topic.group("g", config)?;
 
         tokio::spawn(group.consumer("m")?.run(4, async |record| {
             sleep(secs(1)).await;
-            if record.attempt() == 1 { Err("busy".into()) } else { Ok(()) }
+            if record.attempt() == 1 {
+                Err("busy".into())
+            } else {
+                Ok(())
+            }
         }));
         topic.publish(7)?;
         broker.close_timeout_async(Duration::ZERO).await;
@@ -330,9 +351,13 @@ async fn close_ends_a_stream_whose_partial_chunk_blocks_an_upstream_handler() ->
 async fn close_ends_streams_that_select_all_has_merged() -> TestResult {
     let broker = paused_broker();
     let topics = ["busy", "quiet"].map(|name| topic(&broker, name, 1));
-    let consumers = topics.each_ref().map(|topic| topic.consumer(GroupConfig::earliest()));
+    let consumers = topics
+        .each_ref()
+        .map(|topic| topic.consumer(GroupConfig::earliest()));
 
-    let task = ack_in_chunks(stream::select_all(consumers.map(|c| c.unwrap().into_stream())));
+    let task = ack_in_chunks(stream::select_all(
+        consumers.map(|c| c.unwrap().into_stream()),
+    ));
     topics[0].publish_batch(&mut (0..150).collect())?;
     let report = broker.close_timeout_async(secs(60)).await;
 
@@ -347,10 +372,15 @@ async fn close_does_not_end_a_stream_that_keeps_settling_its_records() -> TestRe
     let topic = topic(&broker, "t", 1);
     let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
 
-    tokio::spawn(group.consumer("m")?.into_stream().for_each_concurrent(8, async |delivery| {
-        sleep(secs(11)).await;
-        delivery.ack().unwrap();
-    }));
+    tokio::spawn(
+        group
+            .consumer("m")?
+            .into_stream()
+            .for_each_concurrent(8, async |delivery| {
+                sleep(secs(11)).await;
+                delivery.ack().unwrap();
+            }),
+    );
     topic.publish_batch(&mut vec![7; 5])?;
 
     let report = broker.close_timeout_async(secs(60)).await;
@@ -375,7 +405,9 @@ async fn close_that_times_out_ends_a_stream_that_waits_for_its_partial_chunk() -
         let report = broker.close_timeout_async(timeout).await;
         assert!(!report.is_drained(), "{report}");
 
-        let acked = tokio::time::timeout(secs(1), task).await.expect("the stream has ended");
+        let acked = tokio::time::timeout(secs(1), task)
+            .await
+            .expect("the stream has ended");
         assert_eq!(acked.unwrap(), 2);
     }
     Ok(())
@@ -394,13 +426,17 @@ async fn close_does_not_stop_an_idle_run_because_another_consumer_is_slow() -> T
 
     let results = sink.group("g", GroupConfig::earliest())?;
     tokio::spawn(results.consumer("m")?.run(1, async |_| Ok(())));
-    tokio::spawn(source.consumer(GroupConfig::earliest())?.run(1, move |record| {
-        let sink = sink.clone();
-        async move {
-            sleep(secs(50)).await;
-            Ok(sink.publish_async(*record).await.map(drop)?)
-        }
-    }));
+    tokio::spawn(
+        source
+            .consumer(GroupConfig::earliest())?
+            .run(1, move |record| {
+                let sink = sink.clone();
+                async move {
+                    sleep(secs(50)).await;
+                    Ok(sink.publish_async(*record).await.map(drop)?)
+                }
+            }),
+    );
 
     slow.publish(0)?;
     source.publish(0)?;
@@ -420,7 +456,11 @@ async fn close_does_not_stop_a_slow_consumer_that_receives_until_settled() -> Te
 
     tokio::spawn(async move {
         while let Ok(batch) = consumer.recv_async(1).await {
-            let time = if batch.offsets().start == 0 { secs(50) } else { secs(1) };
+            let time = if batch.offsets().start == 0 {
+                secs(50)
+            } else {
+                secs(1)
+            };
             let receipt = batch.detach();
             tokio::spawn(async move {
                 sleep(time).await;
@@ -459,12 +499,17 @@ async fn error_of_a_stalled_stream_counts_only_undelivered_records() -> TestResu
         let (report, ()) = tokio::join!(broker.close_timeout_async(secs(60)), async {
             let ends = tokio::join!(first.next(), second.next());
             assert!(matches!(ends, (None, None)));
-            collected.into_iter().for_each(|delivery| delivery.ack().unwrap());
+            collected
+                .into_iter()
+                .for_each(|delivery| delivery.ack().unwrap());
         });
 
         assert_eq!(report.unacked(), 1);
         for error in [first.error(), second.error()] {
-            assert!(matches!(error, Some(Error::Incomplete { unacked: 1 })), "{error:?}");
+            assert!(
+                matches!(error, Some(Error::Incomplete { unacked: 1 })),
+                "{error:?}"
+            );
         }
     }
     Ok(())
@@ -479,7 +524,9 @@ async fn stalled_stream_that_has_yielded_every_record_has_no_error() -> TestResu
 
     // The first record of this key holds up the second, so the close seals no topic.
     let keyed = topic(&broker, "keyed", 1);
-    let mut slow = keyed.consumer(GroupConfig::earliest().order(Order::Key))?.until_settled();
+    let mut slow = keyed
+        .consumer(GroupConfig::earliest().order(Order::Key))?
+        .until_settled();
     keyed.publish_batch(&mut vec![7, 7])?;
     let receipt = slow.try_recv(1)?.detach();
     topics[0].publish(0)?;
@@ -495,6 +542,10 @@ async fn stalled_stream_that_has_yielded_every_record_has_no_error() -> TestResu
     result?;
 
     assert!(report.is_drained(), "{report}");
-    assert!(busy.error().or(quiet.error()).is_none(), "{:?}", busy.error());
+    assert!(
+        busy.error().or(quiet.error()).is_none(),
+        "{:?}",
+        busy.error()
+    );
     Ok(())
 }

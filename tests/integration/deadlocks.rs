@@ -24,7 +24,10 @@ type PublishResult = Result<Position, PublishError<u64>>;
 
 /// Returns the settings of a topic whose publishers wait without a time limit.
 fn unlimited(capacity: usize) -> TopicConfig<u64> {
-    TopicConfig::<u64>::new().capacity(capacity).key_with(|value| *value).block(Duration::MAX)
+    TopicConfig::<u64>::new()
+        .capacity(capacity)
+        .key_with(|value| *value)
+        .block(Duration::MAX)
 }
 
 fn is_deadlock(result: &PublishResult) -> bool {
@@ -68,13 +71,25 @@ fn check_cycle(topics: &[Topic<u64>], config: &GroupConfig<u64>) -> TestResult {
     barrier.wait();
 
     let results = Vec::from_iter(results.iter().take(topics.len()));
-    assert_eq!(results.iter().filter(|result| is_deadlock(result)).count(), 1, "{results:?}");
-    assert_eq!(results.iter().filter(|result| result.is_err()).count(), 1, "{results:?}");
+    assert_eq!(
+        results.iter().filter(|result| is_deadlock(result)).count(),
+        1,
+        "{results:?}"
+    );
+    assert_eq!(
+        results.iter().filter(|result| result.is_err()).count(),
+        1,
+        "{results:?}"
+    );
     Ok(())
 }
 
 fn create_topics(broker: &Broker, count: usize, config: &TopicConfig<u64>) -> Vec<Topic<u64>> {
-    let create = |index| broker.create_topic(&format!("t{index}"), config.clone()).unwrap();
+    let create = |index| {
+        broker
+            .create_topic(&format!("t{index}"), config.clone())
+            .unwrap()
+    };
     (0..count).map(create).collect()
 }
 
@@ -84,14 +99,20 @@ fn one_handler_in_a_cycle_of_full_topics_gets_would_deadlock() {
         let limits = [
             (unlimited(1), GroupConfig::latest()),
             (unlimited(3).block(2 * WATCHDOG), GroupConfig::latest()),
-            (unlimited(8), GroupConfig::latest().overflow(Overflow::Block(2))),
+            (
+                unlimited(8),
+                GroupConfig::latest().overflow(Overflow::Block(2)),
+            ),
             (unlimited(8).max_bytes(2, |_| 1), GroupConfig::latest()),
             (unlimited(2), GroupConfig::latest().lease(2 * WATCHDOG)),
         ];
         for (topic, group) in limits {
             for (order, count) in ORDERS.into_iter().zip([2, 3, 2]) {
                 let broker = threaded_broker();
-                check_cycle(&create_topics(&broker, count, &topic), &group.clone().order(order))?;
+                check_cycle(
+                    &create_topics(&broker, count, &topic),
+                    &group.clone().order(order),
+                )?;
             }
         }
         Ok(())
@@ -108,11 +129,16 @@ fn cycle_is_found_on_a_pool_with_every_wait_strategy_and_across_brokers() {
         ];
         for config in configs {
             let broker = Broker::with_config(config);
-            check_cycle(&create_topics(&broker, 2, &unlimited(1)), &GroupConfig::latest())?;
+            check_cycle(
+                &create_topics(&broker, 2, &unlimited(1)),
+                &GroupConfig::latest(),
+            )?;
         }
 
         let brokers = [threaded_broker(), threaded_broker()];
-        let topics = brokers.each_ref().map(|broker| broker.create_topic("t", unlimited(1)));
+        let topics = brokers
+            .each_ref()
+            .map(|broker| broker.create_topic("t", unlimited(1)));
         check_cycle(&topics.map(Result::unwrap), &GroupConfig::latest())
     });
 }
@@ -132,11 +158,18 @@ fn handler_waits_for_one_whose_shorter_time_limit_ends_the_cycle() {
         patient.publish(0)?;
         limited.publish(0)?;
 
-        wait_until(|| [&patient, &limited].iter().all(|t| t.stats().partitions[0].blocked == 1));
+        wait_until(|| {
+            [&patient, &limited]
+                .iter()
+                .all(|t| t.stats().partitions[0].blocked == 1)
+        });
         clock.advance(secs(1));
 
         let error = results.recv().unwrap().unwrap_err();
-        assert!(matches!(error, PublishError::Full { .. } | PublishError::WouldDeadlock { .. }));
+        assert!(matches!(
+            error,
+            PublishError::Full { .. } | PublishError::WouldDeadlock { .. }
+        ));
         assert_eq!(results.recv().unwrap(), Ok(at(0, 1)));
         assert_eq!(limited.stats().partitions[0].rejected, 1);
         Ok(())
@@ -150,7 +183,10 @@ fn handler_waits_when_its_lease_will_pass_its_record_to_another_member() -> Test
     let group = topic.group("g", GroupConfig::latest().lease(secs(1)))?;
 
     let (sender, results) = mpsc::channel();
-    group.subscribe("first", forward(&topic, &Arc::new(Barrier::new(1)), &sender))?;
+    group.subscribe(
+        "first",
+        forward(&topic, &Arc::new(Barrier::new(1)), &sender),
+    )?;
     group.subscribe("second", |_| Ok(()))?;
     topic.publish(0)?;
     simulator.run_until_idle();
@@ -193,7 +229,13 @@ fn with_publishing_hook(
     let (sender, receiver) = mpsc::channel();
 
     let config = config.on_dead_letter(move |_| _ = sender.send(target().publish(1)));
-    (config, HookResults { receiver, _target: owner })
+    (
+        config,
+        HookResults {
+            receiver,
+            _target: owner,
+        },
+    )
 }
 
 /// The results of a hook's publishes.
@@ -214,8 +256,12 @@ fn hook_of_an_expired_lease_that_publishes_to_its_own_full_topic_gets_would_dead
     for order in ORDERS {
         for has_push_member in [false, true] {
             let simulator = Simulator::new(0);
-            let topic = simulator.broker().create_topic("t", unlimited(1).block(secs(60)))?;
-            let config = GroupConfig::latest().order(order).retry(RetryPolicy::immediate(1));
+            let topic = simulator
+                .broker()
+                .create_topic("t", unlimited(1).block(secs(60)))?;
+            let config = GroupConfig::latest()
+                .order(order)
+                .retry(RetryPolicy::immediate(1));
             let (config, results) = with_publishing_hook(config.lease(secs(1)), &topic);
             let group = topic.group("g", config)?;
 
@@ -243,8 +289,12 @@ fn hook_that_waits_for_its_own_consumer_to_receive_gets_would_deadlock() -> Test
         for ending in ["batch", "lease", "receipt"] {
             println!("{order:?} order, {ending}");
             let simulator = Simulator::new(0);
-            let topic = simulator.broker().create_topic("t", unlimited(8).block(secs(60)))?;
-            let config = GroupConfig::latest().order(order).retry(RetryPolicy::immediate(1));
+            let topic = simulator
+                .broker()
+                .create_topic("t", unlimited(8).block(secs(60)))?;
+            let config = GroupConfig::latest()
+                .order(order)
+                .retry(RetryPolicy::immediate(1));
             let config = config.lease(secs(1)).overflow(Overflow::Block(1));
             let (config, results) = with_publishing_hook(config, &topic);
             let mut consumer = topic.group("g", config)?.consumer("m")?;
@@ -265,7 +315,10 @@ fn hook_that_waits_for_its_own_consumer_to_receive_gets_would_deadlock() -> Test
             // A receipt does not borrow its consumer, which could receive on another thread.
             let result = results.try_recv().unwrap();
             if ending == "receipt" {
-                assert!(matches!(result, Err(PublishError::Full { .. })), "{result:?}");
+                assert!(
+                    matches!(result, Err(PublishError::Full { .. })),
+                    "{result:?}"
+                );
             } else {
                 assert!(is_deadlock(&result), "{result:?}");
             }
@@ -278,7 +331,9 @@ fn hook_that_waits_for_its_own_consumer_to_receive_gets_would_deadlock() -> Test
 fn hook_waits_for_an_earlier_record_only_if_another_thread_could_settle_it() -> TestResult {
     for is_in_flight in [true, false] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", unlimited(2).block(secs(60)))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", unlimited(2).block(secs(60)))?;
         let config = GroupConfig::latest().order(Order::Shared);
         let (config, results) = with_publishing_hook(config, &topic);
         let mut consumer = topic.group("g", config)?.consumer("m")?;
@@ -307,7 +362,13 @@ fn nested_hook_that_publishes_to_the_full_topic_of_the_outer_one_gets_would_dead
     let (config, results) = with_publishing_hook(GroupConfig::latest(), &topics[0]);
     let inner = std::sync::Mutex::new(topics[1].consumer(config)?);
     let mut outer = topics[0].consumer(GroupConfig::latest().on_dead_letter(move |_| {
-        inner.lock().unwrap().try_recv(1).unwrap().nack(Failure::reject("inner")).unwrap();
+        inner
+            .lock()
+            .unwrap()
+            .try_recv(1)
+            .unwrap()
+            .nack(Failure::reject("inner"))
+            .unwrap();
     }))?;
 
     topics[0].publish(0)?;
@@ -408,7 +469,10 @@ async fn one_async_handler_in_a_cycle_of_full_topics_gets_would_deadlock() -> Te
                 broker.drain_async(secs(60)).await?;
 
                 let errors = Vec::from_iter(results.try_iter().filter(Result::is_err));
-                assert!(matches!(&errors[..], [error] if is_deadlock(error)), "{errors:?}");
+                assert!(
+                    matches!(&errors[..], [error] if is_deadlock(error)),
+                    "{errors:?}"
+                );
             }
         }
     }
@@ -447,16 +511,20 @@ async fn cancelled_async_publish_is_no_part_of_a_cycle() -> TestResult {
     run_forwarder(&topics[0], (GroupConfig::latest(), 1), &topics[1], &sender)?;
 
     let target = topics[0].clone();
-    tokio::spawn(topics[1].consumer(GroupConfig::latest())?.run(1, move |record| {
-        let target = target.clone();
-        async move {
-            if *record == 0 {
-                let _ = timeout(millis(1), target.publish_async(1)).await;
-                sleep(secs(5)).await;
-            }
-            Ok(())
-        }
-    }));
+    tokio::spawn(
+        topics[1]
+            .consumer(GroupConfig::latest())?
+            .run(1, move |record| {
+                let target = target.clone();
+                async move {
+                    if *record == 0 {
+                        let _ = timeout(millis(1), target.publish_async(1)).await;
+                        sleep(secs(5)).await;
+                    }
+                    Ok(())
+                }
+            }),
+    );
     topics[0].publish(0)?;
     topics[1].publish(0)?;
 
@@ -510,10 +578,17 @@ fn handlers_that_unsubscribe_each_other_both_return() {
             })?);
         }
         subscriptions.get_or_init(|| all);
-        topics.iter().try_for_each(|topic| topic.publish(0).map(drop))?;
+        topics
+            .iter()
+            .try_for_each(|topic| topic.publish(0).map(drop))?;
 
         let errors = Vec::from_iter(results.iter().take(2).filter_map(Result::err));
-        assert!(errors.iter().any(|error| matches!(error, Error::WouldDeadlock)), "{errors:?}");
+        assert!(
+            errors
+                .iter()
+                .any(|error| matches!(error, Error::WouldDeadlock)),
+            "{errors:?}"
+        );
         Ok(())
     });
 }
@@ -527,7 +602,11 @@ fn handler_can_wait_to_unsubscribe_an_unrelated_member() -> TestResult {
     let (sender, results) = mpsc::channel();
     topic.subscribe(move |_| {
         let other = own.subscribe_with_config(GroupConfig::earliest(), |_| Ok(()))?;
-        Ok(sender.send(other.unsubscribe(secs(60)).map(|_| other.stats().counters.acked))?)
+        Ok(sender.send(
+            other
+                .unsubscribe(secs(60))
+                .map(|_| other.stats().counters.acked),
+        )?)
     })?;
     topic.publish(0)?;
     simulator.run_until_idle();
@@ -541,7 +620,12 @@ async fn cycle_is_found_although_one_handler_has_a_lease_that_its_wait_suspends(
     let broker = paused_broker();
     let topics = create_topics(&broker, 2, &unlimited(1));
     let (sender, results) = mpsc::channel();
-    run_forwarder(&topics[0], (GroupConfig::latest().lease(secs(10)), 1), &topics[1], &sender)?;
+    run_forwarder(
+        &topics[0],
+        (GroupConfig::latest().lease(secs(10)), 1),
+        &topics[1],
+        &sender,
+    )?;
     run_forwarder(&topics[1], (GroupConfig::latest(), 1), &topics[0], &sender)?;
 
     topics[0].publish(0)?;
@@ -558,9 +642,16 @@ async fn cycle_is_found_when_handlers_with_suspended_leases_occupy_their_member(
     for order in ORDERS {
         let broker = paused_broker();
         let topics = create_topics(&broker, 2, &unlimited(8));
-        let config = GroupConfig::latest().order(order).overflow(Overflow::Block(1));
+        let config = GroupConfig::latest()
+            .order(order)
+            .overflow(Overflow::Block(1));
         let (sender, results) = mpsc::channel();
-        run_forwarder(&topics[0], (config.clone().lease(secs(10)), 1), &topics[1], &sender)?;
+        run_forwarder(
+            &topics[0],
+            (config.clone().lease(secs(10)), 1),
+            &topics[1],
+            &sender,
+        )?;
         run_forwarder(&topics[1], (config, 1), &topics[0], &sender)?;
 
         for topic in &topics {
@@ -570,7 +661,11 @@ async fn cycle_is_found_when_handlers_with_suspended_leases_occupy_their_member(
         }
 
         broker.drain_async(secs(60)).await?;
-        assert_eq!(results.try_iter().filter(is_deadlock).count(), 1, "{order:?} order");
+        assert_eq!(
+            results.try_iter().filter(is_deadlock).count(),
+            1,
+            "{order:?} order"
+        );
     }
     Ok(())
 }
@@ -614,7 +709,9 @@ fn full_queue_of_the_own_group_is_a_deadlock_only_for_a_record_that_its_filter_a
     // The order of creation decides which of the two limits the publisher finds first.
     for names in [["own", "other"], ["other", "own"]] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", unlimited(8).block(secs(1)))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", unlimited(8).block(secs(1)))?;
         for name in names {
             let config = match name {
                 "own" => GroupConfig::latest()
@@ -640,8 +737,14 @@ fn full_queue_of_the_own_group_is_a_deadlock_only_for_a_record_that_its_filter_a
         simulator.run_until_idle();
 
         let (rejected, accepted) = results.try_recv().unwrap();
-        assert!(matches!(rejected, Err(PublishError::Full { .. })), "{rejected:?}");
-        assert!(matches!(accepted, Err(PublishError::WouldDeadlock { .. })), "{accepted:?}");
+        assert!(
+            matches!(rejected, Err(PublishError::Full { .. })),
+            "{rejected:?}"
+        );
+        assert!(
+            matches!(accepted, Err(PublishError::WouldDeadlock { .. })),
+            "{accepted:?}"
+        );
     }
     Ok(())
 }
@@ -650,7 +753,9 @@ fn full_queue_of_the_own_group_is_a_deadlock_only_for_a_record_that_its_filter_a
 fn full_queue_of_another_filtering_group_is_no_deadlock() -> TestResult {
     for names in [["own", "other"], ["other", "own"]] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", unlimited(8).block(secs(1)))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", unlimited(8).block(secs(1)))?;
         for name in names {
             let parity = u64::from(name == "other");
             let config = GroupConfig::<u64>::latest().filter(move |value| value % 2 == parity);
@@ -670,7 +775,10 @@ fn full_queue_of_another_filtering_group_is_no_deadlock() -> TestResult {
         simulator.run_until_idle();
 
         let result = results.try_recv().unwrap();
-        assert!(matches!(result, Err(PublishError::Full { .. })), "{result:?}");
+        assert!(
+            matches!(result, Err(PublishError::Full { .. })),
+            "{result:?}"
+        );
     }
     Ok(())
 }
@@ -682,7 +790,9 @@ async fn cycle_is_found_when_async_handlers_have_reached_max_in_flight() -> Test
             println!("{order:?} order, {count} topics");
             let broker = paused_broker();
             let topics = create_topics(&broker, count, &unlimited(8));
-            let config = GroupConfig::latest().overflow(Overflow::Block(1)).max_in_flight(1);
+            let config = GroupConfig::latest()
+                .overflow(Overflow::Block(1))
+                .max_in_flight(1);
             let (sender, results) = mpsc::channel();
 
             for (index, topic) in topics.iter().enumerate() {
@@ -694,7 +804,10 @@ async fn cycle_is_found_when_async_handlers_have_reached_max_in_flight() -> Test
             broker.drain_async(secs(60)).await?;
 
             let errors = Vec::from_iter(results.try_iter().filter(Result::is_err));
-            assert!(matches!(&errors[..], [error] if is_deadlock(error)), "{errors:?}");
+            assert!(
+                matches!(&errors[..], [error] if is_deadlock(error)),
+                "{errors:?}"
+            );
         }
     }
     Ok(())
@@ -704,7 +817,9 @@ async fn cycle_is_found_when_async_handlers_have_reached_max_in_flight() -> Test
 async fn async_handler_waits_when_another_call_can_free_a_place_in_flight() -> TestResult {
     let broker = paused_broker();
     let topic = broker.create_topic("t", unlimited(8))?;
-    let config = GroupConfig::latest().order(Order::Shared).overflow(Overflow::Block(1));
+    let config = GroupConfig::latest()
+        .order(Order::Shared)
+        .overflow(Overflow::Block(1));
     let (sender, results) = mpsc::channel();
     run_forwarder(&topic, (config.max_in_flight(2), 4), &topic, &sender)?;
 
@@ -735,11 +850,13 @@ fn close_in_a_handler_does_not_wait_for_a_publisher_that_waits_for_that_handler(
 
             let (own, input) = (broker.clone(), target.clone());
             let (sender, reports) = mpsc::channel();
-            target.group("g", GroupConfig::latest())?.subscribe("m", move |_| {
-                source.publish(0)?;
-                wait_until(|| !blocks_first || input.stats().partitions[0].blocked == 1);
-                Ok(sender.send(own.close_timeout(secs(60)))?)
-            })?;
+            target
+                .group("g", GroupConfig::latest())?
+                .subscribe("m", move |_| {
+                    source.publish(0)?;
+                    wait_until(|| !blocks_first || input.stats().partitions[0].blocked == 1);
+                    Ok(sender.send(own.close_timeout(secs(60)))?)
+                })?;
             target.publish(0)?;
 
             assert!(!reports.recv().unwrap().is_drained());
@@ -758,10 +875,19 @@ fn simulator_panics_in_an_endless_receive_although_a_lease_keeps_its_timer_busy(
         let group = topic.group("g", GroupConfig::latest().lease(secs(1)))?;
         let mut blocked = group.consumer("blocked")?;
         let mut sleeping = group.consumer("sleeping")?;
-        assert!(Arc::<CountingWaker>::default().poll(&mut sleeping).is_pending());
+        assert!(
+            Arc::<CountingWaker>::default()
+                .poll(&mut sleeping)
+                .is_pending()
+        );
 
         let panic = catch_unwind(AssertUnwindSafe(|| blocked.recv(1).is_ok())).unwrap_err();
-        assert!(panic.downcast_ref::<&str>().unwrap().starts_with("the simulation is"));
+        assert!(
+            panic
+                .downcast_ref::<&str>()
+                .unwrap()
+                .starts_with("the simulation is")
+        );
         Ok(())
     });
 }

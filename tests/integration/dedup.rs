@@ -33,7 +33,11 @@ fn retry_and_replay_to_another_member_repeat_no_effect() {
                 1 => Err("before the effect".into()),
                 _ => Ok(ledger.send(*record)?),
             })?;
-            if record.attempt() == 2 { Err("after the effect".into()) } else { Ok(()) }
+            if record.attempt() == 2 {
+                Err("after the effect".into())
+            } else {
+                Ok(())
+            }
         };
         let first = fixture.join_with(&group, "first", handler.clone());
         fixture.publish(&topic, 0..4);
@@ -57,8 +61,12 @@ fn retry_and_replay_to_another_member_repeat_no_effect() {
 fn redelivery_during_a_fenced_attempt_waits_for_its_outcome() -> TestResult {
     for fenced_attempt_succeeds in [true, false] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("payments", TopicConfig::<u64>::new())?;
-        let config = GroupConfig::earliest().lease(secs(10)).retry(RetryPolicy::fixed(9, secs(4)));
+        let topic = simulator
+            .broker()
+            .create_topic("payments", TopicConfig::<u64>::new())?;
+        let config = GroupConfig::earliest()
+            .lease(secs(10))
+            .retry(RetryPolicy::fixed(9, secs(4)));
         let group = topic.group("ledger", config)?;
         let (deduplicator, (sender, outcomes)) = (Deduplicator::new(100), mpsc::channel());
         let mut slow = group.consumer("slow")?;
@@ -73,7 +81,11 @@ fn redelivery_during_a_fenced_attempt_waits_for_its_outcome() -> TestResult {
 
         let _ = deduplicator.run(7, || {
             simulator.advance(secs(20));
-            if fenced_attempt_succeeds { Ok(()) } else { Err("failed".into()) }
+            if fenced_attempt_succeeds {
+                Ok(())
+            } else {
+                Err("failed".into())
+            }
         });
         let message = "another handler is processing the same idempotency key";
         let during = Vec::from_iter(outcomes.try_iter());
@@ -85,7 +97,10 @@ fn redelivery_during_a_fenced_attempt_waits_for_its_outcome() -> TestResult {
         assert_eq!(group.lag(), 1);
 
         simulator.advance(secs(20));
-        assert_eq!(Vec::from_iter(outcomes.try_iter()), [Ok(!fenced_attempt_succeeds)]);
+        assert_eq!(
+            Vec::from_iter(outcomes.try_iter()),
+            [Ok(!fenced_attempt_succeeds)]
+        );
         assert_eq!((group.lag(), group.stats().counters.acked), (0, 1));
     }
     Ok(())
@@ -182,13 +197,18 @@ fn concurrent_threads_run_each_key_once() {
             scope.spawn(|| {
                 barrier.wait();
                 for (n, count) in counts.iter().enumerate() {
-                    while deduplicator.run(key(n), || Ok(_ = count.fetch_add(1, SeqCst))).is_err() {
-                    }
+                    while deduplicator
+                        .run(key(n), || Ok(_ = count.fetch_add(1, SeqCst)))
+                        .is_err()
+                    {}
                 }
             });
         }
     });
-    assert!(counts.iter().all(|count| count.load(SeqCst) == 1), "{counts:?}");
+    assert!(
+        counts.iter().all(|count| count.load(SeqCst) == 1),
+        "{counts:?}"
+    );
 }
 
 #[test]
@@ -198,12 +218,24 @@ fn async_operation_is_remembered_only_when_it_has_succeeded() {
     // The `boxed` call also checks that the future is `Send`.
     let mut pending = deduplicator.run_async(7, std::future::pending).boxed();
     assert!(pending.as_mut().now_or_never().is_none());
-    assert!(deduplicator.run(7, || Ok(())).is_err(), "the key is in progress");
+    assert!(
+        deduplicator.run(7, || Ok(())).is_err(),
+        "the key is in progress"
+    );
     drop(pending);
 
     let failed = deduplicator.run_async(7, async || Err("unavailable".into()));
-    assert_eq!(failed.now_or_never().unwrap().unwrap_err().to_string(), "unavailable");
+    assert_eq!(
+        failed.now_or_never().unwrap().unwrap_err().to_string(),
+        "unavailable"
+    );
 
-    let runs = || deduplicator.run_async(7, async || Ok(())).now_or_never().unwrap().unwrap();
+    let runs = || {
+        deduplicator
+            .run_async(7, async || Ok(()))
+            .now_or_never()
+            .unwrap()
+            .unwrap()
+    };
     assert_eq!([runs(), runs()], [true, false]);
 }

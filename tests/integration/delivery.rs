@@ -13,19 +13,34 @@ use crate::support::*;
 #[test]
 fn each_group_gets_each_record_once_in_key_order() {
     each_driver_and_capacity(|f| {
-        let topic = f.topic(TopicConfig::new().partitions(3).key_with(|value| value % 10));
+        let topic = f.topic(
+            TopicConfig::new()
+                .partitions(3)
+                .key_with(|value| value % 10),
+        );
         let billing = topic.group("billing", GroupConfig::earliest())?;
         let audit = topic.group("audit", GroupConfig::earliest())?;
-        let members = [f.join(&billing, "a"), f.join(&billing, "b"), f.join(&audit, "a")];
+        let members = [
+            f.join(&billing, "a"),
+            f.join(&billing, "b"),
+            f.join(&audit, "a"),
+        ];
         f.publish(&topic, 0..100);
         f.run();
 
         for key in 0..10 {
             let expected: Vec<_> = (key..100).step_by(10).collect();
-            let [a, b, c] = members
-                .each_ref()
-                .map(|m| m.values().into_iter().filter(|v| v % 10 == key).collect::<Vec<_>>());
-            let (owner, other) = if topic.partition_for(&key) == Some(1) { (b, a) } else { (a, b) };
+            let [a, b, c] = members.each_ref().map(|m| {
+                m.values()
+                    .into_iter()
+                    .filter(|v| v % 10 == key)
+                    .collect::<Vec<_>>()
+            });
+            let (owner, other) = if topic.partition_for(&key) == Some(1) {
+                (b, a)
+            } else {
+                (a, b)
+            };
             assert_eq!((&owner, &other, &c), (&expected, &vec![], &expected));
         }
         assert!(members.iter().all(|member| !member.values().is_empty()));
@@ -67,8 +82,12 @@ fn groups_share_one_stored_value() -> TestResult {
         let mut consumer = topic.group(name, config)?.consumer("m")?;
         let batch = consumer.try_recv(1)?;
         let record = batch.iter().next().unwrap();
-        let seen =
-            (std::ptr::from_ref(record.value()), record.0, record.offset(), record.attempt());
+        let seen = (
+            std::ptr::from_ref(record.value()),
+            record.0,
+            record.offset(),
+            record.attempt(),
+        );
         batch.ack()?;
         Ok(seen)
     };
@@ -88,18 +107,29 @@ fn handler_receives_the_message_with_its_position() -> TestResult {
     topic.subscribe(recorder.handler())?;
     let log = lines.clone();
     topic.subscribe(move |record| {
-        log.lock().unwrap().push(format!("{record} in {}", record.topic()));
+        log.lock()
+            .unwrap()
+            .push(format!("{record} in {}", record.topic()));
         Ok(())
     })?;
 
     simulator.advance(secs(5));
-    let message = topic.message("created").with_key("alice").with_header("trace", "t-1");
+    let message = topic
+        .message("created")
+        .with_key("alice")
+        .with_header("trace", "t-1");
     assert_eq!(topic.publish_to(1, message)?, at(1, 0));
     simulator.run_until_idle();
 
     let message = &recorder.payloads()[0];
-    assert_eq!((message.id(), message.topic(), message.key()), ("m1", "orders", Some("alice")));
-    assert_eq!((message.header("trace"), message.created()), (Some("t-1"), simulator.now()));
+    assert_eq!(
+        (message.id(), message.topic(), message.key()),
+        ("m1", "orders", Some("alice"))
+    );
+    assert_eq!(
+        (message.header("trace"), message.created()),
+        (Some("t-1"), simulator.now())
+    );
     assert_eq!(*lines.lock().unwrap(), ["orders/1@0 created in orders"]);
     Ok(())
 }
@@ -124,7 +154,11 @@ fn delivery_state_and_commit_follow_each_step() {
         let (log, observe) = (during_calls.clone(), state.clone());
         f.join_with(&group, "m", move |record| {
             log.lock().unwrap().push(observe(record.offset()));
-            if *record == 0 { Ok(()) } else { Err("poison".into()) }
+            if *record == 0 {
+                Ok(())
+            } else {
+                Err("poison".into())
+            }
         });
 
         topic.publish(0)?;
@@ -136,8 +170,14 @@ fn delivery_state_and_commit_follow_each_step() {
         assert_eq!(state(1), (RetryScheduled, 1));
         f.advance(1);
         assert_eq!(state(1), (DeadLettered, 2));
-        assert_eq!(*during_calls.lock().unwrap(), [(InFlight, 0), (InFlight, 1), (InFlight, 1)]);
-        assert!(matches!(group.delivery_state(at(0, 2)), Err(Error::OffsetOutOfRange { .. })));
+        assert_eq!(
+            *during_calls.lock().unwrap(),
+            [(InFlight, 0), (InFlight, 1), (InFlight, 1)]
+        );
+        assert!(matches!(
+            group.delivery_state(at(0, 2)),
+            Err(Error::OffsetOutOfRange { .. })
+        ));
         Ok(())
     });
 }
@@ -148,7 +188,10 @@ fn record_that_the_group_did_not_acknowledge_is_not_reported_as_acked() {
 
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let config = TopicConfig::<u64>::new().capacity(3).drop_oldest().key_with(|_| 0_u8);
+        let config = TopicConfig::<u64>::new()
+            .capacity(3)
+            .drop_oldest()
+            .key_with(|_| 0_u8);
         let topic = simulator.broker().create_topic("t", config)?;
         let earliest = || GroupConfig::earliest().order(order);
 
@@ -164,14 +207,29 @@ fn record_that_the_group_did_not_acknowledge_is_not_reported_as_acked() {
         seeking.seek(0, StartAt::Offset(2))?;
 
         let rejecting = topic.group("rejecting", earliest())?;
-        rejecting.consumer("m")?.try_recv(1)?.nack(Failure::reject("malformed"))?;
+        rejecting
+            .consumer("m")?
+            .try_recv(1)?
+            .nack(Failure::reject("malformed"))?;
         assert_eq!(rejecting.take_dead_letters()?.len(), 1);
 
-        for group in [&overwritten, &late, &dropping, &filtering, &conflating, &seeking, &rejecting]
-        {
+        for group in [
+            &overwritten,
+            &late,
+            &dropping,
+            &filtering,
+            &conflating,
+            &seeking,
+            &rejecting,
+        ] {
             consume(&mut group.consumer("m")?);
             let offset = if group.name() == "overwritten" { 0 } else { 1 };
-            assert_eq!(group.delivery_state(at(0, offset))?, Passed, "{}", group.name());
+            assert_eq!(
+                group.delivery_state(at(0, offset))?,
+                Passed,
+                "{}",
+                group.name()
+            );
         }
 
         for group in [overwritten, seeking, rejecting] {
@@ -205,11 +263,23 @@ fn pause_stops_delivery_until_resume() {
 #[test]
 fn lag_is_reported_for_each_partition_and_in_total() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().partitions(2))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().partitions(2))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let mut consumer = group.consumer("m")?;
     topic.publish_batch(&mut vec![0; 5])?;
-    let lags = || (group.stats().partitions.iter().map(|p| p.lag).collect::<Vec<_>>(), group.lag());
+    let lags = || {
+        (
+            group
+                .stats()
+                .partitions
+                .iter()
+                .map(|p| p.lag)
+                .collect::<Vec<_>>(),
+            group.lag(),
+        )
+    };
 
     let batch = consumer.try_recv(2)?;
     assert_eq!(lags(), (vec![3, 2], 5));

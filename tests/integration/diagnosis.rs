@@ -16,15 +16,21 @@ use crate::support::*;
 const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
 
 fn keyed(capacity: usize) -> TopicConfig<u64> {
-    TopicConfig::new().capacity(capacity).key_with(|&value: &u64| value).block(secs(60))
+    TopicConfig::new()
+        .capacity(capacity)
+        .key_with(|&value: &u64| value)
+        .block(secs(60))
 }
 
 /// Returns the capacity, the group and the reason that a refused publish reports.
 fn refusal(topic: &Topic<u64>) -> (u64, Option<String>, Option<PartitionStatus>) {
     match topic.try_publish(9) {
-        Err(PublishError::Full { capacity, gating_group, reason, .. }) => {
-            (capacity, gating_group.map(|name| name.to_string()), reason)
-        }
+        Err(PublishError::Full {
+            capacity,
+            gating_group,
+            reason,
+            ..
+        }) => (capacity, gating_group.map(|name| name.to_string()), reason),
         other => panic!("{other:?}"),
     }
 }
@@ -41,7 +47,10 @@ fn diagnosis_and_publish_error_follow_each_state_of_the_slowest_group() -> TestR
         let check = |status| {
             simulator.run_until_idle();
             let diagnosis = group.diagnose(0).unwrap();
-            assert_eq!((diagnosis.status, diagnosis.offset, diagnosis.lag), (status, 0, 1));
+            assert_eq!(
+                (diagnosis.status, diagnosis.offset, diagnosis.lag),
+                (status, 0, 1)
+            );
             assert_eq!(refusal(&topic), (1, Some("slow".into()), Some(status)));
             assert_eq!(diagnosis.to_string().lines().count(), 1);
             diagnosis
@@ -59,14 +68,23 @@ fn diagnosis_and_publish_error_follow_each_state_of_the_slowest_group() -> TestR
         assert_eq!(in_flight.member.as_deref(), Some("worker"));
         assert!(in_flight.to_string().contains("worker"), "{in_flight}");
         batch.nack("failed")?;
-        let (failed, due) = (check(RetryScheduled), Timestamp::ZERO.saturating_add(secs(5)));
+        let (failed, due) = (
+            check(RetryScheduled),
+            Timestamp::ZERO.saturating_add(secs(5)),
+        );
         assert_eq!((failed.failed_attempts, failed.retry_at), (1, Some(due)));
 
         simulator.advance(secs(5));
         consumer.try_recv(1)?.ack()?;
         let done = group.diagnose(0)?;
-        assert_eq!((done.status, done.offset, done.lag, done.retry_at), (CaughtUp, 1, 0, None));
-        assert!(matches!(group.diagnose(1), Err(Error::PartitionNotFound(1))));
+        assert_eq!(
+            (done.status, done.offset, done.lag, done.retry_at),
+            (CaughtUp, 1, 0, None)
+        );
+        assert!(matches!(
+            group.diagnose(1),
+            Err(Error::PartitionNotFound(1))
+        ));
     }
     Ok(())
 }
@@ -84,15 +102,19 @@ fn publish_error_names_the_blocking_group_and_its_own_capacity() -> TestResult {
     topic.publish_batch(&mut vec![1, 2])?;
     assert_eq!(refusal(&topic), (2, Some("d".into()), Some(NoMember)));
     let message = topic.try_publish(9).unwrap_err().to_string();
-    assert!(message.contains("`d`") && message.contains("capacity 2"), "{message}");
+    assert!(
+        message.contains("`d`") && message.contains("capacity 2"),
+        "{message}"
+    );
     Ok(())
 }
 
 #[test]
 fn full_backlog_without_groups_has_no_reason() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic =
-        simulator.broker().create_topic("t", keyed(1).retention(RetentionPolicy::Backlog))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", keyed(1).retention(RetentionPolicy::Backlog))?;
     topic.publish(0)?;
     assert_eq!(refusal(&topic), (1, None, None));
     Ok(())
@@ -104,7 +126,9 @@ fn handler_sees_its_own_record_in_flight() {
         let topic = f.topic(TopicConfig::new());
         let group = topic.group("g", GroupConfig::latest())?;
         let (own, (sender, seen)) = (group.clone(), mpsc::channel());
-        f.join_with(&group, "m", move |_| Ok(sender.send((own.diagnose(0)?, own.stats().queued))?));
+        f.join_with(&group, "m", move |_| {
+            Ok(sender.send((own.diagnose(0)?, own.stats().queued))?)
+        });
         f.publish(&topic, [0]);
         f.run();
         let (diagnosis, queued) = seen.try_recv().unwrap();
@@ -137,10 +161,20 @@ fn publish_in_handler<R: Send + 'static>(
 
 #[track_caller]
 fn assert_deadlock(result: PublishResult, expected_partition: u32) {
-    let Err(PublishError::WouldDeadlock { value, topic, partition, group, .. }) = result else {
+    let Err(PublishError::WouldDeadlock {
+        value,
+        topic,
+        partition,
+        group,
+        ..
+    }) = result
+    else {
         panic!("{result:?}");
     };
-    assert_eq!((value, &*topic, partition, &*group), (2, "t", expected_partition, "g"));
+    assert_eq!(
+        (value, &*topic, partition, &*group),
+        (2, "t", expected_partition, "g")
+    );
 }
 
 // C-23, C-X8
@@ -153,8 +187,10 @@ fn handler_that_would_wait_for_itself_gets_an_error_at_once() -> TestResult {
             let simulator = Simulator::new(0);
             let topic = simulator.broker().create_topic("t", keyed(capacity))?;
             let config = GroupConfig::latest().order(order);
-            let group =
-                topic.group("g", overflow.into_iter().fold(config, GroupConfig::overflow))?;
+            let group = topic.group(
+                "g",
+                overflow.into_iter().fold(config, GroupConfig::overflow),
+            )?;
             let own = topic.clone();
             let results = publish_in_handler(&group, "m", move || {
                 let single = [own.publish(1), own.publish(2), own.try_publish(2)];
@@ -183,14 +219,24 @@ fn handler_on_a_thread_avoids_the_deadlock_by_publishing_to_another_topic() {
         let downstream = other.subscribe_with_config(mailbox::group(Block(1)), |_| Ok(()))?;
         let (group, own) = (topic.group("g", mailbox::group(Block(1)))?, topic.clone());
         let results = publish_in_handler(&group, "m", move || {
-            (own.publish(1).and(own.publish(2)), other.publish_batch(&mut vec![0; 20]))
+            (
+                own.publish(1).and(own.publish(2)),
+                other.publish_batch(&mut vec![0; 20]),
+            )
         });
         topic.publish(0)?;
         let (own_topic, other_topic) = results.recv().unwrap();
-        assert!(own_topic.as_ref().is_err_and(|error| error.to_string().contains("deadlock")));
+        assert!(
+            own_topic
+                .as_ref()
+                .is_err_and(|error| error.to_string().contains("deadlock"))
+        );
         assert_deadlock(own_topic, 0);
         broker.close();
-        assert_eq!((other_topic, downstream.stats().counters.acked), (Ok(()), 20));
+        assert_eq!(
+            (other_topic, downstream.stats().counters.acked),
+            (Ok(()), 20)
+        );
         Ok(())
     });
 }
@@ -199,10 +245,13 @@ fn handler_on_a_thread_avoids_the_deadlock_by_publishing_to_another_topic() {
 fn deadlock_on_another_partition_depends_on_the_member_that_reads_it() -> TestResult {
     for has_second_member in [false, true] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", keyed(1).partitions(2))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", keyed(1).partitions(2))?;
         let (group, own) = (topic.group("g", GroupConfig::latest())?, topic.clone());
-        let results =
-            publish_in_handler(&group, "m", move || own.publish_to(1, 1).and(own.publish_to(1, 2)));
+        let results = publish_in_handler(&group, "m", move || {
+            own.publish_to(1, 1).and(own.publish_to(1, 2))
+        });
         if has_second_member {
             group.subscribe("second", |_| Ok(()))?;
         }
@@ -271,7 +320,10 @@ fn handler_that_fills_the_window_cannot_wait_for_an_idle_member() -> TestResult 
     for order in [Order::Shared, Order::Key] {
         let simulator = Simulator::new(0);
         let topic = simulator.broker().create_topic("t", keyed(8))?;
-        let config = GroupConfig::latest().order(order).max_in_flight(1).overflow(Block(1));
+        let config = GroupConfig::latest()
+            .order(order)
+            .max_in_flight(1)
+            .overflow(Block(1));
         let (group, own) = (topic.group("g", config)?, topic.clone());
         let _idle = group.consumer("idle")?;
         let results = publish_in_handler(&group, "m", move || own.publish(1).and(own.publish(2)));

@@ -18,17 +18,24 @@ use crate::support::{CountingWaker, TestResult, WATCHDOG};
 fn backlog_in_one_partition_delays_another_by_a_few_calls() -> TestResult {
     for arrival in 0..20 {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", TopicConfig::new().partitions(2))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::new().partitions(2))?;
         (0..300).try_for_each(|value| topic.publish_to(0, value).map(drop))?;
         let (sender, partitions) = mpsc::channel();
-        topic.group("g", GroupConfig::earliest())?.subscribe("m", move |record| {
-            if record.partition() == 0 && *record == arrival {
-                topic.publish_to(1, 0)?;
-            }
-            Ok(sender.send(record.partition())?)
-        })?;
+        topic
+            .group("g", GroupConfig::earliest())?
+            .subscribe("m", move |record| {
+                if record.partition() == 0 && *record == arrival {
+                    topic.publish_to(1, 0)?;
+                }
+                Ok(sender.send(record.partition())?)
+            })?;
         simulator.run_until_idle();
-        let waited = partitions.try_iter().skip(arrival).position(|partition| partition == 1);
+        let waited = partitions
+            .try_iter()
+            .skip(arrival)
+            .position(|partition| partition == 1);
         assert!(waited.is_some_and(|calls| calls <= 8), "{waited:?}");
     }
     Ok(())
@@ -47,7 +54,10 @@ fn blocked_hook_delays_no_lease_on_another_topic() {
         };
 
         // An expired lease causes this dead letter, so a timer that ran hooks would now be stuck.
-        let (first, block_hook) = (broker.create_topic("first", TopicConfig::new())?, block(&hook));
+        let (first, block_hook) = (
+            broker.create_topic("first", TopicConfig::new())?,
+            block(&hook),
+        );
         let hooked = config.clone().retry(RetryPolicy::immediate(1));
         let hooked = first.group("g", hooked.on_dead_letter(move |_| block_hook()))?;
         let mut slow = hooked.consumer("slow")?;
@@ -58,8 +68,10 @@ fn blocked_hook_delays_no_lease_on_another_topic() {
         hook.wait();
 
         let second = broker.create_topic("second", TopicConfig::new())?;
-        let (group, block_handler) =
-            (second.group("g", config.retry(RetryPolicy::unlimited()))?, block(&handler));
+        let (group, block_handler) = (
+            second.group("g", config.retry(RetryPolicy::unlimited()))?,
+            block(&handler),
+        );
         group.subscribe("stuck", move |_| {
             block_handler();
             Ok(())
@@ -69,7 +81,10 @@ fn blocked_hook_delays_no_lease_on_another_topic() {
         handler.wait();
         clock.advance(2 * lease);
         let batch = standby.recv(1)?;
-        assert_eq!(Vec::from_iter(batch.iter().map(|r| (*r, r.attempt()))), [(2, 2)]);
+        assert_eq!(
+            Vec::from_iter(batch.iter().map(|r| (*r, r.attempt()))),
+            [(2, 2)]
+        );
         batch.ack()?;
 
         hook.wait();
@@ -85,9 +100,15 @@ fn consecutive_integer_keys_spread_like_a_random_hash() -> TestResult {
     let broker = Broker::new();
     let topic = broker.create_topic("t", TopicConfig::<u64>::new().partitions(64).key(|v| v))?;
     for first in [0, 1_000, 1 << 32] {
-        let used: HashSet<_> = (first..first + 64).map(|key| topic.partition_for(&key)).collect();
+        let used: HashSet<_> = (first..first + 64)
+            .map(|key| topic.partition_for(&key))
+            .collect();
         // A random hash uses 40.6 partitions on average, with a standard deviation of 2.5.
-        assert!((33..=48).contains(&used.len()), "{} partitions are used", used.len());
+        assert!(
+            (33..=48).contains(&used.len()),
+            "{} partitions are used",
+            used.len()
+        );
     }
     Ok(())
 }
@@ -96,7 +117,9 @@ fn consecutive_integer_keys_spread_like_a_random_hash() -> TestResult {
 fn simulation_with_jitter_depends_only_on_the_seed() -> TestResult {
     let run = |seed| {
         let simulator = Simulator::new(seed);
-        let topic = simulator.broker().create_topic("t", TopicConfig::<u8>::new().partitions(3))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::<u8>::new().partitions(3))?;
         let retry = RetryPolicy::exponential(3, Duration::from_millis(10)).jitter(0.5);
         let (sender, calls) = mpsc::channel();
         for name in ["a", "b"] {
@@ -143,22 +166,33 @@ fn async_publisher_that_never_waits_yields_to_other_tasks() -> TestResult {
             producer.publish_async(value).await.unwrap();
         }
     });
-    let tasks: [(_, Pin<&mut dyn Future<Output = ()>>); 3] =
-        [(&shared, publish_each), (&batched, publish_batches), (&single, produce_each)];
+    let tasks: [(_, Pin<&mut dyn Future<Output = ()>>); 3] = [
+        (&shared, publish_each),
+        (&batched, publish_batches),
+        (&single, produce_each),
+    ];
 
     for (topic, mut task) in tasks {
         let wakes = Arc::new(CountingWaker::default());
         let waker = Waker::from(wakes.clone());
         let mut ends = vec![0];
 
-        while task.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+        while task
+            .as_mut()
+            .poll(&mut Context::from_waker(&waker))
+            .is_pending()
+        {
             assert!(wakes.take());
             ends.push(topic.stats().partitions[0].end);
         }
         ends.push(RECORDS);
 
         assert_eq!(topic.stats().partitions[0].end, RECORDS);
-        assert!(ends.windows(2).all(|turn| (900..1100).contains(&(turn[1] - turn[0]))), "{ends:?}");
+        assert!(
+            ends.windows(2)
+                .all(|turn| (900..1100).contains(&(turn[1] - turn[0]))),
+            "{ends:?}"
+        );
     }
     Ok(())
 }

@@ -47,7 +47,12 @@ impl Backlog {
 
         topic.publish_batch(&mut (0..BACKLOG).collect())?;
         simulator.run_until_idle();
-        Ok(Self { _simulator: simulator, topic, group, filter_calls })
+        Ok(Self {
+            _simulator: simulator,
+            topic,
+            group,
+            filter_calls,
+        })
     }
 
     /// Polls until there is a result. Each poll must be short, and must ask for the next one.
@@ -58,7 +63,10 @@ impl Backlog {
         for _ in 0..BACKLOG {
             let result = poll(&mut Context::from_waker(&waker));
             let calls = self.filter_calls.swap(0, SeqCst);
-            assert!(calls <= MAX_CALLS_PER_POLL, "one poll has examined {calls} records");
+            assert!(
+                calls <= MAX_CALLS_PER_POLL,
+                "one poll has examined {calls} records"
+            );
 
             match result {
                 Poll::Ready(result) => return result,
@@ -115,7 +123,9 @@ fn push_member_yields() {
         let (executor, tasks) = mpsc::channel();
         let (sender, values) = mpsc::channel();
         let member = MemberConfig::new("m").executor(executor);
-        backlog.group.subscribe(member, move |record| Ok(sender.send(*record)?))?;
+        backlog
+            .group
+            .subscribe(member, move |record| Ok(sender.send(*record)?))?;
 
         let mut task = tasks.try_recv().unwrap();
         let value = backlog.complete(|cx| {
@@ -133,7 +143,11 @@ fn calls_that_cannot_yield_find_the_record() {
         |consumer| consumer.try_recv(1).is_ok(),
         |consumer| consumer.recv(1).is_ok(),
         |consumer| Select::new().ready(&mut [consumer]).is_ok(),
-        |consumer| Select::new().ready_timeout(&mut [consumer], secs(0)).is_ok(),
+        |consumer| {
+            Select::new()
+                .ready_timeout(&mut [consumer], secs(0))
+                .is_ok()
+        },
         |consumer| consumer.recv_timeout(1, secs(0)).is_ok(),
         |consumer| Select::new().try_ready(&mut [consumer]).is_ok(),
     ];
@@ -195,7 +209,10 @@ fn cancelled_receive_finds_the_record() {
         token.cancel();
         let mut consumer = backlog.group.consumer("m")?.with_cancellation(token);
 
-        assert_eq!(futures::executor::block_on(receive_offset(&mut consumer))?, LAST);
+        assert_eq!(
+            futures::executor::block_on(receive_offset(&mut consumer))?,
+            LAST
+        );
         Ok(())
     });
 }

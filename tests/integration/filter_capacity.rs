@@ -38,7 +38,10 @@ fn every_publish_method_passes_a_full_group_that_rejects_the_record() -> TestRes
         topic.publish_to(0, 3)?;
         topic.publish_batch(&mut vec![4, 5])?;
         topic.publish_async(6).now_or_never().unwrap()?;
-        topic.publish_batch_async(&mut vec![7, 8]).now_or_never().unwrap()?;
+        topic
+            .publish_batch_async(&mut vec![7, 8])
+            .now_or_never()
+            .unwrap()?;
         output.try_publish(9)?;
         topic.publish_after(11, millis(1))?;
         simulator.advance(millis(1));
@@ -60,8 +63,9 @@ fn every_publish_method_passes_a_full_group_that_rejects_the_record() -> TestRes
 #[test]
 fn single_producer_passes_a_full_group_that_rejects_the_record() -> TestResult {
     let simulator = Simulator::new(0);
-    let (topic, mut producer) =
-        simulator.broker().create_single_producer("t", TopicConfig::new())?;
+    let (topic, mut producer) = simulator
+        .broker()
+        .create_single_producer("t", TopicConfig::new())?;
     let group = multiples_of(&topic, 10)?;
     producer.publish_batch(&mut vec![0, 10])?;
 
@@ -82,7 +86,9 @@ fn single_producer_passes_a_full_group_that_rejects_the_record() -> TestResult {
 #[test]
 fn durable_topic_passes_a_full_group_that_rejects_the_record() -> TestResult {
     let simulator = Simulator::open(0, SimulatedDisk::new(0).storage(), BrokerConfig::new())?;
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().durable().capacity(4))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().durable().capacity(4))?;
     let group = multiples_of(&topic, 10)?;
     topic.publish_batch(&mut vec![0, 10])?;
 
@@ -98,7 +104,9 @@ fn durable_topic_passes_a_full_group_that_rejects_the_record() -> TestResult {
 #[test]
 fn record_must_pass_every_other_limit() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(4))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().capacity(4))?;
     multiples_of(&topic, 2)?;
     multiples_of(&topic, 3)?;
     topic.publish_batch(&mut vec![0, 6])?;
@@ -107,7 +115,10 @@ fn record_must_pass_every_other_limit() -> TestResult {
     assert!(is_full(topic.try_publish(3)));
     topic.try_publish(1)?;
     topic.try_publish(5)?;
-    assert!(is_full(topic.try_publish(7)), "the partition itself is full");
+    assert!(
+        is_full(topic.try_publish(7)),
+        "the partition itself is full"
+    );
     Ok(())
 }
 
@@ -123,7 +134,9 @@ fn matching_record_never_takes_the_place_of_a_rejected_one() -> TestResult {
     let start = Barrier::new(3);
     let publish_all = |value| {
         start.wait();
-        (0..ROUNDS).filter(|_| topic.try_publish(value).is_ok()).count() as u64
+        (0..ROUNDS)
+            .filter(|_| topic.try_publish(value).is_ok())
+            .count() as u64
     };
     let accepted = thread::scope(|scope| {
         let threads = [1, 2, 20].map(|value| scope.spawn(move || publish_all(value)));
@@ -143,7 +156,12 @@ fn full_error_names_the_group_that_a_rejected_record_waits_for() -> TestResult {
     topic.group("all", GroupConfig::latest().overflow(Overflow::Block(3)))?;
     topic.publish_batch(&mut vec![0, 10, 1])?;
 
-    let Err(PublishError::Full { gating_group, capacity, .. }) = topic.try_publish(2) else {
+    let Err(PublishError::Full {
+        gating_group,
+        capacity,
+        ..
+    }) = topic.try_publish(2)
+    else {
         panic!("the topic is not full");
     };
     assert_eq!((gating_group.as_deref(), capacity), (Some("all"), 3));
@@ -152,7 +170,13 @@ fn full_error_names_the_group_that_a_rejected_record_waits_for() -> TestResult {
 
 /// Returns the group that a `Full` error names, its limit, and whether that is the byte limit.
 fn cause<T, V>(result: Result<T, PublishError<V>>) -> (String, u64, bool) {
-    let Err(PublishError::Full { gating_group, capacity, is_byte_limit, .. }) = result else {
+    let Err(PublishError::Full {
+        gating_group,
+        capacity,
+        is_byte_limit,
+        ..
+    }) = result
+    else {
         panic!("the topic is not full");
     };
     (gating_group.unwrap().to_string(), capacity, is_byte_limit)
@@ -161,7 +185,9 @@ fn cause<T, V>(result: Result<T, PublishError<V>>) -> (String, u64, bool) {
 #[test]
 fn full_error_names_the_filtering_group_that_accepts_the_record() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().block(secs(0)))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().block(secs(0)))?;
     multiples_of(&topic, 2)?;
     multiples_of(&topic, 3)?;
     topic.publish_batch(&mut vec![0, 6])?;
@@ -170,7 +196,10 @@ fn full_error_names_the_filtering_group_that_accepts_the_record() -> TestResult 
         let expected = (value.to_string(), 2, false);
         assert_eq!(cause(topic.try_publish(value)), expected);
         assert_eq!(cause(topic.publish_batch(&mut vec![value])), expected);
-        assert_eq!(cause(topic.publish_async(value).now_or_never().unwrap()), expected);
+        assert_eq!(
+            cause(topic.publish_async(value).now_or_never().unwrap()),
+            expected
+        );
     }
     Ok(())
 }
@@ -178,7 +207,9 @@ fn full_error_names_the_filtering_group_that_accepts_the_record() -> TestResult 
 #[test]
 fn full_error_names_the_byte_limit_that_a_rejected_record_waits_for() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().max_bytes(10, |_| 5))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().max_bytes(10, |_| 5))?;
     topic.group("slow", GroupConfig::latest())?;
     topic.publish(1)?;
 
@@ -195,7 +226,9 @@ fn full_error_names_the_byte_limit_that_a_rejected_record_waits_for() -> TestRes
 #[test]
 fn rejected_records_use_no_capacity_before_they_are_stored() -> TestResult {
     let simulator = Simulator::open(0, SimulatedDisk::new(0).storage(), BrokerConfig::new())?;
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().durable())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().durable())?;
     let group = multiples_of(&topic, 10)?;
     let mut consumer = group.consumer("m")?;
 
@@ -220,6 +253,9 @@ fn stage_with_a_filter_cannot_block_publishers() -> TestResult {
     topic.group("first", GroupConfig::latest())?;
 
     let stage = GroupConfig::latest().after(["first"]).filter(|_| false);
-    assert_eq!(invalid_field(topic.group("g", stage.overflow(Overflow::Block(2)))), "overflow");
+    assert_eq!(
+        invalid_field(topic.group("g", stage.overflow(Overflow::Block(2)))),
+        "overflow"
+    );
     Ok(())
 }

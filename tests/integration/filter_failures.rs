@@ -24,7 +24,10 @@ fn dead_letters(group: &Group<u64>, message: &str) -> Vec<(u64, u32)> {
     let mut found = Vec::new();
     for dead_letter in group.dead_letters() {
         assert_eq!(dead_letter.kind(), "Panic");
-        assert!(dead_letter.error().to_string().contains(message), "{dead_letter}");
+        assert!(
+            dead_letter.error().to_string().contains(message),
+            "{dead_letter}"
+        );
         found.push((*dead_letter.payload().unwrap(), dead_letter.attempts()));
     }
     found
@@ -50,8 +53,12 @@ fn record_whose_filter_panics_is_retried_and_dead_lettered() {
 #[test]
 fn filter_that_panics_on_a_publisher_fails_the_record_and_keeps_the_gap() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(4))?;
-    let config = GroupConfig::latest().filter(even_or_panic).overflow(Overflow::DropOldest(2));
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().capacity(4))?;
+    let config = GroupConfig::latest()
+        .filter(even_or_panic)
+        .overflow(Overflow::DropOldest(2));
     let group = topic.group("g", config.retry(RetryPolicy::immediate(1)))?;
 
     // The first record is dropped, and the next two are copied.
@@ -75,7 +82,9 @@ fn retry_applies_the_filter_that_has_panicked() {
                 value.is_multiple_of(2)
             };
             let topic = f.topic(TopicConfig::new());
-            let config = GroupConfig::latest().filter(filter).retry(RetryPolicy::immediate(2));
+            let config = GroupConfig::latest()
+                .filter(filter)
+                .retry(RetryPolicy::immediate(2));
             let group = f.group(&topic, "g", config)?;
             let member = f.join(&group, "m");
             f.publish(&topic, [value]);
@@ -83,7 +92,10 @@ fn retry_applies_the_filter_that_has_panicked() {
 
             assert_eq!(member.calls(), calls);
             let counters = group.stats().counters;
-            assert_eq!((counters.filtered, counters.retried, group.lag()), (filtered, 1, 0));
+            assert_eq!(
+                (counters.filtered, counters.retried, group.lag()),
+                (filtered, 1, 0)
+            );
             Ok(())
         });
     }
@@ -94,11 +106,17 @@ fn receive_returns_although_a_filter_fails_without_limit_or_backoff() {
     each_order(|order| {
         let simulator = Simulator::new(0);
         let topic = keyed_topic(simulator.broker());
-        let config = GroupConfig::latest().filter(even_or_panic).retry(RetryPolicy::unlimited());
+        let config = GroupConfig::latest()
+            .filter(even_or_panic)
+            .retry(RetryPolicy::unlimited());
         let mut consumer = topic.consumer(config.order(order))?;
         topic.publish_batch(&mut vec![1, 2])?;
 
-        let expected = if order == Order::Partition { vec![] } else { vec![2] };
+        let expected = if order == Order::Partition {
+            vec![]
+        } else {
+            vec![2]
+        };
         assert_eq!(consume(&mut consumer), expected);
         assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
         Ok(())
@@ -110,7 +128,11 @@ fn deeply_nested_filters_deliver_no_rejected_record() -> TestResult {
     let simulator = Simulator::new(0);
     let mut topics = Vec::new();
     for name in ["a", "b", "c", "d"] {
-        topics.push(simulator.broker().create_topic(name, TopicConfig::<u64>::new())?);
+        topics.push(
+            simulator
+                .broker()
+                .create_topic(name, TopicConfig::<u64>::new())?,
+        );
     }
 
     // Each filter publishes past the limit of the next group, which calls that group's filter.
@@ -123,7 +145,9 @@ fn deeply_nested_filters_deliver_no_rejected_record() -> TestResult {
             }
             false
         };
-        let config = GroupConfig::latest().filter(reject_all).overflow(Overflow::Block(1));
+        let config = GroupConfig::latest()
+            .filter(reject_all)
+            .overflow(Overflow::Block(1));
         groups.push(topic.group("g", config.retry(RetryPolicy::immediate(2)))?);
     }
     topics[0].publish(0)?;
@@ -140,7 +164,9 @@ fn deeply_nested_filters_deliver_no_rejected_record() -> TestResult {
 fn record_whose_key_function_panics_in_conflation_is_dead_lettered() {
     each_driver(|f| {
         let topic = f.topic(TopicConfig::new().key_with(last_digit_or_panic));
-        let config = GroupConfig::latest().conflate().retry(RetryPolicy::immediate(2));
+        let config = GroupConfig::latest()
+            .conflate()
+            .retry(RetryPolicy::immediate(2));
         let group = f.group(&topic, "g", config)?;
         f.publish(&topic, [9, 6, 16]);
         let member = f.join(&group, "m");
@@ -157,7 +183,10 @@ fn record_whose_key_function_panics_in_conflation_is_dead_lettered() {
 fn record_whose_key_function_panics_in_key_order_is_dead_lettered() {
     each_driver_with(&[Order::Key], &CAPACITIES, |f| {
         let config = TopicConfig::new().capacity(f.capacity as usize);
-        let topic = f.simulator.broker().create_topic("t", config.key_with(last_digit_or_panic))?;
+        let topic = f
+            .simulator
+            .broker()
+            .create_topic("t", config.key_with(last_digit_or_panic))?;
         let group = f.group(&topic, "g", GroupConfig::latest())?;
         let member = f.join(&group, "m");
         f.publish(&topic, [0, 9, 10, 19, 20]);

@@ -23,7 +23,9 @@ fn multiples_of(divisor: u64) -> GroupConfig<u64> {
 
 /// Creates a topic in which the key of a value is its last decimal digit.
 fn by_digit(simulator: &Simulator, capacity: usize) -> Result<Topic<u64>, Error> {
-    let config = TopicConfig::<u64>::new().capacity(capacity).key_with(|value| value % 10);
+    let config = TopicConfig::<u64>::new()
+        .capacity(capacity)
+        .key_with(|value| value % 10);
     simulator.broker().create_topic("t", config)
 }
 
@@ -37,7 +39,11 @@ fn filter_applies_to_its_own_group_only() {
         let all = f.join(&f.group(&topic, "all", GroupConfig::latest())?, "m");
         let member = f.join_with(&some, "m", |record| {
             assert_eq!(record.gap(), 0);
-            if *record == 9 { Err("failed".into()) } else { Ok(()) }
+            if *record == 9 {
+                Err("failed".into())
+            } else {
+                Ok(())
+            }
         });
         f.publish(&topic, 0..12);
         f.advance(5);
@@ -45,7 +51,14 @@ fn filter_applies_to_its_own_group_only() {
         assert_eq!(member.calls(), [(0, 1), (3, 1), (6, 1), (9, 1), (9, 2)]);
         assert_eq!(all.values().len(), 12);
         let stats = some.stats();
-        assert_eq!((stats.counters.filtered, stats.counters.dead_lettered, stats.lag), (8, 1, 0));
+        assert_eq!(
+            (
+                stats.counters.filtered,
+                stats.counters.dead_lettered,
+                stats.lag
+            ),
+            (8, 1, 0)
+        );
         Ok(())
     });
 }
@@ -69,7 +82,10 @@ fn filtered_records_evict_nothing() {
 
             assert_eq!(member.values(), expected);
             let stats = group.stats();
-            assert_eq!((stats.counters.filtered, stats.counters.dropped), (297, dropped));
+            assert_eq!(
+                (stats.counters.filtered, stats.counters.dropped),
+                (297, dropped)
+            );
             assert!(stats.is_consistent() && stats.lag == 0, "{stats:?}");
             Ok(())
         });
@@ -83,7 +99,10 @@ fn filtered_records_use_none_of_a_blocking_capacity() {
         let topic = f.topic(TopicConfig::new());
         let group = f.group(&topic, "g", multiples_of(100).overflow(Overflow::Block(3)))?;
         (0..=200).try_for_each(|value| topic.try_publish(value).map(drop))?;
-        assert!(matches!(topic.try_publish(300), Err(PublishError::Full { capacity: 3, .. })));
+        assert!(matches!(
+            topic.try_publish(300),
+            Err(PublishError::Full { capacity: 3, .. })
+        ));
         assert_eq!(group.stats().queued, 3);
 
         let member = f.join(&group, "m");
@@ -131,15 +150,20 @@ fn filter_can_call_back_into_the_broker() -> TestResult {
     let owner = HandleOwner::new(&topic);
     let own = owner.getter();
     let budget = AtomicI64::new(100);
-    let config = GroupConfig::latest().overflow(Overflow::DropOldest(2)).filter(move |_| {
-        assert!(own().stats().groups[0].is_consistent());
-        budget.fetch_sub(1, Relaxed) > 0 && own().try_publish(0).is_ok()
-    });
+    let config = GroupConfig::latest()
+        .overflow(Overflow::DropOldest(2))
+        .filter(move |_| {
+            assert!(own().stats().groups[0].is_consistent());
+            budget.fetch_sub(1, Relaxed) > 0 && own().try_publish(0).is_ok()
+        });
     let group = topic.group("g", config)?;
     (0..6).try_for_each(|value| topic.try_publish(value).map(drop))?;
     consume(&mut group.consumer("m")?);
     let stats = group.stats();
-    assert!(stats.is_consistent() && stats.partitions[0].end > 6, "{stats:?}");
+    assert!(
+        stats.is_consistent() && stats.partitions[0].end > 6,
+        "{stats:?}"
+    );
     Ok(())
 }
 
@@ -156,7 +180,10 @@ fn seek_examines_records_again() {
         group.seek(0, StartAt::Offset(5))?;
         let counters = group.stats().counters;
         // The seek passes over 3, and returns to 5, 7 and 8, which had been filtered.
-        assert_eq!((counters.filtered, counters.skipped, counters.replayed), (6, 1, 3));
+        assert_eq!(
+            (counters.filtered, counters.skipped, counters.replayed),
+            (6, 1, 3)
+        );
         assert_eq!(consume(&mut consumer), [6, 9]);
         group.replay(StartAt::Earliest)?;
         assert_eq!(consume(&mut consumer), [0, 3, 6, 9]);
@@ -184,7 +211,11 @@ fn conflation_delivers_the_latest_value_of_each_key() {
         let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
         let group = f.group(&topic, "g", GroupConfig::latest().conflate())?;
         // The values span several pages.
-        f.publish(&topic, [7].into_iter().chain((0..900).map(|index| index * 10 + index % 3)));
+        f.publish(
+            &topic,
+            [7].into_iter()
+                .chain((0..900).map(|index| index * 10 + index % 3)),
+        );
         let member = f.join_with(&group, "m", |record| {
             assert_eq!(record.gap(), 0);
             Ok(())
@@ -200,9 +231,15 @@ fn conflation_delivers_the_latest_value_of_each_key() {
 fn conflation_replaces_a_record_that_waits_for_a_retry() {
     each_driver_and_order(|f| {
         let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
-        let config = GroupConfig::latest().conflate().retry(RetryPolicy::fixed(5, secs(60)));
+        let config = GroupConfig::latest()
+            .conflate()
+            .retry(RetryPolicy::fixed(5, secs(60)));
         let group = f.group(&topic, "g", config)?;
-        let member = f.join_with(&group, "m", |r| if *r == 1 { Err("no".into()) } else { Ok(()) });
+        let member = f.join_with(
+            &group,
+            "m",
+            |r| if *r == 1 { Err("no".into()) } else { Ok(()) },
+        );
         for value in [1, 11] {
             f.publish(&topic, [value]);
             f.run();
@@ -254,7 +291,9 @@ fn conflation_does_not_starve_a_key_that_changes_all_the_time() -> TestResult {
 fn conflating_drop_oldest_group_keeps_a_rare_key_without_blocking() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = by_digit(&simulator, 8)?;
-    let config = GroupConfig::latest().conflate().overflow(Overflow::DropOldest(6));
+    let config = GroupConfig::latest()
+        .conflate()
+        .overflow(Overflow::DropOldest(6));
     let group = topic.group("g", config)?;
     topic.publish(7)?;
     (0..1000).try_for_each(|index| topic.try_publish(index * 10 + index % 2).map(drop))?;
@@ -266,15 +305,23 @@ fn conflating_drop_oldest_group_keeps_a_rare_key_without_blocking() -> TestResul
 #[test]
 fn invalid_selection_names_the_field() -> TestResult {
     let simulator = Simulator::new(0);
-    let keyless = simulator.broker().create_topic("keyless", TopicConfig::new())?;
+    let keyless = simulator
+        .broker()
+        .create_topic("keyless", TopicConfig::new())?;
     let topic = by_digit(&simulator, 8)?;
     let conflating = || GroupConfig::<u64>::latest().conflate();
     let uncloned = GroupConfig::with_payload_copy(StartAt::Latest, |_| None).filter(|_| true);
     let errors = [
         keyless.group("g", conflating()).map(drop),
-        topic.group("g", conflating().overflow(Overflow::DropNewest(1))).map(drop),
-        topic.group("g", uncloned.overflow(Overflow::DropOldest(1))).map(drop),
-        topic.group("g", conflating().overflow(Overflow::DropOldest(1)))?.replay(StartAt::Latest),
+        topic
+            .group("g", conflating().overflow(Overflow::DropNewest(1)))
+            .map(drop),
+        topic
+            .group("g", uncloned.overflow(Overflow::DropOldest(1)))
+            .map(drop),
+        topic
+            .group("g", conflating().overflow(Overflow::DropOldest(1)))?
+            .replay(StartAt::Latest),
     ];
     let fields = errors.map(|result| match result {
         Err(Error::InvalidConfig { field, .. }) => field,
@@ -289,7 +336,9 @@ fn stress_publishers_and_members_examine_each_record_once() -> TestResult {
     const ROUNDS: u64 = if cfg!(miri) { 30 } else { 3000 };
     for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
         let broker = threaded_broker();
-        let config = TopicConfig::<Box<u64>>::new().key_with(|value| **value % 10).capacity(32);
+        let config = TopicConfig::<Box<u64>>::new()
+            .key_with(|value| **value % 10)
+            .capacity(32);
         let topic = broker.create_topic("t", config.retention(retention).block(WATCHDOG))?;
         let thirds = GroupConfig::<Box<u64>>::latest().filter(|value| **value % 3 == 0);
         let blocking =
@@ -299,7 +348,9 @@ fn stress_publishers_and_members_examine_each_record_once() -> TestResult {
             })?;
         let latest = Arc::<Mutex<HashMap<u64, u64>>>::default();
         let screen = latest.clone();
-        let config = GroupConfig::latest().conflate().overflow(Overflow::DropOldest(20));
+        let config = GroupConfig::latest()
+            .conflate()
+            .overflow(Overflow::DropOldest(20));
         let conflating = topic.subscribe_with_config(config, move |value| {
             let previous = screen.lock().unwrap().insert(**value % 10, **value);
             thread::yield_now();
@@ -315,8 +366,14 @@ fn stress_publishers_and_members_examine_each_record_once() -> TestResult {
         assert!(broker.close().is_drained());
 
         let (blocking, conflating) = (blocking.stats().counters, conflating.stats().counters);
-        assert_eq!((blocking.acked, blocking.filtered), (ROUNDS * 10 / 3, ROUNDS * 20 / 3));
-        assert_eq!((conflating.acked + conflating.conflated, conflating.retried), (ROUNDS * 10, 0));
+        assert_eq!(
+            (blocking.acked, blocking.filtered),
+            (ROUNDS * 10 / 3, ROUNDS * 20 / 3)
+        );
+        assert_eq!(
+            (conflating.acked + conflating.conflated, conflating.retried),
+            (ROUNDS * 10, 0)
+        );
         let last = (0..10).map(|key| (key, (ROUNDS - 1) * 10 + key));
         assert_eq!(*latest.lock().unwrap(), HashMap::from_iter(last));
     }
@@ -327,9 +384,15 @@ fn stress_publishers_and_members_examine_each_record_once() -> TestResult {
 fn conflation_replaces_a_retry_that_other_keys_have_overtaken() {
     each_driver_with(&[Order::Shared, Order::Key], &[1000], |f| {
         let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
-        let config = GroupConfig::latest().conflate().retry(RetryPolicy::fixed(5, secs(60)));
+        let config = GroupConfig::latest()
+            .conflate()
+            .retry(RetryPolicy::fixed(5, secs(60)));
         let group = f.group(&topic, "g", config)?;
-        let member = f.join_with(&group, "m", |r| if *r == 1 { Err("no".into()) } else { Ok(()) });
+        let member = f.join_with(
+            &group,
+            "m",
+            |r| if *r == 1 { Err("no".into()) } else { Ok(()) },
+        );
         for value in [1, 2, 3, 4, 11] {
             f.publish(&topic, [value]);
             f.run();
@@ -379,7 +442,11 @@ fn records_that_await_the_filter_cause_no_deadlock_error() -> TestResult {
         let simulator = Simulator::new(0);
         let topic = by_digit(&simulator, 100)?;
         for name in names {
-            let config = if name == "own" { multiples_of(100) } else { GroupConfig::latest() };
+            let config = if name == "own" {
+                multiples_of(100)
+            } else {
+                GroupConfig::latest()
+            };
             let capacity = if name == "own" { 2 } else { 3 };
             topic.group(name, config.overflow(Overflow::Block(capacity)))?;
         }
@@ -390,7 +457,10 @@ fn records_that_await_the_filter_cause_no_deadlock_error() -> TestResult {
         topic.publish(0)?;
         simulator.run_until_idle();
         let result = results.try_recv().unwrap();
-        assert!(matches!(result, Err(PublishError::Full { value: 3, .. })), "{result:?}");
+        assert!(
+            matches!(result, Err(PublishError::Full { value: 3, .. })),
+            "{result:?}"
+        );
     }
     Ok(())
 }
@@ -400,7 +470,9 @@ fn resumed_drop_oldest_group_examines_only_records_in_the_log() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = by_digit(&simulator, 4)?;
     let config = multiples_of(2).overflow(Overflow::DropOldest(3));
-    let config = config.offset_store(MemoryOffsetStore::new()).start(StartAt::Committed);
+    let config = config
+        .offset_store(MemoryOffsetStore::new())
+        .start(StartAt::Committed);
     let group = topic.group("g", config.clone())?;
     group.save_offsets()?;
     group.delete().unwrap();
@@ -448,6 +520,9 @@ fn record_that_is_lost_before_its_verdict_is_not_delivered() -> TestResult {
             sender.send(first.join().unwrap()).unwrap();
         });
     });
-    assert_eq!([consume(&mut second), received.try_recv().unwrap()], [[0; 0]; 2]);
+    assert_eq!(
+        [consume(&mut second), received.try_recv().unwrap()],
+        [[0; 0]; 2]
+    );
     Ok(())
 }

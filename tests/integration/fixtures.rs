@@ -37,7 +37,11 @@ impl<T: Clone + Send + Sync + 'static> HandleOwner<T> {
     /// Returns a function that returns the handle, and panics once the owner has been dropped.
     pub(crate) fn getter(&self) -> impl Fn() -> Arc<T> + Send + Sync + use<T> {
         let handle = Arc::downgrade(&self.0);
-        move || handle.upgrade().expect("the owner outlives the calls of the closure")
+        move || {
+            handle
+                .upgrade()
+                .expect("the owner outlives the calls of the closure")
+        }
     }
 }
 
@@ -52,17 +56,27 @@ impl LiveCounts {
 
     pub(crate) fn track(&self, id: usize) -> Tracked {
         self.0[id].fetch_add(1, Relaxed);
-        Tracked { id, checksum: Box::new(!id), counts: self.clone() }
+        Tracked {
+            id,
+            checksum: Box::new(!id),
+            counts: self.clone(),
+        }
     }
 
     /// Returns the ids that have live copies, or that were dropped more often than created.
     pub(crate) fn unbalanced(&self) -> Vec<usize> {
-        (0..self.0.len()).filter(|&id| self.0[id].load(Relaxed) != 0).collect()
+        (0..self.0.len())
+            .filter(|&id| self.0[id].load(Relaxed) != 0)
+            .collect()
     }
 
     #[track_caller]
     pub(crate) fn assert_all_dropped_once(&self) {
-        assert_eq!(self.unbalanced(), [0; 0], "these payloads were leaked or dropped twice");
+        assert_eq!(
+            self.unbalanced(),
+            [0; 0],
+            "these payloads were leaked or dropped twice"
+        );
     }
 }
 
@@ -106,7 +120,9 @@ impl JoinableThreads {
     /// Waits for the threads to end, and fails if one of them panicked.
     pub(crate) fn join(&self) {
         let threads = std::mem::take(&mut *self.0.lock().unwrap());
-        threads.into_iter().for_each(|thread| assert!(thread.join().is_ok()));
+        threads
+            .into_iter()
+            .for_each(|thread| assert!(thread.join().is_ok()));
     }
 }
 

@@ -66,7 +66,10 @@ fn cycle_of_a_waiting_and_a_refused_publish_ends_with_a_dead_letter() -> TestRes
 fn own_topic_at_the_limit_of_another_group_uses_no_attempt() -> TestResult {
     let limits = [
         (weighted(2), GroupConfig::earliest()),
-        (TopicConfig::new(), GroupConfig::earliest().overflow(Overflow::Block(2))),
+        (
+            TopicConfig::new(),
+            GroupConfig::earliest().overflow(Overflow::Block(2)),
+        ),
     ];
 
     for (topic, slow) in limits {
@@ -96,8 +99,16 @@ fn own_topic_at_the_limit_of_the_group_or_its_stage_uses_an_attempt() -> TestRes
     let stage = GroupConfig::earliest().after(["forward"]);
     let limits = [
         (weighted(2), strict(), stage.clone()),
-        (TopicConfig::new(), strict().overflow(Overflow::Block(2)), stage.clone()),
-        (TopicConfig::new(), strict(), stage.overflow(Overflow::Block(2))),
+        (
+            TopicConfig::new(),
+            strict().overflow(Overflow::Block(2)),
+            stage.clone(),
+        ),
+        (
+            TopicConfig::new(),
+            strict(),
+            stage.overflow(Overflow::Block(2)),
+        ),
     ];
 
     for (topic, group, stage) in limits {
@@ -127,7 +138,9 @@ fn own_topic_at_the_limit_of_the_group_or_its_stage_uses_an_attempt() -> TestRes
 fn own_full_delay_queue_uses_an_attempt_only_if_a_due_record_does_not_fit() -> TestResult {
     for (room, expected) in [(100, (3, 0)), (1, (1, 1))] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", weighted(room).delay_capacity(1))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", weighted(room).delay_capacity(1))?;
         let group = topic.group("forward", strict())?;
         topic.publish(0)?;
         topic.publish_after(1, secs(1))?;
@@ -156,6 +169,9 @@ fn handler_does_not_wait_for_its_own_record_to_reach_a_long_max_age() -> TestRes
     group.subscribe("m", move |_| Ok(sender.send(topic.publish(1))?))?;
 
     let result = results.recv_timeout(WATCHDOG);
-    assert!(matches!(result, Ok(Err(PublishError::WouldDeadlock { .. }))), "{result:?}");
+    assert!(
+        matches!(result, Ok(Err(PublishError::WouldDeadlock { .. }))),
+        "{result:?}"
+    );
     Ok(())
 }

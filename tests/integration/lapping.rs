@@ -46,7 +46,9 @@ fn key_order_delivers_while_drop_oldest_keeps_dropping() -> TestResult {
         *value
     });
     let topic = broker.create_topic("events", config)?;
-    let config = GroupConfig::latest().order(Order::Key).overflow(Overflow::DropOldest(1));
+    let config = GroupConfig::latest()
+        .order(Order::Key)
+        .overflow(Overflow::DropOldest(1));
     let mut consumer = topic.group("group", config)?.consumer("member")?;
     topic.publish(0)?;
 
@@ -67,7 +69,9 @@ fn try_recv_returns_during_a_backoff_while_the_log_moves() -> TestResult {
     let group = topic.group("group", config)?;
     let mut consumer = group.consumer("member")?;
     topic.publish_batch(&mut vec![0; 8])?;
-    consumer.try_recv(1)?.nack(Failure::retry_after(secs(60), "failed"))?;
+    consumer
+        .try_recv(1)?
+        .nack(Failure::retry_after(secs(60), "failed"))?;
 
     let attempts = publisher.count_during(&topic, || {
         assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);

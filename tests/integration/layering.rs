@@ -18,11 +18,27 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("window", &[]),
     ("cursor", &["ring", "window"]),
     ("executor", &["wait"]),
-    ("group", &["ring", "wait", "log", "window", "cursor", "executor"]),
-    ("driver", &["ring", "wait", "log", "window", "cursor", "executor", "group"]),
+    (
+        "group",
+        &["ring", "wait", "log", "window", "cursor", "executor"],
+    ),
+    (
+        "driver",
+        &[
+            "ring", "wait", "log", "window", "cursor", "executor", "group",
+        ],
+    ),
     ("codec", &["ring"]),
-    ("durable", &["ring", "wait", "log", "window", "executor", "group", "codec"]),
-    ("nats", &["ring", "wait", "log", "group", "codec", "durable"]),
+    (
+        "durable",
+        &[
+            "ring", "wait", "log", "window", "executor", "group", "codec",
+        ],
+    ),
+    (
+        "nats",
+        &["ring", "wait", "log", "group", "codec", "durable"],
+    ),
     (
         "broker",
         &[
@@ -48,15 +64,25 @@ struct Source {
 
 /// Reads a module and its descendants. It relies on the layout that rustfmt produces.
 fn read_module(module: Vec<String>, sources: &mut Vec<Source>) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../src").join(module.join("/"));
-    let text = [path.join("lib.rs"), path.join("mod.rs"), path.with_extension("rs")]
-        .iter()
-        .find_map(|file| fs::read_to_string(file).ok())
-        .unwrap_or_else(|| panic!("cannot read the module {module:?}"));
-    let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../src")
+        .join(module.join("/"));
+    let text = [
+        path.join("lib.rs"),
+        path.join("mod.rs"),
+        path.with_extension("rs"),
+    ]
+    .iter()
+    .find_map(|file| fs::read_to_string(file).ok())
+    .unwrap_or_else(|| panic!("cannot read the module {module:?}"));
+    let mut lines = text
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("//"));
     let (mut code, mut is_test) = (String::new(), false);
     while let Some(line) = lines.next() {
-        let item = line.trim_start_matches("pub(crate) ").trim_start_matches("pub ");
+        let item = line
+            .trim_start_matches("pub(crate) ")
+            .trim_start_matches("pub ");
         match item.strip_prefix("mod ").map(|rest| rest.strip_suffix(';')) {
             Some(None) if is_test => _ = lines.find(|&line| line == "}"),
             Some(Some(name)) if !is_test => {
@@ -77,7 +103,8 @@ fn sources() -> Vec<Source> {
 }
 
 fn words(code: &str) -> impl Iterator<Item = &str> {
-    code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+    code.split(|c: char| !c.is_alphanumeric() && c != '_')
+        .filter(|word| !word.is_empty())
 }
 
 #[test]
@@ -85,17 +112,28 @@ fn modules_import_only_their_lower_layers() {
     let rank = |name: &str| LAYERS.iter().position(|(layer, _)| *layer == name);
     let (mut violations, mut imports) = (Vec::new(), 0);
     for Source { module, code } in sources() {
-        let Some(name) = module.first().filter(|name| *name != "testing") else { continue };
+        let Some(name) = module.first().filter(|name| *name != "testing") else {
+            continue;
+        };
         let own_rank = rank(name).unwrap_or_else(|| panic!("`{name}` is not in the table"));
         let relative_root = format!("\nuse {}", "super::".repeat(module.len()));
-        for path in code.replace(&relative_root, "\nuse crate::").split("crate::").skip(1) {
+        for path in code
+            .replace(&relative_root, "\nuse crate::")
+            .split("crate::")
+            .skip(1)
+        {
             let statement = path.split(';').next().unwrap();
             // A grouped import from the root has an empty name, so it is reported too.
-            let target = statement.split(|c: char| !c.is_alphanumeric()).next().unwrap();
+            let target = statement
+                .split(|c: char| !c.is_alphanumeric())
+                .next()
+                .unwrap();
             let is_listed = BASE.contains(&target)
                 || LAYERS[own_rank].1.contains(&target)
                 || ((name.as_str(), target) == ("broker", "window")
-                    && words(statement).skip(1).all(|item| WINDOW_CONFIG.contains(&item)));
+                    && words(statement)
+                        .skip(1)
+                        .all(|item| WINDOW_CONFIG.contains(&item)));
             imports += 1;
             if target != name && !(is_listed && rank(target) < Some(own_rank)) {
                 violations.push(format!("{} imports {statement}", module.join("::")));

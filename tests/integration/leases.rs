@@ -33,11 +33,19 @@ impl Pair {
         let owner = group.consumer("owner")?;
         let standby = group.consumer("standby")?;
 
-        Ok(Self { topic, group, owner, standby, simulator })
+        Ok(Self {
+            topic,
+            group,
+            owner,
+            standby,
+            simulator,
+        })
     }
 
     fn elapsed(&self) -> Duration {
-        self.simulator.now().saturating_duration_since(Timestamp::ZERO)
+        self.simulator
+            .now()
+            .saturating_duration_since(Timestamp::ZERO)
     }
 
     fn is_owner_stalled(&self) -> bool {
@@ -66,7 +74,10 @@ fn partition_moves_one_lease_after_its_consumer_last_asked_for_records() -> Test
         ),
         (
             |pair| {
-                assert_eq!(pair.owner.recv_timeout(1, secs(35)).unwrap_err(), RecvError::TimedOut);
+                assert_eq!(
+                    pair.owner.recv_timeout(1, secs(35)).unwrap_err(),
+                    RecvError::TimedOut
+                );
                 Ok(())
             },
             secs(36),
@@ -80,7 +91,13 @@ fn partition_moves_one_lease_after_its_consumer_last_asked_for_records() -> Test
 
         pair.topic.publish(7)?;
         let batch = pair.standby.recv_timeout(1, 10 * LEASE)?;
-        assert_eq!(batch.iter().map(|record| record.attempt()).collect::<Vec<_>>(), [1]);
+        assert_eq!(
+            batch
+                .iter()
+                .map(|record| record.attempt())
+                .collect::<Vec<_>>(),
+            [1]
+        );
         batch.ack()?;
         assert_eq!(pair.elapsed(), last_asked + LEASE);
 
@@ -134,7 +151,13 @@ fn consumer_that_extends_its_lease_keeps_its_partition() -> TestResult {
 
 #[test]
 fn partition_moves_from_a_silent_consumer_to_a_push_member_that_joins_later() -> TestResult {
-    let Pair { topic, group, owner: _owner, standby, simulator } = Pair::new()?;
+    let Pair {
+        topic,
+        group,
+        owner: _owner,
+        standby,
+        simulator,
+    } = Pair::new()?;
     drop(standby);
     simulator.advance(10 * LEASE);
 
@@ -163,7 +186,9 @@ fn blocked_consumer_keeps_no_timer_running() {
 fn end_of_the_lease_of_an_expired_record_wakes_a_drain() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let config = TopicConfig::<u64>::new().key_with(|value| *value).max_age(secs(1));
+        let config = TopicConfig::<u64>::new()
+            .key_with(|value| *value)
+            .max_age(secs(1));
         let topic = simulator.broker().create_topic("t", config)?;
         let config = GroupConfig::earliest().order(order).lease(secs(2));
         let mut consumer = topic.group("g", config)?.consumer("m")?;
@@ -190,11 +215,16 @@ fn end_of_the_lease_of_an_expired_record_wakes_a_drain() {
 #[test]
 fn end_of_the_lease_of_an_expired_record_wakes_a_blocked_publisher() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<u64>::new().capacity(8).max_age(secs(60)).block(secs(600));
+    let config = TopicConfig::<u64>::new()
+        .capacity(8)
+        .max_age(secs(60))
+        .block(secs(600));
     let topic = simulator.broker().create_topic("t", config)?;
     let first = GroupConfig::earliest().order(Order::Shared).lease(secs(61));
     let mut consumer = topic.group("first", first)?.consumer("m")?;
-    let stage = GroupConfig::earliest().after(["first"]).overflow(Overflow::Block(2));
+    let stage = GroupConfig::earliest()
+        .after(["first"])
+        .overflow(Overflow::Block(2));
     topic.group("second", stage)?.subscribe("m", |_| Ok(()))?;
 
     // The stage cannot pass the first record while that is in flight, even after it has expired.
@@ -241,6 +271,9 @@ fn drain_ends_when_the_copies_of_a_group_without_members_expire() -> TestResult 
     topic.publish_batch(&mut vec![1; 8])?;
 
     simulator.broker().drain(secs(60))?;
-    assert!(simulator.now() < Timestamp::ZERO.saturating_add(secs(11)), "{simulator:?}");
+    assert!(
+        simulator.now() < Timestamp::ZERO.saturating_add(secs(11)),
+        "{simulator:?}"
+    );
     Ok(())
 }

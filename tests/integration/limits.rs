@@ -68,20 +68,23 @@ fn over_aligned_payloads_are_aligned() -> TestResult {
 #[test]
 fn megabyte_payload_is_delivered_and_dead_lettered_on_a_library_thread() {
     // The publisher passes the payload by value, so its own stack must be large.
-    let publisher = thread::Builder::new().stack_size(128 << 20).spawn(|| -> TestResult {
-        let broker = Broker::new();
-        let topic = broker.create_topic("t", TopicConfig::<[u8; 1 << 20]>::new().capacity(2))?;
-        let group = topic.group("g", GroupConfig::earliest().on_dead_letter(drop))?;
-        group.subscribe("m", |record| match record[record.len() - 1] {
-            0 => Ok(()),
-            _ => Err(Failure::reject("failed")),
-        })?;
-        topic.publish([0; 1 << 20])?;
-        topic.publish([1; 1 << 20])?;
-        assert_eq!(broker.close_timeout(WATCHDOG).groups[0].counters.acked, 1);
-        assert!(group.dead_letters()[0].payload() == Some(&[1; 1 << 20]));
-        Ok(())
-    });
+    let publisher = thread::Builder::new()
+        .stack_size(128 << 20)
+        .spawn(|| -> TestResult {
+            let broker = Broker::new();
+            let topic =
+                broker.create_topic("t", TopicConfig::<[u8; 1 << 20]>::new().capacity(2))?;
+            let group = topic.group("g", GroupConfig::earliest().on_dead_letter(drop))?;
+            group.subscribe("m", |record| match record[record.len() - 1] {
+                0 => Ok(()),
+                _ => Err(Failure::reject("failed")),
+            })?;
+            topic.publish([0; 1 << 20])?;
+            topic.publish([1; 1 << 20])?;
+            assert_eq!(broker.close_timeout(WATCHDOG).groups[0].counters.acked, 1);
+            assert!(group.dead_letters()[0].payload() == Some(&[1; 1 << 20]));
+            Ok(())
+        });
     publisher.unwrap().join().unwrap().unwrap();
 }
 
@@ -102,12 +105,19 @@ fn unacked_retention_frees_payloads_when_they_are_acknowledged() -> TestResult {
 #[test]
 fn huge_durations_neither_overflow_nor_expire() {
     const CENTURY: Duration = Duration::from_secs(100 * 365 * 86_400);
-    for long in [CENTURY, Duration::from_nanos(u64::MAX), Duration::MAX / 2, Duration::MAX] {
+    for long in [
+        CENTURY,
+        Duration::from_nanos(u64::MAX),
+        Duration::MAX / 2,
+        Duration::MAX,
+    ] {
         with_watchdog(WATCHDOG, move || {
             let broker = Broker::with_config(BrokerConfig::new().close_timeout(long));
             let config = TopicConfig::new().capacity(1).block(long).max_age(long);
             let topic = broker.create_topic("t", config)?;
-            let retry = RetryPolicy::exponential(u32::MAX, long).multiplier(f64::MAX).jitter(0.5);
+            let retry = RetryPolicy::exponential(u32::MAX, long)
+                .multiplier(f64::MAX)
+                .jitter(0.5);
             let group = topic.group("g", GroupConfig::earliest().lease(long).retry(retry))?;
             let mut consumer = group.consumer("m")?;
             let publisher = thread::spawn(move || {
@@ -138,20 +148,34 @@ fn huge_counts_and_offsets_are_clamped() -> TestResult {
     let simulator = Simulator::new(0);
     let config = TopicConfig::new().capacity(1 << 30).timestamps();
     let topic = simulator.broker().create_topic("t", config)?;
-    let config = GroupConfig::earliest().max_in_flight(usize::MAX).dead_letter_capacity(usize::MAX);
+    let config = GroupConfig::earliest()
+        .max_in_flight(usize::MAX)
+        .dead_letter_capacity(usize::MAX);
     let group = topic.group("g", config)?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
     assert_eq!(group.seek(0, StartAt::Offset(u64::MAX))?, 3);
     assert_eq!(group.seek(0, StartAt::Time(Timestamp::MAX))?, 3);
     assert_eq!(group.seek(0, StartAt::LastN(u64::MAX))?, 0);
-    assert!(matches!(group.seek(u32::MAX, StartAt::Latest), Err(Error::PartitionNotFound(_))));
+    assert!(matches!(
+        group.seek(u32::MAX, StartAt::Latest),
+        Err(Error::PartitionNotFound(_))
+    ));
 
     let mut consumer = group.consumer("pull")?;
     let receipt = consumer.recv(1)?.detach();
-    assert_eq!((receipt.offsets(), consumer.recv(usize::MAX)?.detach().offsets()), (0..1, 1..3));
+    assert_eq!(
+        (
+            receipt.offsets(),
+            consumer.recv(usize::MAX)?.detach().offsets()
+        ),
+        (0..1, 1..3)
+    );
     drop(consumer);
     let member = MemberConfig::new("push").prefetch(usize::MAX);
-    assert_eq!(invalid_field(group.subscribe(member, |_| Ok(()))), "prefetch");
+    assert_eq!(
+        invalid_field(group.subscribe(member, |_| Ok(()))),
+        "prefetch"
+    );
     group.subscribe("push", |_| Err(Failure::reject("failed")))?;
     assert!(simulator.broker().close().is_drained());
     assert_eq!(group.dead_letters().len(), 3);
@@ -164,7 +188,10 @@ fn sizes_out_of_range_are_configuration_errors() {
     let capacities = [0, (1 << 30) + 1, usize::MAX].map(|capacity| new().capacity(capacity));
     let partitions = [0, (1 << 16) + 1, u32::MAX].map(|partitions| new().partitions(partitions));
     for config in capacities.into_iter().chain(partitions) {
-        assert!(matches!(broker.create_topic("t", config), Err(Error::InvalidConfig { .. })));
+        assert!(matches!(
+            broker.create_topic("t", config),
+            Err(Error::InvalidConfig { .. })
+        ));
     }
 }
 
@@ -176,12 +203,45 @@ fn public_types_are_send_and_sync() {
     fn shared<T: Send + Sync>() {}
     fn movable<T: Send>() {}
 
-    shared::<(Broker, Topic<String>, Output<String>, Producer<String>, Group<String>)>();
-    shared::<(Subscription, Consumer<String>, Receipt, CancellationToken, DeadLetter<String>)>();
-    shared::<(Batch<'_, String>, BatchIter<'_, String>, Record<'_, String>, Position)>();
-    shared::<(BrokerConfig, TopicConfig<String>, GroupConfig<String>, MemberConfig)>();
-    shared::<(Error, PublishError<String>, RecvError, SettleError, Failure, CloseReport)>();
-    shared::<(stats::BrokerStats, message::Message<String>, store::MemoryOffsetStore)>();
+    shared::<(
+        Broker,
+        Topic<String>,
+        Output<String>,
+        Producer<String>,
+        Group<String>,
+    )>();
+    shared::<(
+        Subscription,
+        Consumer<String>,
+        Receipt,
+        CancellationToken,
+        DeadLetter<String>,
+    )>();
+    shared::<(
+        Batch<'_, String>,
+        BatchIter<'_, String>,
+        Record<'_, String>,
+        Position,
+    )>();
+    shared::<(
+        BrokerConfig,
+        TopicConfig<String>,
+        GroupConfig<String>,
+        MemberConfig,
+    )>();
+    shared::<(
+        Error,
+        PublishError<String>,
+        RecvError,
+        SettleError,
+        Failure,
+        CloseReport,
+    )>();
+    shared::<(
+        stats::BrokerStats,
+        message::Message<String>,
+        store::MemoryOffsetStore,
+    )>();
     shared::<(time::ManualClock, time::SystemClock, RetryPolicy, StartAt)>();
     movable::<executor::Task>();
 }
@@ -201,8 +261,9 @@ fn handles_are_debug_in_every_state_whatever_the_payload_type() -> TestResult {
     let batch = consumer.try_recv(1)?;
     let error: Box<dyn std::error::Error + Send + Sync> = topic.publish(Opaque).unwrap_err().into();
 
-    let changes: [&dyn Fn(); 3] =
-        [&|| (), &|| _ = broker.close(), &|| broker.delete_topic("orders").unwrap()];
+    let changes: [&dyn Fn(); 3] = [&|| (), &|| _ = broker.close(), &|| {
+        broker.delete_topic("orders").unwrap()
+    }];
     for change in changes {
         change();
         let handles: [(&dyn Debug, &str); 8] = [

@@ -14,7 +14,9 @@ use crate::support::{TestResult, WATCHDOG, each_order, keyed_topic};
 #[test]
 fn default_retries_outlast_a_short_outage() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u32>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u32>::new())?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let (recover, recovered) = mpsc::channel::<()>();
     group.subscribe("m", move |_| match recovered.try_recv() {
@@ -27,7 +29,10 @@ fn default_retries_outlast_a_short_outage() -> TestResult {
 
     simulator.broker().drain(WATCHDOG).unwrap();
     let counters = group.stats().counters;
-    assert_eq!((counters.acked, counters.retried, counters.dead_lettered), (1_000, 3, 0));
+    assert_eq!(
+        (counters.acked, counters.retried, counters.dead_lettered),
+        (1_000, 3, 0)
+    );
     Ok(())
 }
 
@@ -58,7 +63,10 @@ fn ack_of_a_later_receipt_does_not_cover_an_earlier_one() {
         assert_eq!(group.stats().counters.acked, 1);
 
         let batch = consumer.recv(10)?;
-        assert_eq!(Vec::from_iter(batch.iter().map(|r| (r.offset(), r.attempt()))), [(0, 2)]);
+        assert_eq!(
+            Vec::from_iter(batch.iter().map(|r| (r.offset(), r.attempt()))),
+            [(0, 2)]
+        );
         batch.ack()?;
         assert_eq!((group.stats().counters.acked, group.lag()), (2, 0));
         Ok(())
@@ -69,8 +77,10 @@ fn ack_of_a_later_receipt_does_not_cover_an_earlier_one() {
 fn dropping_the_broker_delivers_accepted_records() -> TestResult {
     for _ in 0..20 {
         let broker = Broker::with_config(BrokerConfig::new().close_timeout(WATCHDOG));
-        let (topic, recorder) =
-            (broker.create_topic("t", TopicConfig::new())?, RecordingHandler::new());
+        let (topic, recorder) = (
+            broker.create_topic("t", TopicConfig::new())?,
+            RecordingHandler::new(),
+        );
         topic.subscribe(recorder.handler())?;
         topic.publish(7)?;
         drop(broker);
@@ -82,12 +92,16 @@ fn dropping_the_broker_delivers_accepted_records() -> TestResult {
 #[test]
 fn topic_without_groups_keeps_its_capacity_and_counts_the_rest() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u32>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u32>::new())?;
     (0..10_000).try_for_each(|value| topic.publish(value).map(drop))?;
     assert_eq!(topic.stats().partitions[0].dropped, 1_808);
 
     let recorder = RecordingHandler::new();
-    topic.group("g", GroupConfig::earliest())?.subscribe("m", recorder.handler())?;
+    topic
+        .group("g", GroupConfig::earliest())?
+        .subscribe("m", recorder.handler())?;
     simulator.run_until_idle();
     assert_eq!(recorder.payloads(), Vec::from_iter(1_808..10_000));
     Ok(())
@@ -110,7 +124,9 @@ fn long_first_backoff_is_not_capped() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     let retry = RetryPolicy::exponential(3, Duration::from_secs(5));
-    let mut consumer = topic.group("g", GroupConfig::earliest().retry(retry))?.consumer("m")?;
+    let mut consumer = topic
+        .group("g", GroupConfig::earliest().retry(retry))?
+        .consumer("m")?;
     topic.publish(1)?;
     for seconds in [0, 5, 15] {
         consumer.recv(1)?.nack("failed")?;
@@ -129,8 +145,14 @@ fn unpublished_offset_is_never_reported_as_committed() {
         topic.publish(1)?;
         let receipt = consumer.recv(1)?.detach();
         for offset in [1, 1 << 26, 1 << 62, u64::MAX] {
-            let position = Position { partition: 0, offset };
-            assert!(matches!(group.delivery_state(position), Err(Error::OffsetOutOfRange { .. })));
+            let position = Position {
+                partition: 0,
+                offset,
+            };
+            assert!(matches!(
+                group.delivery_state(position),
+                Err(Error::OffsetOutOfRange { .. })
+            ));
             assert!(offset == 1 || group.commit(0, 0, offset).is_err());
             assert!(
                 consumer.ack_through(position).is_err() && receipt.ack_through(offset).is_err()
@@ -143,7 +165,11 @@ fn unpublished_offset_is_never_reported_as_committed() {
 
 /// In shared order, a retry lets another record go before the next retry.
 fn three_attempts_and_a_good_record(order: Order, bad: &str) -> [&str; 4] {
-    if order == Order::Shared { [bad, bad, "good", bad] } else { [bad, bad, bad, "good"] }
+    if order == Order::Shared {
+        [bad, bad, "good", bad]
+    } else {
+        [bad, bad, bad, "good"]
+    }
 }
 
 #[test]
@@ -151,8 +177,12 @@ fn record_that_crashes_every_consumer_is_dead_lettered() {
     each_order(|order| {
         let broker = Broker::new();
         let topic = broker.create_topic("t", TopicConfig::new().key_with(|_| 0_u8))?;
-        let group = topic
-            .group("g", GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(3)))?;
+        let group = topic.group(
+            "g",
+            GroupConfig::earliest()
+                .order(order)
+                .retry(RetryPolicy::immediate(3)),
+        )?;
         topic.publish_batch(&mut vec!["poison", "good"])?;
         let mut seen = Vec::new();
         for _ in 0..4 {
@@ -165,8 +195,13 @@ fn record_that_crashes_every_consumer_is_dead_lettered() {
             }));
         }
         assert_eq!(seen, three_attempts_and_a_good_record(order, "poison"));
-        let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
-        assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&"poison"), 3));
+        let [dead_letter] = &group.dead_letters()[..] else {
+            panic!("expected one dead letter")
+        };
+        assert_eq!(
+            (dead_letter.payload(), dead_letter.attempts()),
+            (Some(&"poison"), 3)
+        );
         assert_eq!((group.stats().counters.acked, group.lag()), (1, 0));
         Ok(())
     });
@@ -176,23 +211,35 @@ fn record_that_crashes_every_consumer_is_dead_lettered() {
 fn record_that_outlasts_every_lease_is_dead_lettered() {
     each_order(|order| {
         let (simulator, lease) = (Simulator::new(0), Duration::from_secs(1));
-        let topic = simulator.broker().create_topic("t", TopicConfig::new().key_with(|_| 0_u8))?;
-        let config =
-            GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(3)).lease(lease);
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::new().key_with(|_| 0_u8))?;
+        let config = GroupConfig::earliest()
+            .order(order)
+            .retry(RetryPolicy::immediate(3))
+            .lease(lease);
         let group = topic.group("g", config)?;
         let mut consumer = group.consumer("m")?;
         topic.publish_batch(&mut vec!["slow", "good"])?;
         for expected in three_attempts_and_a_good_record(order, "slow") {
             let batch = consumer.try_recv(1)?;
-            assert_eq!(Vec::from_iter(batch.iter().map(|record| *record)), [expected]);
+            assert_eq!(
+                Vec::from_iter(batch.iter().map(|record| *record)),
+                [expected]
+            );
             match expected {
                 "good" => batch.ack()?,
                 _ => simulator.advance(2 * lease),
             }
         }
         assert!(consumer.try_recv(1).is_err());
-        let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
-        assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&"slow"), 3));
+        let [dead_letter] = &group.dead_letters()[..] else {
+            panic!("expected one dead letter")
+        };
+        assert_eq!(
+            (dead_letter.payload(), dead_letter.attempts()),
+            (Some(&"slow"), 3)
+        );
         Ok(())
     });
 }

@@ -10,8 +10,12 @@ use crate::support::*;
 #[test]
 fn gap_below_a_reported_gap_is_reported_by_the_next_delivery_after_it() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(5))?;
-    let config = GroupConfig::latest().order(Order::Shared).overflow(Overflow::DropOldest(2));
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new().capacity(5))?;
+    let config = GroupConfig::latest()
+        .order(Order::Shared)
+        .overflow(Overflow::DropOldest(2));
     let mut consumer = topic.group("g", config)?.consumer("m")?;
     topic.publish_batch(&mut vec![0, 1])?;
     let oldest = consumer.try_recv(2)?.detach();
@@ -32,7 +36,11 @@ fn subscribe(group: &Group<u64>) -> Result<mpsc::Receiver<u64>, Error> {
     let (sender, receiver) = mpsc::channel();
     group.subscribe("push", move |record| {
         sender.send(*record).unwrap();
-        if *record == 0 { Err(Failure::retry_after(secs(3600), "failed")) } else { Ok(()) }
+        if *record == 0 {
+            Err(Failure::retry_after(secs(3600), "failed"))
+        } else {
+            Ok(())
+        }
     })?;
     Ok(receiver)
 }
@@ -40,9 +48,15 @@ fn subscribe(group: &Group<u64>) -> Result<mpsc::Receiver<u64>, Error> {
 #[test]
 fn idle_member_wakes_when_a_record_that_waits_for_its_key_is_overwritten() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<u64>::new().capacity(2).drop_oldest().key_with(|value| value % 10);
+    let config = TopicConfig::<u64>::new()
+        .capacity(2)
+        .drop_oldest()
+        .key_with(|value| value % 10);
     let topic = simulator.broker().create_topic("t", config)?;
-    let group = topic.group("g", GroupConfig::latest().order(Order::Key).max_in_flight(2))?;
+    let group = topic.group(
+        "g",
+        GroupConfig::latest().order(Order::Key).max_in_flight(2),
+    )?;
     let mut consumer = group.consumer("pull")?;
     topic.publish_batch(&mut vec![1, 11])?;
     let _held = consumer.try_recv(1)?;
@@ -58,7 +72,9 @@ fn idle_member_wakes_when_a_record_that_waits_for_its_key_is_overwritten() -> Te
 #[test]
 fn idle_member_wakes_when_the_oldest_record_of_a_key_expires() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<u64>::new().max_age(secs(10)).key_with(|value| value % 10);
+    let config = TopicConfig::<u64>::new()
+        .max_age(secs(10))
+        .key_with(|value| value % 10);
     let topic = simulator.broker().create_topic("t", config)?;
     let received = subscribe(&topic.group("g", GroupConfig::latest().order(Order::Key))?)?;
     topic.publish(0)?;
@@ -101,7 +117,11 @@ fn overwritten_record_is_skipped_when_a_member_finds_its_lease_expired() -> Test
         let received = subscribe(&group)?;
         topic.publish_batch(&mut vec![0, 1, 2])?;
         simulator.advance(secs(3600));
-        assert_eq!(Vec::from_iter(received.try_iter()), [0, 1, 2, 0], "seed {seed}");
+        assert_eq!(
+            Vec::from_iter(received.try_iter()),
+            [0, 1, 2, 0],
+            "seed {seed}"
+        );
         assert_eq!(group.stats().counters.skipped, 1);
     }
     Ok(())

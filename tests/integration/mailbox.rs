@@ -39,7 +39,9 @@ fn record(topic: &Topic<u64>) -> Result<RecordingHandler<u64>, Error> {
 }
 
 fn publish(topic: &Topic<u64>, values: impl IntoIterator<Item = u64>) -> TestResult {
-    Ok(values.into_iter().try_for_each(|value| topic.publish(value).map(drop))?)
+    Ok(values
+        .into_iter()
+        .try_for_each(|value| topic.publish(value).map(drop))?)
 }
 
 /// A subscription whose handler is stuck in the record with the value 1.
@@ -54,7 +56,10 @@ impl Stuck {
         let subscription = topic.subscribe_with_config(config(overflow), handler.handler())?;
         topic.publish(1)?;
         assert!(handler.wait_for(1, WATCHDOG));
-        Ok(Self { subscription, handler })
+        Ok(Self {
+            subscription,
+            handler,
+        })
     }
 
     /// Releases the handler, unsubscribes, and returns the values that the handler received.
@@ -78,7 +83,10 @@ fn every_subscriber_gets_every_record_in_order() {
         broker.close();
         for recorder in recorders {
             assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
-            assert_eq!(recorder.positions(), Vec::from_iter((0..100).map(|offset| at(0, offset))));
+            assert_eq!(
+                recorder.positions(),
+                Vec::from_iter((0..100).map(|offset| at(0, offset)))
+            );
         }
         Ok(())
     });
@@ -90,7 +98,9 @@ fn only_the_subscribers_of_a_topic_get_its_records() {
     with_orders(|broker, orders| {
         let prices = broker.topic("prices")?;
         let (sender, received) = mpsc::channel();
-        subscribe(orders, move |r| Ok(sender.send((r.topic().to_owned(), r.offset(), *r))?))?;
+        subscribe(orders, move |r| {
+            Ok(sender.send((r.topic().to_owned(), r.offset(), *r))?)
+        })?;
         let other = record(&prices)?;
         assert_eq!(broker.topic("unrelated")?.publish(9)?, at(0, 0));
         orders.publish(1)?;
@@ -128,13 +138,21 @@ fn record_that_always_fails_becomes_a_dead_letter_of_its_subscription_only() {
         let panicking = subscribe(orders, |_| panic!("the handler fails"))?;
         publish(orders, [1, 13, 2])?;
         broker.close();
-        assert_eq!((parsed.payloads(), healthy.payloads()), (vec![1, 2], vec![1, 13, 2]));
+        assert_eq!(
+            (parsed.payloads(), healthy.payloads()),
+            (vec![1, 2], vec![1, 13, 2])
+        );
         assert_eq!(panicking.dead_letters().len(), 3);
 
         // The first call returns a copy, so the second finds the dead letter again.
         for dead_letters in [failing.dead_letters(), failing.dead_letters()] {
-            let [dead] = &dead_letters[..] else { panic!("expected one dead letter") };
-            assert_eq!(dead.payload().and_then(|payload| payload.downcast_ref()), Some(&13_u64));
+            let [dead] = &dead_letters[..] else {
+                panic!("expected one dead letter")
+            };
+            assert_eq!(
+                dead.payload().and_then(|payload| payload.downcast_ref()),
+                Some(&13_u64)
+            );
             assert_eq!(dead.error().to_string(), "cannot parse");
             assert_eq!((dead.group(), dead.attempts()), (failing.name(), 3));
         }
@@ -203,7 +221,17 @@ fn publish_that_times_out_takes_no_offset_and_stops_no_other_publisher() {
             let patient = scope.spawn(|| orders.publish(3));
             wait_for_blocked(orders, 1);
             let error = orders.publish_timeout(9, millis(1)).unwrap_err();
-            assert!(matches!(error, PublishError::Full { value: 9, capacity: 1, .. }), "{error}");
+            assert!(
+                matches!(
+                    error,
+                    PublishError::Full {
+                        value: 9,
+                        capacity: 1,
+                        ..
+                    }
+                ),
+                "{error}"
+            );
             stuck.handler.release();
             assert_eq!(patient.join().unwrap()?, at(0, 2));
             assert_eq!(stuck.finish(), [1, 2, 3]);
@@ -258,7 +286,10 @@ fn blocked_publish_delays_neither_subscribe_nor_unsubscribe() {
         })?;
         orders.publish(4)?;
         broker.close();
-        assert_eq!((stuck.handler.payloads(), late.payloads()), (vec![1, 2], vec![3, 4]));
+        assert_eq!(
+            (stuck.handler.payloads(), late.payloads()),
+            (vec![1, 2], vec![3, 4])
+        );
         Ok(())
     });
 }
@@ -339,7 +370,9 @@ fn each_subscription_runs_on_one_thread_of_its_own() {
         let (sender, calls) = mpsc::channel();
         for index in 0..2 {
             let sender = sender.clone();
-            subscribe(orders, move |_| Ok(sender.send((index, thread::current().id()))?))?;
+            subscribe(orders, move |_| {
+                Ok(sender.send((index, thread::current().id()))?)
+            })?;
         }
         publish(orders, 0..50)?;
         broker.close();
@@ -355,7 +388,10 @@ fn each_subscription_runs_on_one_thread_of_its_own() {
 #[test]
 fn record_without_subscribers_takes_an_offset_and_is_kept_nowhere() {
     with_orders(|broker, orders| {
-        assert_eq!((orders.publish(1)?, orders.publish(2)?), (at(0, 0), at(0, 1)));
+        assert_eq!(
+            (orders.publish(1)?, orders.publish(2)?),
+            (at(0, 0), at(0, 1))
+        );
         assert_eq!(orders.stats().partitions[0].start, 2);
         let (early, stuck) = (record(orders)?, Stuck::new(orders, Block(9))?);
         let late = record(orders)?;
@@ -382,8 +418,14 @@ fn subscription_reports_its_depth_its_drops_and_its_dead_letters() {
         publish(orders, [0, 1])?;
         assert!(stuck.wait_for(1, WATCHDOG));
         publish(orders, 2..7)?;
-        for stats in [subscription.stats(), broker.stats().topics[0].groups[0].clone()] {
-            assert_eq!((stats.queued, stats.counters.dropped, stats.dead_letters), (3, 2, 1));
+        for stats in [
+            subscription.stats(),
+            broker.stats().topics[0].groups[0].clone(),
+        ] {
+            assert_eq!(
+                (stats.queued, stats.counters.dropped, stats.dead_letters),
+                (3, 2, 1)
+            );
         }
         stuck.release();
         Ok(())
@@ -418,7 +460,11 @@ fn threads_that_ask_for_a_missing_topic_at_once_share_one_topic() {
         let barrier = Barrier::new(4);
         let first_use = |round: u32| {
             barrier.wait();
-            broker.topic::<u64>(&round.to_string()).unwrap().publish(0).unwrap();
+            broker
+                .topic::<u64>(&round.to_string())
+                .unwrap()
+                .publish(0)
+                .unwrap();
         };
         thread::scope(|scope| {
             for _ in 0..4 {
@@ -426,7 +472,13 @@ fn threads_that_ask_for_a_missing_topic_at_once_share_one_topic() {
             }
         });
         let topics = broker.stats().topics;
-        assert_eq!(topics.iter().filter(|topic| topic.partitions[0].end == 4).count(), 20);
+        assert_eq!(
+            topics
+                .iter()
+                .filter(|topic| topic.partitions[0].end == 4)
+                .count(),
+            20
+        );
         Ok(())
     });
 }
@@ -439,14 +491,26 @@ fn preset_retries_in_place_with_a_linear_backoff_and_close_waits_for_it() -> Tes
     let flaky = FlakyHandler::new(0).poison(|&value| value < 20);
     let subscription = orders.subscribe_with_config(mailbox::group(Block(99)), flaky.handler())?;
     publish(&orders, 0..=20)?;
-    for (wait, attempts) in [(0, [1, 0]), (99, [1, 0]), (1, [2, 0]), (199, [2, 0]), (1, [3, 1])] {
+    for (wait, attempts) in [
+        (0, [1, 0]),
+        (99, [1, 0]),
+        (1, [2, 0]),
+        (199, [2, 0]),
+        (1, [3, 1]),
+    ] {
         simulator.advance(millis(wait));
         assert_eq!([0, 1].map(|value| flaky.attempts(&value)), attempts);
     }
     // The rest takes 5.7 seconds, which is longer than other brokers wait.
     let report = simulator.broker().close();
-    assert!(report.is_drained() && report.running_members.is_empty(), "{report}");
-    assert_eq!((flaky.payloads(), subscription.dead_letters().len()), (vec![20], 20));
+    assert!(
+        report.is_drained() && report.running_members.is_empty(),
+        "{report}"
+    );
+    assert_eq!(
+        (flaky.payloads(), subscription.dead_letters().len()),
+        (vec![20], 20)
+    );
     Ok(())
 }
 
@@ -455,12 +519,21 @@ fn preset_retries_in_place_with_a_linear_backoff_and_close_waits_for_it() -> Tes
 fn preset_topic_has_one_partition_and_only_the_publisher_limits_its_wait() -> TestResult {
     let simulator = Simulator::with_config(0, mailbox::broker());
     let broker = simulator.broker();
-    for topic in [broker.topic("implicit")?, broker.create_topic("explicit", mailbox::topic())?] {
-        assert_eq!((topic.partitions(), topic.stats().partitions[0].capacity), (1, 8192));
+    for topic in [
+        broker.topic("implicit")?,
+        broker.create_topic("explicit", mailbox::topic())?,
+    ] {
+        assert_eq!(
+            (topic.partitions(), topic.stats().partitions[0].capacity),
+            (1, 8192)
+        );
         topic.group("idle", config(Block(1)))?;
         topic.publish(0)?;
         let deadline = simulator.now().saturating_add(secs(3600));
-        assert!(matches!(topic.publish_timeout(1, secs(3600)), Err(PublishError::Full { .. })));
+        assert!(matches!(
+            topic.publish_timeout(1, secs(3600)),
+            Err(PublishError::Full { .. })
+        ));
         assert_eq!(simulator.now(), deadline);
     }
     Ok(())

@@ -1,6 +1,9 @@
 //! Tests of the public API, organized by topic.
 
-#![allow(clippy::result_large_err, reason = "a failed publish returns its value")]
+#![allow(
+    clippy::result_large_err,
+    reason = "a failed publish returns its value"
+)]
 
 mod affinity;
 mod asynchronous;

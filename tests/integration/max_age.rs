@@ -18,7 +18,9 @@ fn prefetched_records_expire_while_the_handler_is_busy() {
         for (max_bytes, prefetch) in [(false, None), (false, Some(64)), (true, Some(64))] {
             let clock = ManualClock::new();
             let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
-            let mut config = TopicConfig::<u64>::new().key_with(|value| *value).max_age(secs(1));
+            let mut config = TopicConfig::<u64>::new()
+                .key_with(|value| *value)
+                .max_age(secs(1));
             if max_bytes {
                 config = config.max_bytes(1000, |_| 1);
             }
@@ -44,7 +46,10 @@ fn prefetched_records_expire_while_the_handler_is_busy() {
 
             // A record that is exactly `max_age` old is kept.
             let expected = (0..=10).map(|value| (value, 0)).chain([(50, 39)]);
-            assert_eq!(Vec::from_iter(received.try_iter()), Vec::from_iter(expected));
+            assert_eq!(
+                Vec::from_iter(received.try_iter()),
+                Vec::from_iter(expected)
+            );
             let counters = group.stats().counters;
             assert_eq!((counters.expired, counters.retried), (39, 0));
         }
@@ -74,7 +79,9 @@ fn old_record_behind_a_newer_one_expires() {
         f.simulator.advance(secs(6));
 
         let (sender, received) = mpsc::channel();
-        f.join_with(&group, "m", move |record| Ok(sender.send((*record, record.gap()))?));
+        f.join_with(&group, "m", move |record| {
+            Ok(sender.send((*record, record.gap()))?)
+        });
         f.run();
 
         assert_eq!(Vec::from_iter(received.try_iter()), [(1, 1), (3, 1)]);

@@ -11,25 +11,45 @@ use ringlog::{Broker, TopicConfig};
 use crate::support::TestResult;
 
 fn message_ids(broker: &Broker, count: usize) -> Vec<String> {
-    let topic = broker.create_topic("payments", TopicConfig::<Message<()>>::new()).unwrap();
-    (0..count).map(|_| topic.message(()).id().to_owned()).collect()
+    let topic = broker
+        .create_topic("payments", TopicConfig::<Message<()>>::new())
+        .unwrap();
+    (0..count)
+        .map(|_| topic.message(()).id().to_owned())
+        .collect()
 }
 
 #[test]
 fn default_message_ids_differ_between_brokers() {
     let config = BrokerConfig::new();
-    let brokers = [Broker::new(), Broker::with_config(config.clone()), Broker::with_config(config)];
+    let brokers = [
+        Broker::new(),
+        Broker::with_config(config.clone()),
+        Broker::with_config(config),
+    ];
 
-    let ids: HashSet<_> = brokers.iter().flat_map(|broker| message_ids(broker, 50)).collect();
+    let ids: HashSet<_> = brokers
+        .iter()
+        .flat_map(|broker| message_ids(broker, 50))
+        .collect();
     assert_eq!(ids.len(), 150);
 }
 
 #[test]
 fn presets_and_the_simulator_count_messages_from_one() {
     assert_eq!(message_ids(Simulator::new(7).broker(), 2), ["m1", "m2"]);
-    assert_eq!(message_ids(&Broker::with_config(mailbox::broker()), 2), ["m1", "m2"]);
-    assert_eq!(message_ids(&Broker::with_config(lease::broker()), 2), ["m1", "m2"]);
-    assert_eq!(message_ids(&Broker::with_config(handbook::broker()), 2), ["m1", "m2"]);
+    assert_eq!(
+        message_ids(&Broker::with_config(mailbox::broker()), 2),
+        ["m1", "m2"]
+    );
+    assert_eq!(
+        message_ids(&Broker::with_config(lease::broker()), 2),
+        ["m1", "m2"]
+    );
+    assert_eq!(
+        message_ids(&Broker::with_config(handbook::broker()), 2),
+        ["m1", "m2"]
+    );
 }
 
 #[test]

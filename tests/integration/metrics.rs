@@ -33,7 +33,11 @@ impl Registry<'_> {
             let name = key.name().strip_prefix("ringlog_").unwrap();
             let labels: Vec<_> = key.labels().map(|label| label.value()).collect();
             let bits = value.load(SeqCst);
-            let value = if name.ends_with("_total") { bits as f64 } else { f64::from_bits(bits) };
+            let value = if name.ends_with("_total") {
+                bits as f64
+            } else {
+                f64::from_bits(bits)
+            };
             (format!("{name} {}", labels.join(" ")), value)
         };
         self.values.lock().unwrap().iter().map(series).collect()
@@ -44,19 +48,33 @@ impl Registry<'_> {
     fn expect(&self, reporter: &Reporter, expected: &[(&str, u64)]) {
         let mut actual = self.scrape(reporter);
         actual.retain(|name, value| *value != 0.0 && !name.starts_with("capacity"));
-        assert_eq!(actual, expected.iter().map(|&(name, n)| (name.into(), n as f64)).collect());
+        assert_eq!(
+            actual,
+            expected
+                .iter()
+                .map(|&(name, n)| (name.into(), n as f64))
+                .collect()
+        );
     }
 
     fn register(&self, key: &Key, is_counter: bool) -> Arc<AtomicU64> {
         assert_eq!(key.name().ends_with("_total"), is_counter, "{key}");
         self.on_register.inspect(|hook| hook());
-        self.values.lock().unwrap().entry(key.clone()).or_default().clone()
+        self.values
+            .lock()
+            .unwrap()
+            .entry(key.clone())
+            .or_default()
+            .clone()
     }
 }
 
 impl Recorder for Registry<'_> {
     fn describe_counter(&self, name: KeyName, _: Option<Unit>, description: SharedString) {
-        self.descriptions.lock().unwrap().insert(name.as_str().into(), description);
+        self.descriptions
+            .lock()
+            .unwrap()
+            .insert(name.as_str().into(), description);
     }
 
     fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, description: SharedString) {
@@ -90,9 +108,15 @@ fn setup() -> (Simulator, Reporter, Registry<'static>) {
 fn reports_bytes() -> TestResult {
     let (simulator, reporter, registry) = setup();
     let config = TopicConfig::<u64>::new().max_bytes(10, |value| *value);
-    simulator.broker().create_topic("t", config)?.publish_batch(&mut vec![6, 3, 4])?;
+    simulator
+        .broker()
+        .create_topic("t", config)?
+        .publish_batch(&mut vec![6, 3, 4])?;
     let values = registry.scrape(&reporter);
-    assert_eq!((values["retained_bytes t 0"], values["capacity_bytes t 0"]), (7.0, 10.0));
+    assert_eq!(
+        (values["retained_bytes t 0"], values["capacity_bytes t 0"]),
+        (7.0, 10.0)
+    );
     Ok(())
 }
 
@@ -102,7 +126,9 @@ fn reports_each_partition_and_group() -> TestResult {
     let (simulator, reporter, registry) = setup();
     let config = TopicConfig::<u64>::new().partitions(2).capacity(20);
     let topic = simulator.broker().create_topic("t", config)?;
-    let config = GroupConfig::earliest().retry(RetryPolicy::immediate(3)).dead_letter_capacity(1);
+    let config = GroupConfig::earliest()
+        .retry(RetryPolicy::immediate(3))
+        .dead_letter_capacity(1);
     let mut consumer = topic.group("g", config)?.consumer("m")?;
     (0..20).try_for_each(|value| topic.publish_to(1, value).map(drop))?;
     assert!(topic.publish_to(1, 20).is_err());
@@ -130,7 +156,9 @@ fn reports_each_partition_and_group() -> TestResult {
     registry.expect(&reporter, &expected);
     assert_eq!(registry.scrape(&reporter)["capacity_records t 0"], 20.0);
 
-    let topic = simulator.broker().create_topic("u", TopicConfig::new().capacity(1))?;
+    let topic = simulator
+        .broker()
+        .create_topic("u", TopicConfig::new().capacity(1))?;
     topic.group("g", GroupConfig::earliest())?;
     assert!(topic.try_publish(0).and(topic.try_publish(1)).is_err());
     let series = registry.scrape(&reporter);
@@ -155,10 +183,19 @@ fn every_metric_is_described_and_documented_with_its_labels() -> TestResult {
     keyed_topic(simulator.broker()).group("g", GroupConfig::earliest())?;
     registry.scrape(&reporter);
     let (mut documented, mut header) = (BTreeMap::new(), "");
-    let rows = include_str!("../../src/metrics.rs").lines().filter(|l| l.starts_with("//! | "));
+    let rows = include_str!("../../src/metrics.rs")
+        .lines()
+        .filter(|l| l.starts_with("//! | "));
     for row in rows {
-        header = if row.contains("With the label") { row } else { header };
-        let name = row.split('`').nth(1).filter(|name| name.starts_with("ringlog_"));
+        header = if row.contains("With the label") {
+            row
+        } else {
+            header
+        };
+        let name = row
+            .split('`')
+            .nth(1)
+            .filter(|name| name.starts_with("ringlog_"));
         documented.extend(name.map(|name| (name, format!("{header}{row}"))));
     }
     let descriptions = registry.descriptions.lock().unwrap();
@@ -166,7 +203,11 @@ fn every_metric_is_described_and_documented_with_its_labels() -> TestResult {
     for key in registry.values.lock().unwrap().keys() {
         for label in ["topic", "group", "partition", "reason"] {
             let is_documented = documented[key.name()].contains(&format!("`{label}`"));
-            assert_eq!(key.labels().any(|other| other.key() == label), is_documented, "{key}");
+            assert_eq!(
+                key.labels().any(|other| other.key() == label),
+                is_documented,
+                "{key}"
+            );
         }
     }
     Ok(())
@@ -176,10 +217,16 @@ fn every_metric_is_described_and_documented_with_its_labels() -> TestResult {
 #[test]
 fn dropped_records_name_their_rule() -> TestResult {
     let (simulator, reporter, registry) = setup();
-    let config = TopicConfig::<u64>::new().capacity(4).drop_oldest().max_age(secs(10));
+    let config = TopicConfig::<u64>::new()
+        .capacity(4)
+        .drop_oldest()
+        .max_age(secs(10));
     let topic = simulator.broker().create_topic("t", config)?;
     topic.group("g", GroupConfig::earliest())?;
-    topic.group("h", GroupConfig::earliest().overflow(Overflow::DropOldest(1)))?;
+    topic.group(
+        "h",
+        GroupConfig::earliest().overflow(Overflow::DropOldest(1)),
+    )?;
     topic.publish_batch(&mut (0..7).collect())?;
     registry.scrape(&reporter);
     simulator.advance(secs(11));
@@ -202,15 +249,22 @@ fn dropped_records_name_their_rule() -> TestResult {
 #[test]
 fn age_is_exact_with_timestamps_and_counts_from_first_report_without() {
     each_order(|order| {
-        for (config, unseen) in [(TopicConfig::new().timestamps(), 2.0), (TopicConfig::new(), 0.0)]
-        {
+        for (config, unseen) in [
+            (TopicConfig::new().timestamps(), 2.0),
+            (TopicConfig::new(), 0.0),
+        ] {
             let (simulator, reporter, registry) = setup();
-            let topic = simulator.broker().create_topic("t", config.key_with(|v: &u64| *v))?;
+            let topic = simulator
+                .broker()
+                .create_topic("t", config.key_with(|v: &u64| *v))?;
             let group = topic.group("g", GroupConfig::earliest().order(order))?;
             for value in 0..3 {
                 topic.publish(value)?;
                 simulator.advance(secs(2));
-                assert_eq!(registry.scrape(&reporter)[AGE], value as f64 * 10.0 + unseen);
+                assert_eq!(
+                    registry.scrape(&reporter)[AGE],
+                    value as f64 * 10.0 + unseen
+                );
                 simulator.advance(secs(8));
             }
             let mut consumer = group.consumer("m")?;
@@ -230,8 +284,9 @@ fn age_is_exact_with_timestamps_and_counts_from_first_report_without() {
 #[test]
 fn age_covers_records_that_only_a_drop_newest_group_keeps() -> TestResult {
     let (simulator, reporter, registry) = setup();
-    let topic =
-        simulator.broker().create_topic("t", TopicConfig::new().capacity(2).timestamps())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().capacity(2).timestamps())?;
     topic.group("g", GroupConfig::latest().overflow(Overflow::DropNewest(1)))?;
     for value in 0..100 {
         topic.publish(value)?;
@@ -245,13 +300,18 @@ fn age_covers_records_that_only_a_drop_newest_group_keeps() -> TestResult {
 fn age_covers_records_that_are_only_on_disk() -> TestResult {
     let storage = ringlog::testing::SimulatedDisk::new(1).storage();
     let simulator = Simulator::open(1, storage, Default::default())?;
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(2).durable())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().capacity(2).durable())?;
     topic.group("g", GroupConfig::latest())?;
     for value in 0..10_u64 {
         topic.publish(value)?;
         simulator.advance(secs(1));
     }
-    assert_eq!(Registry::default().scrape(&Reporter::new(simulator.broker()))[AGE], 10.0);
+    assert_eq!(
+        Registry::default().scrape(&Reporter::new(simulator.broker()))[AGE],
+        10.0
+    );
     Ok(())
 }
 
@@ -280,14 +340,20 @@ fn sampled_age_stays_a_close_lower_bound_over_many_reports() -> TestResult {
     for value in 0..REPORTS {
         topic.publish(value)?;
         group.seek(0, StartAt::Offset(value.min(37)))?;
-        assert_eq!(registry.scrape(&reporter)[AGE], value.saturating_sub(37) as f64);
+        assert_eq!(
+            registry.scrape(&reporter)[AGE],
+            value.saturating_sub(37) as f64
+        );
         simulator.advance(secs(1));
     }
     let mut inexact = 0;
     for offset in (0..REPORTS).step_by(7) {
         group.seek(0, StartAt::Offset(offset))?;
         let (age, exact) = (registry.scrape(&reporter)[AGE], (REPORTS - offset) as f64);
-        assert!((exact * 0.8..=exact).contains(&age), "{age} instead of {exact}");
+        assert!(
+            (exact * 0.8..=exact).contains(&age),
+            "{age} instead of {exact}"
+        );
         inexact += u32::from(age < exact);
     }
     assert!(inexact > 0, "the reporter has kept every sample");
@@ -311,7 +377,10 @@ fn deletion_resets_gauges_and_recreation_continues_counters() -> TestResult {
             (published, acked) = (published + count + 1, acked + count);
             assert_eq!(registry.scrape(&reporter)[AGE], 0.0);
             simulator.advance(secs(3));
-            let counters = [("published_total t 0", published), ("acked_total t g 0", acked)];
+            let counters = [
+                ("published_total t 0", published),
+                ("acked_total t g 0", acked),
+            ];
             let gauges = [
                 ("backlog_records t 0", 1),
                 ("lag_records t g 0", 1),
@@ -348,7 +417,10 @@ fn labels_separate_brokers_and_reporters_keep_none_open() -> TestResult {
 
     drop(first);
     assert!(matches!(topic.publish(2), Err(PublishError::Closed { .. })));
-    registry.expect(&reporters[0], &[("published_total a t 0", 1), ("published_total b t 0", 2)]);
+    registry.expect(
+        &reporters[0],
+        &[("published_total a t 0", 1), ("published_total b t 0", 2)],
+    );
     Ok(())
 }
 
@@ -361,7 +433,10 @@ fn recorder_may_reenter_and_panic() -> TestResult {
         topic.publish(1).unwrap();
         panic!("injected");
     };
-    let faulty = Registry { on_register: Some(&hook), ..Registry::default() };
+    let faulty = Registry {
+        on_register: Some(&hook),
+        ..Registry::default()
+    };
     assert!(catch_unwind(AssertUnwindSafe(|| faulty.scrape(&reporter))).is_err());
     registry.expect(&reporter, &[("published_total t 0", 1)]);
     Ok(())

@@ -45,7 +45,10 @@ impl FaultyStore {
     }
 
     fn group(&self, topic: &Topic<u64>, name: &str) -> Result<Group<u64>, Error> {
-        topic.group(name, GroupConfig::new(StartAt::Committed).offset_store(self.clone()))
+        topic.group(
+            name,
+            GroupConfig::new(StartAt::Committed).offset_store(self.clone()),
+        )
     }
 
     fn offset(&self, group: &str) -> u64 {
@@ -70,8 +73,13 @@ fn stored_offsets_are_clamped_and_a_missing_one_means_the_earliest() -> TestResu
     let topic = broker.create_topic("t", TopicConfig::new().partitions(4).capacity(3))?;
     topic.publish_batch(&mut vec![0; 4 * 5])?;
     for (partition, offset) in [(1, 1), (2, 4), (3, u64::MAX)] {
-        let stored = StoredOffset { log_id: topic.log_id(), offset };
-        store.save(&OffsetKey::new("g", "t", partition), stored).unwrap();
+        let stored = StoredOffset {
+            log_id: topic.log_id(),
+            offset,
+        };
+        store
+            .save(&OffsetKey::new("g", "t", partition), stored)
+            .unwrap();
     }
     let group = store.group(&topic, "g")?;
     let committed = || Vec::from_iter(group.stats().partitions.iter().map(|p| p.committed));
@@ -95,7 +103,10 @@ fn store_error_is_reported_and_affects_nothing_else() -> TestResult {
 
     let groups = [store.group(&topic, "a")?, store.group(&topic, "b")?];
     store.fail_next_call();
-    assert!(matches!(groups[0].seek(0, StartAt::Committed), Err(Error::Store(_))));
+    assert!(matches!(
+        groups[0].seek(0, StartAt::Committed),
+        Err(Error::Store(_))
+    ));
     for group in groups {
         assert_eq!(consume(&mut group.consumer("m")?), [1, 2]);
     }
@@ -129,7 +140,10 @@ fn blocked_store_does_not_keep_close_from_returning() {
         clock.wait_for_sleepers(1);
         clock.advance(millis(100));
         let report = closer.join().unwrap().to_string();
-        assert!(report.ends_with("the offset store failed: the operation timed out"), "{report}");
+        assert!(
+            report.ends_with("the offset store failed: the operation timed out"),
+            "{report}"
+        );
         barrier.wait();
         Ok(())
     });

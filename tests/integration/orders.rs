@@ -38,17 +38,26 @@ fn retrying() -> GroupConfig<u64> {
 
 /// Returns the settings of a group that makes three attempts without a backoff.
 fn immediate(order: Order) -> GroupConfig<u64> {
-    GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(3))
+    GroupConfig::earliest()
+        .order(order)
+        .retry(RetryPolicy::immediate(3))
 }
 
 /// A handler that fails the first attempt of the value 0.
 fn zero_fails_once(record: Record<'_, u64>) -> Result<(), Failure> {
-    if (*record, record.attempt()) == (0, 1) { Err("unavailable".into()) } else { Ok(()) }
+    if (*record, record.attempt()) == (0, 1) {
+        Err("unavailable".into())
+    } else {
+        Ok(())
+    }
 }
 
 /// Returns the value and the attempt of each record.
 fn contents(batch: &Batch<'_, u64>) -> Vec<(u64, u32)> {
-    batch.iter().map(|record| (*record, record.attempt())).collect()
+    batch
+        .iter()
+        .map(|record| (*record, record.attempt()))
+        .collect()
 }
 
 fn committed(group: &Group<u64>) -> u64 {
@@ -78,7 +87,15 @@ impl Queue {
         let group = topic.group("g", config).unwrap();
         let [a, b] = ["a", "b"].map(|name| group.consumer(name).unwrap());
         topic.publish_batch(&mut values.to_vec()).unwrap();
-        (Self { simulator, topic, group }, a, b)
+        (
+            Self {
+                simulator,
+                topic,
+                group,
+            },
+            a,
+            b,
+        )
     }
 }
 
@@ -90,7 +107,10 @@ fn every_member_gets_a_share_of_one_partition() {
         let (sender, calls) = mpsc::channel();
         for member in 0..3 {
             let sender = sender.clone();
-            queue.group.subscribe(format!("m{member}"), move |r| Ok(sender.send((member, *r))?))?;
+            queue.group.subscribe(
+                format!("m{member}"),
+                move |r| Ok(sender.send((member, *r))?),
+            )?;
         }
         queue.simulator.run_until_idle();
         let (members, values): (Vec<_>, Vec<_>) = calls.try_iter().unzip();
@@ -136,14 +156,24 @@ fn members_read_every_partition_unless_theirs_are_fixed() {
         let middle = f.join(&group, MemberConfig::new("middle").partitions([1]));
         (0..3).try_for_each(|partition| topic.publish_to(partition, partition.into()).map(drop))?;
         f.run();
-        assert_eq!(([low.values(), middle.values()].concat().len(), group.lag()), (2, 1));
+        assert_eq!(
+            ([low.values(), middle.values()].concat().len(), group.lag()),
+            (2, 1)
+        );
         assert!(low.values().contains(&0));
 
         let free = f.join(&group, "free");
         f.run();
         assert_eq!(free.values(), [2]);
-        let assignment = group.stats().members.into_iter().map(|member| member.partitions);
-        assert_eq!(Vec::from_iter(assignment), [vec![0, 1], vec![1], vec![0, 1, 2]]);
+        let assignment = group
+            .stats()
+            .members
+            .into_iter()
+            .map(|member| member.partitions);
+        assert_eq!(
+            Vec::from_iter(assignment),
+            [vec![0, 1], vec![1], vec![0, 1, 2]]
+        );
         Ok(())
     });
 }
@@ -156,14 +186,26 @@ fn acks_in_any_order_commit_only_the_settled_prefix() {
         let first = a.try_recv(2)?.detach();
         let second = b.try_recv(2)?.detach();
         let third = a.try_recv(2)?.detach();
-        assert_eq!([&first, &second, &third].map(Receipt::offsets), [0..2, 2..4, 4..6]);
+        assert_eq!(
+            [&first, &second, &third].map(Receipt::offsets),
+            [0..2, 2..4, 4..6]
+        );
         second.settle(3, Ok(()))?;
-        assert_eq!((committed(&queue.group), queue.group.stats().unacked), (0, 5));
+        assert_eq!(
+            (committed(&queue.group), queue.group.stats().unacked),
+            (0, 5)
+        );
 
         // A cumulative ack covers only the consumer's own records.
-        assert!(matches!(a.ack_through(at(0, 2)), Err(SettleError::NotInFlight { .. })));
+        assert!(matches!(
+            a.ack_through(at(0, 2)),
+            Err(SettleError::NotInFlight { .. })
+        ));
         a.ack_through(at(0, 4))?;
-        assert_eq!((committed(&queue.group), queue.group.stats().unacked), (2, 2));
+        assert_eq!(
+            (committed(&queue.group), queue.group.stats().unacked),
+            (2, 2)
+        );
         second.ack()?;
         assert_eq!(committed(&queue.group), 5);
         Ok(third.ack()?)
@@ -182,11 +224,24 @@ fn nack_and_release_affect_only_their_own_records() {
         let mut seen = Vec::new();
         for record in &batch {
             seen.push(*record);
-            batch.settle(*record, if *record == 1 { Err("failed".into()) } else { Ok(()) })?;
+            batch.settle(
+                *record,
+                if *record == 1 {
+                    Err("failed".into())
+                } else {
+                    Ok(())
+                },
+            )?;
         }
         later.ack()?;
-        assert_eq!((seen, queue.group.stats().counters.acked), (vec![1, 2, 3], 3));
-        assert!(matches!(batch.settle(3, Ok(())), Err(SettleError::NotInFlight { .. })));
+        assert_eq!(
+            (seen, queue.group.stats().counters.acked),
+            (vec![1, 2, 3], 3)
+        );
+        assert!(matches!(
+            batch.settle(3, Ok(())),
+            Err(SettleError::NotInFlight { .. })
+        ));
 
         for expected in [(0, 1), (1, 2)] {
             let batch = b.try_recv(9)?;
@@ -222,9 +277,15 @@ fn failure_or_panic_delays_only_the_records_that_are_ordered_after_it() {
         };
         f.advance(9);
         assert_eq!((member.values(), committed(&group)), (before.to_vec(), 0));
-        assert_eq!(group.delivery_state(at(0, 0))?, DeliveryState::RetryScheduled);
+        assert_eq!(
+            group.delivery_state(at(0, 0))?,
+            DeliveryState::RetryScheduled
+        );
         f.advance(1);
-        assert_eq!((member.values(), group.lag()), ([before, after].concat(), 0));
+        assert_eq!(
+            (member.values(), group.lag()),
+            ([before, after].concat(), 0)
+        );
         assert_eq!(group.stats().counters.retried, 1);
         Ok(())
     });
@@ -239,7 +300,10 @@ fn publishers_wait_once_the_ring_is_full_after_a_failing_record() {
         f.publish(&topic, 0..f.capacity);
         f.advance(9);
         assert_eq!(group.stats().counters.acked, f.capacity - 1);
-        assert!(matches!(topic.try_publish(1), Err(PublishError::Full { .. })));
+        assert!(matches!(
+            topic.try_publish(1),
+            Err(PublishError::Full { .. })
+        ));
         f.advance(1);
         (0..f.capacity).try_for_each(|_| topic.try_publish(1).map(drop))?;
         Ok(())
@@ -259,7 +323,11 @@ fn failing_key_delays_other_keys_only_once_it_fills_the_window() {
         assert_eq!(group.delivery_state(at(0, 1))?, DeliveryState::Pending);
         f.advance(1);
         // `run` starts record 3 as soon as it enters the window, beside the handler for key 0.
-        let rest = if f.driver == Driver::Run { [0, 10, 3, 20, 30] } else { [0, 10, 20, 30, 3] };
+        let rest = if f.driver == Driver::Run {
+            [0, 10, 3, 20, 30]
+        } else {
+            [0, 10, 20, 30, 3]
+        };
         assert_eq!(member.values()[4..], rest);
         assert_eq!((group.lag(), group.dead_letters().len()), (0, 0));
         Ok(())
@@ -280,7 +348,10 @@ fn long_backlog_of_a_failing_key_is_acknowledged_in_order() -> TestResult {
     for value in 0..8_000 {
         topic.publish(value)?;
         // The first publish that finds the ring full waits for the retry.
-        assert_eq!(simulator.now().as_nanos(), if value < 4096 { 0 } else { 10_000_000 });
+        assert_eq!(
+            simulator.now().as_nanos(),
+            if value < 4096 { 0 } else { 10_000_000 }
+        );
     }
     simulator.run_until_idle();
     assert!(values.try_iter().eq(0..8_000));
@@ -301,7 +372,11 @@ fn each_key_stays_in_order_while_records_fail_and_members_change() {
     };
     each_driver_with(&[Order::Key], &CAPACITIES, |f| {
         let topic = f.topic(TopicConfig::new().retention(RetentionPolicy::Unacked));
-        let group = f.group(&topic, "g", retrying().retry(RetryPolicy::fixed(3, millis(1))))?;
+        let group = f.group(
+            &topic,
+            "g",
+            retrying().retry(RetryPolicy::fixed(3, millis(1))),
+        )?;
         let (sender, calls) = mpsc::channel();
         let join = |name: u64| {
             let sender = sender.clone();
@@ -322,7 +397,9 @@ fn each_key_stays_in_order_while_records_fail_and_members_change() {
         f.advance(100);
 
         let attempts = |value: u64| [2, 3, 2, 2, 1, 1, 1][value as usize % 7];
-        let expected = values.iter().flat_map(|&v| (1..=attempts(v)).map(move |n| (v, n)));
+        let expected = values
+            .iter()
+            .flat_map(|&v| (1..=attempts(v)).map(move |n| (v, n)));
         let [mut calls, mut expected] = [calls.try_iter().collect(), Vec::from_iter(expected)];
         calls.sort_by_key(|(value, _)| value % 10);
         expected.sort_by_key(|(value, _)| value % 10);
@@ -341,7 +418,10 @@ fn key_has_one_record_in_flight() -> TestResult {
     assert_eq!(consume(&mut queue.group.consumer("new")?), [0; 0]);
     first.settle(0, Ok(()))?;
     let second = b.try_recv(9)?;
-    assert_eq!((contents(&second), consume(&mut a)), (vec![(11, 1)], vec![]));
+    assert_eq!(
+        (contents(&second), consume(&mut a)),
+        (vec![(11, 1)], vec![])
+    );
     second.release()?;
     assert_eq!(consume(&mut a), [11, 21]);
     Ok(first.ack()?)
@@ -350,7 +430,10 @@ fn key_has_one_record_in_flight() -> TestResult {
 #[test]
 fn batch_that_ends_at_a_page_boundary_settles_nothing_after_it() {
     shared_and_key(|order| {
-        let (topic, values) = (TopicConfig::new().key_with(|v| *v), Vec::from_iter(0..2_000));
+        let (topic, values) = (
+            TopicConfig::new().key_with(|v| *v),
+            Vec::from_iter(0..2_000),
+        );
         let config = immediate(order).max_in_flight(values.len());
         let (queue, mut consumer, _) = Queue::with_topic(topic, config, &values);
         let first = consumer.try_recv(usize::MAX)?.detach();
@@ -377,7 +460,10 @@ fn records_without_a_key_wait_for_no_other() -> TestResult {
 fn key_order_requires_a_key_function() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
-    assert!(matches!(topic.group("g", immediate(Order::Key)), Err(Error::InvalidConfig { .. })));
+    assert!(matches!(
+        topic.group("g", immediate(Order::Key)),
+        Err(Error::InvalidConfig { .. })
+    ));
     assert!(topic.group_names().is_empty());
     topic.group("g", immediate(Order::Shared)).map(drop)
 }
@@ -387,7 +473,10 @@ fn key_function_that_changes_its_result_leaves_no_key_busy() {
     each_driver_with(&[Order::Key], &CAPACITIES, |f| {
         let calls = AtomicU64::new(0);
         let config = TopicConfig::new().key_with(move |_| calls.fetch_add(1, SeqCst) % 3);
-        let topic = f.simulator.broker().create_topic("t", config.capacity(f.capacity as usize))?;
+        let topic = f
+            .simulator
+            .broker()
+            .create_topic("t", config.capacity(f.capacity as usize))?;
         let group = f.group(&topic, "g", retrying())?;
         f.join_with(&group, "m", zero_fails_once);
         f.publish(&topic, 0..20);
@@ -404,8 +493,14 @@ fn key_function_can_call_back_into_its_group() {
     let cases: [(Action, &[u64]); 6] = [
         (|_, group| assert_eq!(group.stats().unacked, 3), &[1, 2, 11]),
         (|topic, _| _ = topic.publish(3).unwrap(), &[1, 2, 11, 3]),
-        (|_, group| _ = group.seek(0, StartAt::Offset(2)).unwrap(), &[11]),
-        (|_, group| assert_eq!(consume(&mut group.consumer("c").unwrap()), [1, 2, 11]), &[]),
+        (
+            |_, group| _ = group.seek(0, StartAt::Offset(2)).unwrap(),
+            &[11],
+        ),
+        (
+            |_, group| assert_eq!(consume(&mut group.consumer("c").unwrap()), [1, 2, 11]),
+            &[],
+        ),
         (|_, group| group.pause(), &[]),
         (|_, group| _ = group.delete().unwrap(), &[]),
     ];
@@ -468,7 +563,10 @@ fn overwriting_a_failed_record_frees_its_key() {
         f.run();
         f.publish(&topic, [30]);
         f.run();
-        assert_eq!((member.values(), group.stats().counters.skipped), (vec![0, 10, 20, 30], 1));
+        assert_eq!(
+            (member.values(), group.stats().counters.skipped),
+            (vec![0, 10, 20, 30], 1)
+        );
         Ok(())
     });
 }
@@ -520,8 +618,13 @@ fn last_expired_lease_dead_letters_the_record_and_frees_its_key() -> TestResult 
         assert_eq!(contents(&batch), [expected]);
         receipts.push(batch.detach());
     }
-    let [dead_letter] = &queue.group.dead_letters()[..] else { panic!("expected one dead letter") };
-    assert_eq!((dead_letter.payload(), dead_letter.kind()), (Some(&1), "LeaseExpired"));
+    let [dead_letter] = &queue.group.dead_letters()[..] else {
+        panic!("expected one dead letter")
+    };
+    assert_eq!(
+        (dead_letter.payload(), dead_letter.kind()),
+        (Some(&1), "LeaseExpired")
+    );
     Ok(())
 }
 
@@ -545,7 +648,10 @@ fn hung_handler_holds_only_its_record_until_the_lease_expires() {
             let (sender, values) = mpsc::channel();
             group.subscribe("healthy", move |record| Ok(sender.send(*record)?))?;
             wait_until(|| group.stats().counters.acked == before);
-            assert_eq!((values.try_iter().count() as u64, committed(&group)), (before, 0));
+            assert_eq!(
+                (values.try_iter().count() as u64, committed(&group)),
+                (before, 0)
+            );
             clock.advance(secs(1));
             wait_until(|| group.lag() == 0);
             assert_eq!(Vec::from_iter(values.try_iter()), after);
@@ -553,7 +659,10 @@ fn hung_handler_holds_only_its_record_until_the_lease_expires() {
             barrier.wait();
             hung.stop();
             let counters = group.stats().counters;
-            assert_eq!((counters.acked, counters.retried, counters.dead_lettered), (4, 1, 0));
+            assert_eq!(
+                (counters.acked, counters.retried, counters.dead_lettered),
+                (4, 1, 0)
+            );
             Ok(())
         });
     }
@@ -568,11 +677,13 @@ fn stop_and_pause_release_prefetched_records_without_using_an_attempt() {
             let (queue, mut consumer, _) = Queue::new(immediate(order), &[0, 1, 2, 3]);
             let subscription = Arc::new(OnceLock::new());
             let (group, own) = (queue.group.clone(), subscription.clone());
-            let handle = queue.group.subscribe(MemberConfig::new("m").prefetch(4), move |_| {
-                assert_eq!(group.stats().partitions[0].in_flight, 4);
-                action(&group, own.get().unwrap());
-                Ok(())
-            })?;
+            let handle = queue
+                .group
+                .subscribe(MemberConfig::new("m").prefetch(4), move |_| {
+                    assert_eq!(group.stats().partitions[0].in_flight, 4);
+                    action(&group, own.get().unwrap());
+                    Ok(())
+                })?;
             subscription.set(handle).unwrap();
             queue.simulator.run_until_idle();
             queue.group.resume();
@@ -590,12 +701,14 @@ fn ack_of_a_prefetched_record_frees_capacity_unless_an_earlier_one_is_in_flight(
             let (queue, mut a, _) = Queue::with_topic(config, immediate(order), &[0, 1, 2, 3]);
             let _receipt = holds_first.then(|| a.try_recv(1).unwrap().detach());
             let (topic, (sender, accepted)) = (queue.topic.clone(), mpsc::channel());
-            queue.group.subscribe(MemberConfig::new("m").prefetch(4), move |record| {
-                if record.offset() < 4 {
-                    sender.send((0..4).filter(|_| topic.try_publish(9).is_ok()).count())?;
-                }
-                Ok(())
-            })?;
+            queue
+                .group
+                .subscribe(MemberConfig::new("m").prefetch(4), move |record| {
+                    if record.offset() < 4 {
+                        sender.send((0..4).filter(|_| topic.try_publish(9).is_ok()).count())?;
+                    }
+                    Ok(())
+                })?;
             queue.simulator.run_until_idle();
             assert_eq!(Vec::from_iter(accepted.try_iter()), expected);
             Ok(())
@@ -608,11 +721,16 @@ fn ack_of_a_prefetched_record_wakes_a_member_at_the_in_flight_limit() {
     shared_and_key(|order| {
         let (queue, mut idle, _) = Queue::new(immediate(order).max_in_flight(2), &[0, 1, 2]);
         let (waker, (sender, calls)) = (Arc::<CountingWaker>::default(), mpsc::channel());
-        queue.group.subscribe(MemberConfig::new("m").prefetch(2), move |_| {
-            Ok(sender.send((waker.take(), waker.poll(&mut idle).is_ready()))?)
-        })?;
+        queue
+            .group
+            .subscribe(MemberConfig::new("m").prefetch(2), move |_| {
+                Ok(sender.send((waker.take(), waker.poll(&mut idle).is_ready()))?)
+            })?;
         queue.simulator.run_until_idle();
-        assert_eq!(Vec::from_iter(calls.try_iter().take(2)), [(false, false), (true, true)]);
+        assert_eq!(
+            Vec::from_iter(calls.try_iter().take(2)),
+            [(false, false), (true, true)]
+        );
         Ok(())
     });
 }
@@ -625,7 +743,10 @@ fn leaving_releases_only_the_records_of_that_member() {
         let kept = b.try_recv(1)?.detach();
         let third = a.try_recv(1)?.detach();
         drop(a);
-        assert_eq!([first.ack(), third.ack()], [const { Err(SettleError::Fenced) }; 2]);
+        assert_eq!(
+            [first.ack(), third.ack()],
+            [const { Err(SettleError::Fenced) }; 2]
+        );
         assert_eq!(consume(&mut b), [0, 2]);
         Ok(kept.ack()?)
     });
@@ -656,12 +777,32 @@ fn assert_wakes(config: GroupConfig<u64>, values: &[u64], event: Event, expected
 #[test]
 fn idle_consumers_wake_when_a_record_becomes_available() {
     let events: [(&str, Event, &[u64]); 6] = [
-        ("publish", |queue, _, _| _ = queue.topic.publish(1).unwrap(), &[1]),
-        ("nack", |_, _, receipt| receipt.settle(0, Err("failed".into())).unwrap(), &[0]),
+        (
+            "publish",
+            |queue, _, _| _ = queue.topic.publish(1).unwrap(),
+            &[1],
+        ),
+        (
+            "nack",
+            |_, _, receipt| receipt.settle(0, Err("failed".into())).unwrap(),
+            &[0],
+        ),
         ("leave", |_, consumer, _| drop(consumer.take()), &[0]),
-        ("expiry", |queue, _, _| queue.simulator.advance(secs(1)), &[0]),
-        ("seek", |queue, _, _| queue.group.replay(StartAt::Earliest).unwrap(), &[0]),
-        ("delete", |queue, _, _| _ = queue.group.delete().unwrap(), &[]),
+        (
+            "expiry",
+            |queue, _, _| queue.simulator.advance(secs(1)),
+            &[0],
+        ),
+        (
+            "seek",
+            |queue, _, _| queue.group.replay(StartAt::Earliest).unwrap(),
+            &[0],
+        ),
+        (
+            "delete",
+            |queue, _, _| _ = queue.group.delete().unwrap(),
+            &[],
+        ),
     ];
     for order in SHARED_AND_KEY {
         for (name, event, expected) in events {
@@ -676,7 +817,11 @@ fn idle_consumers_wake_when_a_key_or_the_window_becomes_free() {
     let events: [Event; 3] = [
         |_, _, receipt| receipt.settle(0, Ok(())).unwrap(),
         |_, consumer, _| consumer.as_ref().unwrap().ack_through(at(0, 0)).unwrap(),
-        |_, _, receipt| receipt.settle(0, Err(Failure::reject("malformed"))).unwrap(),
+        |_, _, receipt| {
+            receipt
+                .settle(0, Err(Failure::reject("malformed")))
+                .unwrap()
+        },
     ];
     for event in events {
         assert_wakes(immediate(Order::Key), &[0, 10], event, &[10]);
@@ -735,7 +880,11 @@ fn record_that_always_fails_without_a_backoff_starves_no_other() {
         drop(consumer.try_recv(3)?);
         for _ in 0..12 {
             let batch = consumer.try_recv(1)?;
-            if batch.offsets().start == 0 { batch.nack("poison") } else { batch.ack() }?;
+            if batch.offsets().start == 0 {
+                batch.nack("poison")
+            } else {
+                batch.ack()
+            }?;
         }
         assert_eq!(queue.group.stats().counters.acked, 3);
         Ok(())

@@ -28,10 +28,16 @@ struct Log<T> {
 impl<T: Send + Sync + 'static> Log<T> {
     fn new(broker: &Broker, single_producer: bool, config: TopicConfig<T>) -> Result<Self, Error> {
         if !single_producer {
-            return Ok(Self { topic: broker.create_topic("t", config)?, producer: None });
+            return Ok(Self {
+                topic: broker.create_topic("t", config)?,
+                producer: None,
+            });
         }
         let (topic, producer) = broker.create_single_producer("t", config)?;
-        Ok(Self { topic, producer: Some(Arc::new(Mutex::new(producer))) })
+        Ok(Self {
+            topic,
+            producer: Some(Arc::new(Mutex::new(producer))),
+        })
     }
 
     fn try_publish(&self, value: T) -> Result<u64, PublishError<T>> {
@@ -62,7 +68,9 @@ impl Log<u64> {
     /// Publishes until the topic is full, and returns the number of accepted records.
     fn fill(&self) -> u64 {
         let end = self.topic.stats().partitions[0].end;
-        (end..end + 1000).take_while(|&offset| self.try_publish(offset).is_ok()).count() as u64
+        (end..end + 1000)
+            .take_while(|&offset| self.try_publish(offset).is_ok())
+            .count() as u64
     }
 }
 
@@ -96,7 +104,13 @@ fn each_case_with(
                     let config = TopicConfig::new().capacity(capacity as usize);
                     let config = config.retention(retention).key_with(|&value: &u64| value);
                     let log = Log::new(f.simulator.broker(), single, configure(config))?;
-                    test(&Case { f, log, order, n, capacity })
+                    test(&Case {
+                        f,
+                        log,
+                        order,
+                        n,
+                        capacity,
+                    })
                 });
             }
         }
@@ -105,12 +119,16 @@ fn each_case_with(
 
 impl Case<'_> {
     fn config(&self) -> GroupConfig<u64> {
-        GroupConfig::latest().order(self.order).retry(RetryPolicy::fixed(3, millis(10)))
+        GroupConfig::latest()
+            .order(self.order)
+            .retry(RetryPolicy::fixed(3, millis(10)))
     }
 
     fn group(&self, policy: fn(usize) -> Overflow) -> Result<Group<u64>, Error> {
         let overflow = policy(self.n as usize);
-        self.log.topic.group(&format!("{overflow:?}"), self.config().overflow(overflow))
+        self.log
+            .topic
+            .group(&format!("{overflow:?}"), self.config().overflow(overflow))
     }
 
     fn join(&self, group: &Group<u64>) -> Deliveries {
@@ -125,7 +143,9 @@ impl Case<'_> {
         let seen = Arc::<Mutex<Vec<_>>>::default();
         let log = seen.clone();
         let member = self.f.join_with(group, "m", move |record| {
-            log.lock().unwrap().push((record.offset(), *record, record.gap()));
+            log.lock()
+                .unwrap()
+                .push((record.offset(), *record, record.gap()));
             handler(record)
         });
         Deliveries { member, seen }
@@ -138,8 +158,13 @@ impl Case<'_> {
             assert!(group.is_consistent(), "{group:?}");
         }
         let seen = std::mem::take(&mut *deliveries.seen.lock().unwrap());
-        assert!(seen.iter().all(|(offset, value, _)| offset == value), "{seen:?}");
-        seen.into_iter().map(|(offset, _, gap)| (offset, gap)).collect()
+        assert!(
+            seen.iter().all(|(offset, value, _)| offset == value),
+            "{seen:?}"
+        );
+        seen.into_iter()
+            .map(|(offset, _, gap)| (offset, gap))
+            .collect()
     }
 }
 
@@ -150,7 +175,10 @@ struct Deliveries {
 
 /// Returns the deliveries of consecutive records, of which the first reports `gap`.
 fn after_gap(gap: u64, offsets: Range<u64>) -> Vec<(u64, u64)> {
-    offsets.clone().map(|offset| (offset, if offset == offsets.start { gap } else { 0 })).collect()
+    offsets
+        .clone()
+        .map(|offset| (offset, if offset == offsets.start { gap } else { 0 }))
+        .collect()
 }
 
 /// Acknowledges one record, and returns its offset and its gap.
@@ -177,7 +205,10 @@ fn block_admits_exactly_its_capacity_and_loses_nothing() {
         let deliveries = c.join(&group);
         for round in 0..4 {
             assert_eq!((c.log.fill(), depth_and_drops(&group)), (c.n, (c.n, 0)));
-            assert_eq!(c.run(&deliveries), after_gap(0, round * c.n..(round + 1) * c.n));
+            assert_eq!(
+                c.run(&deliveries),
+                after_gap(0, round * c.n..(round + 1) * c.n)
+            );
         }
         Ok(())
     });
@@ -239,7 +270,10 @@ fn batch_larger_than_a_blocking_group_is_published_in_parts() {
     each_case(|c| {
         let group = c.group(Block)?;
         let mut values = Vec::from_iter(0..20);
-        assert!(matches!(c.log.publish_batch(&mut values), Err(PublishError::Full { .. })));
+        assert!(matches!(
+            c.log.publish_batch(&mut values),
+            Err(PublishError::Full { .. })
+        ));
         assert_eq!(values, Vec::from_iter(c.n..20));
         group.subscribe("m", |_| Ok(()))?;
         c.log.publish_batch(&mut values)?;
@@ -269,7 +303,9 @@ fn seek_and_deletion_move_the_limit_of_a_blocking_group() {
 fn replay_counts_towards_the_capacity_of_a_blocking_group() -> TestResult {
     let simulator = Simulator::new(0);
     let log = Log::new(simulator.broker(), false, TopicConfig::new().capacity(16))?;
-    let group = log.topic.group("g", GroupConfig::latest().overflow(Block(3)))?;
+    let group = log
+        .topic
+        .group("g", GroupConfig::latest().overflow(Block(3)))?;
     let mut consumer = group.consumer("m")?;
     for end in [3, 6] {
         log.publish(end - 3..end);
@@ -375,16 +411,24 @@ fn large_batches_overflow_as_single_records_do() -> TestResult {
             let simulator = Simulator::new(0);
             let config = TopicConfig::new().capacity(capacity).retention(retention);
             let log = Log::new(simulator.broker(), single, config)?;
-            let group =
-                |name, policy| log.topic.group(name, GroupConfig::latest().overflow(policy));
+            let group = |name, policy| {
+                log.topic
+                    .group(name, GroupConfig::latest().overflow(policy))
+            };
             let (oldest, newest) = (group("o", DropOldest(n))?, group("n", DropNewest(n))?);
             for first in [0, batch, 2 * batch] {
                 log.publish_batch(&mut (first..first + batch).collect())?;
             }
             let end = 3 * batch;
-            assert_eq!(consume(&mut oldest.consumer("m")?), Vec::from_iter(end - n..end));
+            assert_eq!(
+                consume(&mut oldest.consumer("m")?),
+                Vec::from_iter(end - n..end)
+            );
             assert_eq!(consume(&mut newest.consumer("m")?), Vec::from_iter(0..n));
-            assert_eq!([&oldest, &newest].map(depth_and_drops), [(0, (end - n) as u64); 2]);
+            assert_eq!(
+                [&oldest, &newest].map(depth_and_drops),
+                [(0, (end - n) as u64); 2]
+            );
         }
     }
     Ok(())
@@ -400,9 +444,15 @@ fn groups_with_different_policies_share_one_log() {
             c.log.publish(offset..offset + 1);
             assert_eq!(c.run(&lossless), [(offset, 0)]);
         }
-        assert_eq!(c.run(&c.join(&groups[1])), after_gap(end - c.n, end - c.n..end));
+        assert_eq!(
+            c.run(&c.join(&groups[1])),
+            after_gap(end - c.n, end - c.n..end)
+        );
         assert_eq!(c.run(&c.join(&groups[2])), after_gap(0, 0..c.n));
-        assert_eq!(groups.map(|group| group.stats().counters.dropped), [0, end - c.n, end - c.n]);
+        assert_eq!(
+            groups.map(|group| group.stats().counters.dropped),
+            [0, end - c.n, end - c.n]
+        );
         Ok(())
     });
 }
@@ -410,7 +460,10 @@ fn groups_with_different_policies_share_one_log() {
 #[test]
 fn capacity_applies_to_each_partition() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::new().partitions(2).capacity(4).key_with(|&value: &u64| value);
+    let config = TopicConfig::new()
+        .partitions(2)
+        .capacity(4)
+        .key_with(|&value: &u64| value);
     let topic = simulator.broker().create_topic("t", config)?;
     let group = |name, policy| topic.group(name, GroupConfig::latest().overflow(policy));
     let (oldest, newest) = (group("o", DropOldest(2))?, group("n", DropNewest(2))?);
@@ -420,11 +473,21 @@ fn capacity_applies_to_each_partition() -> TestResult {
         let mut values = consume(&mut group.consumer("m")?);
         values.sort();
         assert_eq!(values, expected);
-        assert!(group.stats().partitions.iter().map(|p| p.counters.dropped).eq([8, 1]));
+        assert!(
+            group
+                .stats()
+                .partitions
+                .iter()
+                .map(|p| p.counters.dropped)
+                .eq([8, 1])
+        );
     }
     group("b", Block(1))?;
     topic.publish_to(0, 0)?;
-    assert!(matches!(topic.publish_to(0, 0), Err(PublishError::Full { partition: 0, .. })));
+    assert!(matches!(
+        topic.publish_to(0, 0),
+        Err(PublishError::Full { partition: 0, .. })
+    ));
     topic.publish_to(1, 0)?;
     Ok(())
 }
@@ -461,7 +524,10 @@ fn failed_record_survives_the_ring_only_under_drop_newest() {
                 c.f.simulator.advance(millis(10));
                 c.f.run_members();
             }
-            let payloads = group.dead_letters().into_iter().map(|d| d.payload().copied());
+            let payloads = group
+                .dead_letters()
+                .into_iter()
+                .map(|d| d.payload().copied());
             let (expected, dropped) = match policy(0) {
                 DropOldest(_) => (vec![], end - c.n),
                 _ => (vec![Some(0)], end - c.n - 1),
@@ -478,7 +544,10 @@ fn failed_record_survives_the_ring_only_under_drop_newest() {
 fn drop_newest_redelivers_overwritten_records_after_a_release_or_an_expired_lease() {
     each_case(|c| {
         let config = c.config().retry(RetryPolicy::immediate(3)).lease(secs(1));
-        let group = c.log.topic.group("g", config.overflow(DropNewest(c.n as usize)))?;
+        let group = c
+            .log
+            .topic
+            .group("g", config.overflow(DropNewest(c.n as usize)))?;
         let mut consumer = group.consumer("m")?;
         c.log.publish(0..1);
         let batch = consumer.try_recv(1)?;
@@ -499,7 +568,10 @@ fn drop_newest_keeps_its_backlog_on_a_drop_oldest_topic() {
         let (newest, oldest, end) = (c.group(DropNewest)?, c.group(DropOldest)?, 4 * c.capacity);
         c.log.publish(0..end);
         assert_eq!(c.run(&c.join(&newest)), after_gap(0, 0..c.n));
-        assert_eq!(c.run(&c.join(&oldest)), after_gap(end - c.n, end - c.n..end));
+        assert_eq!(
+            c.run(&c.join(&oldest)),
+            after_gap(end - c.n, end - c.n..end)
+        );
         Ok(())
     });
 }
@@ -516,7 +588,10 @@ fn expired_records_free_the_capacity_and_are_reported_as_a_gap() {
                 c.log.publish(c.n..2 * c.n);
                 assert_eq!(c.run(&c.join(&group)), after_gap(c.n, c.n..2 * c.n));
                 let counters = group.stats().counters;
-                assert_eq!((counters.expired + counters.dropped, counters.acked), (c.n, c.n));
+                assert_eq!(
+                    (counters.expired + counters.dropped, counters.acked),
+                    (c.n, c.n)
+                );
                 Ok(())
             },
         );
@@ -528,11 +603,16 @@ fn drop_oldest_applies_to_a_start_in_the_past_and_to_a_replay() -> TestResult {
     let simulator = Simulator::new(0);
     let log = Log::new(simulator.broker(), false, TopicConfig::new().capacity(16))?;
     log.publish(0..10);
-    let group = log.topic.group("g", GroupConfig::earliest().overflow(DropOldest(2)))?;
+    let group = log
+        .topic
+        .group("g", GroupConfig::earliest().overflow(DropOldest(2)))?;
     let mut consumer = group.consumer("m")?;
     assert_eq!(consume(&mut consumer), [8, 9]);
     group.replay(StartAt::Offset(5))?;
-    assert_eq!((consume(&mut consumer), depth_and_drops(&group)), (vec![8, 9], (0, 8 + 3)));
+    assert_eq!(
+        (consume(&mut consumer), depth_and_drops(&group)),
+        (vec![8, 9], (0, 8 + 3))
+    );
     Ok(())
 }
 
@@ -545,8 +625,16 @@ fn close_reports_the_queued_and_the_dropped_records() {
             let mut consumer = group.consumer("m")?;
             c.log.publish(0..end);
             let report = c.f.close_now();
-            assert_eq!((report.unacked(), report.groups[0].counters.dropped), (c.n, end - c.n));
-            assert!(report.to_string().contains(&format!("{} dropped, ", end - c.n)), "{report}");
+            assert_eq!(
+                (report.unacked(), report.groups[0].counters.dropped),
+                (c.n, end - c.n)
+            );
+            assert!(
+                report
+                    .to_string()
+                    .contains(&format!("{} dropped, ", end - c.n)),
+                "{report}"
+            );
             assert_eq!(consume(&mut consumer).len() as u64, c.n);
             Ok(())
         });
@@ -559,12 +647,20 @@ fn dropped_record_is_not_reported_as_acknowledged() -> TestResult {
     for (policy, dropped) in [(DropOldest(1), 0), (DropNewest(1), 1)] {
         let simulator = Simulator::new(0);
         let log = Log::new(simulator.broker(), false, TopicConfig::new())?;
-        let group = log.topic.group("g", GroupConfig::latest().overflow(policy))?;
+        let group = log
+            .topic
+            .group("g", GroupConfig::latest().overflow(policy))?;
         log.publish(0..2);
-        assert_eq!(group.delivery_state(at(0, 1 - dropped))?, DeliveryState::Pending);
+        assert_eq!(
+            group.delivery_state(at(0, 1 - dropped))?,
+            DeliveryState::Pending
+        );
         assert_eq!(group.delivery_state(at(0, dropped))?, DeliveryState::Passed);
         consume(&mut group.consumer("m")?);
-        assert_eq!((group.stats().counters.acked, group.stats().counters.dropped), (1, 1));
+        assert_eq!(
+            (group.stats().counters.acked, group.stats().counters.dropped),
+            (1, 1)
+        );
     }
     Ok(())
 }
@@ -579,18 +675,34 @@ fn invalid_overflow_settings_are_refused_and_create_no_group() -> TestResult {
     let latest = |policy| GroupConfig::latest().overflow(policy);
     for policy in [Block, DropOldest, DropNewest] {
         for n in [0, 4, usize::MAX] {
-            assert!(is_invalid(topic.group("g", latest(policy(n))).err()), "{:?}", policy(n));
+            assert!(
+                is_invalid(topic.group("g", latest(policy(n))).err()),
+                "{:?}",
+                policy(n)
+            );
         }
         assert_eq!(topic.group_names(), [""; 0]);
         let group = topic.group("g", latest(policy(2)))?;
-        let subscribe = |n| group.subscribe(MemberConfig::new("m").prefetch(n), |_| Ok(())).err();
+        let subscribe = |n| {
+            group
+                .subscribe(MemberConfig::new("m").prefetch(n), |_| Ok(()))
+                .err()
+        };
         assert!(is_invalid(subscribe(3)) && subscribe(2).is_none());
         group.delete().unwrap();
     }
     assert!(is_invalid(lossy.group("g", latest(Block(1))).err()));
-    assert!(is_invalid(topic.group("g", GroupConfig::earliest().overflow(DropNewest(1))).err()));
+    assert!(is_invalid(
+        topic
+            .group("g", GroupConfig::earliest().overflow(DropNewest(1)))
+            .err()
+    ));
     let without_clone = GroupConfig::with_payload_copy(StartAt::Latest, |_| None);
-    assert!(is_invalid(topic.group("g", without_clone.overflow(DropNewest(1))).err()));
+    assert!(is_invalid(
+        topic
+            .group("g", without_clone.overflow(DropNewest(1)))
+            .err()
+    ));
 
     let group = topic.group("g", latest(DropNewest(1)))?;
     topic.publish(0)?;

@@ -18,7 +18,10 @@ const HOUR: Duration = secs(3600);
 /// Runs `test` on a paused runtime. A watchdog inside that runtime could not detect a hang.
 fn with_paused_time(test: impl Future<Output = TestResult> + Send + 'static) {
     with_watchdog(WATCHDOG, || {
-        let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build();
         runtime.unwrap().block_on(test)
     });
 }
@@ -42,12 +45,17 @@ fn time_skips_ahead_while_the_storage_is_idle_and_only_then() {
         for value in 0..20 {
             sleep(HOUR).await;
             let position = topic.publish_async(value).await?;
-            timeout(millis(1), topic.confirm_async(position)).await.unwrap()?;
+            timeout(millis(1), topic.confirm_async(position))
+                .await
+                .unwrap()?;
             consumer.recv_async(1).await?.ack()?;
         }
 
         let report = broker.close_async().await;
-        assert!(report.is_drained() && report.store_errors.is_empty(), "{report}");
+        assert!(
+            report.is_drained() && report.store_errors.is_empty(),
+            "{report}"
+        );
         assert_eq!(start.elapsed(), 20 * HOUR);
         Ok(())
     });
@@ -109,7 +117,10 @@ fn blocking_calls_that_stop_the_time_still_time_out() {
         let topic = broker.create_topic("t", config)?;
         let mut consumer = topic.group("g", GroupConfig::earliest())?.consumer("m")?;
 
-        assert_eq!(consumer.recv_timeout(1, millis(5)).unwrap_err(), RecvError::TimedOut);
+        assert_eq!(
+            consumer.recv_timeout(1, millis(5)).unwrap_err(),
+            RecvError::TimedOut
+        );
         topic.publish(0)?;
         assert!(broker.drain(millis(5)).is_err());
 

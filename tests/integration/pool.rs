@@ -33,16 +33,22 @@ fn pooled_broker(threads: usize) -> Broker {
 
 fn manual_broker(pool: Pool) -> (Broker, ManualClock) {
     let clock = ManualClock::new();
-    let config = config(pool).clock(clock.clone()).close_timeout(Duration::ZERO);
+    let config = config(pool)
+        .clock(clock.clone())
+        .close_timeout(Duration::ZERO);
     (Broker::with_config(config), clock)
 }
 
 fn topic(broker: &Broker, name: &str, capacity: usize) -> Topic<u64> {
-    broker.create_topic(name, TopicConfig::new().capacity(capacity).block(WATCHDOG)).unwrap()
+    broker
+        .create_topic(name, TopicConfig::new().capacity(capacity).block(WATCHDOG))
+        .unwrap()
 }
 
 fn publish(topic: &Topic<u64>, values: impl IntoIterator<Item = u64>) {
-    values.into_iter().for_each(|value| _ = topic.publish(value).unwrap());
+    values
+        .into_iter()
+        .for_each(|value| _ = topic.publish(value).unwrap());
 }
 
 #[track_caller]
@@ -103,9 +109,18 @@ fn report_exit(sender: &Sender<String>) {
 #[test]
 fn invalid_thread_counts_are_refused() {
     let error = Pool::new(0).unwrap_err();
-    assert_eq!(error.to_string(), "invalid threads: a pool needs at least one thread");
+    assert_eq!(
+        error.to_string(),
+        "invalid threads: a pool needs at least one thread"
+    );
     let result = Pool::with_max_threads(2, 1);
-    assert!(matches!(result, Err(Error::InvalidConfig { field: "max_threads", .. })));
+    assert!(matches!(
+        result,
+        Err(Error::InvalidConfig {
+            field: "max_threads",
+            ..
+        })
+    ));
 }
 
 #[test]
@@ -122,7 +137,12 @@ fn as_many_handlers_run_at_once_as_the_pool_has_threads() -> TestResult {
     }
     events.publish(0)?;
     let names: HashSet<_> = (0..9).map(|_| next(&names)).collect();
-    assert_eq!(names, (0..3).map(|index| format!("ringlog-pool-{index}")).collect());
+    assert_eq!(
+        names,
+        (0..3)
+            .map(|index| format!("ringlog-pool-{index}"))
+            .collect()
+    );
     Ok(())
 }
 
@@ -150,7 +170,9 @@ fn subscriptions_see_one_order_and_never_run_on_two_threads_at_once() -> TestRes
             let log = Arc::new(Mutex::new(Vec::new()));
             logs.push(log.clone());
             events.subscribe(move |record| {
-                let mut log = log.try_lock().map_err(|_| Failure::reject("concurrent calls"))?;
+                let mut log = log
+                    .try_lock()
+                    .map_err(|_| Failure::reject("concurrent calls"))?;
                 log.push(*record);
                 Ok(())
             })?;
@@ -244,7 +266,10 @@ fn turn_ends_after_two_batches_if_another_task_is_waiting() -> TestResult {
         group.subscribe(member, move |_| Ok(sender.send(name)?))?;
     }
     drop(release);
-    assert_eq!((0..18).map(|_| next(&calls)).collect::<String>(), "aabbcc".repeat(3));
+    assert_eq!(
+        (0..18).map(|_| next(&calls)).collect::<String>(),
+        "aabbcc".repeat(3)
+    );
     Ok(())
 }
 
@@ -266,7 +291,9 @@ fn calls_before_another_member(
     let report = sender.clone();
     quiet.subscribe(move |_| Ok(report.send(None)?)).unwrap();
 
-    let busy = broker.create_topic("busy", TopicConfig::<u64>::new().key(|v| v)).unwrap();
+    let busy = broker
+        .create_topic("busy", TopicConfig::<u64>::new().key(|v| v))
+        .unwrap();
     publish(&busy, 0..BACKLOG);
     let handler = move |record: Record<'_, u64>| {
         if *record == arrival {
@@ -277,11 +304,20 @@ fn calls_before_another_member(
         }
         Ok(sender.send(Some((*record, record.attempt(), record.gap())))?)
     };
-    busy.group("g", config).unwrap().subscribe(member, handler).unwrap();
+    busy.group("g", config)
+        .unwrap()
+        .subscribe(member, handler)
+        .unwrap();
 
     // The end of a turn must not reorder, repeat or fail a record.
     let calls = Vec::from_iter((0..=BACKLOG).map(|_| next(&calls)));
-    assert!(calls.iter().flatten().copied().eq((0..BACKLOG).map(|value| (value, 1, 0))));
+    assert!(
+        calls
+            .iter()
+            .flatten()
+            .copied()
+            .eq((0..BACKLOG).map(|value| (value, 1, 0)))
+    );
 
     calls.iter().position(Option::is_none).unwrap() as u64 - arrival - 1
 }
@@ -291,16 +327,31 @@ fn slow_handler_ends_its_turn_within_a_batch() {
     let member = MemberConfig::new("m");
     let cases = [
         (GroupConfig::earliest(), member.clone()),
-        (GroupConfig::earliest().lease(secs(60)), member.clone().prefetch(100)),
-        (GroupConfig::earliest().overflow(Overflow::DropOldest(500)), member.clone().prefetch(100)),
-        (GroupConfig::earliest().order(Order::Shared), member.clone().prefetch(100)),
-        (GroupConfig::earliest().order(Order::Key), member.prefetch(100)),
+        (
+            GroupConfig::earliest().lease(secs(60)),
+            member.clone().prefetch(100),
+        ),
+        (
+            GroupConfig::earliest().overflow(Overflow::DropOldest(500)),
+            member.clone().prefetch(100),
+        ),
+        (
+            GroupConfig::earliest().order(Order::Shared),
+            member.clone().prefetch(100),
+        ),
+        (
+            GroupConfig::earliest().order(Order::Key),
+            member.prefetch(100),
+        ),
     ];
 
     for (config, member) in cases {
         for arrival in [0, 1, 37, 99] {
             let calls = calls_before_another_member(config.clone(), member.clone(), 0, arrival);
-            assert!(calls <= 2, "{config:?}: the record waited for {calls} calls");
+            assert!(
+                calls <= 2,
+                "{config:?}: the record waited for {calls} calls"
+            );
         }
     }
 }
@@ -317,13 +368,17 @@ fn slow_batch_handler_ends_its_turn_after_one_call() -> TestResult {
     let busy = topic(&broker, "busy", 8);
     publish(&busy, 0..8);
     let member = MemberConfig::new("m").prefetch(2);
-    busy.group("g", GroupConfig::earliest())?.subscribe_batch(member, move |_| {
-        quiet.publish(0)?;
-        clock.advance(Duration::from_millis(1));
-        Ok(sender.send('b')?)
-    })?;
+    busy.group("g", GroupConfig::earliest())?
+        .subscribe_batch(member, move |_| {
+            quiet.publish(0)?;
+            clock.advance(Duration::from_millis(1));
+            Ok(sender.send('b')?)
+        })?;
 
-    assert_eq!((0..8).map(|_| next(&calls)).collect::<String>(), "bq".repeat(4));
+    assert_eq!(
+        (0..8).map(|_| next(&calls)).collect::<String>(),
+        "bq".repeat(4)
+    );
     Ok(())
 }
 
@@ -334,7 +389,10 @@ fn handler_that_becomes_slow_ends_its_turn_within_eight_calls() {
         let calls = calls_before_another_member(GroupConfig::earliest(), member, first_slow, 0);
 
         // Fast calls do not end the turn.
-        assert!((first_slow..first_slow + 8).contains(&calls), "{calls} for {first_slow}");
+        assert!(
+            (first_slow..first_slow + 8).contains(&calls),
+            "{calls} for {first_slow}"
+        );
     }
 }
 
@@ -445,12 +503,20 @@ fn payload_of_one_mebibyte_fits_the_stack_and_a_larger_one_is_refused() {
 
         let config = TopicConfig::<[u8; SIZE + 1]>::new().capacity(1);
         let larger = broker.create_topic("larger", config)?;
-        let Err(Error::Spawn(error)) = larger.subscribe(|_| Ok(())) else { panic!("accepted") };
+        let Err(Error::Spawn(error)) = larger.subscribe(|_| Ok(())) else {
+            panic!("accepted")
+        };
         assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
         assert!(larger.group_names().is_empty());
         TestResult::Ok(())
     };
-    thread::Builder::new().stack_size(64 * SIZE).spawn(test).unwrap().join().unwrap().unwrap();
+    thread::Builder::new()
+        .stack_size(64 * SIZE)
+        .spawn(test)
+        .unwrap()
+        .join()
+        .unwrap()
+        .unwrap();
 }
 
 mod timers {
@@ -465,7 +531,11 @@ mod timers {
             1 => Err(Failure::retry_after(secs(*record), "first attempt")),
             _ => Ok(sender.send(*record)?),
         };
-        topic.group(name, config).unwrap().subscribe("m", handler).unwrap();
+        topic
+            .group(name, config)
+            .unwrap()
+            .subscribe("m", handler)
+            .unwrap();
         retries
     }
 
@@ -563,7 +633,9 @@ mod timers {
     fn partition_of_a_blocked_member_moves_to_another_and_returns() -> TestResult {
         let (broker, clock) = manual_broker(Pool::new(2)?);
         let events = topic(&broker, "events", 4);
-        let config = GroupConfig::latest().lease(secs(10)).retry(RetryPolicy::immediate(5));
+        let config = GroupConfig::latest()
+            .lease(secs(10))
+            .retry(RetryPolicy::immediate(5));
         let group = events.group("g", config)?;
         let ((handler, entered, release), other) = (blocking_handler(), RecordingHandler::new());
         group.subscribe("blocked", handler)?;
@@ -589,7 +661,11 @@ mod blocking_calls {
 
     #[test]
     fn stages_on_one_thread_wait_for_each_other() -> TestResult {
-        for strategy in [WaitStrategy::Park, WaitStrategy::Adaptive, WaitStrategy::Yield] {
+        for strategy in [
+            WaitStrategy::Park,
+            WaitStrategy::Adaptive,
+            WaitStrategy::Yield,
+        ] {
             let broker = Broker::with_config(config(Pool::new(1)?).wait_strategy(strategy));
             let topics = [("a", 64), ("b", 1), ("c", 1)].map(|(n, size)| topic(&broker, n, size));
             publish(&topics[0], 0..20);
@@ -658,7 +734,10 @@ mod blocking_calls {
             _ => Ok(()),
         })?;
         events.publish(0)?;
-        assert!(matches!(next(&results), [Ok(_), Ok(_), Err(PublishError::WouldDeadlock { .. })]));
+        assert!(matches!(
+            next(&results),
+            [Ok(_), Ok(_), Err(PublishError::WouldDeadlock { .. })]
+        ));
         Ok(())
     }
 
@@ -691,11 +770,16 @@ mod orders {
     #[test]
     fn shared_and_key_order_deliver_each_record_once() -> TestResult {
         const KEYS: u64 = 5;
-        for (order, capacity) in [Order::Shared, Order::Key].map(|o| [(o, 2), (o, 64)]).concat() {
+        for (order, capacity) in [Order::Shared, Order::Key]
+            .map(|o| [(o, 2), (o, 64)])
+            .concat()
+        {
             let broker = pooled_broker(3);
             let config = TopicConfig::<u64>::new().capacity(capacity).block(WATCHDOG);
             let events = broker.create_topic("events", config.key_with(|value| value % KEYS))?;
-            let config = GroupConfig::latest().order(order).retry(RetryPolicy::immediate(2));
+            let config = GroupConfig::latest()
+                .order(order)
+                .retry(RetryPolicy::immediate(2));
             let group = events.group("g", config)?;
             let by_key = Arc::<[Mutex<Vec<u64>>; KEYS as usize]>::default();
             for member in 0..20 {
@@ -783,7 +867,11 @@ mod overflow {
     fn every_record_is_delivered_in_order_or_counted_as_dropped() -> TestResult {
         let broker = pooled_broker(2);
         let events = topic(&broker, "events", 8);
-        let policies = [Overflow::Block(2), Overflow::DropOldest(2), Overflow::DropNewest(2)];
+        let policies = [
+            Overflow::Block(2),
+            Overflow::DropOldest(2),
+            Overflow::DropNewest(2),
+        ];
         let mut subscribers = Vec::new();
         for overflow in policies.repeat(7) {
             let (seen, config) = (RecordingHandler::new(), mailbox::group(overflow));
@@ -797,7 +885,10 @@ mod overflow {
         for (overflow, subscription, seen) in subscribers {
             subscription.unsubscribe(WATCHDOG)?;
             let (values, dropped) = (seen.payloads(), subscription.stats().counters.dropped);
-            assert!(values.is_sorted_by(|a, b| a < b), "{overflow:?}: {values:?}");
+            assert!(
+                values.is_sorted_by(|a, b| a < b),
+                "{overflow:?}: {values:?}"
+            );
             assert_eq!(values.len() as u64 + dropped, 100, "{overflow:?}");
             assert!(dropped == 0 || overflow != Overflow::Block(2));
         }
@@ -810,7 +901,10 @@ fn joins_leaves_pauses_and_seeks_lose_no_record() {
     with_watchdog(WATCHDOG, || {
         const RECORDS: u64 = 2_000;
         let broker = pooled_broker(3);
-        let config = TopicConfig::<u64>::new().partitions(4).capacity(8).block(WATCHDOG);
+        let config = TopicConfig::<u64>::new()
+            .partitions(4)
+            .capacity(8)
+            .block(WATCHDOG);
         let events = broker.create_topic("events", config.key(|value| value))?;
         let group = events.group("g", GroupConfig::earliest())?;
         let seen = RecordingHandler::new();
@@ -826,12 +920,17 @@ fn joins_leaves_pauses_and_seeks_lose_no_record() {
                 group.seek(round % 4, StartAt::Earliest)?;
                 group.resume();
                 member.stop();
-                extra.into_iter().for_each(|subscription| subscription.unwrap().stop());
+                extra
+                    .into_iter()
+                    .for_each(|subscription| subscription.unwrap().stop());
             }
             TestResult::Ok(())
         })?;
         assert!(broker.close().is_drained());
-        assert_eq!(HashSet::<u64>::from_iter(seen.payloads()), (0..RECORDS).collect());
+        assert_eq!(
+            HashSet::<u64>::from_iter(seen.payloads()),
+            (0..RECORDS).collect()
+        );
         assert!(group.stats().is_consistent());
         Ok(())
     });
@@ -840,7 +939,11 @@ fn joins_leaves_pauses_and_seeks_lose_no_record() {
 mod scale {
     use super::*;
 
-    const SUBSCRIPTIONS: usize = if cfg!(debug_assertions) { 5_000 } else { 100_000 };
+    const SUBSCRIPTIONS: usize = if cfg!(debug_assertions) {
+        5_000
+    } else {
+        100_000
+    };
     const RECORDS: u64 = 3;
 
     /// Spreads the subscriptions over `topics` topics, and unsubscribes a tenth of them before
@@ -872,7 +975,9 @@ mod scale {
             report("drain");
             assert_eq!(total.load(SeqCst), (value + 1) * SUBSCRIPTIONS as u64);
         }
-        subscriptions[..SUBSCRIPTIONS / 10].iter().try_for_each(|s| s.unsubscribe(WATCHDOG))?;
+        subscriptions[..SUBSCRIPTIONS / 10]
+            .iter()
+            .try_for_each(|s| s.unsubscribe(WATCHDOG))?;
         report("unsubscribe");
         let closed = broker.close();
         report("close");

@@ -23,9 +23,15 @@ fn orders(simulator: &Simulator, partitions: u32) -> Result<Topic<Event>, Error>
 
 /// Publishes events of the form `key:status`.
 fn publish(topic: &Topic<Event>, events: &[&'static str]) -> Vec<Position> {
-    let message =
-        |event: &'static str| topic.message(event).with_key(event.split(':').next().unwrap());
-    events.iter().map(|event| topic.publish(message(event)).unwrap()).collect()
+    let message = |event: &'static str| {
+        topic
+            .message(event)
+            .with_key(event.split(':').next().unwrap())
+    };
+    events
+        .iter()
+        .map(|event| topic.publish(message(event)).unwrap())
+        .collect()
 }
 
 //
@@ -34,7 +40,12 @@ fn topics_have_their_documented_sizes() -> TestResult {
     let simulator = Simulator::new(0);
     let sizes = |name, config: TopicConfig<u64>| -> Result<Vec<_>, Error> {
         let topic = simulator.broker().create_topic(name, config)?;
-        Ok(topic.stats().partitions.iter().map(|log| log.capacity).collect())
+        Ok(topic
+            .stats()
+            .partitions
+            .iter()
+            .map(|log| log.capacity)
+            .collect())
     };
     assert_eq!(sizes("default", TopicConfig::new())?, [8192]);
     assert_eq!(sizes("handbook", handbook::topic())?, [1024]);
@@ -70,7 +81,11 @@ fn handbook_order_events_with_three_groups() -> TestResult {
             move |record: Record<'_, Event>| {
                 record_attempt(record)?;
                 let fails = record.attempt() == 1 || *record.payload() == "bob:cancelled";
-                if fails { Err(ConsumerError(record.payload()).into()) } else { Ok(()) }
+                if fails {
+                    Err(ConsumerError(record.payload()).into())
+                } else {
+                    Ok(())
+                }
             }
         })?;
 
@@ -88,18 +103,42 @@ fn handbook_order_events_with_three_groups() -> TestResult {
         broker.drain(secs(2)).unwrap();
 
         assert_eq!((billed.len(), audited.len()), (6, 6));
-        assert_eq!(billed.keys_in_order("alice"), ["alice:created", "alice:paid", "alice:shipped"]);
+        assert_eq!(
+            billed.keys_in_order("alice"),
+            ["alice:created", "alice:paid", "alice:shipped"]
+        );
         let c = shipping.stats().counters;
-        assert_eq!((c.acked, c.retried, c.dead_lettered, c.skipped), (5, 7, 1, 0));
-        assert_eq!(attempted.payloads().iter().filter(|m| *m.payload() == "alice:paid").count(), 2);
+        assert_eq!(
+            (c.acked, c.retried, c.dead_lettered, c.skipped),
+            (5, 7, 1, 0)
+        );
+        assert_eq!(
+            attempted
+                .payloads()
+                .iter()
+                .filter(|m| *m.payload() == "alice:paid")
+                .count(),
+            2
+        );
         let dead = &shipping.dead_letters()[0];
-        let line = format!("{} ({}: {})", dead.payload().unwrap(), dead.kind(), dead.error());
-        assert_eq!(line, "bob:cancelled (ConsumerError: cannot process bob:cancelled)");
+        let line = format!(
+            "{} ({}: {})",
+            dead.payload().unwrap(),
+            dead.kind(),
+            dead.error()
+        );
+        assert_eq!(
+            line,
+            "bob:cancelled (ConsumerError: cannot process bob:cancelled)"
+        );
         assert_eq!((dead.attempts(), billing.lag()), (3, 0));
 
         billing.replay(StartAt::Offset(0))?;
         let dead_letters: u64 = broker.close().groups.iter().map(|g| g.dead_letters).sum();
-        assert_eq!((billed.len(), broker.state(), dead_letters), (12, BrokerState::Stopped, 1));
+        assert_eq!(
+            (billed.len(), broker.state(), dead_letters),
+            (12, BrokerState::Stopped, 1)
+        );
     }
     Ok(())
 }
@@ -109,15 +148,23 @@ fn handbook_order_events_with_three_groups() -> TestResult {
 fn handbook_groups_have_their_own_cursors() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = orders(&simulator, 2)?;
-    let groups = [("billing", RecordingHandler::new()), ("audit", RecordingHandler::new())];
+    let groups = [
+        ("billing", RecordingHandler::new()),
+        ("audit", RecordingHandler::new()),
+    ];
     for (name, recorder) in &groups {
-        topic.group(name, handbook::group())?.subscribe_with("m", |_| recorder.handler())?;
+        topic
+            .group(name, handbook::group())?
+            .subscribe_with("m", |_| recorder.handler())?;
     }
     publish(&topic, &["alice:created", "bob:created", "alice:paid"]);
     simulator.broker().drain(secs(1)).unwrap();
     for (name, recorder) in &groups {
         assert_eq!((recorder.len(), topic.find_group(name)?.lag()), (3, 0));
-        assert_eq!(recorder.keys_in_order("alice"), ["alice:created", "alice:paid"]);
+        assert_eq!(
+            recorder.keys_in_order("alice"),
+            ["alice:created", "alice:paid"]
+        );
     }
     Ok(())
 }
@@ -126,7 +173,9 @@ fn handbook_groups_have_their_own_cursors() -> TestResult {
 #[test]
 fn handbook_retries_transient_failures_and_dead_letters_poison() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("orders", handbook::topic())?;
+    let topic = simulator
+        .broker()
+        .create_topic("orders", handbook::topic())?;
     let group = topic.group("shipping", handbook::group())?;
     let flaky = FlakyHandler::new(1).poison(|&event| event == "bob:cancelled");
     group.subscribe_with("m", |_| flaky.handler())?;
@@ -135,8 +184,13 @@ fn handbook_retries_transient_failures_and_dead_letters_poison() -> TestResult {
 
     assert_eq!(flaky.payloads(), ["alice:paid", "alice:shipped"]);
     assert_eq!(flaky.attempts(&"alice:paid"), 2);
-    let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
-    assert_eq!((dead_letter.attempts(), dead_letter.payload()), (3, Some(&"bob:cancelled")));
+    let [dead_letter] = &group.dead_letters()[..] else {
+        panic!("expected one dead letter")
+    };
+    assert_eq!(
+        (dead_letter.attempts(), dead_letter.payload()),
+        (3, Some(&"bob:cancelled"))
+    );
     assert_eq!((group.stats().counters.dead_lettered, group.lag()), (1, 0));
     Ok(())
 }
@@ -148,11 +202,16 @@ fn handbook_full_partition_blocks_until_a_group_reads() -> TestResult {
     let config = handbook::topic().capacity(2).block(millis(20));
     let topic = simulator.broker().create_topic("orders", config)?;
     topic.publish_batch(&mut vec![1, 2])?;
-    assert!(matches!(topic.publish(3), Err(PublishError::Full { value: 3, .. })));
+    assert!(matches!(
+        topic.publish(3),
+        Err(PublishError::Full { value: 3, .. })
+    ));
     assert_eq!(simulator.now().as_nanos(), 20_000_000);
 
     let recorder = RecordingHandler::new();
-    topic.group("billing", handbook::group())?.subscribe_with("m", |_| recorder.handler())?;
+    topic
+        .group("billing", handbook::group())?
+        .subscribe_with("m", |_| recorder.handler())?;
     simulator.broker().drain(secs(1)).unwrap();
     assert_eq!(recorder.payloads(), [1, 2]);
     topic.publish(3)?;
@@ -168,20 +227,31 @@ fn lease_two_groups_step_by_step() -> TestResult {
 
     fn poll(consumer: &mut Consumer<Order>, max: usize) -> (String, Receipt) {
         let batch = consumer.try_recv(max).unwrap();
-        let records: Vec<_> = batch.iter().map(|r| format!("{}:{}", r.offset(), r.1)).collect();
+        let records: Vec<_> = batch
+            .iter()
+            .map(|r| format!("{}:{}", r.offset(), r.1))
+            .collect();
         (records.join(", "), batch.detach())
     }
 
     let simulator = Simulator::new(0);
     let config = lease::topic::<Order>(2, 3).key(|order| order.0);
     let topic = simulator.broker().create_topic("orders", config)?;
-    let join =
-        |name| topic.group(name, lease::group())?.consumer(MemberConfig::new("m").partitions([1]));
+    let join = |name| {
+        topic
+            .group(name, lease::group())?
+            .consumer(MemberConfig::new("m").partitions([1]))
+    };
     let (mut email, mut billing) = (join("email")?, join("billing")?);
     let state = || topic.describe(1).unwrap();
 
     // B-V1
-    let orders = [("user-a", "o-1"), ("user-a", "o-2"), ("user-a", "o-3"), ("user-b", "o-4")];
+    let orders = [
+        ("user-a", "o-1"),
+        ("user-a", "o-2"),
+        ("user-a", "o-3"),
+        ("user-b", "o-4"),
+    ];
     let positions = orders.map(|order| topic.publish(order).unwrap());
     assert_eq!(positions, [at(1, 0), at(1, 1), at(1, 2), at(0, 0)]);
     let full = "p1: log 0..2, backlog 3/3, billing committed 0 next 0, email committed 0 next 0";
@@ -189,7 +259,10 @@ fn lease_two_groups_step_by_step() -> TestResult {
 
     // B-V2
     let result = topic.publish_timeout(("user-a", "o-5"), millis(0));
-    assert!(matches!(result, Err(PublishError::Full { partition: 1, .. })));
+    assert!(matches!(
+        result,
+        Err(PublishError::Full { partition: 1, .. })
+    ));
     assert_eq!(state(), full);
 
     // B-V3
@@ -208,7 +281,10 @@ fn lease_two_groups_step_by_step() -> TestResult {
     assert_eq!(state(), format!("p1: log 1..2, backlog 2/3, {cursors}"));
 
     // B-V5
-    assert_eq!(topic.publish_timeout(("user-a", "o-5"), millis(0))?, at(1, 3));
+    assert_eq!(
+        topic.publish_timeout(("user-a", "o-5"), millis(0))?,
+        at(1, 3)
+    );
     assert_eq!(state(), format!("p1: log 1..3, backlog 3/3, {cursors}"));
 
     // B-V6
@@ -223,7 +299,10 @@ fn lease_two_groups_step_by_step() -> TestResult {
 
     // B-V8
     let error = billing.ack_through(at(1, 7)).unwrap_err();
-    assert_eq!(error.to_string(), "offset 7 is not in flight for billing (nothing is)");
+    assert_eq!(
+        error.to_string(),
+        "offset 7 is not in flight for billing (nothing is)"
+    );
     assert_eq!(state(), last);
     Ok(())
 }
@@ -233,7 +312,9 @@ fn lease_two_groups_step_by_step() -> TestResult {
 fn lease_push_redelivers_from_the_failed_record() -> TestResult {
     for per_batch in [false, true] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("payments", lease::topic(1, 10))?;
+        let topic = simulator
+            .broker()
+            .create_topic("payments", lease::topic(1, 10))?;
         let ledger = topic.group("ledger", lease::group())?;
         let [calls, batches] = [(); 2].map(|()| Arc::new(Mutex::new(Vec::<String>::new())));
         let (call_log, batch_log) = (calls.clone(), batches.clone());
@@ -241,14 +322,26 @@ fn lease_push_redelivers_from_the_failed_record() -> TestResult {
         let mut handler = move |record: Record<'_, &str>| {
             let fails = *record == "pay-2" && !mem::replace(&mut has_failed, true);
             let outcome = if fails { "nacked" } else { "acked" };
-            call_log.lock().unwrap().push(format!("{}:{} {outcome}", record.offset(), *record));
-            if fails { Err("unavailable".into()) } else { Ok(()) }
+            call_log
+                .lock()
+                .unwrap()
+                .push(format!("{}:{} {outcome}", record.offset(), *record));
+            if fails {
+                Err("unavailable".into())
+            } else {
+                Ok(())
+            }
         };
         match per_batch {
             false => ledger.subscribe("m", handler)?,
             true => ledger.subscribe_batch("m", move |batch| {
-                batch_log.lock().unwrap().push(Vec::from_iter(batch.iter().map(|r| *r)).join(" "));
-                Ok(batch.iter().try_for_each(|r| batch.settle(r.offset(), handler(r)))?)
+                batch_log
+                    .lock()
+                    .unwrap()
+                    .push(Vec::from_iter(batch.iter().map(|r| *r)).join(" "));
+                Ok(batch
+                    .iter()
+                    .try_for_each(|r| batch.settle(r.offset(), handler(r)))?)
             })?,
         };
 
@@ -259,7 +352,12 @@ fn lease_push_redelivers_from_the_failed_record() -> TestResult {
         topic.publish("pay-3")?;
         simulator.run_until_idle();
 
-        let expected = ["0:pay-1 acked", "1:pay-2 nacked", "1:pay-2 acked", "2:pay-3 acked"];
+        let expected = [
+            "0:pay-1 acked",
+            "1:pay-2 nacked",
+            "1:pay-2 acked",
+            "2:pay-3 acked",
+        ];
         assert_eq!(*calls.lock().unwrap(), expected);
         if per_batch {
             assert_eq!(*batches.lock().unwrap(), ["pay-1 pay-2", "pay-2 pay-3"]);
@@ -275,13 +373,21 @@ fn lease_push_redelivers_from_the_failed_record() -> TestResult {
 fn push_member_acquires_at_most_its_prefetch() -> TestResult {
     for (config, member, expected) in [
         (lease::group(), MemberConfig::new("m"), vec![10, 10, 5]),
-        (lease::group(), MemberConfig::new("m").prefetch(20), vec![20, 5]),
+        (
+            lease::group(),
+            MemberConfig::new("m").prefetch(20),
+            vec![20, 5],
+        ),
         (GroupConfig::latest(), MemberConfig::new("m"), vec![25]),
     ] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", lease::topic::<u64>(1, 1000))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", lease::topic::<u64>(1, 1000))?;
         let (sender, sizes) = std::sync::mpsc::channel();
-        topic.group("g", config)?.subscribe_batch(member, move |b| Ok(sender.send(b.len())?))?;
+        topic
+            .group("g", config)?
+            .subscribe_batch(member, move |b| Ok(sender.send(b.len())?))?;
         topic.publish_batch(&mut vec![0; 25])?;
         simulator.run_until_idle();
         assert_eq!(Vec::from_iter(sizes.try_iter()), expected);

@@ -38,8 +38,17 @@ fn every_driver_shares_records_by_weight() {
         for (level, share) in [(0, 240), (1, 120), (2, 40)] {
             let in_level = |value: &&u64| **value / 1000 == level;
             let count = values[..400].iter().filter(in_level).count();
-            assert!(!competes || count.abs_diff(share) <= 10, "level {level} got {count}");
-            assert!(values.iter().filter(in_level).copied().eq(level * 1000..level * 1000 + 300));
+            assert!(
+                !competes || count.abs_diff(share) <= 10,
+                "level {level} got {count}"
+            );
+            assert!(
+                values
+                    .iter()
+                    .filter(in_level)
+                    .copied()
+                    .eq(level * 1000..level * 1000 + 300)
+            );
         }
         Ok(())
     });
@@ -68,7 +77,10 @@ fn shares_count_records_and_not_batches() -> TestResult {
     let topic = broker.create_topic("t", levels(&[2, 1]))?;
     let mut consumer = topic.consumer(GroupConfig::latest())?;
     topic.publish_batch(&mut (0..100).chain(1000..1100).collect())?;
-    assert_eq!([receive(&mut consumer, 1), receive(&mut consumer, 10)], [(0, 1), (1, 10)]);
+    assert_eq!(
+        [receive(&mut consumer, 1), receive(&mut consumer, 10)],
+        [(0, 1), (1, 10)]
+    );
     assert_eq!([(); 20].map(|()| receive(&mut consumer, 1)), [(0, 1); 20]);
     assert_eq!(receive(&mut consumer, 1), (1, 1));
     Ok(())
@@ -81,10 +93,16 @@ fn idle_level_neither_limits_batches_nor_gains_credit() -> TestResult {
     let topic = broker.create_topic("t", levels(&[2, 1]))?;
     let mut consumer = topic.consumer(GroupConfig::latest())?;
     topic.publish_batch(&mut (1000..1200).collect())?;
-    assert_eq!([receive(&mut consumer, 100), receive(&mut consumer, 1)], [(1, 100), (1, 1)]);
+    assert_eq!(
+        [receive(&mut consumer, 100), receive(&mut consumer, 1)],
+        [(1, 100), (1, 1)]
+    );
 
     topic.publish_batch(&mut (0..100).collect())?;
-    assert_eq!([(); 7].map(|()| receive(&mut consumer, 1).0), [0, 0, 0, 1, 0, 0, 1]);
+    assert_eq!(
+        [(); 7].map(|()| receive(&mut consumer, 1).0),
+        [0, 0, 0, 1, 0, 0, 1]
+    );
     Ok(())
 }
 
@@ -130,7 +148,10 @@ fn member_in_partition_order_weighs_only_its_own_levels() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
     let (mut first, mut second) = (group.consumer("first")?, group.consumer("second")?);
     topic.publish_batch(&mut (0..10).chain(1000..1010).chain(2000..2010).collect())?;
-    assert_eq!([(); 6].map(|()| receive(&mut first, 1).0), [0, 2, 0, 0, 0, 2]);
+    assert_eq!(
+        [(); 6].map(|()| receive(&mut first, 1).0),
+        [0, 2, 0, 0, 0, 2]
+    );
     assert_eq!([(); 6].map(|()| receive(&mut second, 1).0), [1; 6]);
     Ok(())
 }
@@ -148,7 +169,10 @@ fn key_order_holds_within_each_level() -> TestResult {
     while let Ok(batch) = consumer.try_recv(1) {
         receipts.push((*batch.iter().next().unwrap(), batch.detach()));
     }
-    assert_eq!(Vec::from_iter(receipts.iter().map(|(value, _)| *value)), [7, 1007, 1008]);
+    assert_eq!(
+        Vec::from_iter(receipts.iter().map(|(value, _)| *value)),
+        [7, 1007, 1008]
+    );
     receipts.remove(1).1.ack()?;
     assert_eq!(consume(&mut consumer), [1017]);
     Ok(())
@@ -160,7 +184,13 @@ fn unknown_level_returns_value() -> TestResult {
     let (_, mut producer) = broker.create_single_producer("single", levels(&[2, 1]))?;
     let topic = broker.create_topic("t", levels(&[2, 1]))?;
     for result in [topic.publish(2000), producer.publish(2000)] {
-        assert_eq!(result, Err(PublishError::PartitionNotFound { value: 2000, partition: 2 }));
+        assert_eq!(
+            result,
+            Err(PublishError::PartitionNotFound {
+                value: 2000,
+                partition: 2
+            })
+        );
     }
     let mut values = vec![1000, 2000, 0];
     assert!(topic.publish_batch(&mut values).is_err());
@@ -180,8 +210,14 @@ fn bad_settings_name_their_field() {
         (levels(&[1; 257]), "priorities"),
         (levels(&[1, 0]), "priorities"),
         (levels(&[2, 1]).partitions(1), "partitions"),
-        (TopicConfig::new().partitions(3).priorities([2, 1], |_| 0), "partitions"),
-        (levels(&[2, 1]).partitioner(RoundRobin::new()), "partitioner"),
+        (
+            TopicConfig::new().partitions(3).priorities([2, 1], |_| 0),
+            "partitions",
+        ),
+        (
+            levels(&[2, 1]).partitioner(RoundRobin::new()),
+            "partitioner",
+        ),
         (levels(&[1; 256]).partitions(256), "none"),
     ] {
         assert_eq!(field(Broker::new().create_topic("t", config)), expected);

@@ -16,12 +16,18 @@ fn full_partition_waits_for_the_shorter_of_both_timeouts() -> TestResult {
         (handbook::topic(), Duration::MAX, secs(1)),
         (handbook::topic(), secs(5), secs(1)),
         (handbook::topic(), millis(20), millis(20)),
-        (handbook::topic().block(Duration::ZERO), secs(5), Duration::ZERO),
+        (
+            handbook::topic().block(Duration::ZERO),
+            secs(5),
+            Duration::ZERO,
+        ),
         (lease::topic(1, 2), secs(3600), secs(3600)),
         (lease::topic(1, 2), Duration::ZERO, Duration::ZERO),
     ] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("orders", config.capacity(2))?;
+        let topic = simulator
+            .broker()
+            .create_topic("orders", config.capacity(2))?;
         topic.group("slow", GroupConfig::earliest())?;
         topic.subscribe(|_| Ok(()))?;
         topic.publish_batch(&mut vec![0, 1])?;
@@ -29,12 +35,22 @@ fn full_partition_waits_for_the_shorter_of_both_timeouts() -> TestResult {
 
         let error = topic.publish_timeout(2, timeout).unwrap_err();
         assert_eq!(Duration::from_nanos(simulator.now().as_nanos()), expected);
-        let after = if expected.is_zero() { String::new() } else { format!(" after {expected:?}") };
+        let after = if expected.is_zero() {
+            String::new()
+        } else {
+            format!(" after {expected:?}")
+        };
         let reason = "because of group `slow`: no member reads the partition";
-        assert_eq!(error.to_string(), format!("orders/0 is full (capacity 2){after} {reason}"));
+        assert_eq!(
+            error.to_string(),
+            format!("orders/0 is full (capacity 2){after} {reason}")
+        );
         assert!(matches!(error, PublishError::Full { value: 2, .. }));
         let log = &topic.stats().partitions[0];
-        assert_eq!((log.end, log.rejected, log.dropped, log.peak_backlog), (2, 1, 0, 2));
+        assert_eq!(
+            (log.end, log.rejected, log.dropped, log.peak_backlog),
+            (2, 1, 0, 2)
+        );
         assert_eq!(log.blocked, u64::from(!expected.is_zero()));
     }
     Ok(())
@@ -65,13 +81,19 @@ fn failed_batch_keeps_the_values_that_were_not_published() {
             f.join(&group, "m")
         };
         let mut values = Vec::from_iter(0..=f.capacity);
-        assert!(matches!(topic.publish_batch(&mut values), Err(PublishError::Full { .. })));
+        assert!(matches!(
+            topic.publish_batch(&mut values),
+            Err(PublishError::Full { .. })
+        ));
         assert_eq!(values, [f.capacity]);
         topic.find_group("g")?.resume();
         f.run();
         topic.publish_batch(&mut values)?;
         f.run();
-        assert_eq!((values, member.values()), (vec![], Vec::from_iter(0..=f.capacity)));
+        assert_eq!(
+            (values, member.values()),
+            (vec![], Vec::from_iter(0..=f.capacity))
+        );
         Ok(())
     });
 }
@@ -81,8 +103,9 @@ fn every_producer_method_publishes_in_order() -> TestResult {
     for capacity in [1, 2, 3, 1000] {
         for config in [TopicConfig::new(), TopicConfig::new().without_membarrier()] {
             let simulator = Simulator::new(0);
-            let (topic, mut producer) =
-                simulator.broker().create_single_producer("t", config.capacity(capacity))?;
+            let (topic, mut producer) = simulator
+                .broker()
+                .create_single_producer("t", config.capacity(capacity))?;
             let recorder = RecordingHandler::new();
             topic.subscribe(recorder.handler())?;
 
@@ -92,9 +115,15 @@ fn every_producer_method_publishes_in_order() -> TestResult {
             assert_eq!(producer.publish_to(0, 3)?, at(0, 3));
             assert_eq!(producer.publish_in_place(0, |slot| *slot = 4)?, at(0, 4));
             producer.publish_batch(&mut (5..2000).collect())?;
-            assert_eq!(topic.publish(9), Err(PublishError::SingleProducer { value: 9 }));
+            assert_eq!(
+                topic.publish(9),
+                Err(PublishError::SingleProducer { value: 9 })
+            );
             assert!(simulator.broker().close().is_drained());
-            assert!(matches!(producer.publish(9), Err(PublishError::Closed { value: 9, .. })));
+            assert!(matches!(
+                producer.publish(9),
+                Err(PublishError::Closed { value: 9, .. })
+            ));
             assert_eq!(recorder.payloads(), Vec::from_iter(0..2000));
         }
     }
@@ -107,15 +136,27 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
     let (topic, mut producer) = broker.create_single_producer("t", TopicConfig::<u64>::new())?;
 
     let mut values = vec![1];
-    assert_eq!(topic.publish_batch(&mut values), Err(PublishError::SingleProducer { value: () }));
+    assert_eq!(
+        topic.publish_batch(&mut values),
+        Err(PublishError::SingleProducer { value: () })
+    );
     assert_eq!(values, [1]);
 
     let result = producer.publish_in_place(1, |_| unreachable!());
-    assert_eq!(result, Err(PublishError::PartitionNotFound { value: (), partition: 1 }));
+    assert_eq!(
+        result,
+        Err(PublishError::PartitionNotFound {
+            value: (),
+            partition: 1
+        })
+    );
 
     broker.close();
     let result = producer.publish_in_place(0, |_| unreachable!());
-    assert!(matches!(result, Err(PublishError::Closed { value: (), .. })));
+    assert!(matches!(
+        result,
+        Err(PublishError::Closed { value: (), .. })
+    ));
     Ok(())
 }
 
@@ -142,15 +183,23 @@ fn cancelled_token_fails_only_a_publish_that_would_wait() -> TestResult {
     let (simulator, token) = (Simulator::new(0), CancellationToken::new());
     let config = handbook::topic().capacity(1);
     let topic = simulator.broker().create_topic("shared", config.clone())?;
-    let (_, producer) = simulator.broker().create_single_producer("single", config)?;
+    let (_, producer) = simulator
+        .broker()
+        .create_single_producer("single", config)?;
     let cancellable = topic.clone().with_cancellation(token.clone());
     let mut producer = producer.with_cancellation(token.clone());
     token.cancel();
 
     cancellable.publish(0)?;
     producer.publish(0)?;
-    assert!(matches!(cancellable.publish(1), Err(PublishError::Cancelled { value: 1, .. })));
-    assert!(matches!(producer.publish(1), Err(PublishError::Cancelled { value: 1, .. })));
+    assert!(matches!(
+        cancellable.publish(1),
+        Err(PublishError::Cancelled { value: 1, .. })
+    ));
+    assert!(matches!(
+        producer.publish(1),
+        Err(PublishError::Cancelled { value: 1, .. })
+    ));
     assert!(matches!(topic.publish(1), Err(PublishError::Full { .. })));
     Ok(())
 }
@@ -162,8 +211,13 @@ fn capacity_is_exact_around_page_boundaries_and_belongs_to_one_topic() -> TestRe
         let (broker, config) = (Broker::new(), TopicConfig::new().capacity(capacity));
         let multi = broker.create_topic("multi", config.clone())?;
         let (single, mut producer) = broker.create_single_producer("single", config)?;
-        let mut consumers = [&multi, &single]
-            .map(|topic| topic.group("g", GroupConfig::earliest()).unwrap().consumer("m").unwrap());
+        let mut consumers = [&multi, &single].map(|topic| {
+            topic
+                .group("g", GroupConfig::earliest())
+                .unwrap()
+                .consumer("m")
+                .unwrap()
+        });
         let (mut ends, mut committed) = ([0; 2], [0; 2]);
         // The topics take turns on one thread, so a claim limit that they shared would show.
         for (index, max) in [0, 1].into_iter().cycle().zip([1, 3, 200].repeat(8)) {
@@ -176,7 +230,12 @@ fn capacity_is_exact_around_page_boundaries_and_belongs_to_one_topic() -> TestRe
             }
             assert_eq!(ends[index] - committed[index], capacity);
             let batch = consumers[index].try_recv(max)?;
-            assert!(batch.iter().map(|r| *r).eq(committed[index]..committed[index] + batch.len()));
+            assert!(
+                batch
+                    .iter()
+                    .map(|r| *r)
+                    .eq(committed[index]..committed[index] + batch.len())
+            );
             committed[index] += batch.len();
             batch.ack()?;
         }
@@ -189,9 +248,15 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
     for timestamps in [false, true] {
         let simulator = Simulator::new(0);
         let config = TopicConfig::<u64>::new();
-        let config = if timestamps { config.timestamps() } else { config };
+        let config = if timestamps {
+            config.timestamps()
+        } else {
+            config
+        };
         let multi = simulator.broker().create_topic("multi", config.clone())?;
-        let (single, mut producer) = simulator.broker().create_single_producer("single", config)?;
+        let (single, mut producer) = simulator
+            .broker()
+            .create_single_producer("single", config)?;
         // Each value is the time at which it is published.
         let tick = || {
             simulator.advance(secs(3600));
@@ -206,7 +271,10 @@ fn every_way_to_publish_stores_the_time_if_the_topic_has_timestamps() -> TestRes
         producer.publish_batch(&mut vec![tick(); 2])?;
 
         let check = |record: Record<'_, u64>| {
-            assert_eq!(record.timestamp(), timestamps.then_some(Timestamp::from_nanos(*record)));
+            assert_eq!(
+                record.timestamp(),
+                timestamps.then_some(Timestamp::from_nanos(*record))
+            );
             Ok(())
         };
         for topic in [multi, single] {

@@ -41,12 +41,18 @@ fn recv_waits_only_while_there_is_no_record() {
         let (simulator, _, _, mut consumer) = setup(lease::group().order(order), 3);
         for offsets in [0..2, 2..3] {
             let batch = consumer.recv_timeout(2, secs(1))?;
-            assert_eq!((batch.offsets(), batch.len()), (offsets.clone(), offsets.count()));
+            assert_eq!(
+                (batch.offsets(), batch.len()),
+                (offsets.clone(), offsets.count())
+            );
             batch.ack()?;
         }
         assert_eq!(consumer.try_recv(2).unwrap_err(), RecvError::Empty);
         assert_eq!(simulator.now().as_nanos(), 0);
-        assert_eq!(consumer.recv_timeout(2, millis(100)).unwrap_err(), RecvError::TimedOut);
+        assert_eq!(
+            consumer.recv_timeout(2, millis(100)).unwrap_err(),
+            RecvError::TimedOut
+        );
         assert_eq!(simulator.now().as_nanos(), 100_000_000);
         Ok(())
     });
@@ -59,11 +65,17 @@ fn ack_through_is_cumulative_and_range_checked() {
         let (_simulator, _, group, mut consumer) = setup(lease::group().order(order), 5);
         let _first = consumer.try_recv(2)?.detach();
         let _second = consumer.try_recv(2)?.detach();
-        assert_eq!((cursor(&group), group.stats().partitions[0].in_flight), ((0, 4), 4));
+        assert_eq!(
+            (cursor(&group), group.stats().partitions[0].in_flight),
+            ((0, 4), 4)
+        );
         consumer.ack_through(at(0, 0))?;
         for offset in [0, 4] {
             let message = consumer.ack_through(at(0, offset)).unwrap_err().to_string();
-            assert_eq!(message, format!("offset {offset} is not in flight for billing (1..3 are)"));
+            assert_eq!(
+                message,
+                format!("offset {offset} is not in flight for billing (1..3 are)")
+            );
         }
         assert_eq!(cursor(&group), (1, 4));
         consumer.ack_through(at(0, 2))?;
@@ -81,7 +93,10 @@ fn receipts_settle_on_any_thread_and_in_any_order() {
         let second = consumer.try_recv(2)?.detach();
         std::thread::spawn(move || second.ack()).join().unwrap()?;
         first.settle(1, Ok(()))?;
-        assert!(matches!(first.settle(1, Ok(())), Err(SettleError::NotInFlight { offset: 1, .. })));
+        assert!(matches!(
+            first.settle(1, Ok(())),
+            Err(SettleError::NotInFlight { offset: 1, .. })
+        ));
         assert_eq!((cursor(&group), group.stats().unacked), ((0, 4), 1));
         first.ack()?;
         assert_eq!(cursor(&group), (4, 4));
@@ -98,18 +113,27 @@ fn nack_rewinds_everything_in_flight_at_once_and_without_limit() -> TestResult {
     for _ in 0..20 {
         let first = consumer.try_recv(1)?.detach();
         let second = consumer.try_recv(9)?.detach();
-        assert_eq!((second.offsets(), waker.poll(&mut consumer)), (2..4, Poll::Pending));
+        assert_eq!(
+            (second.offsets(), waker.poll(&mut consumer)),
+            (2..4, Poll::Pending)
+        );
         waker.take();
         first.nack("unavailable")?;
         assert!(waker.take());
-        assert_eq!((cursor(&group), second.ack()), ((1, 1), Err(SettleError::Fenced)));
+        assert_eq!(
+            (cursor(&group), second.ack()),
+            ((1, 1), Err(SettleError::Fenced))
+        );
     }
 
     // A nack with nothing in flight changes nothing.
     let batch = consumer.try_recv(9)?;
     batch.ack_through(3)?;
     batch.nack("too late")?;
-    assert_eq!((cursor(&group), group.stats().counters.dead_lettered), ((4, 4), 0));
+    assert_eq!(
+        (cursor(&group), group.stats().counters.dead_lettered),
+        ((4, 4), 0)
+    );
     Ok(())
 }
 
@@ -117,8 +141,12 @@ fn nack_rewinds_everything_in_flight_at_once_and_without_limit() -> TestResult {
 #[test]
 fn dropping_a_delivery_uses_an_attempt_and_releasing_does_not() {
     each_order(|order| {
-        let (_simulator, _, group, mut consumer) =
-            setup(GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(2)), 1);
+        let (_simulator, _, group, mut consumer) = setup(
+            GroupConfig::earliest()
+                .order(order)
+                .retry(RetryPolicy::immediate(2)),
+            1,
+        );
         consumer.try_recv(1)?.release()?;
         consumer.try_recv(1)?.detach().release()?;
         drop(consumer.try_recv(1)?);
@@ -163,7 +191,9 @@ fn late_settlement_is_refused_and_changes_nothing() {
                 take_back(&simulator, &group, &mut consumer);
 
                 // Unless the group is deleted, another member has the records by now.
-                let mut other = group.consumer(MemberConfig::new("second").partitions([0])).ok();
+                let mut other = group
+                    .consumer(MemberConfig::new("second").partitions([0]))
+                    .ok();
                 let current = other.as_mut().map(|other| other.try_recv(3).unwrap());
 
                 let before = group.stats();
@@ -195,7 +225,10 @@ fn offset_of_another_delivery_member_or_partition_is_not_in_flight() {
             other.ack_through(at(0, 0)),
             consumer.ack_through(at(1, 0)),
         ] {
-            assert!(matches!(result, Err(SettleError::NotInFlight { .. })), "{result:?}");
+            assert!(
+                matches!(result, Err(SettleError::NotInFlight { .. })),
+                "{result:?}"
+            );
         }
         assert_eq!(group.stats(), before);
         Ok(())
@@ -222,7 +255,9 @@ fn max_in_flight_limits_unsettled_records() {
 #[test]
 fn publish_wakes_every_group_and_a_commit_wakes_no_consumer() -> TestResult {
     let (simulator, topic, _, mut first) = setup(GroupConfig::latest(), 0);
-    let mut second = topic.group("email", GroupConfig::latest())?.consumer("second")?;
+    let mut second = topic
+        .group("email", GroupConfig::latest())?
+        .consumer("second")?;
     let wakers: [Arc<CountingWaker>; 2] = Default::default();
     assert!(wakers[0].poll(&mut first).is_pending() && wakers[1].poll(&mut second).is_pending());
     topic.publish(0)?;
@@ -262,7 +297,10 @@ fn blocked_consumer_wakes_at_the_lease_deadline() {
         let receipt = consumer.try_recv(9)?.detach();
         receipt.ack_through(0)?;
         let batch = consumer.recv(9)?;
-        assert_eq!((batch.offsets(), simulator.now().as_nanos()), (1..2, 30_000_000_000));
+        assert_eq!(
+            (batch.offsets(), simulator.now().as_nanos()),
+            (1..2, 30_000_000_000)
+        );
         assert_eq!(receipt.ack(), Err(SettleError::Fenced));
         Ok(batch.ack()?)
     });
@@ -277,7 +315,10 @@ fn each_receive_renews_the_lease_of_the_partition() -> TestResult {
     let _second = consumer.try_recv(1)?.detach();
     simulator.advance(secs(29));
     assert_eq!(consumer.try_recv(9).unwrap_err(), RecvError::Empty);
-    assert_eq!(group.stats().partitions[0].oldest_unacked_age, Some(secs(49)));
+    assert_eq!(
+        group.stats().partitions[0].oldest_unacked_age,
+        Some(secs(49))
+    );
     simulator.advance(secs(1));
     assert_eq!(cursor(&group), (0, 0));
     Ok(())
@@ -306,7 +347,10 @@ fn delivery_without_a_lease_never_expires() {
     each_order(|order| {
         let (simulator, _, _, mut consumer) = setup(GroupConfig::earliest().order(order), 1);
         let receipt = consumer.try_recv(1)?.detach();
-        assert_eq!(consumer.recv_timeout(1, secs(86_400)).unwrap_err(), RecvError::TimedOut);
+        assert_eq!(
+            consumer.recv_timeout(1, secs(86_400)).unwrap_err(),
+            RecvError::TimedOut
+        );
         simulator.run_until_idle();
         Ok(receipt.ack()?)
     });
@@ -315,7 +359,10 @@ fn delivery_without_a_lease_never_expires() {
 #[test]
 fn record_released_by_a_nack_is_fenced_while_earlier_ones_are_in_flight() {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("topic", TopicConfig::<u32>::new()).unwrap();
+    let topic = simulator
+        .broker()
+        .create_topic("topic", TopicConfig::<u32>::new())
+        .unwrap();
     let group = topic.group("group", GroupConfig::earliest()).unwrap();
     let mut consumer = group.consumer("member").unwrap();
     topic.publish_batch(&mut vec![0, 1, 2]).unwrap();
@@ -342,7 +389,11 @@ fn pending_alarm_does_not_keep_a_dropped_broker_alive() -> TestResult {
     let mut consumer = topic.group("g", config)?.consumer("m")?;
     topic.publish(0)?;
     consumer.try_recv(1)?.nack("failed")?;
-    assert!(Arc::<CountingWaker>::default().poll(&mut consumer).is_pending());
+    assert!(
+        Arc::<CountingWaker>::default()
+            .poll(&mut consumer)
+            .is_pending()
+    );
 
     drop((consumer, topic, broker));
     // The timer thread is the last owner of the clock.
@@ -364,7 +415,12 @@ fn forgotten_batch_stays_in_flight_and_keeps_no_payload_alive() -> TestResult {
         assert_eq!(group.stats().partitions[0].in_flight, 2);
 
         drop(consumer);
-        assert!(consume(&mut group.consumer("m")?).iter().map(Tracked::id).eq([0, 2]));
+        assert!(
+            consume(&mut group.consumer("m")?)
+                .iter()
+                .map(Tracked::id)
+                .eq([0, 2])
+        );
         drop((broker, topic, group));
         counts.assert_all_dropped_once();
     }
@@ -379,7 +435,10 @@ fn topic_consumer_has_a_group_of_its_own_until_it_is_dropped() -> TestResult {
     let mut first = topic.consumer(GroupConfig::earliest())?;
     let mut second = topic.consumer(GroupConfig::latest())?;
     topic.publish(2)?;
-    assert_eq!((consume(&mut first), consume(&mut second)), (vec![1, 2], vec![2]));
+    assert_eq!(
+        (consume(&mut first), consume(&mut second)),
+        (vec![1, 2], vec![2])
+    );
     drop(first);
     assert_eq!(topic.group_names(), [second.name()]);
     Ok(())

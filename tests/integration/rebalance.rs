@@ -7,7 +7,12 @@ use ringlog::{Error, Group, GroupConfig, RecvError, RetryPolicy, SettleError, To
 use crate::support::*;
 
 fn assignment(group: &Group<u64>) -> Vec<Vec<u32>> {
-    group.stats().members.into_iter().map(|member| member.partitions).collect()
+    group
+        .stats()
+        .members
+        .into_iter()
+        .map(|member| member.partitions)
+        .collect()
 }
 
 // A-61, B-22, X11
@@ -23,7 +28,14 @@ fn round_robin_assigns_in_join_order() {
         f.join(&group, "x");
         let idle = f.join(&group, "w");
         assert_eq!(assignment(&group), [vec![0], vec![1], vec![2], vec![]]);
-        assert!(group.stats().members.iter().map(|m| &m.name).eq(["z", "y", "x", "w"]));
+        assert!(
+            group
+                .stats()
+                .members
+                .iter()
+                .map(|m| &m.name)
+                .eq(["z", "y", "x", "w"])
+        );
 
         f.publish(&topic, 0..3);
         f.run();
@@ -46,10 +58,19 @@ fn range_assignor_divides_the_partitions_that_are_not_fixed() {
         assert_eq!(assignment(&group), [[1, 4], [0, 2], [3, 5]]);
         f.publish(&topic, 0..6);
         f.run();
-        assert_eq!((fixed.values().iter().sum::<u64>(), fixed.values().len()), (5, 2));
+        assert_eq!(
+            (fixed.values().iter().sum::<u64>(), fixed.values().len()),
+            (5, 2)
+        );
 
         let join = |partition| group.consumer(MemberConfig::new("c").partitions([partition]));
-        assert!(matches!(join(4), Err(Error::InvalidConfig { field: "partitions", .. })));
+        assert!(matches!(
+            join(4),
+            Err(Error::InvalidConfig {
+                field: "partitions",
+                ..
+            })
+        ));
         assert!(matches!(join(6), Err(Error::PartitionNotFound(6))));
         Ok(())
     });
@@ -95,7 +116,10 @@ fn leaving_during_a_backoff_commits_nothing() {
 
         let second = f.join(&group, "m");
         f.advance(5);
-        assert_eq!((first.calls(), second.calls()), (vec![(7, 1)], vec![(7, 2)]));
+        assert_eq!(
+            (first.calls(), second.calls()),
+            (vec![(7, 1)], vec![(7, 2)])
+        );
         assert_eq!((group.stats().counters.retried, group.lag()), (1, 0));
         Ok(())
     });
@@ -105,7 +129,9 @@ fn leaving_during_a_backoff_commits_nothing() {
 #[test]
 fn handover_waits_for_records_in_flight_and_keeps_their_acks() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().partitions(2))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().partitions(2))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let mut first = group.consumer("first")?;
     topic.publish_batch(&mut vec![0, 1, 2, 3])?;
@@ -117,7 +143,10 @@ fn handover_waits_for_records_in_flight_and_keeps_their_acks() -> TestResult {
     assert_eq!(second.try_recv(1).unwrap_err(), RecvError::Empty);
     kept.ack()?;
     moved.ack()?;
-    assert_eq!((consume(&mut first), consume(&mut second)), (vec![2], vec![3]));
+    assert_eq!(
+        (consume(&mut first), consume(&mut second)),
+        (vec![2], vec![3])
+    );
     Ok(())
 }
 
@@ -147,13 +176,19 @@ fn member_leaves_when_its_executor_drops_its_task() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
 
     let (executor, tasks) = std::sync::mpsc::channel();
-    group.subscribe(MemberConfig::new("abandoned").executor(executor), |_| Ok(()))?;
+    group.subscribe(
+        MemberConfig::new("abandoned").executor(executor),
+        |_| Ok(()),
+    )?;
     let mut other = group.consumer("other")?;
     topic.publish(7)?;
     assert!(consume(&mut other).is_empty());
 
     drop(tasks);
-    assert_eq!((consume(&mut other), group.stats().members.len()), (vec![7], 1));
+    assert_eq!(
+        (consume(&mut other), group.stats().members.len()),
+        (vec![7], 1)
+    );
     Ok(())
 }
 
@@ -164,9 +199,15 @@ fn duplicate_member_name_is_rejected() {
         let topic = f.topic(TopicConfig::new());
         let group = topic.group("billing", GroupConfig::earliest())?;
         f.join(&group, "worker");
-        let errors = [group.consumer("worker").err(), group.subscribe("worker", |_| Ok(())).err()];
+        let errors = [
+            group.consumer("worker").err(),
+            group.subscribe("worker", |_| Ok(())).err(),
+        ];
         for error in errors.map(Option::unwrap) {
-            assert_eq!(error.to_string(), "member `worker` is already in group `billing`");
+            assert_eq!(
+                error.to_string(),
+                "member `worker` is already in group `billing`"
+            );
         }
         assert_eq!(assignment(&group), [[0]]);
         Ok(())
@@ -178,9 +219,12 @@ fn duplicate_member_name_is_rejected() {
 fn unsubscribe_drains_and_stop_does_not() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value).capacity(1))?;
+        let topic = simulator.broker().create_topic(
+            "t",
+            TopicConfig::<u64>::new()
+                .key_with(|value| *value)
+                .capacity(1),
+        )?;
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
         let recorder = RecordingHandler::new();
         topic.publish(0)?;
@@ -191,13 +235,18 @@ fn unsubscribe_drains_and_stop_does_not() {
             "a group without members still applies backpressure"
         );
 
-        group.subscribe("m", recorder.handler())?.unsubscribe(secs(1))?;
+        group
+            .subscribe("m", recorder.handler())?
+            .unsubscribe(secs(1))?;
         topic.try_publish(1)?;
         simulator.run_until_idle();
         assert_eq!(recorder.payloads(), [0]);
 
         let failing = group.subscribe("m", |_| Err("unavailable".into()))?;
-        assert!(matches!(failing.unsubscribe(millis(50)), Err(Error::TimedOut)));
+        assert!(matches!(
+            failing.unsubscribe(millis(50)),
+            Err(Error::TimedOut)
+        ));
         simulator.run_until_idle();
         assert_eq!((group.stats().members.len(), group.lag()), (0, 1));
         Ok(())
@@ -213,13 +262,19 @@ fn topic_subscription_has_a_generated_group_that_ends_with_it() -> TestResult {
     let (ended, detached) = (RecordingHandler::new(), RecordingHandler::new());
     let subscription = topic.subscribe(ended.handler())?;
     drop(topic.subscribe(detached.handler())?);
-    assert_eq!((subscription.name(), topic.group_names()), ("s1", vec!["s1".into(), "s2".into()]));
+    assert_eq!(
+        (subscription.name(), topic.group_names()),
+        ("s1", vec!["s1".into(), "s2".into()])
+    );
 
     topic.publish(1)?;
     subscription.unsubscribe(secs(1))?;
     topic.publish(2)?;
     simulator.run_until_idle();
-    assert_eq!((ended.payloads(), detached.payloads()), (vec![1], vec![1, 2]));
+    assert_eq!(
+        (ended.payloads(), detached.payloads()),
+        (vec![1], vec![1, 2])
+    );
     assert_eq!(topic.group_names(), ["s2"]);
     Ok(())
 }

@@ -24,7 +24,10 @@ fn comparable_settings() -> Vec<(&'static str, GroupConfig<u64>)> {
         ("dead_letter_capacity", plain().dead_letter_capacity(7)),
         ("ephemeral", plain().ephemeral()),
         ("after", plain().after(["upstream"])),
-        ("with_payload_copy", GroupConfig::with_payload_copy(StartAt::Latest, |_| None)),
+        (
+            "with_payload_copy",
+            GroupConfig::with_payload_copy(StartAt::Latest, |_| None),
+        ),
     ]
 }
 
@@ -36,14 +39,23 @@ fn user_code_settings() -> Vec<(&'static str, GroupConfig<u64>)> {
     vec![
         ("filter", plain().filter(|value| *value == 1)),
         ("on_dead_letter", plain().on_dead_letter(drop)),
-        ("offset_store", plain().offset_store(MemoryOffsetStore::new())),
-        ("with_payload_copy", GroupConfig::with_payload_copy(StartAt::Latest, copy_small)),
+        (
+            "offset_store",
+            plain().offset_store(MemoryOffsetStore::new()),
+        ),
+        (
+            "with_payload_copy",
+            GroupConfig::with_payload_copy(StartAt::Latest, copy_small),
+        ),
     ]
 }
 
 #[test]
 fn adding_or_omitting_a_setting_is_an_error_that_names_it() -> TestResult {
-    for (field, config) in comparable_settings().into_iter().chain(user_code_settings()) {
+    for (field, config) in comparable_settings()
+        .into_iter()
+        .chain(user_code_settings())
+    {
         let simulator = Simulator::new(0);
         let topic = keyed_topic(simulator.broker());
         topic.group("upstream", plain())?;
@@ -83,7 +95,10 @@ fn upstream_groups_are_compared_as_a_set() -> TestResult {
     topic.group("g", plain().after(["a", "b"]))?;
 
     topic.group("g", plain().after(["b", "a", "b"]))?;
-    assert_eq!(invalid_field(topic.group("g", plain().after(["a"]))), "after");
+    assert_eq!(
+        invalid_field(topic.group("g", plain().after(["a"]))),
+        "after"
+    );
     Ok(())
 }
 
@@ -104,7 +119,9 @@ fn group_with_user_code_is_found_but_not_declared_again() -> TestResult {
 #[test]
 fn group_of_a_wildcard_is_not_declared_with_other_settings() -> TestResult {
     let simulator = Simulator::new(0);
-    simulator.broker().group_matching("*", "g", plain().lease(secs(1)), |_| Ok(()))?;
+    simulator
+        .broker()
+        .group_matching("*", "g", plain().lease(secs(1)), |_| Ok(()))?;
     let topic = keyed_topic(simulator.broker());
 
     assert_eq!(invalid_field(topic.group("g", plain())), "lease");

@@ -100,14 +100,19 @@ impl World {
                 .capacity(3)
                 .block(Duration::ZERO)
                 .retention(RetentionPolicy::Unacked),
-            GroupConfig::latest().retry(RetryPolicy::immediate(2)).dead_letter_capacity(1),
+            GroupConfig::latest()
+                .retry(RetryPolicy::immediate(2))
+                .dead_letter_capacity(1),
         );
         let topic = topic.key_with(|_| {
             user_code();
             0_u8
         });
         let topic = broker.create_topic("t", topic)?;
-        let (pull, push) = (topic.group("pull", group.clone())?, topic.group("push", group)?);
+        let (pull, push) = (
+            topic.group("pull", group.clone())?,
+            topic.group("push", group)?,
+        );
         let (sender, tasks) = mpsc::channel();
         let subscription = push.subscribe(MemberConfig::new("m").executor(sender), |record| {
             user_code();
@@ -116,15 +121,26 @@ impl World {
         })?;
         let (consumer, task) = (Some(pull.consumer("m")?).into(), tasks.recv().ok().into());
         let receipts = RefCell::default();
-        let world =
-            Self { broker, topic, pull, push, subscription, consumer, task, receipts, counts };
+        let world = Self {
+            broker,
+            topic,
+            pull,
+            push,
+            subscription,
+            consumer,
+            task,
+            receipts,
+            counts,
+        };
         // The handler is one record ahead of the consumer. With a maximum age of one second, that
         // record is too old, and the topic has not noticed yet.
         world.topic.publish(world.payload())?;
         world.run_handler();
         clock.advance(secs(1));
         // With a capacity of its own, a group may refuse the last record.
-        let _ = world.topic.publish_batch(&mut vec![world.payload(), world.payload()]);
+        let _ = world
+            .topic
+            .publish_batch(&mut vec![world.payload(), world.payload()]);
         clock.advance(secs(1));
         Ok(world)
     }
@@ -134,15 +150,21 @@ impl World {
     }
 
     fn run_handler(&self) {
-        let Some(mut task) = self.task.take() else { return };
+        let Some(mut task) = self.task.take() else {
+            return;
+        };
         while task.poll(None) == Step::Progress {}
         self.task.set(Some(task));
     }
 
     /// Passes a batch to `settle`, and returns whether there was one.
     fn receive<R>(&self, settle: impl FnOnce(Batch<'_, Payload>) -> R) -> bool {
-        let Some(mut consumer) = self.consumer.take() else { return false };
-        let batch = consumer.try_recv(2).inspect(|batch| batch.iter().for_each(|r| _ = r.0.id()));
+        let Some(mut consumer) = self.consumer.take() else {
+            return false;
+        };
+        let batch = consumer
+            .try_recv(2)
+            .inspect(|batch| batch.iter().for_each(|r| _ = r.0.id()));
         let received = batch.map(settle).is_ok();
         self.consumer.set(Some(consumer));
         received
@@ -171,18 +193,32 @@ type Call = (&'static str, fn(&World));
 
 const CALLS: &[Call] = &[
     ("publish", |w| _ = w.topic.publish(w.payload())),
-    ("publish_batch", |w| _ = w.topic.publish_batch(&mut vec![w.payload(), w.payload()])),
+    ("publish_batch", |w| {
+        _ = w.topic.publish_batch(&mut vec![w.payload(), w.payload()])
+    }),
     ("ack", |w| _ = w.receive(|batch| batch.ack())),
     ("nack", |w| _ = w.receive(|batch| batch.nack("failed"))),
-    ("reject", |w| _ = w.receive(|batch| batch.nack(Failure::reject("failed")))),
-    ("detach", |w| _ = w.receive(|batch| w.receipts.borrow_mut().push(batch.detach()))),
-    ("reject a receipt", |w| _ = w.receive(|batch| batch.detach().nack(Failure::reject("failed")))),
+    ("reject", |w| {
+        _ = w.receive(|batch| batch.nack(Failure::reject("failed")))
+    }),
+    ("detach", |w| {
+        _ = w.receive(|batch| w.receipts.borrow_mut().push(batch.detach()))
+    }),
+    ("reject a receipt", |w| {
+        _ = w.receive(|batch| batch.detach().nack(Failure::reject("failed")))
+    }),
     ("leave", |w| _ = w.consumer.take()),
     ("run the handler", World::run_handler),
-    ("unsubscribe", |w| _ = w.subscription.unsubscribe(Duration::ZERO)),
+    ("unsubscribe", |w| {
+        _ = w.subscription.unsubscribe(Duration::ZERO)
+    }),
     ("stats", |w| assert!(w.pull.stats().is_consistent())),
-    ("create a group", |w| _ = w.topic.group("new", GroupConfig::earliest())),
-    ("seek to the start", |w| _ = w.pull.seek(0, StartAt::Earliest)),
+    ("create a group", |w| {
+        _ = w.topic.group("new", GroupConfig::earliest())
+    }),
+    ("seek to the start", |w| {
+        _ = w.pull.seek(0, StartAt::Earliest)
+    }),
     ("seek to the end", |w| _ = w.pull.seek(0, StartAt::Latest)),
     ("delete the group", |w| _ = w.pull.delete()),
     ("delete the topic", |w| _ = w.broker.delete_topic("t")),
@@ -204,7 +240,9 @@ fn interrupt_every_call(settings: Settings) {
                         inner(&nested);
                         flag.set(true);
                     };
-                    let Some(()) = interrupt(n, interruption, || outer(&world)) else { break };
+                    let Some(()) = interrupt(n, interruption, || outer(&world)) else {
+                        break;
+                    };
                     assert!(returned.get(), "the nested call panicked");
                     outer(&world);
                     Rc::into_inner(world).unwrap().finish();
@@ -237,7 +275,10 @@ fn any_call_can_interrupt_any_other_in_key_order() {
 #[test]
 fn any_call_can_interrupt_any_other_while_records_are_copied_for_drop_newest() {
     interrupt_every_call(|topic, group| {
-        (topic, group.order(Order::Shared).overflow(Overflow::DropNewest(2)))
+        (
+            topic,
+            group.order(Order::Shared).overflow(Overflow::DropNewest(2)),
+        )
     });
 }
 
@@ -248,7 +289,9 @@ fn panic_in_the_clock_or_in_a_payload_loses_no_record() -> TestResult {
             println!("a panic at point {n} of `{name}`");
             let world = World::new(|topic, group| (topic, group))?;
             let call = || catch_unwind(AssertUnwindSafe(|| call(&world)));
-            let Some(_) = interrupt(n, || resume_unwind(Box::new(())), call) else { break };
+            let Some(_) = interrupt(n, || resume_unwind(Box::new(())), call) else {
+                break;
+            };
             world.finish();
         }
     }
@@ -273,7 +316,9 @@ fn record_published_before_the_cancellation_is_received() -> TestResult {
             topic.publish_to(0, 7).unwrap();
             token.cancel();
         };
-        let received = interrupt(n, shut_down, || consumer.recv(1).map(|batch| batch.offsets()));
+        let received = interrupt(n, shut_down, || {
+            consumer.recv(1).map(|batch| batch.offsets())
+        });
         assert_eq!(received, Some(Ok(1..2)), "at clock read {n}");
     }
     Ok(())
@@ -284,8 +329,16 @@ fn record_published_before_the_cancellation_is_received() -> TestResult {
 fn handler_that_controls_its_own_group_gets_no_stale_prefetched_record() {
     type Control = fn(&Group<u64>);
     let cases: [(Control, &[u64], u64); 6] = [
-        (|group| _ = group.seek(0, StartAt::Offset(0)), &[0, 1, 0, 1, 2, 3], 5),
-        (|group| _ = group.seek(0, StartAt::Offset(1)), &[0, 1, 1, 2, 3], 4),
+        (
+            |group| _ = group.seek(0, StartAt::Offset(0)),
+            &[0, 1, 0, 1, 2, 3],
+            5,
+        ),
+        (
+            |group| _ = group.seek(0, StartAt::Offset(1)),
+            &[0, 1, 1, 2, 3],
+            4,
+        ),
         (|group| _ = group.seek(0, StartAt::Offset(3)), &[0, 1, 3], 2),
         (|group| _ = group.commit(0, 1, 3), &[0, 1, 3], 4),
         (|group| group.pause(), &[0, 1], 2),
@@ -294,12 +347,20 @@ fn handler_that_controls_its_own_group_gets_no_stale_prefetched_record() {
     for (control, values, acked) in cases {
         for per_partition in [false, true] {
             let simulator = Simulator::new(0);
-            let topic = simulator.broker().create_topic("t", TopicConfig::new()).unwrap();
+            let topic = simulator
+                .broker()
+                .create_topic("t", TopicConfig::new())
+                .unwrap();
             let group = topic.group("g", GroupConfig::earliest()).unwrap();
             let (sender, calls) = mpsc::channel();
             let own_group = Arc::new(Mutex::new(Some(group.clone())));
             let handler = move |record: ringlog::Record<'_, u64>| {
-                own_group.lock().unwrap().take_if(|_| *record == 1).iter().for_each(control);
+                own_group
+                    .lock()
+                    .unwrap()
+                    .take_if(|_| *record == 1)
+                    .iter()
+                    .for_each(control);
                 Ok(sender.send(*record)?)
             };
             match per_partition {
@@ -322,7 +383,11 @@ fn record_whose_hook_seeks_back_is_dead_lettered_once() {
         let own_group = Arc::new(Mutex::new(None::<Group<u64>>));
         let target = own_group.clone();
         let config = GroupConfig::earliest().on_dead_letter(move |_| {
-            target.lock().unwrap().take().map(|group| group.seek(0, StartAt::Earliest));
+            target
+                .lock()
+                .unwrap()
+                .take()
+                .map(|group| group.seek(0, StartAt::Earliest));
         });
         let group = topic.group("g", config)?;
         *own_group.lock().unwrap() = Some(group.clone());
@@ -330,7 +395,13 @@ fn record_whose_hook_seeks_back_is_dead_lettered_once() {
         f.publish(&topic, [7]);
         f.run();
         assert_eq!(member.calls(), [(7, 1), (7, 1)]);
-        assert_eq!((group.dead_letters().len(), group.stats().counters.dead_lettered), (1, 1));
+        assert_eq!(
+            (
+                group.dead_letters().len(),
+                group.stats().counters.dead_lettered
+            ),
+            (1, 1)
+        );
         Ok(())
     });
 }
@@ -345,7 +416,11 @@ fn consumer_and_publisher_work_in_a_thread_local_destructor() -> TestResult {
                 self.0.publish(value).unwrap();
                 consume(&mut self.1);
             }
-            self.0.group("late", GroupConfig::earliest()).unwrap().delete().unwrap();
+            self.0
+                .group("late", GroupConfig::earliest())
+                .unwrap()
+                .delete()
+                .unwrap();
         }
     }
 
@@ -363,6 +438,9 @@ fn consumer_and_publisher_work_in_a_thread_local_destructor() -> TestResult {
         ON_EXIT.set(Some(state));
     });
     thread.join().unwrap();
-    assert_eq!((group.stats().counters.acked, group.stats().members.len()), (12, 0));
+    assert_eq!(
+        (group.stats().counters.acked, group.stats().members.len()),
+        (12, 0)
+    );
     Ok(())
 }

@@ -20,10 +20,19 @@ fn lookups_find_what_exists_and_name_what_does_not() -> TestResult {
     let broker = Broker::new();
     let create = || broker.create_topic("orders", TopicConfig::<u64>::new());
     let created = create()?;
-    assert_eq!(create().unwrap_err().to_string(), "topic `orders` already exists");
+    assert_eq!(
+        create().unwrap_err().to_string(),
+        "topic `orders` already exists"
+    );
     // Publishing and subscribing both need the handle that this lookup returns.
-    assert_eq!(broker.topic::<u64>("other").unwrap_err().to_string(), "unknown topic `other`");
-    assert!(matches!(broker.topic::<u32>("orders"), Err(Error::WrongType { actual: "u64", .. })));
+    assert_eq!(
+        broker.topic::<u64>("other").unwrap_err().to_string(),
+        "unknown topic `other`"
+    );
+    assert!(matches!(
+        broker.topic::<u32>("orders"),
+        Err(Error::WrongType { actual: "u64", .. })
+    ));
 
     let found = broker.topic::<u64>("orders")?;
     assert_eq!((found.name(), found.log_id()), ("orders", created.log_id()));
@@ -31,7 +40,10 @@ fn lookups_find_what_exists_and_name_what_does_not() -> TestResult {
     created.group("billing", GroupConfig::earliest())?;
     assert_eq!(found.group_names(), ["billing", "email"]);
     assert_eq!(found.find_group("email")?.name(), "email");
-    assert_eq!(found.find_group("audit").unwrap_err().to_string(), "unknown group `audit`");
+    assert_eq!(
+        found.find_group("audit").unwrap_err().to_string(),
+        "unknown group `audit`"
+    );
     Ok(())
 }
 
@@ -42,7 +54,10 @@ fn existing_group_keeps_its_offsets_in_every_partition() -> TestResult {
     let topic = simulator.broker().create_topic("t", lease::topic(2, 8))?;
     topic.group("g", lease::group())?;
     topic.publish_batch(&mut vec![0, 1])?;
-    assert_eq!(consume(&mut topic.group("g", lease::group())?.consumer("m")?), [0, 1]);
+    assert_eq!(
+        consume(&mut topic.group("g", lease::group())?.consumer("m")?),
+        [0, 1]
+    );
     Ok(())
 }
 
@@ -60,15 +75,33 @@ fn invalid_settings_name_their_field() -> TestResult {
         ("topic name", topic("", TopicConfig::new())),
         ("partitions", topic("t", lease::topic(0, 1))),
         ("capacity", topic("t", lease::topic(1, 0))),
-        ("capacity", topic("t", handbook::topic().capacity(usize::MAX))),
-        ("max_age", topic("t", TopicConfig::new().max_age(Duration::ZERO))),
+        (
+            "capacity",
+            topic("t", handbook::topic().capacity(usize::MAX)),
+        ),
+        (
+            "max_age",
+            topic("t", TopicConfig::new().max_age(Duration::ZERO)),
+        ),
         ("group name", group("", GroupConfig::earliest())),
-        ("lease", group("g", GroupConfig::earliest().lease(Duration::ZERO))),
-        ("max_in_flight", group("g", GroupConfig::earliest().max_in_flight(0))),
-        ("start", group("g", GroupConfig::new(StartAt::Time(Timestamp::ZERO)))),
+        (
+            "lease",
+            group("g", GroupConfig::earliest().lease(Duration::ZERO)),
+        ),
+        (
+            "max_in_flight",
+            group("g", GroupConfig::earliest().max_in_flight(0)),
+        ),
+        (
+            "start",
+            group("g", GroupConfig::new(StartAt::Time(Timestamp::ZERO))),
+        ),
         ("start", group("g", GroupConfig::new(StartAt::Committed))),
         ("max_attempts", retry(RetryPolicy::immediate(0))),
-        ("multiplier", retry(RetryPolicy::default().multiplier(f64::NAN))),
+        (
+            "multiplier",
+            retry(RetryPolicy::default().multiplier(f64::NAN)),
+        ),
         ("jitter", retry(RetryPolicy::default().jitter(1.5))),
         ("member name", member(MemberConfig::new("a\0b"))),
         ("partitions", member(MemberConfig::new("m").partitions([]))),
@@ -78,7 +111,10 @@ fn invalid_settings_name_their_field() -> TestResult {
             matches!(error, Some(Error::InvalidConfig { field, .. }) if field == expected);
         assert!(is_expected, "{expected}: {error:?}");
     }
-    assert_eq!((broker.stats().topics.len(), valid.group_names().len()), (1, 1));
+    assert_eq!(
+        (broker.stats().topics.len(), valid.group_names().len()),
+        (1, 1)
+    );
     Ok(())
 }
 
@@ -107,8 +143,14 @@ fn deleting_a_topic_closes_its_handles_and_frees_its_name() {
         let member = f.join(&old.group("g", GroupConfig::earliest())?, "m");
         old.publish(0)?;
         broker.delete_topic("events")?;
-        assert!(matches!(broker.delete_topic("events"), Err(Error::TopicNotFound(_))));
-        assert!(matches!(old.publish(1), Err(PublishError::Closed { value: 1, .. })));
+        assert!(matches!(
+            broker.delete_topic("events"),
+            Err(Error::TopicNotFound(_))
+        ));
+        assert!(matches!(
+            old.publish(1),
+            Err(PublishError::Closed { value: 1, .. })
+        ));
         assert_eq!(f.topic(TopicConfig::new()).publish(2)?, at(0, 0));
         f.run();
         assert!(member.values().is_empty());
@@ -131,8 +173,14 @@ fn deleting_a_topic_fails_a_blocked_publisher_and_refuses_groups_and_members() {
         broker.delete_topic("t")?;
 
         // Deleting the group frees capacity, which the publisher must not use.
-        assert!(matches!(publisher.join().unwrap(), Err(PublishError::Closed { value: 1, .. })));
-        assert!(matches!(topic.group("h", GroupConfig::earliest()), Err(Error::Closed)));
+        assert!(matches!(
+            publisher.join().unwrap(),
+            Err(PublishError::Closed { value: 1, .. })
+        ));
+        assert!(matches!(
+            topic.group("h", GroupConfig::earliest()),
+            Err(Error::Closed)
+        ));
         assert!(matches!(group.consumer("m"), Err(Error::Closed)));
         Ok(())
     });
@@ -175,7 +223,10 @@ fn global_broker_is_shared_until_it_is_reset() -> TestResult {
 fn handles_of_a_deleted_group_do_not_affect_its_successor() -> TestResult {
     let broker = Broker::new();
     let topic = broker.create_topic("t", TopicConfig::new().capacity(2))?;
-    let old = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::immediate(1)))?;
+    let old = topic.group(
+        "g",
+        GroupConfig::earliest().retry(RetryPolicy::immediate(1)),
+    )?;
     let mut old_consumer = old.consumer("m")?;
     topic.publish_batch(&mut vec![0, 1])?;
     let receipt = old_consumer.try_recv(1)?.detach();
@@ -188,10 +239,16 @@ fn handles_of_a_deleted_group_do_not_affect_its_successor() -> TestResult {
     drop(batch);
     old.pause();
     assert!(matches!(old.seek(0, StartAt::Latest), Err(Error::Closed)));
-    assert_eq!((old.delete().unwrap().unacked, old.dead_letters().len()), (2, 0));
+    assert_eq!(
+        (old.delete().unwrap().unacked, old.dead_letters().len()),
+        (2, 0)
+    );
     drop(old_consumer);
 
-    assert!(topic.try_publish(2).is_err(), "the new group still applies backpressure");
+    assert!(
+        topic.try_publish(2).is_err(),
+        "the new group still applies backpressure"
+    );
     in_flight.ack()?;
     topic.try_publish(2)?;
     assert_eq!(consume(&mut consumer), [2]);

@@ -26,7 +26,13 @@ fn backlog_retention_keeps_everything_for_a_late_group() {
     each_driver_order_and_capacity(|f| {
         let topic = f.topic(handbook::topic());
         f.publish(&topic, 0..f.capacity);
-        assert!(matches!(topic.try_publish(0), Err(PublishError::Full { gating_group: None, .. })));
+        assert!(matches!(
+            topic.try_publish(0),
+            Err(PublishError::Full {
+                gating_group: None,
+                ..
+            })
+        ));
         let member = f.join(&f.group(&topic, "late", handbook::group())?, "m");
         f.publish(&topic, [f.capacity]);
         f.run();
@@ -43,7 +49,11 @@ fn topic_without_groups_does_not_block_unless_it_keeps_its_backlog() {
             let topic = f.topic(TopicConfig::new().retention(retention));
             let end = f.capacity + 5;
             (0..end).try_for_each(|value| topic.try_publish(value).map(drop))?;
-            let start = if retention == RetentionPolicy::Recent { 5 } else { end };
+            let start = if retention == RetentionPolicy::Recent {
+                5
+            } else {
+                end
+            };
             let log = &topic.stats().partitions[0];
             assert_eq!((log.start, log.backlog, log.dropped), (start, 0, start));
 
@@ -71,7 +81,10 @@ fn record_is_overwritten_only_when_needed_and_committed_by_all_groups() {
 
         let in_flight = slow.try_recv(1)?;
         assert_eq!(min_committed(), Some(0));
-        assert!(topic.try_publish(0).is_err(), "a record in flight uses capacity");
+        assert!(
+            topic.try_publish(0).is_err(),
+            "a record in flight uses capacity"
+        );
         in_flight.ack()?;
         assert_eq!((min_committed(), bounds(&topic)), (Some(1), (0, capacity)));
         assert_eq!(topic.try_publish(0)?, at(0, capacity));
@@ -114,7 +127,10 @@ fn drop_oldest_overwrites_one_record_per_publish_and_the_slow_group_skips() {
         for shed in 1..=3 {
             topic.try_publish(f.capacity + shed - 1)?;
             let log = &topic.stats().partitions[0];
-            assert_eq!((log.start, log.dropped, log.expired, log.blocked), (shed, shed, 0, 0));
+            assert_eq!(
+                (log.start, log.dropped, log.expired, log.blocked),
+                (shed, shed, 0, 0)
+            );
         }
         let member = f.join(&group, "m");
         f.run();
@@ -139,7 +155,10 @@ fn records_expire_once_they_are_older_than_the_maximum_age() {
         f.simulator.advance(Duration::from_nanos(1));
         let member = f.join(&group, "m");
         f.run();
-        assert_eq!((member.values(), group.stats().counters.expired), (vec![2], 2));
+        assert_eq!(
+            (member.values(), group.stats().counters.expired),
+            (vec![2], 2)
+        );
         f.simulator.advance(secs(10));
         let log = &topic.stats().partitions[0];
         assert_eq!((log.start, log.expired, log.dropped), (3, 3, 0));
@@ -158,7 +177,10 @@ fn publish_trims_expired_records_before_it_checks_for_capacity() -> TestResult {
     simulator.advance(secs(11));
     assert_eq!(topic.try_publish(1)?, at(0, 1));
     simulator.broker().close();
-    assert!(matches!(topic.try_publish(2), Err(PublishError::Closed { value: 2, .. })));
+    assert!(matches!(
+        topic.try_publish(2),
+        Err(PublishError::Closed { value: 2, .. })
+    ));
     Ok(())
 }
 
@@ -166,11 +188,22 @@ fn publish_trims_expired_records_before_it_checks_for_capacity() -> TestResult {
 #[test]
 fn age_includes_the_time_that_the_publish_was_blocked() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::<u64>::new().capacity(1).max_age(secs(10)).block(secs(5));
+    let config = TopicConfig::<u64>::new()
+        .capacity(1)
+        .max_age(secs(10))
+        .block(secs(5));
     let topic = simulator.broker().create_topic("t", config)?;
-    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(4))))?;
-    group
-        .subscribe("m", |record| if record.attempt() == 1 { Err("busy".into()) } else { Ok(()) })?;
+    let group = topic.group(
+        "g",
+        GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(4))),
+    )?;
+    group.subscribe("m", |record| {
+        if record.attempt() == 1 {
+            Err("busy".into())
+        } else {
+            Ok(())
+        }
+    })?;
     topic.publish_batch(&mut vec![0, 1])?;
     assert_eq!(simulator.now(), Timestamp::ZERO.saturating_add(secs(4)));
     simulator.advance(secs(6));
@@ -184,7 +217,9 @@ fn age_includes_the_time_that_the_publish_was_blocked() -> TestResult {
 fn overwritten_record_is_skipped_not_expired_under_unacked_retention() {
     let simulator = Simulator::new(0);
     let config = TopicConfig::<u32>::new().capacity(1).drop_oldest();
-    let config = config.retention(RetentionPolicy::Unacked).max_age(Duration::from_secs(1));
+    let config = config
+        .retention(RetentionPolicy::Unacked)
+        .max_age(Duration::from_secs(1));
     let topic = simulator.broker().create_topic("topic", config).unwrap();
     let group = topic.group("group", GroupConfig::earliest()).unwrap();
     topic.publish_batch(&mut vec![1, 2]).unwrap();
@@ -205,7 +240,9 @@ fn payloads_that_leave_the_log_during_a_borrow_are_dropped_after_it() {
         let payload = Arc::new(());
         topic.publish(payload.clone()).unwrap();
         let batch = consumer.try_recv(1).unwrap();
-        topic.publish_batch(&mut vec![payload.clone(); count]).unwrap();
+        topic
+            .publish_batch(&mut vec![payload.clone(); count])
+            .unwrap();
         batch.ack().unwrap();
         assert_eq!(Arc::strong_count(&payload), 1 + 4, "after {count} records");
     }
@@ -215,10 +252,17 @@ fn payloads_that_leave_the_log_during_a_borrow_are_dropped_after_it() {
 #[test]
 fn idle_consumer_keeps_no_overwritten_payload_alive() -> TestResult {
     let simulator = Simulator::new(0);
-    let config = TopicConfig::new().capacity(2).drop_oldest().retention(RetentionPolicy::Unacked);
+    let config = TopicConfig::new()
+        .capacity(2)
+        .drop_oldest()
+        .retention(RetentionPolicy::Unacked);
     let topic = simulator.broker().create_topic("t", config)?;
-    let mut idle = topic.group("idle", GroupConfig::earliest())?.consumer("m")?;
-    let mut busy = topic.group("busy", GroupConfig::earliest())?.consumer("m")?;
+    let mut idle = topic
+        .group("idle", GroupConfig::earliest())?
+        .consumer("m")?;
+    let mut busy = topic
+        .group("busy", GroupConfig::earliest())?
+        .consumer("m")?;
     let payload = Arc::new(());
     topic.publish(payload.clone())?;
     idle.try_recv(1)?.ack()?;
@@ -238,7 +282,11 @@ fn backoff_ends_when_its_record_leaves_the_log() -> TestResult {
     for by_age in [false, true] {
         let simulator = Simulator::new(0);
         let config = TopicConfig::<u64>::new().capacity(2);
-        let config = if by_age { config.max_age(secs(10)) } else { config.drop_oldest() };
+        let config = if by_age {
+            config.max_age(secs(10))
+        } else {
+            config.drop_oldest()
+        };
         let topic = simulator.broker().create_topic("t", config)?;
         let retry = RetryPolicy::fixed(2, secs(3600));
         let group = topic.group("g", GroupConfig::earliest().retry(retry))?;
@@ -270,7 +318,10 @@ fn borrowed_records_stay_intact_for_any_number_of_laps() -> TestResult {
     for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
         for capacity in [1, 2, 3, 300] {
             let (broker, counts) = (Broker::new(), LiveCounts::new(2_000));
-            let config = TopicConfig::new().capacity(capacity).drop_oldest().retention(retention);
+            let config = TopicConfig::new()
+                .capacity(capacity)
+                .drop_oldest()
+                .retention(retention);
             let topic = broker.create_topic("t", config)?;
             let groups =
                 ["a", "b", "c", "d"].map(|name| topic.group(name, GroupConfig::latest()).unwrap());
@@ -281,11 +332,18 @@ fn borrowed_records_stay_intact_for_any_number_of_laps() -> TestResult {
                 topic.publish(counts.track(first))?;
                 batches.push(consumer.try_recv(2)?);
                 topic.publish_batch(
-                    &mut (first + 1..first + 500).map(|id| counts.track(id)).collect(),
+                    &mut (first + 1..first + 500)
+                        .map(|id| counts.track(id))
+                        .collect(),
                 )?;
             }
             for batch in batches {
-                assert!(batch.iter().map(|record| record.id() as u64).eq(batch.offsets()));
+                assert!(
+                    batch
+                        .iter()
+                        .map(|record| record.id() as u64)
+                        .eq(batch.offsets())
+                );
                 batch.ack()?;
             }
             assert!(groups.iter().all(|group| group.stats().is_consistent()));
@@ -345,7 +403,10 @@ fn clock_that_steps_back_restores_no_record_and_expires_nothing_early() -> TestR
     set(0);
     topic.publish(2)?;
     assert_eq!((bounds(&topic), consume(&mut consumer)), ((1, 3), vec![2]));
-    assert_eq!(group.stats().partitions[0].oldest_unacked_age, Some(Duration::ZERO));
+    assert_eq!(
+        group.stats().partitions[0].oldest_unacked_age,
+        Some(Duration::ZERO)
+    );
     receipt.ack()?;
     // Record 2 is too old by now, but only the front of the log is examined.
     set(110);
@@ -372,26 +433,39 @@ fn consumer_that_kept_up_skips_exactly_the_overwritten_records() {
                 topic.publish(value).unwrap();
                 consumer.try_recv(1).unwrap().ack().unwrap();
             }
-            topic.publish_batch(&mut Vec::from_iter(0..capacity + lost)).unwrap();
+            topic
+                .publish_batch(&mut Vec::from_iter(0..capacity + lost))
+                .unwrap();
             let batch = consumer.try_recv(1).unwrap();
-            assert_eq!((batch.offsets().start, batch.gap()), (consumed + lost, lost));
+            assert_eq!(
+                (batch.offsets().start, batch.gap()),
+                (consumed + lost, lost)
+            );
         }
     }
 }
 
 #[test]
 fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() -> TestResult {
-    let configs = [TopicConfig::<u64>::new().capacity(2), TopicConfig::new().max_bytes(2, |_| 1)];
+    let configs = [
+        TopicConfig::<u64>::new().capacity(2),
+        TopicConfig::new().max_bytes(2, |_| 1),
+    ];
     for (config, releases_first) in configs.iter().flat_map(|c| [(c, false), (c, true)]) {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", config.clone().max_age(secs(10)))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", config.clone().max_age(secs(10)))?;
         let mut consumer = topic.consumer(GroupConfig::latest().order(Order::Shared))?;
         topic.publish(0)?;
         let mut receipt = Some(consumer.try_recv(1)?.detach());
         simulator.advance(secs(5));
         topic.publish(1)?;
         consumer.try_recv(1)?.ack()?;
-        receipt.take_if(|_| releases_first).map(|receipt| receipt.release()).transpose()?;
+        receipt
+            .take_if(|_| releases_first)
+            .map(|receipt| receipt.release())
+            .transpose()?;
         simulator.advance(secs(6));
         topic.try_publish(2)?;
 
@@ -402,7 +476,11 @@ fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() ->
             let waker = Arc::new(CountingWaker::default());
             let mut publish = topic.publish_async(4);
             let task = Waker::from(waker.clone());
-            assert!(Pin::new(&mut publish).poll(&mut Context::from_waker(&task)).is_pending());
+            assert!(
+                Pin::new(&mut publish)
+                    .poll(&mut Context::from_waker(&task))
+                    .is_pending()
+            );
             waker.take();
             receipt.release()?;
             assert!(waker.take());
@@ -415,14 +493,29 @@ fn expired_record_of_an_idle_group_does_not_keep_settled_records_in_the_log() ->
 
 #[test]
 fn try_publish_replaces_the_settled_records_behind_an_expired_one_of_an_idle_group() -> TestResult {
-    let limits = [TopicConfig::<u64>::new().capacity(4), TopicConfig::new().max_bytes(4, |_| 1)];
+    let limits = [
+        TopicConfig::<u64>::new().capacity(4),
+        TopicConfig::new().max_bytes(4, |_| 1),
+    ];
     let shared = GroupConfig::latest().order(Order::Shared);
     let filtered = GroupConfig::latest().filter(|value: &u64| ![1, 2].contains(value));
 
-    for (limit, filters) in limits.iter().flat_map(|limit| [(limit, false), (limit, true)]) {
+    for (limit, filters) in limits
+        .iter()
+        .flat_map(|limit| [(limit, false), (limit, true)])
+    {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", limit.clone().max_age(secs(10)))?;
-        let group = topic.group("g", if filters { filtered.clone() } else { shared.clone() })?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", limit.clone().max_age(secs(10)))?;
+        let group = topic.group(
+            "g",
+            if filters {
+                filtered.clone()
+            } else {
+                shared.clone()
+            },
+        )?;
         let mut consumer = group.consumer("m")?;
 
         // Records 1 and 2 are acknowledged or filtered, and records 0 and 3 keep waiting.
@@ -434,7 +527,10 @@ fn try_publish_replaces_the_settled_records_behind_an_expired_one_of_an_idle_gro
             consumer.try_recv(2)?.ack()?;
         }
         oldest.release()?;
-        assert!(matches!(topic.try_publish(6), Err(PublishError::Full { .. })));
+        assert!(matches!(
+            topic.try_publish(6),
+            Err(PublishError::Full { .. })
+        ));
 
         simulator.advance(secs(6));
         let accepted = (0..4).take_while(|_| topic.try_publish(6).is_ok()).count();
@@ -468,7 +564,10 @@ fn seek_back_protects_the_settled_records_behind_an_expired_one_again() -> TestR
     topic.try_publish(2)?;
     group.seek(0, ringlog::StartAt::Earliest)?;
 
-    assert!(matches!(topic.try_publish(3), Err(PublishError::Full { .. })));
+    assert!(matches!(
+        topic.try_publish(3),
+        Err(PublishError::Full { .. })
+    ));
     assert_eq!(consume(&mut consumer), [1, 2]);
     Ok(())
 }
@@ -476,13 +575,22 @@ fn seek_back_protects_the_settled_records_behind_an_expired_one_again() -> TestR
 #[test]
 fn expired_record_uses_none_of_the_capacity_of_an_idle_group() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic =
-        simulator.broker().create_topic("t", TopicConfig::<u64>::new().max_age(secs(10)))?;
-    topic.group("g", GroupConfig::latest().overflow(Overflow::Block(2)).filter(|v| *v > 0))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new().max_age(secs(10)))?;
+    topic.group(
+        "g",
+        GroupConfig::latest()
+            .overflow(Overflow::Block(2))
+            .filter(|v| *v > 0),
+    )?;
     topic.publish(1)?;
     simulator.advance(secs(5));
     topic.publish_batch(&mut vec![0, 0, 2])?;
-    assert!(matches!(topic.try_publish(3), Err(PublishError::Full { .. })));
+    assert!(matches!(
+        topic.try_publish(3),
+        Err(PublishError::Full { .. })
+    ));
     simulator.advance(secs(6));
     assert_eq!(topic.try_publish(3)?, at(0, 4));
     Ok(())

@@ -33,11 +33,22 @@ fn failures_are_retried_and_then_dead_lettered() {
         if f.order != Order::Partition {
             calls.sort();
         }
-        assert_eq!(calls, [(0, 1), (1, 1), (1, 2), (2, 1), (2, 2), (2, 3), (3, 1)]);
+        assert_eq!(
+            calls,
+            [(0, 1), (1, 1), (1, 2), (2, 1), (2, 2), (2, 3), (3, 1)]
+        );
         let counters = group.stats().counters;
-        assert_eq!((counters.acked, counters.retried, counters.dead_lettered), (3, 3, 1));
-        let [dead_letter] = &group.dead_letters()[..] else { panic!("expected one dead letter") };
-        assert_eq!((dead_letter.payload(), dead_letter.attempts()), (Some(&2), 3));
+        assert_eq!(
+            (counters.acked, counters.retried, counters.dead_lettered),
+            (3, 3, 1)
+        );
+        let [dead_letter] = &group.dead_letters()[..] else {
+            panic!("expected one dead letter")
+        };
+        assert_eq!(
+            (dead_letter.payload(), dead_letter.attempts()),
+            (Some(&2), 3)
+        );
         assert_eq!((group.lag(), healthy.dead_letters().len()), (0, 0));
         Ok(())
     });
@@ -86,7 +97,10 @@ fn failure_can_reject_or_choose_its_delay() {
         });
         f.publish(&topic, 0..3);
         f.advance(2);
-        assert_eq!((member.values(), group.dead_letters().len()), (vec![0, 1], 1));
+        assert_eq!(
+            (member.values(), group.dead_letters().len()),
+            (vec![0, 1], 1)
+        );
         f.advance(1);
         assert_eq!(member.values(), [0, 1, 1, 2]);
         Ok(())
@@ -104,8 +118,14 @@ fn dead_letter_keeps_the_record_and_the_error() {
         f.advance(3);
 
         let dead_letter = &group.dead_letters()[0];
-        assert_eq!((dead_letter.topic(), dead_letter.group()), ("events", "billing"));
-        assert_eq!((dead_letter.position(), dead_letter.payload()), (at(1, 0), Some(&256)));
+        assert_eq!(
+            (dead_letter.topic(), dead_letter.group()),
+            ("events", "billing")
+        );
+        assert_eq!(
+            (dead_letter.position(), dead_letter.payload()),
+            (at(1, 0), Some(&256))
+        );
         let error = u8::try_from(256).unwrap_err();
         assert_eq!(dead_letter.error().downcast_ref(), Some(&error));
         let expected = "events/1@0 failed in billing after 3 attempts: TryFromIntError";
@@ -126,7 +146,10 @@ fn failing_batch_dead_letters_only_the_record_that_causes_it() {
         })?;
         topic.publish_batch(&mut vec![0, 1, 2, 3])?;
         simulator.broker().drain(secs(1)).unwrap();
-        assert_eq!((dead_payloads(&group), group.stats().counters.acked), (vec![2], 3));
+        assert_eq!(
+            (dead_payloads(&group), group.stats().counters.acked),
+            (vec![2], 3)
+        );
         Ok(())
     });
 }
@@ -137,8 +160,12 @@ fn dead_lettering_commits_while_the_member_stops() {
     each_order(|order| {
         let simulator = Simulator::new(0);
         let topic = keyed_topic(simulator.broker());
-        let group = topic
-            .group("g", GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(1)))?;
+        let group = topic.group(
+            "g",
+            GroupConfig::earliest()
+                .order(order)
+                .retry(RetryPolicy::immediate(1)),
+        )?;
         let subscription = Arc::new(OnceLock::<Subscription>::new());
         let own = subscription.clone();
         let handle = group.subscribe("m", move |_| {
@@ -156,8 +183,10 @@ fn dead_lettering_commits_while_the_member_stops() {
 
 #[test]
 fn rejection_after_a_seek_or_a_deletion_stores_no_dead_letter() {
-    let interruptions: [fn(&Group<u64>); 2] =
-        [|group| assert!(group.seek(0, StartAt::Latest).is_ok()), |group| _ = group.delete()];
+    let interruptions: [fn(&Group<u64>); 2] = [
+        |group| assert!(group.seek(0, StartAt::Latest).is_ok()),
+        |group| _ = group.delete(),
+    ];
 
     each_order(|order| {
         for interrupt in interruptions {
@@ -185,8 +214,13 @@ fn rejection_after_a_seek_or_a_deletion_stores_no_dead_letter() {
 fn hook_sees_dead_letters_that_a_full_queue_evicts() {
     each_driver_order_and_capacity(|f| {
         let topic = f.topic(TopicConfig::new());
-        let failed = f.simulator.broker().create_topic("failed", TopicConfig::new())?;
-        let mut operator = failed.group("operator", GroupConfig::earliest())?.consumer("m")?;
+        let failed = f
+            .simulator
+            .broker()
+            .create_topic("failed", TopicConfig::new())?;
+        let mut operator = failed
+            .group("operator", GroupConfig::earliest())?
+            .consumer("m")?;
         let config = GroupConfig::<u64>::earliest().dead_letter_capacity(2);
         let config = config.on_dead_letter(move |dead_letter| {
             failed.publish(*dead_letter.payload().unwrap()).unwrap();
@@ -196,13 +230,20 @@ fn hook_sees_dead_letters_that_a_full_queue_evicts() {
         f.publish(&topic, 0..5);
         f.run();
         assert_eq!(consume(&mut operator), [0, 1, 2, 3, 4]);
-        assert_eq!((dead_payloads(&group), group.stats().dead_letters_evicted), (vec![3, 4], 3));
+        assert_eq!(
+            (dead_payloads(&group), group.stats().dead_letters_evicted),
+            (vec![3, 4], 3)
+        );
         Ok(())
     });
 }
 
 fn dead_payloads(group: &Group<u64>) -> Vec<u64> {
-    group.dead_letters().iter().filter_map(|dead_letter| dead_letter.payload().copied()).collect()
+    group
+        .dead_letters()
+        .iter()
+        .filter_map(|dead_letter| dead_letter.payload().copied())
+        .collect()
 }
 
 /// Returns a group that has rejected the values 0 to 3. The dead letter of 0 has no payload.
@@ -211,7 +252,10 @@ fn rejecting_group(topic: &Topic<u64>) -> Result<Group<u64>, Error> {
     let group = topic.group("g", config)?;
     for value in 0..4 {
         topic.publish(value)?;
-        group.consumer("m")?.try_recv(1)?.nack(Failure::reject("malformed"))?;
+        group
+            .consumer("m")?
+            .try_recv(1)?
+            .nack(Failure::reject("malformed"))?;
     }
     Ok(group)
 }
@@ -221,10 +265,25 @@ fn group_redrive_keeps_the_dead_letters_that_fail_again() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     let group = rejecting_group(&topic)?;
-    assert_eq!(group.redrive(|record| if *record == 2 { Err("again".into()) } else { Ok(()) })?, 2);
-    let [without_payload, failed] = &group.dead_letters()[..] else { panic!("expected two") };
-    assert_eq!((without_payload.payload(), failed.payload()), (None, Some(&2)));
-    assert_eq!((failed.attempts(), failed.error().to_string()), (2, "again".into()));
+    assert_eq!(
+        group.redrive(|record| if *record == 2 {
+            Err("again".into())
+        } else {
+            Ok(())
+        })?,
+        2
+    );
+    let [without_payload, failed] = &group.dead_letters()[..] else {
+        panic!("expected two")
+    };
+    assert_eq!(
+        (without_payload.payload(), failed.payload()),
+        (None, Some(&2))
+    );
+    assert_eq!(
+        (failed.attempts(), failed.error().to_string()),
+        (2, "again".into())
+    );
     assert_eq!(topic.stats().partitions[0].end, 4);
     Ok(())
 }
@@ -232,12 +291,22 @@ fn group_redrive_keeps_the_dead_letters_that_fail_again() -> TestResult {
 #[test]
 fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(2))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().capacity(2))?;
     let group = rejecting_group(&topic)?;
     let mut other = topic.group("other", GroupConfig::latest())?.consumer("m")?;
     let mut dead_letters = group.take_dead_letters()?;
-    assert!(matches!(topic.redrive(&mut dead_letters), Err(PublishError::Full { .. })));
-    assert!(dead_letters.iter().map(|d| d.payload()).eq([None, Some(&3)]));
+    assert!(matches!(
+        topic.redrive(&mut dead_letters),
+        Err(PublishError::Full { .. })
+    ));
+    assert!(
+        dead_letters
+            .iter()
+            .map(|d| d.payload())
+            .eq([None, Some(&3)])
+    );
     assert_eq!((consume(&mut other), group.lag()), (vec![1, 2], 2));
     assert!(group.dead_letters().is_empty());
     Ok(())
@@ -246,19 +315,28 @@ fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
 #[test]
 fn subscription_keeps_its_dead_letters_after_close() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())?;
     let subscription = topic.subscribe(|_| Err(Failure::reject("bad")))?;
     topic.publish(7)?;
     simulator.broker().close();
     let dead_letters = subscription.dead_letters();
-    assert_eq!(dead_letters[0].payload().and_then(|payload| payload.downcast_ref()), Some(&7_u64));
+    assert_eq!(
+        dead_letters[0]
+            .payload()
+            .and_then(|payload| payload.downcast_ref()),
+        Some(&7_u64)
+    );
     Ok(())
 }
 
 #[test]
 fn dead_letter_displays_the_causes_of_its_error() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())?;
     let error = || anyhow::anyhow!("no funds").context("charging failed");
     let subscription = topic.subscribe(move |_| Err(Failure::reject(error())))?;
     topic.publish(7)?;
@@ -274,8 +352,13 @@ fn dead_letter_displays_the_causes_of_its_error() -> TestResult {
 #[should_panic = "the simulation is livelocked"]
 fn simulator_reports_endless_immediate_retries() {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new()).unwrap();
-    let group = topic.group("g", GroupConfig::earliest().retry(RetryPolicy::unlimited())).unwrap();
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())
+        .unwrap();
+    let group = topic
+        .group("g", GroupConfig::earliest().retry(RetryPolicy::unlimited()))
+        .unwrap();
     group.subscribe("m", |_| Err("always".into())).unwrap();
     topic.publish(7).unwrap();
     simulator.broker().close();
@@ -287,13 +370,27 @@ fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> Test
     let group = rejecting_group(&broker.create_topic("t", TopicConfig::new())?)?;
     let mut dead_letters = group.take_dead_letters()?;
     let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
-    assert_eq!(single.redrive(&mut dead_letters), Err(PublishError::SingleProducer { value: () }));
+    assert_eq!(
+        single.redrive(&mut dead_letters),
+        Err(PublishError::SingleProducer { value: () })
+    );
     assert_eq!(dead_letters.len(), 4);
 
-    let key = |&value: &u64| if value == 2 { panic!("the key is missing") } else { value };
+    let key = |&value: &u64| {
+        if value == 2 {
+            panic!("the key is missing")
+        } else {
+            value
+        }
+    };
     let keyed = broker.create_topic("keyed", TopicConfig::new().partitions(2).key_with(key))?;
     assert!(catch_unwind(AssertUnwindSafe(|| keyed.redrive(&mut dead_letters))).is_err());
-    assert!(dead_letters.iter().map(|d| d.payload()).eq([None, Some(&2), Some(&3)]));
+    assert!(
+        dead_letters
+            .iter()
+            .map(|d| d.payload())
+            .eq([None, Some(&2), Some(&3)])
+    );
     Ok(())
 }
 
@@ -304,7 +401,10 @@ fn redrive_ends_although_its_handler_adds_and_takes_dead_letters() -> TestResult
     let group = rejecting_group(&topic)?;
     let succeeded = group.redrive(|record| {
         topic.publish(*record + 10)?;
-        Ok(group.consumer("m")?.try_recv(1)?.nack(Failure::reject("malformed"))?)
+        Ok(group
+            .consumer("m")?
+            .try_recv(1)?
+            .nack(Failure::reject("malformed"))?)
     })?;
     assert_eq!((succeeded, dead_payloads(&group)), (3, vec![11, 12, 13]));
 

@@ -13,8 +13,9 @@ use crate::support::*;
 #[test]
 fn start_and_seek_targets_are_clamped_to_the_log() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic =
-        simulator.broker().create_topic("t", TopicConfig::new().capacity(4).timestamps())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().capacity(4).timestamps())?;
     for value in 0..6 {
         topic.publish(value)?;
         simulator.advance(secs(1));
@@ -36,12 +37,23 @@ fn start_and_seek_targets_are_clamped_to_the_log() -> TestResult {
         (time(secs(9)), 6),
     ] {
         let new = topic.group(&format!("{target:?}"), GroupConfig::new(target))?;
-        assert_eq!(consume(&mut new.consumer("m")?), Vec::from_iter(offset..6), "{target:?}");
+        assert_eq!(
+            consume(&mut new.consumer("m")?),
+            Vec::from_iter(offset..6),
+            "{target:?}"
+        );
         assert_eq!(seeking.seek(0, target)?, offset, "{target:?}");
-        assert_eq!(consume(&mut consumer), Vec::from_iter(offset..6), "{target:?}");
+        assert_eq!(
+            consume(&mut consumer),
+            Vec::from_iter(offset..6),
+            "{target:?}"
+        );
     }
     assert_eq!(seeking.seek(0, StartAt::Offset(u64::MAX))?, 6);
-    assert!(matches!(seeking.seek(1, StartAt::Earliest), Err(Error::PartitionNotFound(1))));
+    assert!(matches!(
+        seeking.seek(1, StartAt::Earliest),
+        Err(Error::PartitionNotFound(1))
+    ));
     Ok(())
 }
 
@@ -62,7 +74,10 @@ fn replay_redelivers_every_partition_to_a_running_member() {
             let is_here = |value: &u64| topic.partition_for(value) == Some(partition);
             let published: Vec<_> = (0..20).filter(is_here).collect();
             let retained = &published[published.len().saturating_sub(f.capacity as usize)..];
-            assert_eq!(Vec::from_iter(replayed.iter().copied().filter(is_here)), retained);
+            assert_eq!(
+                Vec::from_iter(replayed.iter().copied().filter(is_here)),
+                retained
+            );
         }
         assert_eq!(group.stats().counters.replayed, replayed.len() as u64);
         Ok(())
@@ -84,7 +99,10 @@ fn publishers_cannot_overwrite_records_that_are_being_replayed() {
         assert_eq!(group.seek(0, StartAt::Earliest)?, 1);
         assert!(topic.try_publish(0).is_err());
         f.run();
-        assert_eq!(member.values(), Vec::from_iter((0..=f.capacity).chain(1..=f.capacity)));
+        assert_eq!(
+            member.values(),
+            Vec::from_iter((0..=f.capacity).chain(1..=f.capacity))
+        );
         Ok(())
     });
 }
@@ -105,7 +123,10 @@ fn late_ack_does_not_undo_a_seek() {
         let receipt = consumer.try_recv(3)?.detach();
         group.seek(0, StartAt::Offset(1))?;
         assert_eq!(receipt.ack(), Err(SettleError::Fenced));
-        assert_eq!((consume(&mut consumer), group.stats().counters.skipped), (vec![1, 2], 1));
+        assert_eq!(
+            (consume(&mut consumer), group.stats().counters.skipped),
+            (vec![1, 2], 1)
+        );
         Ok(())
     });
 }
@@ -120,7 +141,9 @@ fn handler_that_hangs_through_a_seek_or_a_commit_loses_its_partition_after_a_lea
     for (move_group, hangs) in moves.into_iter().flat_map(|f| [(f, true), (f, false)]) {
         let simulator = Simulator::new(0);
         let topic = keyed_topic(simulator.broker());
-        let group = topic.group("g", GroupConfig::earliest().lease(secs(30))).unwrap();
+        let group = topic
+            .group("g", GroupConfig::earliest().lease(secs(30)))
+            .unwrap();
 
         let stuck = BlockingHandler::new();
         let first = MemberConfig::new("first").executor(Threads);
@@ -158,9 +181,12 @@ fn handler_that_hangs_through_a_seek_or_a_commit_loses_its_partition_after_a_lea
 fn commit_is_a_compare_and_set_within_the_log() {
     each_order(|order| {
         let simulator = Simulator::new(0);
-        let topic = simulator
-            .broker()
-            .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value).capacity(3))?;
+        let topic = simulator.broker().create_topic(
+            "t",
+            TopicConfig::<u64>::new()
+                .key_with(|value| *value)
+                .capacity(3),
+        )?;
         topic.publish_batch(&mut vec![0, 1, 2, 3, 4])?;
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
 
@@ -169,7 +195,10 @@ fn commit_is_a_compare_and_set_within_the_log() {
             let error = group.commit(0, 2, outside).unwrap_err();
             assert!(matches!(error, Error::OffsetOutOfRange { .. }));
             let log = "the log starts at 2 and its next offset is 5";
-            assert_eq!(error.to_string(), format!("offset {outside} is out of range: {log}"));
+            assert_eq!(
+                error.to_string(),
+                format!("offset {outside} is out of range: {log}")
+            );
         }
         assert_eq!(group.lag(), 3);
         assert!(group.commit(0, 2, 4)?);
@@ -193,8 +222,14 @@ fn refused_commit_or_seek_fences_nothing() {
         for expected in [1, 1 << 63, u64::MAX] {
             assert!(!group.commit(0, expected, 2)?);
         }
-        assert!(matches!(group.commit(0, 0, 3), Err(Error::OffsetOutOfRange { .. })));
-        assert!(matches!(group.commit(1, 0, 0), Err(Error::PartitionNotFound(1))));
+        assert!(matches!(
+            group.commit(0, 0, 3),
+            Err(Error::OffsetOutOfRange { .. })
+        ));
+        assert!(matches!(
+            group.commit(1, 0, 0),
+            Err(Error::PartitionNotFound(1))
+        ));
 
         // The topic has no timestamps.
         let result = group.replay(StartAt::Time(Timestamp::ZERO));
@@ -219,13 +254,19 @@ fn group_resumes_from_its_stored_offset() -> TestResult {
     group.save_offsets()?;
     assert_eq!(store.offset(&key), 2);
     group.delete().unwrap();
-    assert_eq!(consume(&mut topic.group("g", config.clone())?.consumer("m")?), [2]);
+    assert_eq!(
+        consume(&mut topic.group("g", config.clone())?.consumer("m")?),
+        [2]
+    );
 
     // The stored offset refers to the deleted topic's records, so a new topic ignores it.
     broker.delete_topic("t")?;
     let topic = broker.create_topic("t", TopicConfig::new())?;
     topic.publish_batch(&mut vec![5, 6, 7, 8])?;
-    assert_eq!(consume(&mut topic.group("g", config)?.consumer("m")?), [5, 6, 7, 8]);
+    assert_eq!(
+        consume(&mut topic.group("g", config)?.consumer("m")?),
+        [5, 6, 7, 8]
+    );
     assert!(broker.close().store_errors.is_empty());
     assert_eq!(store.offset(&key), 4);
     Ok(())
@@ -234,7 +275,9 @@ fn group_resumes_from_its_stored_offset() -> TestResult {
 #[test]
 fn new_group_counts_the_records_that_are_gone_from_its_start_offset() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(4))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new().capacity(4))?;
     (0..10).try_for_each(|value| topic.publish(value).map(drop))?;
 
     let group = topic.group("g", GroupConfig::new(StartAt::Offset(2)))?;
@@ -249,17 +292,24 @@ fn new_group_counts_the_records_that_are_gone_from_its_start_offset() -> TestRes
 #[test]
 fn new_group_cannot_start_beyond_the_end_of_a_partition() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
     topic.publish_to(0, 7)?;
 
     let config = GroupConfig::new(StartAt::Offset(1));
     let error = topic.group("g", config.clone()).unwrap_err();
     assert!(matches!(error, Error::OffsetOutOfRange { offset: 1, valid } if valid == (0..=0)));
-    assert!(matches!(topic.consumer(config.clone()), Err(Error::OffsetOutOfRange { .. })));
+    assert!(matches!(
+        topic.consumer(config.clone()),
+        Err(Error::OffsetOutOfRange { .. })
+    ));
     assert!(topic.group_names().is_empty());
 
     // A wildcard would otherwise make the creation of every matching topic fail.
-    let wildcard = simulator.broker().group_matching("new.*", "g", config.clone(), |_| Ok(()));
+    let wildcard = simulator
+        .broker()
+        .group_matching("new.*", "g", config.clone(), |_| Ok(()));
     assert_eq!(invalid_field(wildcard), "start");
 
     // The start does not apply to an existing group.

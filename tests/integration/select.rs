@@ -19,14 +19,23 @@ fn topic_with_consumer<T: Clone + Send + Sync + 'static>(
     name: &str,
     config: GroupConfig<T>,
 ) -> (Topic<T>, Consumer<T>) {
-    let topic = broker.create_topic(name, TopicConfig::new().capacity(8).block(WATCHDOG)).unwrap();
-    let consumer = topic.group("group", config).unwrap().consumer("member").unwrap();
+    let topic = broker
+        .create_topic(name, TopicConfig::new().capacity(8).block(WATCHDOG))
+        .unwrap();
+    let consumer = topic
+        .group("group", config)
+        .unwrap()
+        .consumer("member")
+        .unwrap();
     (topic, consumer)
 }
 
 fn manual_broker() -> (ManualClock, Broker) {
     let clock = ManualClock::new();
-    (clock.clone(), Broker::with_config(BrokerConfig::new().clock(clock).close_timeout(secs(0))))
+    (
+        clock.clone(),
+        Broker::with_config(BrokerConfig::new().clock(clock).close_timeout(secs(0))),
+    )
 }
 
 // A-E6
@@ -49,7 +58,10 @@ fn ready_consumers_are_returned_in_turn() -> TestResult {
         }
     }
     assert_eq!(indices, [0, 2, 0, 2, 0, 0]);
-    assert_eq!(select.try_ready(&mut [&mut text, &mut count]), Err(RecvError::Empty));
+    assert_eq!(
+        select.try_ready(&mut [&mut text, &mut count]),
+        Err(RecvError::Empty)
+    );
     assert_eq!(simulator.now(), Timestamp::ZERO);
     Ok(())
 }
@@ -65,7 +77,10 @@ fn closed_consumers_are_skipped_until_all_are_closed() -> TestResult {
     assert_eq!(select.try_ready(&mut []), Err(RecvError::Closed));
 
     first.find_group("group")?.delete().unwrap();
-    assert_eq!(select.try_ready(&mut [&mut a, &mut b]), Err(RecvError::Empty));
+    assert_eq!(
+        select.try_ready(&mut [&mut a, &mut b]),
+        Err(RecvError::Empty)
+    );
     second.publish(7)?;
     assert_eq!(select.ready(&mut [&mut a, &mut b]), Ok(1));
     assert_eq!(consume(&mut b), [7]);
@@ -79,7 +94,9 @@ fn closed_consumers_are_skipped_until_all_are_closed() -> TestResult {
 fn simulated_wait_ends_at_timeout_lease_expiry_and_backoff() -> TestResult {
     let simulator = Simulator::new(0);
     let elapsed = || simulator.now().saturating_duration_since(Timestamp::ZERO);
-    let lease = GroupConfig::earliest().lease(secs(30)).retry(RetryPolicy::fixed(3, secs(0)));
+    let lease = GroupConfig::earliest()
+        .lease(secs(30))
+        .retry(RetryPolicy::fixed(3, secs(0)));
     let retry = GroupConfig::earliest().retry(RetryPolicy::fixed(3, secs(40)));
     let (leased, mut a) = topic_with_consumer(simulator.broker(), "leased", lease);
     let (retried, mut b) = topic_with_consumer(simulator.broker(), "retried", retry);
@@ -89,11 +106,20 @@ fn simulated_wait_ends_at_timeout_lease_expiry_and_backoff() -> TestResult {
     b.try_recv(1)?.nack("failed")?;
 
     let mut select = Select::new();
-    assert_eq!(select.ready_timeout(&mut [&mut a, &mut b], secs(5)), Err(RecvError::TimedOut));
+    assert_eq!(
+        select.ready_timeout(&mut [&mut a, &mut b], secs(5)),
+        Err(RecvError::TimedOut)
+    );
     assert_eq!(elapsed(), secs(5));
-    assert_eq!((select.ready(&mut [&mut a, &mut b]), elapsed()), (Ok(0), secs(30)));
+    assert_eq!(
+        (select.ready(&mut [&mut a, &mut b]), elapsed()),
+        (Ok(0), secs(30))
+    );
     assert_eq!(consume(&mut a), [1]);
-    assert_eq!((select.ready(&mut [&mut a, &mut b]), elapsed()), (Ok(1), secs(40)));
+    assert_eq!(
+        (select.ready(&mut [&mut a, &mut b]), elapsed()),
+        (Ok(1), secs(40))
+    );
     assert_eq!(consume(&mut b), ["job"]);
     Ok(())
 }
@@ -107,7 +133,10 @@ fn parked_select_is_woken_by_each_kind_of_event() -> TestResult {
             |_, topic, _| _ = topic.find_group("group").unwrap().delete().unwrap(),
             Err(RecvError::Closed),
         ),
-        (|clock, _, _| clock.advance(secs(1)), Err(RecvError::TimedOut)),
+        (
+            |clock, _, _| clock.advance(secs(1)),
+            Err(RecvError::TimedOut),
+        ),
         (|_, _, token| token.cancel(), Err(RecvError::Cancelled)),
     ];
     for (event, expected) in cases {
@@ -148,11 +177,16 @@ fn record_published_before_cancellation_is_reported() -> TestResult {
     // The second consumer reads the clock after the first one has been found empty.
     for reads in 0..3 {
         let clock = CallbackClock::default();
-        let broker =
-            Broker::with_config(BrokerConfig::new().clock(clock.clone()).close_timeout(secs(0)));
+        let broker = Broker::with_config(
+            BrokerConfig::new()
+                .clock(clock.clone())
+                .close_timeout(secs(0)),
+        );
         let (topic, mut a) = topic_with_consumer(&broker, "t", GroupConfig::earliest());
         let aged = broker.create_topic("aged", TopicConfig::<u8>::new().max_age(secs(1)))?;
-        let mut b = aged.group("group", GroupConfig::earliest())?.consumer("member")?;
+        let mut b = aged
+            .group("group", GroupConfig::earliest())?
+            .consumer("member")?;
         let token = CancellationToken::new();
         let mut select = Select::new().with_cancellation(token.clone());
         let callback = move || {
@@ -163,7 +197,10 @@ fn record_published_before_cancellation_is_reported() -> TestResult {
         let timeout = Duration::from_nanos(1);
         assert_eq!(select.ready_timeout(&mut [&mut a, &mut b], timeout), Ok(0));
         assert_eq!(consume(&mut a), [7]);
-        assert_eq!(select.ready(&mut [&mut a, &mut b]), Err(RecvError::Cancelled));
+        assert_eq!(
+            select.ready(&mut [&mut a, &mut b]),
+            Err(RecvError::Cancelled)
+        );
     }
     Ok(())
 }
@@ -196,7 +233,11 @@ fn select_loop_receives_everything_in_order() {
             }
         }
     });
-    assert!(received.into_iter().all(|values| values.into_iter().eq(0..RECORDS)));
+    assert!(
+        received
+            .into_iter()
+            .all(|values| values.into_iter().eq(0..RECORDS))
+    );
 }
 
 #[cfg(target_os = "linux")]
@@ -215,7 +256,9 @@ mod eventfd {
     }
 
     fn is_ready(consumer: &mut Consumer<u64>, event: &EventFd) -> bool {
-        consumer.poll_ready(&mut Context::from_waker(&event.waker())).is_ready()
+        consumer
+            .poll_ready(&mut Context::from_waker(&event.waker()))
+            .is_ready()
     }
 
     #[test]

@@ -12,8 +12,12 @@ use crate::support::{TestResult, at, keyed_topic, secs};
 #[test]
 fn stats_round_trip() -> TestResult {
     let simulator = Simulator::new(1);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(8))?;
-    let mut consumer = topic.group("g", GroupConfig::earliest().lease(secs(9)))?.consumer("m")?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().capacity(8))?;
+    let mut consumer = topic
+        .group("g", GroupConfig::earliest().lease(secs(9)))?
+        .consumer("m")?;
     topic.publish_batch(&mut vec![1, 2, 3, 4])?;
     consumer.try_recv(1)?.ack()?;
     let _in_flight = consumer.try_recv(2)?;
@@ -52,7 +56,9 @@ fn diagnosis_and_position_round_trip() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
     let mut consumer = group.consumer("m")?;
     topic.publish(1)?;
-    consumer.try_recv(1)?.nack(Failure::retry_after(secs(2), "later"))?;
+    consumer
+        .try_recv(1)?
+        .nack(Failure::retry_after(secs(2), "later"))?;
 
     let expected = json!({
         "offset": 0, "lag": 1, "status": "retry_scheduled", "member": "m", "failed_attempts": 1,
@@ -60,7 +66,10 @@ fn diagnosis_and_position_round_trip() -> TestResult {
         "storage_error": null, "was_deferred": false,
     });
     assert_eq!(json!(group.diagnose(0)?), expected);
-    assert_eq!(from_value::<Diagnosis>(expected).unwrap(), group.diagnose(0)?);
+    assert_eq!(
+        from_value::<Diagnosis>(expected).unwrap(),
+        group.diagnose(0)?
+    );
     assert_eq!(json!(DeliveryState::DeadLettered), "dead_lettered");
     assert_eq!(json!(at(1, 2)), json!({ "partition": 1, "offset": 2 }));
     assert_eq!(from_value::<Position>(json!(at(1, 2))).unwrap(), at(1, 2));
@@ -75,7 +84,9 @@ fn close_report_has_errors_as_messages() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
     topic.publish_batch(&mut vec![1, 2, 3])?;
     let mut report = simulator.broker().close();
-    report.store_errors.push(Error::Store(Arc::new(std::io::Error::other("disk full"))));
+    report
+        .store_errors
+        .push(Error::Store(Arc::new(std::io::Error::other("disk full"))));
 
     let expected = json!({
         "groups": [group.stats()], "dropped": [["t", 2]], "delayed": [], "running_members": [],

@@ -21,7 +21,9 @@ fn prefetch_is_reached_or_rejected() -> TestResult {
     // The topic's capacity, the group's `max_in_flight`, and the largest prefetch.
     for (capacity, max_in_flight, largest) in [(8192, 1024, 256), (8192, 10, 10), (4, 1024, 4)] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(capacity))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::new().capacity(capacity))?;
         let group = topic.group("g", GroupConfig::latest().max_in_flight(max_in_flight))?;
 
         let too_large = || MemberConfig::new("m").prefetch(largest + 1);
@@ -45,7 +47,9 @@ fn prefetch_is_reached_or_rejected() -> TestResult {
 #[test]
 fn prefetch_of_a_preset_must_fit_beside_the_overflow_limit() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", lease::topic::<u64>(1, 16))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", lease::topic::<u64>(1, 16))?;
     let group = topic.group("g", lease::group().overflow(Overflow::Block(8)))?;
 
     assert_eq!(invalid_field(group.subscribe("m", |_| Ok(()))), "overflow");
@@ -58,8 +62,14 @@ fn consumer_rejects_the_settings_of_push_members() -> TestResult {
     let group = keyed_topic(&broker).group("g", GroupConfig::latest())?;
     let member = || MemberConfig::new("m");
 
-    assert_eq!(invalid_field(group.consumer(member().prefetch(4))), "prefetch");
-    assert_eq!(invalid_field(group.consumer(member().executor(Threads))), "executor");
+    assert_eq!(
+        invalid_field(group.consumer(member().prefetch(4))),
+        "prefetch"
+    );
+    assert_eq!(
+        invalid_field(group.consumer(member().executor(Threads))),
+        "executor"
+    );
     assert!(group.stats().members.is_empty());
     Ok(())
 }
@@ -70,14 +80,24 @@ fn pool_rejects_a_member_that_asks_to_spin() -> TestResult {
     let broker = Broker::with_config(BrokerConfig::new().executor(pool.clone()));
     let group = keyed_topic(&broker).group("g", GroupConfig::latest())?;
 
-    for strategy in [WaitStrategy::BusySpin, WaitStrategy::Yield, WaitStrategy::Adaptive] {
+    for strategy in [
+        WaitStrategy::BusySpin,
+        WaitStrategy::Yield,
+        WaitStrategy::Adaptive,
+    ] {
         let member = MemberConfig::new("m").wait_strategy(strategy);
         for member in [member.clone(), member.executor(pool.clone())] {
-            assert_eq!(invalid_field(group.subscribe(member, |_| Ok(()))), "wait_strategy");
+            assert_eq!(
+                invalid_field(group.subscribe(member, |_| Ok(()))),
+                "wait_strategy"
+            );
         }
     }
 
-    group.subscribe(MemberConfig::new("m").wait_strategy(WaitStrategy::Park), |_| Ok(()))?;
+    group.subscribe(
+        MemberConfig::new("m").wait_strategy(WaitStrategy::Park),
+        |_| Ok(()),
+    )?;
     Ok(())
 }
 
@@ -129,7 +149,10 @@ fn run_rejects_a_concurrency_of_zero() -> TestResult {
     broker.close();
 
     let run = consumer.run(0, async |_| Ok(()));
-    assert_eq!(invalid_field(futures::executor::block_on(run)), "concurrency");
+    assert_eq!(
+        invalid_field(futures::executor::block_on(run)),
+        "concurrency"
+    );
     Ok(())
 }
 
@@ -139,7 +162,9 @@ fn token_of_a_consumer_ends_the_wait_of_a_select() -> TestResult {
     let topic = keyed_topic(simulator.broker());
     let token = CancellationToken::new();
     let mut plain = topic.consumer(GroupConfig::latest())?;
-    let mut cancellable = topic.consumer(GroupConfig::latest())?.with_cancellation(token.clone());
+    let mut cancellable = topic
+        .consumer(GroupConfig::latest())?
+        .with_cancellation(token.clone());
     let mut select = Select::new();
     token.cancel();
 
@@ -187,8 +212,11 @@ impl Clock for TickingClock {
 
 #[test]
 fn select_parks_unless_a_member_never_parks() -> TestResult {
-    let cases =
-        [(WaitStrategy::Park, true), (WaitStrategy::Yield, false), (WaitStrategy::BusySpin, false)];
+    let cases = [
+        (WaitStrategy::Park, true),
+        (WaitStrategy::Yield, false),
+        (WaitStrategy::BusySpin, false),
+    ];
 
     for (strategy, parks) in cases {
         let clock = TickingClock::default();

@@ -42,20 +42,32 @@ fn diamond_delivers_only_committed_records() {
         let join = f.group(&topic, "join", after(["left", "right"]))?;
         let upstream = [left.clone(), right.clone()];
         let member = f.join_with(&join, "m", move |record| {
-            let committed = upstream.each_ref().map(|group| group.stats().partitions[0].committed);
-            assert!(committed.iter().all(|&committed| committed > record.offset()));
+            let committed = upstream
+                .each_ref()
+                .map(|group| group.stats().partitions[0].committed);
+            assert!(
+                committed
+                    .iter()
+                    .all(|&committed| committed > record.offset())
+            );
             Ok(())
         });
         f.join(&left, "m");
         f.publish(&topic, [0]);
         f.run();
         assert!(member.values().is_empty());
-        assert_eq!(join.diagnose(0)?.status, PartitionStatus::WaitingForUpstream);
+        assert_eq!(
+            join.diagnose(0)?.status,
+            PartitionStatus::WaitingForUpstream
+        );
 
         f.join(&right, "m");
         f.publish(&topic, 1..20);
         f.run();
-        assert_eq!(member.calls(), Vec::from_iter((0..20).map(|value| (value, 1))));
+        assert_eq!(
+            member.calls(),
+            Vec::from_iter((0..20).map(|value| (value, 1)))
+        );
         Ok(())
     });
 }
@@ -141,7 +153,10 @@ fn upstream_seek_withholds_or_delays_records() {
         first.seek(0, StartAt::Offset(2))?;
         assert!(first.commit(0, 2, 4)?);
         f.run();
-        assert_eq!((member.values(), second.stats().counters.withheld), (vec![2, 3], 2));
+        assert_eq!(
+            (member.values(), second.stats().counters.withheld),
+            (vec![2, 3], 2)
+        );
 
         // The replayed stage waits for the replayed upstream group, which now processes everything.
         first.replay(StartAt::Earliest)?;
@@ -179,14 +194,25 @@ fn late_stage_skips_what_its_upstream_group_never_processed() -> TestResult {
 #[test]
 fn withheld_records_are_remembered_while_the_log_has_them() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(4))?;
-    let mut first = topic.group("first", GroupConfig::earliest())?.consumer("m")?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new().capacity(4))?;
+    let mut first = topic
+        .group("first", GroupConfig::earliest())?
+        .consumer("m")?;
     for value in 0..100 {
         topic.publish(value)?;
-        let result = if value % 2 == 0 { Ok(()) } else { Err(Failure::reject("odd")) };
+        let result = if value % 2 == 0 {
+            Ok(())
+        } else {
+            Err(Failure::reject("odd"))
+        };
         first.try_recv(1)?.settle(value, result)?;
         let even = (value.saturating_sub(3)..=value).filter(|value| value % 2 == 0);
-        assert_eq!(consume(&mut topic.consumer(after(["first"]))?), Vec::from_iter(even));
+        assert_eq!(
+            consume(&mut topic.consumer(after(["first"]))?),
+            Vec::from_iter(even)
+        );
     }
     Ok(())
 }
@@ -194,13 +220,18 @@ fn withheld_records_are_remembered_while_the_log_has_them() -> TestResult {
 #[test]
 fn paused_upstream_group_is_named_when_the_topic_is_full() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().capacity(1))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new().capacity(1))?;
     let upstream = topic.group("z", GroupConfig::earliest())?;
     let mut stage = topic.group("a", after(["z"]))?.consumer("m")?;
     let mut consumer = upstream.consumer("m")?;
     upstream.pause();
     topic.publish(0)?;
-    assert_eq!((consume(&mut consumer), consume(&mut stage)), (vec![], vec![]));
+    assert_eq!(
+        (consume(&mut consumer), consume(&mut stage)),
+        (vec![], vec![])
+    );
     let gating_group = || match topic.try_publish(1) {
         Err(PublishError::Full { gating_group, .. }) => gating_group.unwrap(),
         other => panic!("{other:?}"),
@@ -216,7 +247,9 @@ fn paused_upstream_group_is_named_when_the_topic_is_full() -> TestResult {
 fn delete_removes_everything_downstream() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, _, second) = chain(&simulator);
-    let mut third = topic.group("third", after(["first", "second"]))?.consumer("m")?;
+    let mut third = topic
+        .group("third", after(["first", "second"]))?
+        .consumer("m")?;
     topic.group("fourth", after(["third"]))?;
     topic.group("sibling", after(["first"]))?;
     second.delete().unwrap();
@@ -234,7 +267,13 @@ fn close_drains_a_chain_in_any_name_order() -> TestResult {
         topic.group(name, config)?.subscribe("m", |_| Ok(()))?;
     }
     topic.publish_batch(&mut (0..1000).collect())?;
-    assert!(broker.close().groups.iter().all(|group| group.counters.acked == 1000));
+    assert!(
+        broker
+            .close()
+            .groups
+            .iter()
+            .all(|group| group.counters.acked == 1000)
+    );
     Ok(())
 }
 
@@ -243,12 +282,21 @@ fn close_ends_a_stage_whose_upstream_group_has_no_members() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, first, second) = chain(&simulator);
     let pushed = second.subscribe("m", |_| Ok(()))?;
-    let third = topic.group("third", after(["second"]))?.subscribe("m", |_| Ok(()))?;
+    let third = topic
+        .group("third", after(["second"]))?
+        .subscribe("m", |_| Ok(()))?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
     first.commit(0, 0, 2)?;
     let report = simulator.broker().close_timeout(secs(10));
-    assert_eq!(simulator.now().as_nanos(), 0, "the close must not wait for its timeout");
-    assert_eq!([pushed, third].map(|stage| stage.stats().counters.acked), [2, 2]);
+    assert_eq!(
+        simulator.now().as_nanos(),
+        0,
+        "the close must not wait for its timeout"
+    );
+    assert_eq!(
+        [pushed, third].map(|stage| stage.stats().counters.acked),
+        [2, 2]
+    );
     assert_eq!(report.unacked(), 3);
     Ok(())
 }
@@ -262,7 +310,10 @@ fn consumer_of_a_closed_broker_ends_when_its_upstream_member_leaves() -> TestRes
     topic.publish_batch(&mut vec![0, 1])?;
     simulator.broker().close_timeout(Duration::ZERO);
     first.try_recv(1)?.ack()?;
-    assert_eq!((consume(&mut second), consume(&mut third)), (vec![0], vec![0]));
+    assert_eq!(
+        (consume(&mut second), consume(&mut third)),
+        (vec![0], vec![0])
+    );
 
     let waker = Arc::<CountingWaker>::default();
     assert_eq!(waker.poll(&mut third), Poll::Pending);
@@ -296,7 +347,10 @@ fn paused_stage_of_a_closed_broker_is_woken_when_its_upstream_member_leaves() ->
 fn drop_oldest_stage_keeps_the_newest_committed_records() -> TestResult {
     let simulator = Simulator::new(0);
     let (topic, first, _) = chain(&simulator);
-    let monitor = topic.group("monitor", after(["first"]).overflow(Overflow::DropOldest(2)))?;
+    let monitor = topic.group(
+        "monitor",
+        after(["first"]).overflow(Overflow::DropOldest(2)),
+    )?;
     topic.publish_batch(&mut (0..10).collect())?;
     first.commit(0, 0, 5)?;
     assert_eq!(monitor.stats().counters.dropped, 3);
@@ -310,7 +364,13 @@ fn stage_conflates_only_records_that_passed_upstream() {
         let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
         let first = f.group(&topic, "first", GroupConfig::earliest().filter(|v| *v != 2))?;
         let second = f.group(&topic, "second", after(["first"]).conflate())?;
-        f.join_with(&first, "m", |r| if *r == 21 { Err(Failure::reject("no")) } else { Ok(()) });
+        f.join_with(&first, "m", |r| {
+            if *r == 21 {
+                Err(Failure::reject("no"))
+            } else {
+                Ok(())
+            }
+        });
         f.publish(&topic, [1, 2, 11, 21]);
         f.run();
         first.pause();
@@ -329,16 +389,27 @@ fn conflating_drop_oldest_stage_never_limits_publishers() {
     each_driver_with(&ORDERS, &[5, 8], |f| {
         let topic = f.topic(TopicConfig::new().key_with(|value| value % 10));
         let first = f.group(&topic, "first", GroupConfig::earliest())?;
-        let config = after(["first"]).conflate().overflow(Overflow::DropOldest(4));
+        let config = after(["first"])
+            .conflate()
+            .overflow(Overflow::DropOldest(4));
         let screen = f.group(&topic, "screen", config)?;
-        f.join_with(&first, "m", |r| if *r == 991 { Err(Failure::reject("no")) } else { Ok(()) });
+        f.join_with(&first, "m", |r| {
+            if *r == 991 {
+                Err(Failure::reject("no"))
+            } else {
+                Ok(())
+            }
+        });
         for value in [7].into_iter().chain((0..100).map(|index| index * 10 + 1)) {
             topic.try_publish(value)?;
             f.run_members();
         }
         let member = f.join(&screen, "m");
         f.run_members();
-        assert_eq!((member.values(), screen.stats().counters.dropped), (vec![7, 981], 0));
+        assert_eq!(
+            (member.values(), screen.stats().counters.dropped),
+            (vec![7, 981], 0)
+        );
         Ok(())
     });
 }
@@ -351,7 +422,10 @@ fn conflating_stage_frees_its_capacity_when_its_upstream_group_commits() {
         let config = after(["first"]).conflate().overflow(Overflow::Block(2));
         let second = f.group(&topic, "second", config)?;
         f.publish(&topic, 0..2);
-        assert!(matches!(topic.try_publish(2), Err(PublishError::Full { .. })));
+        assert!(matches!(
+            topic.try_publish(2),
+            Err(PublishError::Full { .. })
+        ));
         f.join(&first, "m");
         f.publish(&topic, 2..10);
         f.run();
@@ -393,7 +467,9 @@ fn full_stage_reports_that_it_waits_for_upstream() -> TestResult {
     let mut stage = topic.consumer(after(["first"]).overflow(Overflow::Block(1)))?;
     topic.publish(0)?;
     assert_eq!(stage.try_recv(1).unwrap_err(), RecvError::Empty);
-    let Err(PublishError::Full { reason, .. }) = topic.try_publish(1) else { panic!("not full") };
+    let Err(PublishError::Full { reason, .. }) = topic.try_publish(1) else {
+        panic!("not full")
+    };
     assert_eq!(reason, Some(PartitionStatus::WaitingForUpstream));
     Ok(())
 }
@@ -408,23 +484,46 @@ fn invalid_graphs_name_the_field() -> TestResult {
     topic.group("conflating", latest().conflate())?;
     let stage = || latest().after(["first"]);
     let cases = [
-        (after(["missing"]), "invalid after: the topic has no group `missing`"),
-        (after(["first", "new"]), "invalid after: the topic has no group `new`"),
-        (after(["ephemeral"]), "invalid after: group `ephemeral` is ephemeral"),
-        (after(["lossy"]), "invalid after: group `lossy` has an overflow policy"),
-        (after(["conflating"]), "invalid after: group `conflating` conflates"),
-        (stage().overflow(Overflow::DropNewest(1)), "invalid overflow"),
+        (
+            after(["missing"]),
+            "invalid after: the topic has no group `missing`",
+        ),
+        (
+            after(["first", "new"]),
+            "invalid after: the topic has no group `new`",
+        ),
+        (
+            after(["ephemeral"]),
+            "invalid after: group `ephemeral` is ephemeral",
+        ),
+        (
+            after(["lossy"]),
+            "invalid after: group `lossy` has an overflow policy",
+        ),
+        (
+            after(["conflating"]),
+            "invalid after: group `conflating` conflates",
+        ),
+        (
+            stage().overflow(Overflow::DropNewest(1)),
+            "invalid overflow",
+        ),
     ];
     for (config, expected) in cases {
         let error = topic.group("new", config).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
     }
-    let lossy = simulator.broker().create_topic("lossy", TopicConfig::new().drop_oldest())?;
+    let lossy = simulator
+        .broker()
+        .create_topic("lossy", TopicConfig::new().drop_oldest())?;
     lossy.group("first", latest())?;
     let config = stage().filter(|_| true).overflow(Overflow::DropOldest(1));
     assert!(matches!(
         lossy.group("new", config),
-        Err(Error::InvalidConfig { field: "overflow", .. })
+        Err(Error::InvalidConfig {
+            field: "overflow",
+            ..
+        })
     ));
     Ok(())
 }
@@ -434,17 +533,38 @@ fn invalid_graphs_name_the_field() -> TestResult {
 fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
     const RECORDS: u64 = if cfg!(miri) { 60 } else { 10_000 };
     let cases = [
-        (Order::Partition, 4, RetentionPolicy::Recent, WaitStrategy::Park),
-        (Order::Partition, 512, RetentionPolicy::Recent, WaitStrategy::Adaptive),
-        (Order::Shared, 64, RetentionPolicy::Unacked, WaitStrategy::Park),
+        (
+            Order::Partition,
+            4,
+            RetentionPolicy::Recent,
+            WaitStrategy::Park,
+        ),
+        (
+            Order::Partition,
+            512,
+            RetentionPolicy::Recent,
+            WaitStrategy::Adaptive,
+        ),
+        (
+            Order::Shared,
+            64,
+            RetentionPolicy::Unacked,
+            WaitStrategy::Park,
+        ),
     ];
     for (order, capacity, retention, strategy) in cases {
         let broker = threaded_broker();
-        let config = TopicConfig::new().capacity(capacity).retention(retention).block(WATCHDOG);
+        let config = TopicConfig::new()
+            .capacity(capacity)
+            .retention(retention)
+            .block(WATCHDOG);
         let topic = broker.create_topic::<Box<AtomicU8>>("t", config)?;
         let violations = Arc::new(AtomicU64::new(0));
-        let stages =
-            [("left", 1, vec![]), ("right", 2, vec![]), ("join", 4, vec!["left", "right"])];
+        let stages = [
+            ("left", 1, vec![]),
+            ("right", 2, vec![]),
+            ("join", 4, vec!["left", "right"]),
+        ];
         for (name, bit, upstream) in stages {
             let config = GroupConfig::with_payload_copy(StartAt::Earliest, |_| None);
             let group = topic.group(name, config.order(order).after(upstream))?;
@@ -464,7 +584,10 @@ fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
         (0..RECORDS).try_for_each(|_| topic.publish(Box::default()).map(drop))?;
         assert!(broker.close().is_drained());
         let counters = topic.find_group("join")?.stats().counters;
-        assert_eq!((counters.acked, counters.withheld), (RECORDS / 10 * 9, RECORDS / 10));
+        assert_eq!(
+            (counters.acked, counters.withheld),
+            (RECORDS / 10 * 9, RECORDS / 10)
+        );
         assert_eq!(violations.load(Relaxed), 0);
     }
     Ok(())
@@ -515,8 +638,12 @@ fn stage_is_woken_when_a_publish_overwrites_its_retry() -> TestResult {
 #[test]
 fn filtering_stage_of_a_closed_broker_ends_when_its_records_expire() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().max_age(secs(1)))?;
-    let _idle = topic.group("first", GroupConfig::earliest())?.consumer("m")?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().max_age(secs(1)))?;
+    let _idle = topic
+        .group("first", GroupConfig::earliest())?
+        .consumer("m")?;
     let mut consumer = topic.consumer(after(["first"]).filter(|_| true))?;
     topic.publish(0)?;
     simulator.broker().close_timeout(Duration::ZERO);
@@ -547,7 +674,10 @@ fn handler_that_fills_the_capacity_of_a_later_stage_would_deadlock() -> TestResu
     topic.publish(0)?;
     simulator.run_until_idle();
     let results = results.try_recv().unwrap();
-    assert!(matches!(results, [Ok(_), Err(PublishError::WouldDeadlock { .. })]), "{results:?}");
+    assert!(
+        matches!(results, [Ok(_), Err(PublishError::WouldDeadlock { .. })]),
+        "{results:?}"
+    );
     Ok(())
 }
 
@@ -560,7 +690,9 @@ fn deep_graph_of_diamonds_receives_and_closes() -> TestResult {
     for level in 0..40 {
         let names = vec![format!("left{level}"), format!("right{level}")];
         for name in &names {
-            let config = GroupConfig::earliest().order(Order::Shared).after(&upstream);
+            let config = GroupConfig::earliest()
+                .order(Order::Shared)
+                .after(&upstream);
             topic.group(name, config)?.subscribe("m", |_| Ok(()))?;
         }
         upstream = names;
@@ -568,6 +700,13 @@ fn deep_graph_of_diamonds_receives_and_closes() -> TestResult {
     topic.publish(0)?;
     simulator.run_until_idle();
     topic.publish(1)?;
-    assert!(simulator.broker().close().groups.iter().all(|group| group.counters.acked == 2));
+    assert!(
+        simulator
+            .broker()
+            .close()
+            .groups
+            .iter()
+            .all(|group| group.counters.acked == 2)
+    );
     Ok(())
 }

@@ -15,7 +15,12 @@ use crate::support::{TestResult, WATCHDOG, each_order, wait_until};
 
 /// Returns a group that dead-letters a record at its first failure.
 fn strict_group(topic: &Topic<u32>, order: Order) -> Result<Group<u32>, Error> {
-    topic.group("stage", GroupConfig::earliest().order(order).retry(RetryPolicy::immediate(1)))
+    topic.group(
+        "stage",
+        GroupConfig::earliest()
+            .order(order)
+            .retry(RetryPolicy::immediate(1)),
+    )
 }
 
 /// Returns the settings of a topic whose records all have one key.
@@ -24,7 +29,10 @@ fn one_key() -> TopicConfig<u32> {
 }
 
 fn small_topic(broker: &Broker, name: &str) -> Result<Topic<u32>, Error> {
-    broker.create_topic(name, one_key().capacity(1).retention(RetentionPolicy::Backlog))
+    broker.create_topic(
+        name,
+        one_key().capacity(1).retention(RetentionPolicy::Backlog),
+    )
 }
 
 /// A push stage that has forwarded record 0, and waits for capacity to forward record 1.
@@ -42,14 +50,24 @@ impl BlockedStage {
         let (clock, threads) = (ManualClock::new(), JoinableThreads::default());
         let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
         let source = broker.create_topic("source", one_key())?;
-        let (group, target) = (strict_group(&source, order)?, small_topic(&broker, "target")?);
+        let (group, target) = (
+            strict_group(&source, order)?,
+            small_topic(&broker, "target")?,
+        );
         let output = group.output(&target)?;
         let subscription = group.subscribe(threads.member("m"), move |record| {
             Ok(output.publish(*record).map(drop)?)
         })?;
         source.publish_batch(&mut vec![0, 1])?;
         wait_until(|| target.stats().partitions[0].blocked == 1);
-        Ok(Self { clock, broker, target, group, subscription, threads })
+        Ok(Self {
+            clock,
+            broker,
+            target,
+            group,
+            subscription,
+            threads,
+        })
     }
 
     /// Waits for the stage's thread to end, and checks that record 1 has used no attempt.
@@ -57,7 +75,10 @@ impl BlockedStage {
         self.threads.join();
         let stats = self.group.stats();
         assert_eq!((stats.counters.acked, stats.unacked), (1, 1));
-        assert_eq!((stats.counters.retried, stats.counters.dead_lettered), (0, 0));
+        assert_eq!(
+            (stats.counters.retried, stats.counters.dead_lettered),
+            (0, 0)
+        );
     }
 }
 
@@ -74,7 +95,10 @@ fn full_output_uses_no_attempt() {
         let stage = BlockedStage::new(order)?;
         stage.clock.advance(Duration::from_secs(3_600));
         let recorder = RecordingHandler::new();
-        stage.target.group("sink", GroupConfig::earliest())?.subscribe("m", recorder.handler())?;
+        stage
+            .target
+            .group("sink", GroupConfig::earliest())?
+            .subscribe("m", recorder.handler())?;
         assert!(stage.broker.close().is_drained());
         assert_eq!(recorder.payloads(), [0, 1]);
         Ok(())
@@ -84,15 +108,26 @@ fn full_output_uses_no_attempt() {
 #[test]
 fn output_outwaits_the_block_limit_of_its_topic() -> TestResult {
     let simulator = Simulator::new(0);
-    let (source, target) =
-        (small_topic(simulator.broker(), "a")?, small_topic(simulator.broker(), "b")?);
+    let (source, target) = (
+        small_topic(simulator.broker(), "a")?,
+        small_topic(simulator.broker(), "b")?,
+    );
     let retry = RetryPolicy::fixed(2, Duration::from_millis(3_500));
-    target.group("sink", GroupConfig::earliest().retry(retry))?.subscribe("m", |record| {
-        if record.attempt() == 1 { Err("failed".into()) } else { Ok(()) }
-    })?;
+    target
+        .group("sink", GroupConfig::earliest().retry(retry))?
+        .subscribe("m", |record| {
+            if record.attempt() == 1 {
+                Err("failed".into())
+            } else {
+                Ok(())
+            }
+        })?;
     let output = strict_group(&source, Order::Partition)?.output(&target)?;
     output.publish(0)?;
-    assert!(matches!(output.try_publish(1), Err(PublishError::Full { .. })));
+    assert!(matches!(
+        output.try_publish(1),
+        Err(PublishError::Full { .. })
+    ));
     output.publish(1)?;
     assert_eq!(simulator.now().as_nanos(), 3_500_000_000);
     Ok(())
@@ -105,7 +140,10 @@ fn stop_releases_the_record_of_a_blocked_stage() {
         stage.subscription.stop();
         stage.assert_released();
         let mut successor = stage.group.consumer("successor")?;
-        assert_eq!(Vec::from_iter(successor.recv(2)?.iter().map(|r| (*r, r.attempt()))), [(1, 1)]);
+        assert_eq!(
+            Vec::from_iter(successor.recv(2)?.iter().map(|r| (*r, r.attempt()))),
+            [(1, 1)]
+        );
         Ok(())
     });
 }
@@ -167,13 +205,18 @@ fn close_drains_a_pull_pipeline_to_its_end() {
             wait_until(|| broker.state() == BrokerState::Draining);
             assert!(matches!(sink.publish(0), Err(PublishError::Closed { .. })));
             while let Ok(batch) = consumer.recv(7) {
-                output.publish_batch(&mut batch.iter().map(|record| *record).collect()).unwrap();
+                output
+                    .publish_batch(&mut batch.iter().map(|record| *record).collect())
+                    .unwrap();
                 batch.ack().unwrap();
             }
             assert!(close.join().unwrap().is_drained());
         });
         assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
-        assert!(matches!(output.publish(0), Err(PublishError::Closed { .. })));
+        assert!(matches!(
+            output.publish(0),
+            Err(PublishError::Closed { .. })
+        ));
         Ok(())
     });
 }
@@ -188,7 +231,11 @@ fn cycle_of_blocking_topics_is_refused() -> TestResult {
     for (from, to) in [(&a, &a), (&b, &a), (&c, &a), (&c, &b)] {
         assert!(matches!(connect(from, to), Err(Error::OutputCycle { .. })));
     }
-    let _through_lossy = (connect(&c, &lossy)?, connect(&lossy, &a)?, connect(&lossy, &lossy)?);
+    let _through_lossy = (
+        connect(&c, &lossy)?,
+        connect(&lossy, &a)?,
+        connect(&lossy, &lossy)?,
+    );
     drop(a_to_b);
     let _b_to_a = connect(&b, &a)?;
     assert!(broker.close().is_drained());
@@ -201,7 +248,13 @@ fn output_to_another_broker_or_a_single_producer_topic_is_refused() -> TestResul
     let group = strict_group(&small_topic(&broker, "source")?, Order::Partition)?;
     let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
     for target in [single, small_topic(&other, "foreign")?] {
-        assert!(matches!(group.output(&target), Err(Error::InvalidConfig { field: "output", .. })));
+        assert!(matches!(
+            group.output(&target),
+            Err(Error::InvalidConfig {
+                field: "output",
+                ..
+            })
+        ));
     }
     Ok(())
 }

@@ -34,7 +34,10 @@ fn records_per_producer() -> usize {
 }
 
 fn stress(test: impl FnOnce() -> TestResult + Send + 'static) {
-    with_watchdog(WATCHDOG * (1 + records_per_producer() as u32 / 10_000), test);
+    with_watchdog(
+        WATCHDOG * (1 + records_per_producer() as u32 / 10_000),
+        test,
+    );
 }
 
 /// On a busy machine, each yield of the default strategy can cost a whole time slice.
@@ -104,7 +107,17 @@ fn process(record: Record<'_, Tracked>, ticks: &AtomicUsize) -> (Delivery, Resul
         _ => (Outcome::Ack, Ok(())),
     };
     let tick = ticks.fetch_add(1, Relaxed);
-    (Delivery { tick, held_until: tick, id, position, attempt, outcome }, result)
+    (
+        Delivery {
+            tick,
+            held_until: tick,
+            id,
+            position,
+            attempt,
+            outcome,
+        },
+        result,
+    )
 }
 
 /// Receives and settles in several ways until the broker closes, and rejoins from time to time.
@@ -143,7 +156,11 @@ fn pull(
                         Err(SettleError::Fenced) => Outcome::Fenced,
                         Err(error) => panic!("{error}"),
                     };
-                    history.push(Delivery { outcome, held_until, ..delivery });
+                    history.push(Delivery {
+                        outcome,
+                        held_until,
+                        ..delivery
+                    });
                     let releases_rest = outcome == Outcome::Nack && order == Order::Partition;
                     if releases_rest || outcome == Outcome::Fenced {
                         break;
@@ -167,8 +184,14 @@ fn pull(
 fn check_gauges(stats: &TopicStats) {
     for p in &stats.partitions {
         assert!(p.start <= p.end && p.end - p.start <= p.capacity, "{p:?}");
-        assert!(p.backlog <= p.peak_backlog && p.peak_backlog <= p.capacity, "{p:?}");
-        assert!(p.min_committed.is_none_or(|committed| committed <= p.end), "{p:?}");
+        assert!(
+            p.backlog <= p.peak_backlog && p.peak_backlog <= p.capacity,
+            "{p:?}"
+        );
+        assert!(
+            p.min_committed.is_none_or(|committed| committed <= p.end),
+            "{p:?}"
+        );
     }
     for group in &stats.groups {
         assert!(group.is_consistent(), "{group:?}");
@@ -182,12 +205,29 @@ fn check_gauges(stats: &TopicStats) {
 /// Calls every inspection method.
 fn inspect(broker: &Broker, topic: &Topic<Tracked>) {
     check_gauges(&broker.stats().topics[0]);
-    let _ = (broker.drain(Duration::ZERO), topic.describe(0), format!("{broker:?} {topic:?}"));
-    for group in topic.group_names().iter().flat_map(|name| topic.find_group(name)) {
+    let _ = (
+        broker.drain(Duration::ZERO),
+        topic.describe(0),
+        format!("{broker:?} {topic:?}"),
+    );
+    for group in topic
+        .group_names()
+        .iter()
+        .flat_map(|name| topic.find_group(name))
+    {
         let offset = group.stats().partitions[0].committed;
-        let _ = (group.delivery_state(Position { partition: 0, offset }), group.lag());
+        let _ = (
+            group.delivery_state(Position {
+                partition: 0,
+                offset,
+            }),
+            group.lag(),
+        );
         let _ = group.diagnose(0);
-        let _ = group.dead_letters().last().and_then(|last| last.payload().map(Tracked::id));
+        let _ = group
+            .dead_letters()
+            .last()
+            .and_then(|last| last.payload().map(Tracked::id));
     }
 }
 
@@ -203,11 +243,19 @@ fn produce(
     let mut ids = (producer * count..(producer + 1) * count).peekable();
     let mut history = Vec::new();
     while let Some(&id) = ids.peek() {
-        let values = ids.by_ref().take(rng.usize(1..=max_batch)).map(|id| counts.track(id));
+        let values = ids
+            .by_ref()
+            .take(rng.usize(1..=max_batch))
+            .map(|id| counts.track(id));
         let called = ticks.fetch_add(1, AcqRel);
         let position = publish(values.collect());
         let returned = ticks.fetch_add(1, AcqRel);
-        history.extend(position.map(|position| Publish { id, position, called, returned }));
+        history.extend(position.map(|position| Publish {
+            id,
+            position,
+            called,
+            returned,
+        }));
         // A producer that never waits would otherwise finish before any other thread runs.
         if rng.u8(..16) == 0 {
             thread::yield_now();
@@ -243,18 +291,42 @@ fn spawn_publishers<'scope>(
 }
 
 fn run(scenario: Scenario) -> TestResult {
-    let Scenario { order, producers, retention, capacity, disruption } = scenario;
+    let Scenario {
+        order,
+        producers,
+        retention,
+        capacity,
+        disruption,
+    } = scenario;
     let total = records_per_producer() * if producers == Producers::Multi { 3 } else { 1 };
-    let (counts, clock, threads) =
-        (LiveCounts::new(total), ManualClock::new(), JoinableThreads::default());
-    let strategy = if capacity > 4 { WaitStrategy::Adaptive } else { WaitStrategy::Park };
-    let broker =
-        Broker::with_config(BrokerConfig::new().clock(clock.clone()).wait_strategy(strategy));
+    let (counts, clock, threads) = (
+        LiveCounts::new(total),
+        ManualClock::new(),
+        JoinableThreads::default(),
+    );
+    let strategy = if capacity > 4 {
+        WaitStrategy::Adaptive
+    } else {
+        WaitStrategy::Park
+    };
+    let broker = Broker::with_config(
+        BrokerConfig::new()
+            .clock(clock.clone())
+            .wait_strategy(strategy),
+    );
 
-    let config = TopicConfig::new().partitions(PARTITIONS).capacity(capacity).retention(retention);
-    let keys = if order == Order::Partition { total } else { KEYS };
-    let config =
-        config.key_with(move |value: &Tracked| (value.id() % keys) as u64).block(Duration::MAX);
+    let config = TopicConfig::new()
+        .partitions(PARTITIONS)
+        .capacity(capacity)
+        .retention(retention);
+    let keys = if order == Order::Partition {
+        total
+    } else {
+        KEYS
+    };
+    let config = config
+        .key_with(move |value: &Tracked| (value.id() % keys) as u64)
+        .block(Duration::MAX);
     let config = match disruption {
         Disruption::DropOldest => config.drop_oldest(),
         Disruption::AgeExpiry => config.max_age(LEASE),
@@ -262,17 +334,25 @@ fn run(scenario: Scenario) -> TestResult {
     };
     let (topic, producer) = match producers {
         Producers::Multi => (broker.create_topic("t", config)?, None),
-        Producers::Single => {
-            broker.create_single_producer("t", config).map(|(topic, one)| (topic, Some(one)))?
-        }
+        Producers::Single => broker
+            .create_single_producer("t", config)
+            .map(|(topic, one)| (topic, Some(one)))?,
     };
-    let config =
-        GroupConfig::earliest().retry(RetryPolicy::unlimited()).dead_letter_capacity(total);
+    let config = GroupConfig::earliest()
+        .retry(RetryPolicy::unlimited())
+        .dead_letter_capacity(total);
     // A small window is often full, and then every member waits for an ack.
-    let config =
-        if order == Order::Partition { config } else { config.order(order).max_in_flight(16) };
+    let config = if order == Order::Partition {
+        config
+    } else {
+        config.order(order).max_in_flight(16)
+    };
     let push_group = topic.group("push", config.clone().retry(RetryPolicy::immediate(3)))?;
-    let config = if disruption == Disruption::LeaseExpiry { config.lease(LEASE) } else { config };
+    let config = if disruption == Disruption::LeaseExpiry {
+        config.lease(LEASE)
+    } else {
+        config
+    };
     let pull_group = topic.group("pull", config)?;
 
     let (publish_ticks, delivery_ticks) = (AtomicUsize::new(0), Arc::new(AtomicUsize::new(0)));
@@ -285,7 +365,10 @@ fn run(scenario: Scenario) -> TestResult {
             if order != Order::Partition && delivery.tick % 32 == 0 {
                 thread::yield_now();
             }
-            sender.send(Delivery { held_until: ticks.fetch_add(1, Relaxed), ..delivery })?;
+            sender.send(Delivery {
+                held_until: ticks.fetch_add(1, Relaxed),
+                ..delivery
+            })?;
             result
         })
     };
@@ -336,8 +419,18 @@ fn run(scenario: Scenario) -> TestResult {
     threads.join();
 
     let pushed = Vec::from_iter(pushed.try_iter());
-    let ends = Vec::from_iter(topic.stats().partitions.iter().map(|partition| partition.end));
-    assert_eq!(ends.iter().sum::<u64>(), total as u64, "each record takes one offset");
+    let ends = Vec::from_iter(
+        topic
+            .stats()
+            .partitions
+            .iter()
+            .map(|partition| partition.end),
+    );
+    assert_eq!(
+        ends.iter().sum::<u64>(),
+        total as u64,
+        "each record takes one offset"
+    );
     let ids = check_log(&ends, &publishes, pushed.iter().chain(&pulled));
     let is_lossy = matches!(disruption, Disruption::DropOldest | Disruption::AgeExpiry);
     check_group(
@@ -345,7 +438,11 @@ fn run(scenario: Scenario) -> TestResult {
         order,
         pushed,
         &ids,
-        if is_lossy { disruption } else { Disruption::None },
+        if is_lossy {
+            disruption
+        } else {
+            Disruption::None
+        },
     );
     check_group(&pull_group, order, pulled, &ids, disruption);
     drop((broker, topic, push_group, pull_group));
@@ -360,12 +457,22 @@ fn check_log<'a>(
     deliveries: impl Iterator<Item = &'a Delivery>,
 ) -> BTreeMap<Position, usize> {
     let mut ids = BTreeMap::new();
-    let published = publishes.iter().map(|publish| (publish.position, publish.id));
+    let published = publishes
+        .iter()
+        .map(|publish| (publish.position, publish.id));
     for (position, id) in published.chain(deliveries.map(|d| (d.position, d.id))) {
         assert!(position.offset < ends[position.partition as usize]);
-        assert_eq!(*ids.entry(position).or_insert(id), id, "{position} has two values");
+        assert_eq!(
+            *ids.entry(position).or_insert(id),
+            id,
+            "{position} has two values"
+        );
     }
-    assert_eq!(HashSet::<_>::from_iter(ids.values()).len(), ids.len(), "a value has two offsets");
+    assert_eq!(
+        HashSet::<_>::from_iter(ids.values()).len(),
+        ids.len(),
+        "a value has two offsets"
+    );
 
     let (mut last_ids, count) = (HashMap::new(), records_per_producer());
     for (position, &id) in &ids {
@@ -375,7 +482,10 @@ fn check_log<'a>(
     let mut latest_call = [0; PARTITIONS as usize];
     for (position, publish) in BTreeMap::from_iter(publishes.iter().map(|p| (p.position, p))) {
         let latest_call = &mut latest_call[position.partition as usize];
-        assert!(publish.returned > *latest_call, "{position} follows a record published later");
+        assert!(
+            publish.returned > *latest_call,
+            "{position} follows a record published later"
+        );
         *latest_call = publish.called.max(*latest_call);
     }
     ids
@@ -392,7 +502,12 @@ fn check_group(
     let (stats, dead_letters) = (group.stats(), group.dead_letters());
     let count = |outcome| history.iter().filter(|d| d.outcome == outcome).count() as u64;
     let is_lossy = matches!(disruption, Disruption::DropOldest | Disruption::AgeExpiry);
-    println!("{}: {:?}, {} fenced", stats.name, stats.counters, count(Outcome::Fenced));
+    println!(
+        "{}: {:?}, {} fenced",
+        stats.name,
+        stats.counters,
+        count(Outcome::Fenced)
+    );
     assert!(stats.is_consistent() && stats.lag == 0, "{stats:?}");
     assert_eq!(stats.counters.acked, count(Outcome::Ack));
     assert_eq!(stats.counters.dead_lettered, dead_letters.len() as u64);
@@ -408,7 +523,10 @@ fn check_group(
         return;
     }
     assert_eq!(stats.counters.dead_lettered, count(Outcome::Reject));
-    assert!(is_lossy || stats.counters.skipped + stats.counters.expired == 0, "{stats:?}");
+    assert!(
+        is_lossy || stats.counters.skipped + stats.counters.expired == 0,
+        "{stats:?}"
+    );
     assert!(disruption == Disruption::LeaseExpiry || count(Outcome::Fenced) == 0);
 
     history.retain(|delivery| delivery.outcome != Outcome::Fenced);
@@ -428,23 +546,41 @@ fn check_group(
             assert!(!overlaps, "in flight at the same time: {pair:?}");
         }
         let is_retry = previous.position == next.position;
-        assert!(!is_retry || previous.outcome == Outcome::Nack, "settled twice: {pair:?}");
-        assert!(is_lossy || is_retry || previous.outcome != Outcome::Nack, "not retried: {pair:?}");
+        assert!(
+            !is_retry || previous.outcome == Outcome::Nack,
+            "settled twice: {pair:?}"
+        );
+        assert!(
+            is_lossy || is_retry || previous.outcome != Outcome::Nack,
+            "not retried: {pair:?}"
+        );
         let attempt = if is_retry { previous.attempt + 1 } else { 1 };
         // An expired lease uses an attempt that the history does not show.
         let has_expired = disruption == Disruption::LeaseExpiry && next.attempt > attempt;
-        assert!(next.attempt == attempt || has_expired, "wrong attempt: {pair:?}");
+        assert!(
+            next.attempt == attempt || has_expired,
+            "wrong attempt: {pair:?}"
+        );
     }
 }
 
 fn run_all(disruption: Disruption) {
     let run_one = |order, producers, (retention, capacity)| {
-        let scenario = Scenario { order, producers, retention, capacity, disruption };
+        let scenario = Scenario {
+            order,
+            producers,
+            retention,
+            capacity,
+            disruption,
+        };
         println!("{scenario:?}");
         stress(move || run(scenario));
     };
     let logs = [(Recent, 1), (Backlog, 4), (Unacked, 3), (Recent, 300)];
-    for (log, producers) in logs.into_iter().zip([Producers::Single, Producers::Multi].repeat(2)) {
+    for (log, producers) in logs
+        .into_iter()
+        .zip([Producers::Single, Producers::Multi].repeat(2))
+    {
         run_one(Order::Partition, Producers::Multi, log);
         run_one(Order::Partition, Producers::Single, log);
         run_one(Order::Shared, producers, log);
@@ -505,8 +641,11 @@ fn gauges_stay_within_the_capacity_while_publishing() {
     for drop_oldest in [false, true] {
         stress(move || {
             let (broker, config) = (parking_broker(), TopicConfig::new().capacity(4));
-            let config =
-                if drop_oldest { config.drop_oldest() } else { config.block(Duration::MAX) };
+            let config = if drop_oldest {
+                config.drop_oldest()
+            } else {
+                config.block(Duration::MAX)
+            };
             let topic = broker.create_topic("t", config)?;
             let group = topic.group("g", GroupConfig::earliest())?;
             // A record in flight on a drop-oldest topic is a documented exception to the bound.
@@ -535,8 +674,10 @@ fn gauges_stay_within_the_capacity_while_publishing() {
 fn close_delivers_every_record_that_a_racing_publish_accepted() {
     stress(|| {
         for round in 0..records_per_producer() / 10 {
-            let (broker, config) =
-                (parking_broker(), TopicConfig::new().capacity(4).block(Duration::MAX));
+            let (broker, config) = (
+                parking_broker(),
+                TopicConfig::new().capacity(4).block(Duration::MAX),
+            );
             let multi = broker.create_topic("multi", config.clone())?;
             let (single, mut producer) = broker.create_single_producer("single", config)?;
             let subscriptions = [multi.subscribe(|_| Ok(()))?, single.subscribe(|_| Ok(()))?];

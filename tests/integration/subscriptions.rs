@@ -16,14 +16,27 @@ use crate::support::*;
 /// Runs `test` with every order and overflow policy. The topic has a capacity of 4.
 fn each_config(test: impl Fn(&Simulator, &Topic<u64>, GroupConfig<u64>) -> TestResult) {
     for order in [Order::Partition, Order::Shared, Order::Key] {
-        for overflow in [None, Some(Block(3)), Some(DropOldest(3)), Some(DropNewest(3))] {
+        for overflow in [
+            None,
+            Some(Block(3)),
+            Some(DropOldest(3)),
+            Some(DropNewest(3)),
+        ] {
             println!("{order:?}, {overflow:?}");
             let simulator = Simulator::new(0);
-            let config = TopicConfig::new().capacity(4).key_with(|&value: &u64| value);
+            let config = TopicConfig::new()
+                .capacity(4)
+                .key_with(|&value: &u64| value);
             let topic = simulator.broker().create_topic("t", config).unwrap();
-            let config = GroupConfig::latest().order(order).retry(RetryPolicy::fixed(2, secs(5)));
-            test(&simulator, &topic, overflow.into_iter().fold(config, GroupConfig::overflow))
-                .unwrap();
+            let config = GroupConfig::latest()
+                .order(order)
+                .retry(RetryPolicy::fixed(2, secs(5)));
+            test(
+                &simulator,
+                &topic,
+                overflow.into_iter().fold(config, GroupConfig::overflow),
+            )
+            .unwrap();
         }
     }
 }
@@ -45,12 +58,18 @@ fn unsubscribe_delivers_the_queued_records_and_nothing_newer() {
         subscription.unsubscribe(secs(1))?;
         assert_eq!(Vec::from_iter(received.try_iter()), [0, 1, 2]);
         assert_eq!(received.try_recv(), Err(mpsc::TryRecvError::Disconnected));
-        assert_eq!((topic.stats().partitions[0].end, topic.group_names()), (4, vec![]));
+        assert_eq!(
+            (topic.stats().partitions[0].end, topic.group_names()),
+            (4, vec![])
+        );
 
         topic.publish_batch(&mut vec![9; 10])?;
         simulator.run_until_idle();
         let stats = subscription.stats();
-        assert_eq!((stats.counters.acked, stats.counters.dropped, stats.unacked), (3, 0, 0));
+        assert_eq!(
+            (stats.counters.acked, stats.counters.dropped, stats.unacked),
+            (3, 0, 0)
+        );
         subscription.unsubscribe(secs(0))
     });
 }
@@ -64,9 +83,16 @@ fn unsubscribe_waits_for_retries_until_its_timeout() {
             let subscription = topic.subscribe_with_config(config, flaky.handler())?;
             topic.publish(0)?;
             let result = subscription.unsubscribe(timeout);
-            assert_eq!(matches!(result, Err(Error::TimedOut)), unacked > 0, "{result:?}");
+            assert_eq!(
+                matches!(result, Err(Error::TimedOut)),
+                unacked > 0,
+                "{result:?}"
+            );
             simulator.advance(secs(60));
-            assert_eq!((subscription.stats().unacked, topic.group_names()), (unacked, vec![]));
+            assert_eq!(
+                (subscription.stats().unacked, topic.group_names()),
+                (unacked, vec![])
+            );
             assert_eq!(flaky.payloads().len() as u64, 1 - unacked);
             Ok(())
         });
@@ -79,7 +105,9 @@ fn unsubscribe_waits_for_retries_until_its_timeout() {
 fn lossy_subscription_drops_nothing_for_records_published_after_unsubscribe() -> TestResult {
     for overflow in [DropOldest(3), DropNewest(3)] {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(16))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::new().capacity(16))?;
         let (recorder, publisher) = (RecordingHandler::new(), topic.clone());
         let mut handler = recorder.handler();
         let config = GroupConfig::latest().overflow(overflow);
@@ -98,7 +126,9 @@ fn lossy_subscription_drops_nothing_for_records_published_after_unsubscribe() ->
 #[test]
 fn unsubscribe_succeeds_if_the_queued_records_have_expired() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().max_age(secs(10)))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().max_age(secs(10)))?;
     let config = GroupConfig::latest().retry(RetryPolicy::fixed(2, secs(3600)));
     let subscription = topic.subscribe_with_config(config, |_| Err("failed".into()))?;
     topic.publish(0)?;
@@ -110,23 +140,33 @@ fn unsubscribe_succeeds_if_the_queued_records_have_expired() -> TestResult {
 #[test]
 fn handler_can_end_its_own_subscription() {
     each_config(|simulator, topic, config| {
-        let (own, results) =
-            (Arc::new(OnceLock::<Subscription>::new()), Arc::new(Mutex::new(vec![])));
+        let (own, results) = (
+            Arc::new(OnceLock::<Subscription>::new()),
+            Arc::new(Mutex::new(vec![])),
+        );
         let shared = (own.clone(), results.clone());
         let subscription = topic.subscribe_with_config(config, move |_| {
             let result = shared.0.get().unwrap().unsubscribe(secs(60));
-            shared
-                .1
-                .lock()
-                .unwrap()
-                .push(matches!(result, Err(ringlog::Error::Incomplete { unacked: 3 })));
+            shared.1.lock().unwrap().push(matches!(
+                result,
+                Err(ringlog::Error::Incomplete { unacked: 3 })
+            ));
             Ok(())
         })?;
         own.set(subscription.clone()).unwrap();
         topic.publish_batch(&mut vec![0, 1, 2])?;
         simulator.run_until_idle();
-        assert_eq!((results.lock().unwrap().clone(), topic.group_names()), (vec![true], vec![]));
-        assert_eq!((subscription.stats().counters.acked, subscription.stats().unacked), (1, 2));
+        assert_eq!(
+            (results.lock().unwrap().clone(), topic.group_names()),
+            (vec![true], vec![])
+        );
+        assert_eq!(
+            (
+                subscription.stats().counters.acked,
+                subscription.stats().unacked
+            ),
+            (1, 2)
+        );
         Ok(())
     });
 }
@@ -181,7 +221,10 @@ fn name_of_an_ephemeral_group_is_free_after_unsubscribe_times_out() -> TestResul
 #[test]
 fn unsubscribe_of_one_member_does_not_end_an_ephemeral_group_with_others() {
     each_config(|simulator, topic, config| {
-        let (group, recorder) = (topic.group("g", config.ephemeral())?, RecordingHandler::new());
+        let (group, recorder) = (
+            topic.group("g", config.ephemeral())?,
+            RecordingHandler::new(),
+        );
         let first = group.subscribe("first", recorder.handler())?;
         group.subscribe("second", recorder.handler())?;
         topic.publish(0)?;
@@ -196,26 +239,43 @@ fn unsubscribe_of_one_member_does_not_end_an_ephemeral_group_with_others() {
 #[test]
 fn member_that_fails_to_join_does_not_delete_an_ephemeral_group() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())?;
     let group = topic.group("g", GroupConfig::latest().ephemeral())?;
-    assert!(group.consumer(MemberConfig::new("m").partitions([1])).is_err());
+    assert!(
+        group
+            .consumer(MemberConfig::new("m").partitions([1]))
+            .is_err()
+    );
     group.consumer("m").map(drop)
 }
 
 #[test]
 fn member_that_fails_to_start_does_not_delete_an_ephemeral_group() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
     let group = topic.group("g", GroupConfig::latest().ephemeral())?;
     topic.publish(7)?;
 
     let stopped_executor = mpsc::channel().0;
-    let result = group.subscribe(MemberConfig::new("m").executor(stopped_executor), |_| Ok(()));
+    let result = group.subscribe(
+        MemberConfig::new("m").executor(stopped_executor),
+        |_| Ok(()),
+    );
     assert!(matches!(result, Err(Error::Spawn(_))));
     assert_eq!(topic.group_names(), ["g"]);
 
     let recorder = RecordingHandler::new();
-    let factory = |partition| if partition == 0 { recorder.handler() } else { panic!() };
+    let factory = |partition| {
+        if partition == 0 {
+            recorder.handler()
+        } else {
+            panic!()
+        }
+    };
     assert!(catch_unwind(AssertUnwindSafe(|| group.subscribe_with("m", factory))).is_err());
     simulator.run_until_idle();
 
@@ -246,8 +306,11 @@ fn failed_subscription_leaves_no_group_behind() -> TestResult {
     let stopped_executor = mpsc::channel().0;
     let broker = ringlog::Broker::with_config(BrokerConfig::new().executor(stopped_executor));
     let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(4))?;
-    let subscribe =
-        |n| topic.subscribe_with_config(GroupConfig::latest().overflow(Block(n)), |_| Ok(())).err();
+    let subscribe = |n| {
+        topic
+            .subscribe_with_config(GroupConfig::latest().overflow(Block(n)), |_| Ok(()))
+            .err()
+    };
     assert!(matches!(subscribe(4), Some(Error::InvalidConfig { .. })));
     assert!(matches!(subscribe(3), Some(Error::Spawn(_))));
     assert_eq!(topic.group_names(), [""; 0]);
@@ -260,12 +323,20 @@ fn failed_subscription_leaves_no_group_behind() -> TestResult {
 #[test]
 fn subscription_never_joins_a_group_that_has_its_generated_name() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())?;
     let named = topic.group("s2", GroupConfig::latest())?;
     let subscribe = || topic.subscribe_with_config(GroupConfig::latest(), |_| Ok(()));
     let subscriptions = [subscribe()?, subscribe()?, subscribe()?];
-    assert_eq!([subscriptions[0].name(), subscriptions[2].name()], ["s1", "s3"]);
-    assert_eq!((topic.group_names().len(), named.stats().members.len()), (4, 0));
+    assert_eq!(
+        [subscriptions[0].name(), subscriptions[2].name()],
+        ["s1", "s3"]
+    );
+    assert_eq!(
+        (topic.group_names().len(), named.stats().members.len()),
+        (4, 0)
+    );
     Ok(())
 }
 
@@ -276,7 +347,13 @@ fn close_report_includes_the_groups_of_subscriptions() {
         topic.subscribe_with_config(config, |_| Err("failed".into()))?;
         topic.publish(0)?;
         let report = simulator.broker().close_timeout(secs(1));
-        assert!(report.groups.iter().map(|group| (&*group.name, group.unacked)).eq([("s1", 1)]));
+        assert!(
+            report
+                .groups
+                .iter()
+                .map(|group| (&*group.name, group.unacked))
+                .eq([("s1", 1)])
+        );
         Ok(())
     });
 }
@@ -285,8 +362,12 @@ fn close_report_includes_the_groups_of_subscriptions() {
 #[test]
 fn subscription_in_shared_order_continues_while_a_record_waits_for_its_retry() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new())?;
-    let config = GroupConfig::latest().order(Order::Shared).overflow(Block(8));
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new())?;
+    let config = GroupConfig::latest()
+        .order(Order::Shared)
+        .overflow(Block(8));
     let (sender, received) = mpsc::channel();
     topic.subscribe_with_config(config, move |record| match (*record, record.attempt()) {
         (0, 1) => Err("failed".into()),
@@ -305,10 +386,19 @@ fn auto_creation_uses_the_template_only_for_a_missing_topic() -> TestResult {
     let simulator = Simulator::with_config(0, BrokerConfig::new().auto_create(template));
     let broker = simulator.broker();
     let created = broker.topic::<u64>("created")?;
-    assert_eq!((created.partitions(), created.stats().partitions[0].capacity), (3, 5));
+    assert_eq!(
+        (created.partitions(), created.stats().partitions[0].capacity),
+        (3, 5)
+    );
     assert_eq!(broker.topic::<u64>("created")?.log_id(), created.log_id());
-    assert!(matches!(broker.topic::<u8>("created"), Err(Error::WrongType { .. })));
-    assert!(matches!(broker.topic::<u8>(""), Err(Error::InvalidConfig { .. })));
+    assert!(matches!(
+        broker.topic::<u8>("created"),
+        Err(Error::WrongType { .. })
+    ));
+    assert!(matches!(
+        broker.topic::<u8>(""),
+        Err(Error::InvalidConfig { .. })
+    ));
 
     broker.create_topic("explicit", TopicConfig::<u8>::new())?;
     assert_eq!(broker.topic::<u8>("explicit")?.partitions(), 1);
@@ -327,7 +417,9 @@ fn unsubscribe_delivers_records_that_are_accepted_while_it_begins() -> TestResul
 
     impl Wake for PublishOnWake {
         fn wake(self: Arc<Self>) {
-            let Some(topic) = self.0.lock().unwrap().take() else { return };
+            let Some(topic) = self.0.lock().unwrap().take() else {
+                return;
+            };
             (0..2).for_each(|value| _ = topic.publish_to(1, value).unwrap());
             // Reading the stats makes the group accept the records.
             topic.stats();
@@ -341,7 +433,9 @@ fn unsubscribe_delivers_records_that_are_accepted_while_it_begins() -> TestResul
     let config = GroupConfig::latest().overflow(DropNewest(2));
     let subscription = topic.subscribe_with_config(config, |_| Ok(()))?;
     let mut task: Task = tasks.recv().unwrap();
-    task.poll(Some(&Waker::from(Arc::new(PublishOnWake(Some(topic).into())))));
+    task.poll(Some(&Waker::from(Arc::new(PublishOnWake(
+        Some(topic).into(),
+    )))));
 
     std::thread::scope(|scope| {
         let unsubscribing = scope.spawn(|| subscription.unsubscribe(WATCHDOG));

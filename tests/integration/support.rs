@@ -48,7 +48,10 @@ pub(crate) fn threaded_broker() -> Broker {
 pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < WATCHDOG, "the condition did not become true");
+        assert!(
+            start.elapsed() < WATCHDOG,
+            "the condition did not become true"
+        );
         thread::yield_now();
     }
 }
@@ -97,8 +100,12 @@ thread_local! {
     static CURRENT_THREAD: Runtime = Builder::new_current_thread().build().unwrap();
 }
 
-static MULTI_THREAD: LazyLock<Runtime> =
-    LazyLock::new(|| Builder::new_multi_thread().worker_threads(2).build().unwrap());
+static MULTI_THREAD: LazyLock<Runtime> = LazyLock::new(|| {
+    Builder::new_multi_thread()
+        .worker_threads(2)
+        .build()
+        .unwrap()
+});
 
 pub(crate) const EXECUTORS: [Executor; 3] = [
     LOCAL_POOL,
@@ -142,7 +149,9 @@ pub(crate) const CAPACITIES: [u64; 4] = [1, 2, 3, 1000];
 
 /// Creates the topic `t`, in which each value is its own key.
 pub(crate) fn keyed_topic(broker: &Broker) -> Topic<u64> {
-    broker.create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value)).unwrap()
+    broker
+        .create_topic("t", TopicConfig::<u64>::new().key_with(|value| *value))
+        .unwrap()
 }
 
 /// Runs `test` in every order.
@@ -196,7 +205,11 @@ pub(crate) fn each_driver_on(
     for (row, &order) in orders.iter().enumerate() {
         for (column, &capacity) in capacities.iter().enumerate() {
             let turn = (row + column) % EXECUTORS.len();
-            let executors = if takes_turns { &EXECUTORS[turn..=turn] } else { &EXECUTORS };
+            let executors = if takes_turns {
+                &EXECUTORS[turn..=turn]
+            } else {
+                &EXECUTORS
+            };
             run_drivers(simulator, order, capacity, executors, &test);
         }
     }
@@ -210,13 +223,34 @@ fn run_drivers(
     test: &dyn Fn(&Fixture) -> TestResult,
 ) {
     use Driver::*;
-    for driver in [Push, PushBatch, PushPerPartition, Pull, PullReceipts, RecvAsync, Stream, Run] {
-        for &executor in if driver.is_async() { executors } else { &[LOCAL_POOL] } {
+    for driver in [
+        Push,
+        PushBatch,
+        PushPerPartition,
+        Pull,
+        PullReceipts,
+        RecvAsync,
+        Stream,
+        Run,
+    ] {
+        for &executor in if driver.is_async() {
+            executors
+        } else {
+            &[LOCAL_POOL]
+        } {
             // The test harness shows this line if the case fails.
             println!("{driver:?} in {order:?} order with capacity {capacity}, on {executor:?}");
             let (simulator, tasks) = (simulator(capacity), Tasks::new(executor, capacity));
             let (members, tasks) = (RefCell::default(), RefCell::new(tasks));
-            test(&Fixture { simulator, driver, order, capacity, members, tasks }).unwrap();
+            test(&Fixture {
+                simulator,
+                driver,
+                order,
+                capacity,
+                members,
+                tasks,
+            })
+            .unwrap();
         }
     }
 }
@@ -253,8 +287,11 @@ impl Fixture {
 
     fn named_topic(&self, name: &str, config: TopicConfig<u64>) -> Topic<u64> {
         let config = config.capacity(self.capacity as usize);
-        let config =
-            if self.order == Order::Key { config.key_with(|value| value % 10) } else { config };
+        let config = if self.order == Order::Key {
+            config.key_with(|value| value % 10)
+        } else {
+            config
+        };
         self.simulator.broker().create_topic(name, config).unwrap()
     }
 
@@ -305,12 +342,14 @@ impl Fixture {
         };
         let runner = match self.driver {
             Driver::Push => group.subscribe(member, handler).map(Runner::Push),
-            Driver::PushPerPartition => {
-                group.subscribe_with(member, |_| handler.clone()).map(Runner::Push)
-            }
+            Driver::PushPerPartition => group
+                .subscribe_with(member, |_| handler.clone())
+                .map(Runner::Push),
             Driver::PushBatch => group
                 .subscribe_batch(member, move |batch| {
-                    batch.iter().try_for_each(|r| batch.settle(r.offset(), handler(r)))?;
+                    batch
+                        .iter()
+                        .try_for_each(|r| batch.settle(r.offset(), handler(r)))?;
                     Ok(())
                 })
                 .map(Runner::Push),
@@ -321,7 +360,9 @@ impl Fixture {
             Driver::RecvAsync | Driver::Stream | Driver::Run => {
                 group.consumer(member).map(|consumer| {
                     let future = consume_async(consumer, self.driver, handler);
-                    Runner::Task { _abort_on_drop: self.tasks.borrow_mut().spawn(future) }
+                    Runner::Task {
+                        _abort_on_drop: self.tasks.borrow_mut().spawn(future),
+                    }
                 })
             }
         };
@@ -352,7 +393,13 @@ impl Fixture {
         // B-4
         for topic in self.simulator.broker().stats().topics {
             let is_durable = topic.name == DURABLE;
-            assert!(is_durable || topic.partitions.iter().all(|p| p.end - p.start <= p.capacity));
+            assert!(
+                is_durable
+                    || topic
+                        .partitions
+                        .iter()
+                        .all(|p| p.end - p.start <= p.capacity)
+            );
             for group in &topic.groups {
                 assert!(group.is_consistent(), "{group:?}");
                 for (log, cursor) in topic.partitions.iter().zip(&group.partitions) {
@@ -423,7 +470,9 @@ async fn consume_async(
     match driver {
         Driver::RecvAsync => {
             while let Ok(batch) = consumer.recv_async(7).await {
-                batch.iter().for_each(|r| batch.settle(r.offset(), handler(r)).unwrap());
+                batch
+                    .iter()
+                    .for_each(|r| batch.settle(r.offset(), handler(r)).unwrap());
             }
         }
         Driver::Stream => {
@@ -454,9 +503,13 @@ fn pull(
     detach: bool,
     handler: &dyn Fn(Record<'_, u64>) -> Result<(), Failure>,
 ) -> bool {
-    let Ok(batch) = consumer.try_recv(7) else { return false };
+    let Ok(batch) = consumer.try_recv(7) else {
+        return false;
+    };
     if !detach {
-        batch.iter().for_each(|record| batch.settle(record.offset(), handler(record)).unwrap());
+        batch
+            .iter()
+            .for_each(|record| batch.settle(record.offset(), handler(record)).unwrap());
         return true;
     }
     let mut results = Vec::new();
@@ -467,7 +520,9 @@ fn pull(
         }
     }
     let receipt = batch.detach();
-    results.into_iter().for_each(|(offset, result)| receipt.settle(offset, result).unwrap());
+    results
+        .into_iter()
+        .for_each(|(offset, result)| receipt.settle(offset, result).unwrap());
     receipt.release().unwrap();
     true
 }
@@ -517,7 +572,9 @@ impl OneShotClock {
 impl Clock for OneShotClock {
     fn now(&self) -> Timestamp {
         let interruption = self.0.lock().unwrap().take();
-        interruption.into_iter().for_each(|interruption| interruption());
+        interruption
+            .into_iter()
+            .for_each(|interruption| interruption());
         Timestamp::ZERO
     }
 }

@@ -89,20 +89,35 @@ impl Task {
                         Poll::Ready(())
                     }
                 };
-                reply.send(panic::catch_unwind(AssertUnwindSafe(poll))).unwrap();
+                reply
+                    .send(panic::catch_unwind(AssertUnwindSafe(poll)))
+                    .unwrap();
             }
         }));
-        Self { executor, requests, waker: Mutex::new(Some(Arc::new(Woken(true.into())))) }
+        Self {
+            executor,
+            requests,
+            waker: Mutex::new(Some(Arc::new(Woken(true.into())))),
+        }
     }
 
     fn is_woken(&self) -> bool {
-        self.waker.lock().unwrap().as_ref().is_some_and(|woken| woken.0.load(SeqCst))
+        self.waker
+            .lock()
+            .unwrap()
+            .as_ref()
+            .is_some_and(|woken| woken.0.load(SeqCst))
     }
 
     /// Has the executor poll the future. With `replaces_waker`, earlier wakers have no more effect,
     /// as if the future had moved to another task.
     fn poll(&self, replaces_waker: bool) {
-        let last = self.waker.lock().unwrap().take().filter(|_| !replaces_waker);
+        let last = self
+            .waker
+            .lock()
+            .unwrap()
+            .take()
+            .filter(|_| !replaces_waker);
         let woken = last.unwrap_or_else(|| Arc::new(Woken(false.into())));
         woken.0.store(false, SeqCst);
         if self.request(Some(woken.clone().into())).is_pending() {
@@ -115,7 +130,9 @@ impl Task {
         self.requests.unbounded_send((waker, reply)).unwrap();
         let mut result = None;
         (self.executor.block_on)(Box::pin(async { result = receiver.await.ok() }));
-        result.unwrap().unwrap_or_else(|panic| panic::resume_unwind(panic))
+        result
+            .unwrap()
+            .unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
 }
 
@@ -137,7 +154,9 @@ pub(crate) fn complete<T: Send + 'static>(
     let (future, mut output) = future.remote_handle();
     let task = Task::spawn(executor, future);
     loop {
-        (0..).take_while(|_| !task.is_woken()).for_each(&mut while_idle);
+        (0..)
+            .take_while(|_| !task.is_woken())
+            .for_each(&mut while_idle);
         task.poll(false);
         if let Some(output) = (&mut output).now_or_never() {
             return output;
@@ -154,7 +173,11 @@ pub(crate) struct Tasks {
 
 impl Tasks {
     pub(crate) fn new(executor: Executor, seed: u64) -> Self {
-        Self { executor, tasks: Vec::new(), rng: fastrand::Rng::with_seed(seed) }
+        Self {
+            executor,
+            tasks: Vec::new(),
+            rng: fastrand::Rng::with_seed(seed),
+        }
     }
 
     pub(crate) fn spawn(&mut self, future: impl Future<Output = ()> + Send + 'static) -> Arc<Task> {
@@ -167,6 +190,9 @@ impl Tasks {
     pub(crate) fn step(&mut self) -> bool {
         let tasks = self.tasks.iter().filter_map(Weak::upgrade);
         let woken = Vec::from_iter(tasks.filter(|task| task.is_woken()));
-        self.rng.choice(woken).map(|task| task.poll(self.rng.bool())).is_some()
+        self.rng
+            .choice(woken)
+            .map(|task| task.poll(self.rng.bool()))
+            .is_some()
     }
 }

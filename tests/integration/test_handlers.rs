@@ -21,7 +21,10 @@ fn blocking_handler_reports_its_start_and_blocks_until_released_or_dropped() -> 
         topic.publish_batch(&mut vec![2, 3])?;
         assert!(recorder.wait_for(3, WATCHDOG));
         assert_eq!(recorder.payloads(), [1, 2, 3]);
-        assert_eq!((blocker.payloads(), slow.stats().counters.acked), (vec![1], 0));
+        assert_eq!(
+            (blocker.payloads(), slow.stats().counters.acked),
+            (vec![1], 0)
+        );
 
         if is_dropped {
             drop(blocker);

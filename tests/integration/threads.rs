@@ -17,14 +17,24 @@ use ringlog::{
 use crate::support::*;
 
 fn wait_for_blocked<T: Send + Sync + 'static>(topic: &Topic<T>, count: u64) {
-    wait_until(|| topic.stats().partitions.iter().map(|log| log.blocked).sum::<u64>() >= count);
+    wait_until(|| {
+        topic
+            .stats()
+            .partitions
+            .iter()
+            .map(|log| log.blocked)
+            .sum::<u64>()
+            >= count
+    });
 }
 
 /// Returns a broker whose threads park at once, and its clock. A test calls `wait_for_sleepers` on
 /// the clock to know that a call with a timeout has parked.
 fn parking_broker() -> (Broker, ManualClock) {
     let clock = ManualClock::new();
-    let config = BrokerConfig::new().clock(clock.clone()).wait_strategy(WaitStrategy::Park);
+    let config = BrokerConfig::new()
+        .clock(clock.clone())
+        .wait_strategy(WaitStrategy::Park);
     (Broker::with_config(config), clock)
 }
 
@@ -48,17 +58,27 @@ fn handlers_run_on_a_named_thread_per_member_or_partition() -> TestResult {
     let topic = broker.create_topic("t", TopicConfig::new().partitions(2))?;
     let (sender, calls) = mpsc::channel();
     let handler = move |record: Record<'_, u64>| {
-        Ok(sender.send((thread::current().name().unwrap().to_owned(), record.partition()))?)
+        Ok(sender.send((
+            thread::current().name().unwrap().to_owned(),
+            record.partition(),
+        ))?)
     };
-    topic.group("a", GroupConfig::earliest())?.subscribe("m", handler.clone())?;
-    topic.group("b", GroupConfig::earliest())?.subscribe_with("m", |_| handler.clone())?;
+    topic
+        .group("a", GroupConfig::earliest())?
+        .subscribe("m", handler.clone())?;
+    topic
+        .group("b", GroupConfig::earliest())?
+        .subscribe_with("m", |_| handler.clone())?;
     topic.publish_batch(&mut vec![0, 1])?;
     broker.close();
 
     let mut calls: Vec<_> = calls.try_iter().collect();
     calls.sort();
     let expected = [("a-t-m", 0), ("a-t-m", 1), ("b-t-0", 0), ("b-t-1", 1)];
-    assert_eq!(calls, expected.map(|(name, partition)| (name.to_owned(), partition)));
+    assert_eq!(
+        calls,
+        expected.map(|(name, partition)| (name.to_owned(), partition))
+    );
     Ok(())
 }
 
@@ -75,7 +95,10 @@ fn member_runs_on_its_own_executor() -> TestResult {
     assert_eq!(recorder.payloads(), [7]);
 
     drop(tasks);
-    assert!(matches!(group.subscribe(member, |_| Ok(())), Err(Error::Spawn(_))));
+    assert!(matches!(
+        group.subscribe(member, |_| Ok(())),
+        Err(Error::Spawn(_))
+    ));
     assert!(group.stats().members.is_empty());
     Ok(())
 }
@@ -85,7 +108,9 @@ fn member_runs_on_its_own_executor() -> TestResult {
 fn every_wait_strategy_wakes_publishers_and_handlers() -> TestResult {
     use WaitStrategy::*;
     for strategy in [BusySpin, Yield, Adaptive, Park] {
-        let config = BrokerConfig::new().wait_strategy(strategy).close_timeout(WATCHDOG);
+        let config = BrokerConfig::new()
+            .wait_strategy(strategy)
+            .close_timeout(WATCHDOG);
         let broker = Broker::with_config(config);
         let topic = broker.create_topic("t", TopicConfig::new().capacity(2).block(WATCHDOG))?;
         let recorder = RecordingHandler::new();
@@ -101,8 +126,10 @@ fn every_wait_strategy_wakes_publishers_and_handlers() -> TestResult {
 #[test]
 fn each_ack_admits_one_blocked_publisher_and_other_partitions_proceed() -> TestResult {
     let broker = threaded_broker();
-    let topic =
-        &broker.create_topic("t", TopicConfig::new().partitions(2).capacity(1).block(WATCHDOG))?;
+    let topic = &broker.create_topic(
+        "t",
+        TopicConfig::new().partitions(2).capacity(1).block(WATCHDOG),
+    )?;
     let group = topic.group("g", GroupConfig::earliest())?;
     topic.publish_to(0, 0)?;
     thread::scope(|scope| {
@@ -111,7 +138,9 @@ fn each_ack_admits_one_blocked_publisher_and_other_partitions_proceed() -> TestR
         }
         wait_for_blocked(topic, 3);
         assert_eq!(topic.publish_to(1, 9)?, at(1, 0));
-        broker.create_topic("other", TopicConfig::new())?.try_publish(9)?;
+        broker
+            .create_topic("other", TopicConfig::new())?
+            .try_publish(9)?;
 
         let mut consumer = group.consumer(MemberConfig::new("m").partitions([0]))?;
         let mut values = Vec::new();
@@ -122,7 +151,10 @@ fn each_ack_admits_one_blocked_publisher_and_other_partitions_proceed() -> TestR
             batch.ack()?;
         }
         values.sort();
-        assert_eq!((values, topic.stats().partitions[0].blocked), (vec![0, 1, 2, 3], 3));
+        assert_eq!(
+            (values, topic.stats().partitions[0].blocked),
+            (vec![0, 1, 2, 3], 3)
+        );
         Ok(())
     })
 }
@@ -143,7 +175,10 @@ fn cancellation_interrupts_a_parked_publisher_and_consumer() -> TestResult {
     clock.wait_for_sleepers(2);
     token.cancel();
     wait_until(|| publisher.is_finished() && receiver.is_finished());
-    assert!(matches!(publisher.join().unwrap(), Err(PublishError::Cancelled { value: 1, .. })));
+    assert!(matches!(
+        publisher.join().unwrap(),
+        Err(PublishError::Cancelled { value: 1, .. })
+    ));
     assert_eq!(receiver.join().unwrap(), RecvError::Cancelled);
     Ok(())
 }
@@ -158,7 +193,10 @@ fn close_fails_a_parked_publisher_without_appending() -> TestResult {
     clock.wait_for_sleepers(1);
     broker.close();
     wait_until(|| publisher.is_finished());
-    assert!(matches!(publisher.join().unwrap(), Err(PublishError::Closed { value: 1, .. })));
+    assert!(matches!(
+        publisher.join().unwrap(),
+        Err(PublishError::Closed { value: 1, .. })
+    ));
     assert_eq!(broker.stats().topics[0].partitions[0].end, 1);
     Ok(())
 }
@@ -174,7 +212,10 @@ fn draining_broker_refuses_publishes_and_finishes_its_backlog() -> TestResult {
     thread::scope(|scope| {
         let closer = scope.spawn(|| broker.close());
         wait_until(|| broker.state() == BrokerState::Draining);
-        assert!(matches!(topic.publish(2), Err(PublishError::Closed { value: 2, .. })));
+        assert!(matches!(
+            topic.publish(2),
+            Err(PublishError::Closed { value: 2, .. })
+        ));
         drop(release);
         assert!(closer.join().unwrap().is_drained());
     });
@@ -200,7 +241,10 @@ fn stop_lets_the_current_call_finish_and_starts_no_other() -> TestResult {
         wait_until(|| group.stats().members[0].partitions.is_empty());
         drop(release);
         let stats = stopper.join().unwrap();
-        assert_eq!((stats.counters.acked, stats.lag, stats.members.len()), (1, 1, 0));
+        assert_eq!(
+            (stats.counters.acked, stats.lag, stats.members.len()),
+            (1, 1, 0)
+        );
     });
     assert_eq!(started.try_recv(), Err(mpsc::TryRecvError::Disconnected));
     Ok(())
@@ -213,21 +257,31 @@ fn only_one_of_several_racing_creators_succeeds() {
     let create_all = || {
         let create = |name: &u32| {
             barrier.wait();
-            broker.create_topic(&name.to_string(), lease::topic::<u64>(1, 1)).is_ok()
+            broker
+                .create_topic(&name.to_string(), lease::topic::<u64>(1, 1))
+                .is_ok()
         };
         (0..50).filter(create).count()
     };
-    let created =
-        thread::scope(|s| [(); 3].map(|()| s.spawn(create_all)).map(|t| t.join().unwrap()));
-    assert_eq!((created.iter().sum::<usize>(), broker.stats().topics.len()), (50, 50));
+    let created = thread::scope(|s| {
+        [(); 3]
+            .map(|()| s.spawn(create_all))
+            .map(|t| t.join().unwrap())
+    });
+    assert_eq!(
+        (created.iter().sum::<usize>(), broker.stats().topics.len()),
+        (50, 50)
+    );
 }
 
 //
 #[test]
 fn members_can_join_at_once_while_records_are_published() -> TestResult {
     let broker = threaded_broker();
-    let topic =
-        broker.create_topic("t", handbook::topic().partitions(4).capacity(8).block(WATCHDOG))?;
+    let topic = broker.create_topic(
+        "t",
+        handbook::topic().partitions(4).capacity(8).block(WATCHDOG),
+    )?;
     let group = &topic.group("g", handbook::group())?;
     let (recorder, barrier) = (&RecordingHandler::new(), &Barrier::new(5));
     thread::scope(|scope| {
@@ -240,11 +294,22 @@ fn members_can_join_at_once_while_records_are_published() -> TestResult {
         barrier.wait();
         topic.publish_batch(&mut (0..1000).collect())
     })?;
-    assert!(group.stats().members.into_iter().map(|m| m.partitions).eq([[0], [1], [2], [3]]));
+    assert!(
+        group
+            .stats()
+            .members
+            .into_iter()
+            .map(|m| m.partitions)
+            .eq([[0], [1], [2], [3]])
+    );
     broker.close();
     let mut values = recorder.payloads();
     values.sort_by_key(|value| value % 4);
-    assert!(values.into_iter().eq((0..4).flat_map(|partition| (partition..1000).step_by(4))));
+    assert!(
+        values
+            .into_iter()
+            .eq((0..4).flat_map(|partition| (partition..1000).step_by(4)))
+    );
     Ok(())
 }
 
@@ -254,24 +319,45 @@ fn eight_publishers_get_unique_positions_and_each_record_is_delivered_once() -> 
     let broker = threaded_broker();
     let config = handbook::topic().partitions(4).capacity(512).message_key();
     let topic = &broker.create_topic("t", config)?;
-    let (group, recorder) = (topic.group("g", handbook::group())?, RecordingHandler::new());
+    let (group, recorder) = (
+        topic.group("g", handbook::group())?,
+        RecordingHandler::new(),
+    );
     for name in ["first", "second"] {
         group.subscribe_with(name, |_| recorder.handler())?;
     }
     let event = |number| format!("event-{number:03}");
-    let publish = |n| topic.publish(topic.message(event(n)).with_key(format!("user-{n}"))).unwrap();
+    let publish = |n| {
+        topic
+            .publish(topic.message(event(n)).with_key(format!("user-{n}")))
+            .unwrap()
+    };
     let mut positions: Vec<_> = thread::scope(|scope| {
         let spawn =
             |first| scope.spawn(move || Vec::from_iter((first..400).step_by(8).map(publish)));
-        Vec::from_iter((0..8).map(spawn)).into_iter().flat_map(|t| t.join().unwrap()).collect()
+        Vec::from_iter((0..8).map(spawn))
+            .into_iter()
+            .flat_map(|t| t.join().unwrap())
+            .collect()
     });
     positions.sort();
     positions.dedup();
     assert_eq!(positions.len(), 400);
-    assert!(topic.stats().partitions.iter().map(|log| log.end).eq([101, 99, 101, 99]));
+    assert!(
+        topic
+            .stats()
+            .partitions
+            .iter()
+            .map(|log| log.end)
+            .eq([101, 99, 101, 99])
+    );
 
     broker.drain(WATCHDOG).unwrap();
-    let mut events: Vec<_> = recorder.payloads().into_iter().map(|m| m.into_payload()).collect();
+    let mut events: Vec<_> = recorder
+        .payloads()
+        .into_iter()
+        .map(|m| m.into_payload())
+        .collect();
     events.sort();
     assert_eq!(events, Vec::from_iter((0..400).map(event)));
     Ok(())
@@ -291,7 +377,9 @@ fn backpressure_keeps_key_order_and_bounds_the_backlog() -> TestResult {
     let produce = |producer: u32| {
         for n in 0..2500 {
             let key = format!("user-{}", producer * 10 + n % 10);
-            topic.publish_timeout((key.into(), n / 10), WATCHDOG).unwrap();
+            topic
+                .publish_timeout((key.into(), n / 10), WATCHDOG)
+                .unwrap();
         }
     };
     let received: Vec<_> = thread::scope(|scope| {
@@ -315,14 +403,30 @@ fn backpressure_keeps_key_order_and_bounds_the_backlog() -> TestResult {
                 counts
             })
         }));
-        producers.into_iter().for_each(|producer| producer.join().unwrap());
+        producers
+            .into_iter()
+            .for_each(|producer| producer.join().unwrap());
         broker.close();
-        consumers.into_iter().map(|consumer| consumer.join().unwrap()).collect()
+        consumers
+            .into_iter()
+            .map(|consumer| consumer.join().unwrap())
+            .collect()
     });
     for group in received.chunks(2) {
-        assert_eq!(Vec::from_iter(group.iter().flat_map(|c| c.values().copied())), [250; 40]);
+        assert_eq!(
+            Vec::from_iter(group.iter().flat_map(|c| c.values().copied())),
+            [250; 40]
+        );
     }
-    assert_eq!(topic.stats().partitions.iter().map(|log| log.peak_backlog).max(), Some(64));
+    assert_eq!(
+        topic
+            .stats()
+            .partitions
+            .iter()
+            .map(|log| log.peak_backlog)
+            .max(),
+        Some(64)
+    );
     Ok(())
 }
 
@@ -395,7 +499,10 @@ fn stuck_handler_delays_only_its_partition_and_every_close_reports_it() -> TestR
         }
     });
     drop(release);
-    assert_eq!(started.recv_timeout(WATCHDOG), Err(mpsc::RecvTimeoutError::Disconnected));
+    assert_eq!(
+        started.recv_timeout(WATCHDOG),
+        Err(mpsc::RecvTimeoutError::Disconnected)
+    );
     Ok(())
 }
 
@@ -414,7 +521,10 @@ fn partition_moves_after_the_current_call_of_its_handler() -> TestResult {
     assert_eq!(new.try_recv(9).unwrap_err(), RecvError::Empty);
     drop(release);
     let batch = new.recv_timeout(9, WATCHDOG)?;
-    assert_eq!(Vec::from_iter(batch.iter().map(|r| (*r, r.attempt()))), [(1, 1), (2, 1)]);
+    assert_eq!(
+        Vec::from_iter(batch.iter().map(|r| (*r, r.attempt()))),
+        [(1, 1), (2, 1)]
+    );
     Ok(batch.ack()?)
 }
 

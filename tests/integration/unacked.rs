@@ -12,7 +12,9 @@ fn unacked(group: &Group<u64>) -> Vec<u64> {
     let before = group.stats();
     let mut reads = [Vec::new(), Vec::new()];
     for values in &mut reads {
-        group.for_each_unacked(|record| values.push(*record)).unwrap();
+        group
+            .for_each_unacked(|record| values.push(*record))
+            .unwrap();
     }
 
     assert_eq!(group.stats(), before);
@@ -36,7 +38,11 @@ fn records_that_a_close_leaves_behind_can_be_read() {
         f.run_members();
         member.leave();
 
-        let expected = if f.order == Order::Partition { vec![1, 2] } else { vec![1] };
+        let expected = if f.order == Order::Partition {
+            vec![1, 2]
+        } else {
+            vec![1]
+        };
         assert_eq!(unacked(&group), expected);
         group.for_each_unacked(|r| assert_eq!(r.attempt(), if *r == 1 { 2 } else { 1 }))
     });
@@ -46,14 +52,22 @@ fn records_that_a_close_leaves_behind_can_be_read() {
 fn copies_of_a_subscription_can_be_read_after_a_close() -> TestResult {
     let odd = GroupConfig::<u64>::latest().filter(|value| value % 2 == 1);
     let cases = [
-        (GroupConfig::latest().overflow(Overflow::DropNewest(2)), [0, 1]),
-        (GroupConfig::latest().overflow(Overflow::DropOldest(2)), [1998, 1999]),
+        (
+            GroupConfig::latest().overflow(Overflow::DropNewest(2)),
+            [0, 1],
+        ),
+        (
+            GroupConfig::latest().overflow(Overflow::DropOldest(2)),
+            [1998, 1999],
+        ),
         (odd.overflow(Overflow::DropNewest(2)), [1, 3]),
     ];
 
     for (config, expected) in cases {
         let simulator = Simulator::new(0);
-        let topic = simulator.broker().create_topic("t", TopicConfig::new().capacity(4))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", TopicConfig::new().capacity(4))?;
         let subscription = topic.subscribe_with_config(config, |_| Ok(()))?;
         topic.find_group(subscription.name())?.pause();
         topic.publish_batch(&mut (0..2000).collect())?;
@@ -71,7 +85,9 @@ fn filtered_and_withheld_records_are_not_visited() -> TestResult {
     let broker = Broker::new();
     let topic = broker.create_topic("t", TopicConfig::new())?;
     let upstream = topic.group("upstream", GroupConfig::earliest())?;
-    let config = GroupConfig::<u64>::earliest().after(["upstream"]).filter(|value| *value != 2);
+    let config = GroupConfig::<u64>::earliest()
+        .after(["upstream"])
+        .filter(|value| *value != 2);
     let stage = topic.group("stage", config)?;
     topic.publish_batch(&mut vec![0, 1, 2, 3])?;
 

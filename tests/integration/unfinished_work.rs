@@ -22,8 +22,12 @@ type Interruption = fn(&Broker, &Group<u64>);
 
 const INTERRUPTIONS: [(&str, Interruption); 3] = [
     ("delete the group", |_, group| _ = group.delete().unwrap()),
-    ("delete the topic", |broker, _| broker.delete_topic("t").unwrap()),
-    ("close", |broker, _| _ = broker.close_timeout(Duration::ZERO)),
+    ("delete the topic", |broker, _| {
+        broker.delete_topic("t").unwrap()
+    }),
+    ("close", |broker, _| {
+        _ = broker.close_timeout(Duration::ZERO)
+    }),
 ];
 
 /// Returns the number of records that a call has reported as left over.
@@ -45,7 +49,9 @@ fn storage_kind(result: Result<(), Error>) -> StorageErrorKind {
 
 /// Makes the simulator run `event` as soon as a call blocks.
 fn during_next_wait(simulator: &Simulator, event: impl FnOnce() + Send + 'static) -> TestResult {
-    let trigger = simulator.broker().create_topic("trigger", TopicConfig::<()>::new())?;
+    let trigger = simulator
+        .broker()
+        .create_topic("trigger", TopicConfig::<()>::new())?;
     let mut event = Some(event);
     trigger.subscribe(move |_| {
         event.take().unwrap()();
@@ -72,7 +78,11 @@ impl Backlog {
 
         group.pause();
         topic.publish_batch(&mut vec![1, 2, 3])?;
-        Ok(Self { simulator, group, subscription })
+        Ok(Self {
+            simulator,
+            group,
+            subscription,
+        })
     }
 
     fn interrupt_next_wait(&self, interruption: Interruption) -> TestResult {
@@ -88,8 +98,16 @@ fn interrupted_unsubscribe_reports_the_backlog() {
         for (name, interruption) in INTERRUPTIONS {
             let backlog = Backlog::new(order)?;
             backlog.interrupt_next_wait(interruption)?;
-            assert_eq!(unacked(backlog.subscription.unsubscribe(secs(60))), 3, "{name}");
-            assert_eq!(unacked(backlog.subscription.unsubscribe(secs(60))), 3, "{name}");
+            assert_eq!(
+                unacked(backlog.subscription.unsubscribe(secs(60))),
+                3,
+                "{name}"
+            );
+            assert_eq!(
+                unacked(backlog.subscription.unsubscribe(secs(60))),
+                3,
+                "{name}"
+            );
         }
         Ok(())
     });
@@ -102,7 +120,11 @@ fn unsubscribe_after_an_interruption_reports_the_backlog() {
             let backlog = Backlog::new(order)?;
             interruption(backlog.simulator.broker(), &backlog.group);
             backlog.simulator.run_until_idle();
-            assert_eq!(unacked(backlog.subscription.unsubscribe(secs(60))), 3, "{name}");
+            assert_eq!(
+                unacked(backlog.subscription.unsubscribe(secs(60))),
+                3,
+                "{name}"
+            );
         }
         Ok(())
     });
@@ -121,7 +143,9 @@ fn unsubscribe_of_a_member_that_is_stopped_meanwhile_reports_the_backlog() -> Te
 #[test]
 fn unsubscribe_reports_only_its_own_partitions_and_records() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u64>::new().partitions(2))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let subscription = group.subscribe(MemberConfig::new("m").partitions([0]), |_| Ok(()))?;
     topic.publish_to(0, 1)?;
@@ -154,7 +178,9 @@ fn interrupted_wildcard_unsubscribe_reports_the_backlog() -> TestResult {
 fn wildcard_stop_during_an_unsubscribe_deletes_the_groups() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = keyed_topic(simulator.broker());
-    let wildcard = simulator.broker().subscribe_matching::<u64>("t", |_| Ok(()))?;
+    let wildcard = simulator
+        .broker()
+        .subscribe_matching::<u64>("t", |_| Ok(()))?;
     topic.find_group(wildcard.name())?.pause();
     topic.publish(1)?;
 
@@ -178,7 +204,11 @@ fn interrupted_drain_reports_the_backlog() -> TestResult {
     for (name, interruption) in INTERRUPTIONS {
         let backlog = Backlog::new(Order::Partition)?;
         backlog.interrupt_next_wait(interruption)?;
-        assert_eq!(unacked(backlog.simulator.broker().drain(secs(60))), 3, "{name}");
+        assert_eq!(
+            unacked(backlog.simulator.broker().drain(secs(60))),
+            3,
+            "{name}"
+        );
 
         let backlog = Backlog::new(Order::Partition)?;
         let broker = backlog.simulator.broker();
@@ -218,7 +248,10 @@ fn drain_waits_for_a_topic_that_a_handler_creates() -> TestResult {
         topic.publish(1).unwrap();
     })?;
 
-    assert!(matches!(simulator.broker().drain(secs(1)), Err(Error::TimedOut)));
+    assert!(matches!(
+        simulator.broker().drain(secs(1)),
+        Err(Error::TimedOut)
+    ));
     Ok(())
 }
 
@@ -230,7 +263,10 @@ fn drain_waits_for_a_group_that_a_handler_replays() -> TestResult {
     let group = topic.group("g", GroupConfig::latest())?;
     during_next_wait(&simulator, move || group.replay(StartAt::Earliest).unwrap())?;
 
-    assert!(matches!(simulator.broker().drain(secs(1)), Err(Error::TimedOut)));
+    assert!(matches!(
+        simulator.broker().drain(secs(1)),
+        Err(Error::TimedOut)
+    ));
     Ok(())
 }
 
@@ -248,7 +284,10 @@ fn close_that_finds_another_close_running_does_not_report_success() -> TestResul
 
     let second = broker.close_timeout(Duration::ZERO);
     assert!(!second.is_drained());
-    assert!(second.to_string().starts_with("still closing with 0 "), "{second}");
+    assert!(
+        second.to_string().starts_with("still closing with 0 "),
+        "{second}"
+    );
     assert!(first.now_or_never().unwrap().is_drained());
     Ok(())
 }
@@ -277,14 +316,21 @@ fn close_that_cannot_save_offsets_does_not_report_success() -> TestResult {
 #[test]
 fn save_offsets_fails_if_nothing_stores_them() -> TestResult {
     let simulator = durable_simulator(0);
-    let durable =
-        simulator.broker().create_topic("durable", TopicConfig::<u64>::new().durable())?;
+    let durable = simulator
+        .broker()
+        .create_topic("durable", TopicConfig::<u64>::new().durable())?;
 
     let in_memory = keyed_topic(simulator.broker()).group("g", GroupConfig::earliest())?;
-    assert!(matches!(in_memory.save_offsets(), Err(Error::InvalidConfig { .. })));
+    assert!(matches!(
+        in_memory.save_offsets(),
+        Err(Error::InvalidConfig { .. })
+    ));
 
     let ephemeral = durable.group("ephemeral", GroupConfig::earliest().ephemeral())?;
-    assert!(matches!(ephemeral.save_offsets(), Err(Error::InvalidConfig { .. })));
+    assert!(matches!(
+        ephemeral.save_offsets(),
+        Err(Error::InvalidConfig { .. })
+    ));
 
     let deleted = durable.group("deleted", GroupConfig::earliest())?;
     deleted.delete()?;
@@ -328,11 +374,19 @@ impl Codec<u64> for PartialCodec {
 }
 
 fn durable_simulator(seed: u64) -> Simulator {
-    Simulator::open(seed, SimulatedDisk::new(seed).storage(), BrokerConfig::new()).unwrap()
+    Simulator::open(
+        seed,
+        SimulatedDisk::new(seed).storage(),
+        BrokerConfig::new(),
+    )
+    .unwrap()
 }
 
 fn damaged_config(partitions: u32) -> TopicConfig<u64> {
-    TopicConfig::new().durable_with(PartialCodec).partitions(partitions).capacity(1)
+    TopicConfig::new()
+        .durable_with(PartialCodec)
+        .partitions(partitions)
+        .capacity(1)
 }
 
 /// Stores a record in partition 0 that cannot be decoded, and pushes it out of memory.
@@ -363,7 +417,10 @@ fn undecodable_record_stops_only_its_partition() {
             topic.publish_to(partition, partition.into())?;
         }
         fixture.run();
-        assert_eq!((group.stats().counters.acked, group.stats().members.len()), (3, 4));
+        assert_eq!(
+            (group.stats().counters.acked, group.stats().members.len()),
+            (3, 4)
+        );
 
         group.seek(0, StartAt::Offset(1))?;
         fixture.run();
@@ -383,7 +440,10 @@ fn run_reports_an_undecodable_record_when_it_ends() -> TestResult {
     assert!(run.as_mut().now_or_never().is_none());
 
     simulator.broker().close();
-    assert_eq!(storage_kind(run.now_or_never().unwrap()), StorageErrorKind::Decode);
+    assert_eq!(
+        storage_kind(run.now_or_never().unwrap()),
+        StorageErrorKind::Decode
+    );
     Ok(())
 }
 
@@ -396,7 +456,10 @@ fn run_and_stream_end_with_the_error_if_no_partition_can_advance() -> TestResult
     let member = MemberConfig::new("m").partitions([0]);
 
     let run = group.consumer(member.clone())?.run(1, async |_| Ok(()));
-    assert_eq!(storage_kind(run.now_or_never().unwrap()), StorageErrorKind::Decode);
+    assert_eq!(
+        storage_kind(run.now_or_never().unwrap()),
+        StorageErrorKind::Decode
+    );
 
     let mut deliveries = group.consumer(member)?.into_stream();
     assert!(deliveries.next().now_or_never().unwrap().is_none());
@@ -416,7 +479,10 @@ fn delete_and_wildcard_stop_report_a_failure_of_storage() -> TestResult {
     disk.fail_with(std::io::ErrorKind::StorageFull);
 
     for _ in 0..2 {
-        assert_eq!(storage_kind(group.delete().map(drop)), StorageErrorKind::DiskFull);
+        assert_eq!(
+            storage_kind(group.delete().map(drop)),
+            StorageErrorKind::DiskFull
+        );
         assert_eq!(storage_kind(wildcard.stop()), StorageErrorKind::DiskFull);
     }
     Ok(())
@@ -437,8 +503,10 @@ impl Drop for OnDrop {
 #[test]
 fn delete_during_another_delete_returns_when_the_group_is_gone() -> TestResult {
     type Delete = fn(&Broker, &Group<Arc<OnDrop>>);
-    let second_calls: [Delete; 2] =
-        [|_, group| _ = group.delete().unwrap(), |broker, _| broker.delete_topic("t").unwrap()];
+    let second_calls: [Delete; 2] = [
+        |_, group| _ = group.delete().unwrap(),
+        |broker, _| broker.delete_topic("t").unwrap(),
+    ];
 
     for second_call in second_calls {
         let broker = Broker::new();

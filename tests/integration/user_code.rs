@@ -111,7 +111,9 @@ fn panics<R>(call: impl FnOnce() -> R) -> bool {
 #[test]
 fn handler_survives_panics_whose_payloads_panic_on_drop() -> TestResult {
     let (simulator, counts) = (Simulator::new(0), LiveCounts::new(2));
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u8>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u8>::new())?;
     let group = topic.group("g", GroupConfig::earliest())?;
     let captured = PanicOnDrop(counts.track(0));
     let subscription = group.subscribe("m", move |record| match (*record, record.attempt()) {
@@ -121,7 +123,10 @@ fn handler_survives_panics_whose_payloads_panic_on_drop() -> TestResult {
     })?;
     topic.publish_batch(&mut vec![0, 1])?;
     subscription.unsubscribe(WATCHDOG)?;
-    assert_eq!((group.stats().counters.acked, group.dead_letters()[0].kind()), (1, "Panic"));
+    assert_eq!(
+        (group.stats().counters.acked, group.dead_letters()[0].kind()),
+        (1, "Panic")
+    );
     counts.assert_all_dropped_once();
     Ok(())
 }
@@ -151,7 +156,9 @@ fn payloads_that_panic_on_drop_are_dropped_once() -> TestResult {
         let payload = |id| PanicOnDrop(counts.track(id));
         let config = TopicConfig::new().capacity(2).retention(retention);
         let multi = simulator.broker().create_topic("multi", config.clone())?;
-        let (single, mut producer) = simulator.broker().create_single_producer("single", config)?;
+        let (single, mut producer) = simulator
+            .broker()
+            .create_single_producer("single", config)?;
         let subscriptions = [multi.subscribe(|_| Ok(()))?, single.subscribe(|_| Ok(()))?];
         for id in 0..20 {
             multi.publish(payload(id))?;
@@ -169,7 +176,9 @@ fn payloads_that_panic_on_drop_are_dropped_once() -> TestResult {
 #[test]
 fn dead_letters_whose_payload_and_error_panic_on_drop_are_dropped_once() -> TestResult {
     let (simulator, counts) = (Simulator::new(0), LiveCounts::new(6));
-    let topic = simulator.broker().create_topic("t", TopicConfig::<PanicOnDrop>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<PanicOnDrop>::new())?;
     let group = topic.group("g", GroupConfig::earliest().dead_letter_capacity(3))?;
     group.subscribe("m", |record| Err(Failure::reject(record.value().clone())))?;
     topic.publish_batch(&mut (0..6).map(|id| PanicOnDrop(counts.track(id))).collect())?;
@@ -206,10 +215,19 @@ fn panicking_waker_harms_neither_the_publisher_nor_other_consumers() -> TestResu
     let waker = Waker::from(Arc::new(Callback(Arc::new(move || {
         panic!("wake-up {} panicked", counter.fetch_add(1, SeqCst));
     }))));
-    let mut consumers = ["a", "b"]
-        .map(|name| topic.group(name, GroupConfig::earliest()).unwrap().consumer("m").unwrap());
+    let mut consumers = ["a", "b"].map(|name| {
+        topic
+            .group(name, GroupConfig::earliest())
+            .unwrap()
+            .consumer("m")
+            .unwrap()
+    });
     for consumer in &mut consumers {
-        assert!(consumer.poll_ready(&mut Context::from_waker(&waker)).is_pending());
+        assert!(
+            consumer
+                .poll_ready(&mut Context::from_waker(&waker))
+                .is_pending()
+        );
     }
     topic.publish(1)?;
     assert_eq!(wakes.load(SeqCst), 2);
@@ -227,7 +245,14 @@ fn panicking_key_function_or_partitioner_publishes_nothing() -> TestResult {
     let key = |value: &Tracked| if value.id() == 2 { panic!() } else { 0_u8 };
     let keyed = broker.create_topic("keyed", config.clone().key_with(key))?;
     let partitioned = broker.create_topic("partitioned", config.partitioner(panicking()))?;
-    let published = || broker.stats().topics.into_iter().flat_map(|t| t.partitions).map(|p| p.end);
+    let published = || {
+        broker
+            .stats()
+            .topics
+            .into_iter()
+            .flat_map(|t| t.partitions)
+            .map(|p| p.end)
+    };
 
     assert!(panics(|| keyed.publish(counts.track(2))));
     assert!(panics(|| partitioned.publish(counts.track(2))));
@@ -235,7 +260,10 @@ fn panicking_key_function_or_partitioner_publishes_nothing() -> TestResult {
 
     let mut values: Vec<_> = (0..4).map(|id| counts.track(id)).collect();
     assert!(panics(|| keyed.publish_batch(&mut values)));
-    assert_eq!(Vec::from_iter(values.drain(..).map(|value| value.id())), [2, 3]);
+    assert_eq!(
+        Vec::from_iter(values.drain(..).map(|value| value.id())),
+        [2, 3]
+    );
     assert_eq!(published().sum::<u64>(), 2);
     drop((broker, keyed, partitioned));
     counts.assert_all_dropped_once();
@@ -256,11 +284,25 @@ fn partitioner_that_returns_an_unknown_partition_fails_the_publish() -> TestResu
         }
     }
 
-    let (broker, config) =
-        (Broker::new(), TopicConfig::new().partitions(2).partitioner(OutOfRange));
-    let expected = Err(PublishError::PartitionNotFound { value: 7, partition: 2 });
-    assert_eq!(broker.create_topic("multi", config.clone())?.publish(7), expected);
-    assert_eq!(broker.create_single_producer("single", config)?.1.publish(7), expected);
+    let (broker, config) = (
+        Broker::new(),
+        TopicConfig::new().partitions(2).partitioner(OutOfRange),
+    );
+    let expected = Err(PublishError::PartitionNotFound {
+        value: 7,
+        partition: 2,
+    });
+    assert_eq!(
+        broker.create_topic("multi", config.clone())?.publish(7),
+        expected
+    );
+    assert_eq!(
+        broker
+            .create_single_producer("single", config)?
+            .1
+            .publish(7),
+        expected
+    );
     Ok(())
 }
 
@@ -273,7 +315,10 @@ fn panicking_fill_publishes_nothing_and_leaks_nothing() -> TestResult {
     for id in 0..20 {
         producer.publish_in_place(0, |slot| *slot = Some(counts.track(id)))?;
         let batch = consumer.try_recv(2)?;
-        assert_eq!(Vec::from_iter(batch.iter().map(|r| r.as_ref().map(Tracked::id))), [Some(id)]);
+        assert_eq!(
+            Vec::from_iter(batch.iter().map(|r| r.as_ref().map(Tracked::id))),
+            [Some(id)]
+        );
         batch.ack()?;
         assert!(panics(|| producer.publish_in_place(0, |slot| {
             *slot = Some(counts.track(20));
@@ -288,25 +333,42 @@ fn panicking_fill_publishes_nothing_and_leaks_nothing() -> TestResult {
 #[test]
 fn panicking_store_is_reported_as_an_error() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::<u8>::new())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::<u8>::new())?;
     let config = GroupConfig::earliest().offset_store(panicking());
     let result = topic.group("g", config.clone().start(StartAt::Committed));
     assert!(matches!(result, Err(Error::Store(_))) && topic.group_names().is_empty());
     assert_eq!(
-        topic.group("g", config)?.save_offsets().unwrap_err().to_string(),
+        topic
+            .group("g", config)?
+            .save_offsets()
+            .unwrap_err()
+            .to_string(),
         "the offset store failed: the store panicked: the callback panicked"
     );
-    assert!(matches!(simulator.broker().close().store_errors[..], [Error::Store(_)]));
+    assert!(matches!(
+        simulator.broker().close().store_errors[..],
+        [Error::Store(_)]
+    ));
     Ok(())
 }
 
 #[test]
 fn panicking_factory_leaves_no_member_behind() -> TestResult {
     let (simulator, recorder) = (Simulator::new(0), RecordingHandler::new());
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().partitions(3))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().partitions(3))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     topic.publish_batch(&mut vec![0, 1, 2])?;
-    let factory = |partition| if partition == 1 { panic!() } else { recorder.handler() };
+    let factory = |partition| {
+        if partition == 1 {
+            panic!()
+        } else {
+            recorder.handler()
+        }
+    };
     assert!(panics(|| group.subscribe_with("m", factory)));
     simulator.run_until_idle();
     assert_eq!((group.stats().members.len(), recorder.len()), (0, 0));
@@ -329,34 +391,51 @@ fn every_kind_of_user_code_can_call_back_into_the_broker() {
                 let (target, calls) = (target.clone(), calls.clone());
                 Callback(Arc::new(move || {
                     // Taking the target keeps the calls below from recursing.
-                    let Some((broker, group)) = target.lock().unwrap().take() else { return };
+                    let Some((broker, group)) = target.lock().unwrap().take() else {
+                        return;
+                    };
                     broker.stats();
                     group.resume();
                     let _ = group.consumer(ringlog::config::MemberConfig::new("n").partitions([1]));
                     let topic = broker.topic::<CallOnDrop>("t").unwrap();
-                    let _ = topic.group("nested", GroupConfig::latest()).map(|new| new.delete());
-                    let _ = broker.create_topic("u", TopicConfig::new()).map(|u| u.publish(0));
+                    let _ = topic
+                        .group("nested", GroupConfig::latest())
+                        .map(|new| new.delete());
+                    let _ = broker
+                        .create_topic("u", TopicConfig::new())
+                        .map(|u| u.publish(0));
                     let _ = broker.delete_topic("u");
                     calls.send(name).unwrap();
                     *target.lock().unwrap() = Some((broker, group));
                 }))
             };
             let key = callback("key");
-            let config = TopicConfig::new().partitions(2).capacity(1).retention(retention);
-            let config = config.partitioner(callback("partitioner")).key_with(move |_| {
-                key.0();
-                0_u8
-            });
+            let config = TopicConfig::new()
+                .partitions(2)
+                .capacity(1)
+                .retention(retention);
+            let config = config
+                .partitioner(callback("partitioner"))
+                .key_with(move |_| {
+                    key.0();
+                    0_u8
+                });
             let topic = simulator.broker().create_topic("t", config)?;
             let (hook, error) = (callback("hook"), callback("error"));
             let config = GroupConfig::earliest().retry(RetryPolicy::immediate(2));
-            let config = config.dead_letter_capacity(1).offset_store(callback("store"));
+            let config = config
+                .dead_letter_capacity(1)
+                .offset_store(callback("store"));
             let group = topic.group("g", config.on_dead_letter(move |_| hook.0()))?;
             *target.lock().unwrap() = Some((simulator.broker().clone(), group.clone()));
 
             let mut consumer = group.consumer("pull")?;
             let waker = Waker::from(Arc::new(callback("waker")));
-            assert!(consumer.poll_ready(&mut Context::from_waker(&waker)).is_pending());
+            assert!(
+                consumer
+                    .poll_ready(&mut Context::from_waker(&waker))
+                    .is_pending()
+            );
             topic.publish(CallOnDrop(callback("payload")))?;
             drop(consumer);
             group.subscribe_with("push", |_| {
@@ -374,7 +453,10 @@ fn every_kind_of_user_code_can_call_back_into_the_broker() {
             assert!(report.is_drained() && report.store_errors.is_empty());
             assert_eq!(group.stats().counters.dead_lettered, 6);
 
-            assert!(target.lock().unwrap().take().is_some(), "a callback panicked");
+            assert!(
+                target.lock().unwrap().take().is_some(),
+                "a callback panicked"
+            );
             let completed = std::collections::BTreeSet::from_iter(completed.try_iter());
             let expected = "error factory handler hook key partitioner payload store waker";
             assert_eq!(Vec::from_iter(completed).join(" "), expected);
@@ -392,7 +474,10 @@ fn destructor_can_publish_to_its_own_topic() -> TestResult {
         for id in 0..25 {
             let (own_topic, nested) = (topic.clone(), counts.track(25 + id));
             let publish = move || drop(own_topic.publish((nested.clone(), None)));
-            topic.publish((counts.track(id), Some(CallOnDrop(Callback(Arc::new(publish))))))?;
+            topic.publish((
+                counts.track(id),
+                Some(CallOnDrop(Callback(Arc::new(publish)))),
+            ))?;
         }
         // Overwrite the remaining payloads, because they keep the topic alive.
         (0..25).try_for_each(|id| topic.publish((counts.track(id), None)).map(drop))?;
@@ -415,17 +500,23 @@ fn acked_after_handler_calls(action: fn(Broker, Group<Tracked>, Subscription)) -
         let groups = ["a", "b"].map(|name| topic.group(name, GroupConfig::earliest()).unwrap());
         let (handles, arguments) = mpsc::channel();
         let subscription = groups[0].subscribe(threads.member("m"), move |_| {
-            arguments.iter().for_each(|(broker, group, own)| action(broker, group, own));
+            arguments
+                .iter()
+                .for_each(|(broker, group, own)| action(broker, group, own));
             Ok(())
         })?;
         groups[1].subscribe(threads.member("m"), |_| Ok(()))?;
         topic.publish_batch(&mut (0..3).map(|id| counts.track(id)).collect())?;
-        handles.send((broker, groups[0].clone(), subscription)).unwrap();
+        handles
+            .send((broker, groups[0].clone(), subscription))
+            .unwrap();
         drop((handles, topic));
         threads.join();
         let counters = groups.map(|group| group.stats().counters);
         assert_eq!(counters[0].retried, 0, "the handler panicked");
-        sender.send(counters.map(|counters| counters.acked)).unwrap();
+        sender
+            .send(counters.map(|counters| counters.acked))
+            .unwrap();
         counts.assert_all_dropped_once();
         Ok(())
     });
@@ -436,20 +527,29 @@ fn acked_after_handler_calls(action: fn(Broker, Group<Tracked>, Subscription)) -
 fn handler_can_close_the_broker() {
     let acked = acked_after_handler_calls(|broker, _, _| {
         assert_eq!(broker.close().running_members, ["t/a/m"]);
-        assert_eq!((broker.close().unacked(), broker.state()), (3, BrokerState::Stopped));
+        assert_eq!(
+            (broker.close().unacked(), broker.state()),
+            (3, BrokerState::Stopped)
+        );
     });
     assert_eq!(acked, [1, 3]);
 }
 
 #[test]
 fn handler_can_drop_the_broker() {
-    assert_eq!(acked_after_handler_calls(|broker, _, _| drop(broker)), [1, 3]);
+    assert_eq!(
+        acked_after_handler_calls(|broker, _, _| drop(broker)),
+        [1, 3]
+    );
 }
 
 #[test]
 fn destructor_of_a_handler_can_drain_close_or_drop_the_broker() {
-    let actions: [fn(Broker); 3] =
-        [|broker| _ = broker.drain(Duration::MAX), |broker| _ = broker.close(), drop];
+    let actions: [fn(Broker); 3] = [
+        |broker| _ = broker.drain(Duration::MAX),
+        |broker| _ = broker.close(),
+        drop,
+    ];
 
     with_watchdog(WATCHDOG, move || {
         for action in actions {
@@ -468,7 +568,10 @@ fn destructor_of_a_handler_can_drain_close_or_drop_the_broker() {
             let subscription = group.subscribe("m", move |_| Err(captured.clone().into()))?;
             subscription.stop();
 
-            assert!(matches!(topic.publish(1), Err(PublishError::Closed { value: 1, .. })));
+            assert!(matches!(
+                topic.publish(1),
+                Err(PublishError::Closed { value: 1, .. })
+            ));
         }
         Ok(())
     });
@@ -485,8 +588,14 @@ fn handler_can_stop_itself() {
 
 #[test]
 fn handler_can_delete_its_group_or_its_topic() {
-    assert_eq!(acked_after_handler_calls(|_, group, _| drop(group.delete())), [0, 3]);
-    assert_eq!(acked_after_handler_calls(|broker, _, _| broker.delete_topic("t").unwrap())[0], 0);
+    assert_eq!(
+        acked_after_handler_calls(|_, group, _| drop(group.delete())),
+        [0, 3]
+    );
+    assert_eq!(
+        acked_after_handler_calls(|broker, _, _| broker.delete_topic("t").unwrap())[0],
+        0
+    );
 }
 
 /// A second panic while the first one unwinds would abort the process.
@@ -498,10 +607,12 @@ fn functions_in_the_settings_may_panic_when_they_are_dropped() -> TestResult {
         Callback(Arc::new(move || _ = captured.0.id()))
     };
     let key = callback();
-    let config = TopicConfig::<u8>::new().partitioner(callback()).key_with(move |_| {
-        key.0();
-        0_u8
-    });
+    let config = TopicConfig::<u8>::new()
+        .partitioner(callback())
+        .key_with(move |_| {
+            key.0();
+            0_u8
+        });
     let topic = simulator.broker().create_topic("t", config)?;
     for name in ["a", "b"] {
         let (copy, hook) = (callback(), callback());
@@ -509,7 +620,9 @@ fn functions_in_the_settings_may_panic_when_they_are_dropped() -> TestResult {
             copy.0();
             Some(value)
         });
-        let config = config.offset_store(callback()).on_dead_letter(move |_| hook.0());
+        let config = config
+            .offset_store(callback())
+            .on_dead_letter(move |_| hook.0());
         topic.group(name, config)?.subscribe("m", |_| Ok(()))?;
     }
     drop(topic);

@@ -29,12 +29,20 @@ struct FullTopic {
 impl FullTopic {
     fn new(config: TopicConfig<u64>) -> Result<Self, Error> {
         let clock = ManualClock::new();
-        let broker = BrokerConfig::new().clock(clock.clone()).wait_strategy(WaitStrategy::Park);
+        let broker = BrokerConfig::new()
+            .clock(clock.clone())
+            .wait_strategy(WaitStrategy::Park);
         let broker = Broker::with_config(broker);
         let topic = broker.create_topic("t", config.capacity(1).block(HOUR))?;
         let group = topic.group("g", GroupConfig::earliest())?;
         topic.publish(0)?;
-        Ok(Self { clock, broker, topic, consumer: Some(group.consumer("first")?), group })
+        Ok(Self {
+            clock,
+            broker,
+            topic,
+            consumer: Some(group.consumer("first")?),
+            group,
+        })
     }
 
     fn recv(&mut self) -> ringlog::Batch<'_, u64> {
@@ -63,7 +71,9 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
     let events: [(&str, Event); 8] = [
         ("ack", |t| t.recv().ack().unwrap()),
         ("receipt", |t| t.recv().detach().ack().unwrap()),
-        ("reject", |t| t.recv().nack(Failure::reject("malformed")).unwrap()),
+        ("reject", |t| {
+            t.recv().nack(Failure::reject("malformed")).unwrap()
+        }),
         ("seek", |t| _ = t.group.seek(0, StartAt::Latest)),
         ("commit", |t| _ = t.group.commit(0, 0, 1)),
         ("age", |t| t.clock.advance(secs(11))),
@@ -72,7 +82,11 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
     ];
     for (name, event) in events {
         let config = TopicConfig::new();
-        let config = if name == "age" { config.max_age(secs(10)) } else { config };
+        let config = if name == "age" {
+            config.max_age(secs(10))
+        } else {
+            config
+        };
 
         let mut full = FullTopic::new(config.clone())?;
         let topic = full.topic.clone();
@@ -88,7 +102,10 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
         let broker = full.broker.clone();
         match full.wake(move || broker.drain(HOUR), event) {
             Err(Error::Incomplete { unacked: 1 }) => assert!(name.starts_with("delete"), "{name}"),
-            result => assert!(result.is_ok() && !name.starts_with("delete"), "{name}: {result:?}"),
+            result => assert!(
+                result.is_ok() && !name.starts_with("delete"),
+                "{name}: {result:?}"
+            ),
         }
 
         let mut full = FullTopic::new(config)?;
@@ -119,14 +136,24 @@ fn every_control_operation_wakes_a_consumer() -> TestResult {
         (ack, |t| _ = t.group.seek(0, StartAt::Earliest), Ok(0..1)),
         (keep, |t| t.consumer = None, Ok(0..1)),
         (keep, |t| _ = t.group.seek(0, StartAt::Earliest), Ok(0..1)),
-        (ack, |t| _ = t.group.delete().unwrap(), Err(RecvError::Closed)),
-        (ack, |t| _ = t.broker.delete_topic("t"), Err(RecvError::Closed)),
+        (
+            ack,
+            |t| _ = t.group.delete().unwrap(),
+            Err(RecvError::Closed),
+        ),
+        (
+            ack,
+            |t| _ = t.broker.delete_topic("t"),
+            Err(RecvError::Closed),
+        ),
         (ack, |t| _ = t.broker.close(), Err(RecvError::Closed)),
     ];
     for (case, (prepare, event, expected)) in cases.into_iter().enumerate() {
         let mut full = FullTopic::new(TopicConfig::new())?;
         prepare(&mut full);
-        let mut second = full.group.consumer(MemberConfig::new("second").partitions([0]))?;
+        let mut second = full
+            .group
+            .consumer(MemberConfig::new("second").partitions([0]))?;
         let wait = move || second.recv_timeout(1, HOUR).map(|batch| batch.offsets());
         assert_eq!(full.wake(wait, event), expected, "case {case}");
     }
@@ -137,9 +164,14 @@ fn every_control_operation_wakes_a_consumer() -> TestResult {
 #[test]
 fn publisher_that_gives_up_leaves_the_capacity_to_the_other() -> TestResult {
     for cancel in [false, true] {
-        let (mut full, token) = (FullTopic::new(TopicConfig::new())?, CancellationToken::new());
-        let (impatient, patient) =
-            (full.topic.clone().with_cancellation(token.clone()), full.topic.clone());
+        let (mut full, token) = (
+            FullTopic::new(TopicConfig::new())?,
+            CancellationToken::new(),
+        );
+        let (impatient, patient) = (
+            full.topic.clone().with_cancellation(token.clone()),
+            full.topic.clone(),
+        );
         let impatient = thread::spawn(move || impatient.publish_timeout(1, secs(1)));
         full.clock.wait_for_sleepers(1);
         let event = |full: &mut FullTopic| {
@@ -155,7 +187,10 @@ fn publisher_that_gives_up_leaves_the_capacity_to_the_other() -> TestResult {
         assert_eq!(full.wake(move || patient.publish(2), event), Ok(at(0, 1)));
         let error = impatient.join().unwrap().unwrap_err();
         assert_eq!(matches!(error, PublishError::Cancelled { .. }), cancel);
-        assert_eq!((error.into_value(), consume(full.consumer.as_mut().unwrap())), (1, vec![2]));
+        assert_eq!(
+            (error.into_value(), consume(full.consumer.as_mut().unwrap())),
+            (1, vec![2])
+        );
     }
     Ok(())
 }

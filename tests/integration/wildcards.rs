@@ -28,7 +28,10 @@ fn collect(
 ) -> Result<(WildcardSubscription, Receiver<Group<u64>>), Error> {
     let (sender, groups) = channel();
     let on_group = move |group| Ok(_ = sender.send(group));
-    Ok((broker.group_matching(pattern, name, config, on_group)?, groups))
+    Ok((
+        broker.group_matching(pattern, name, config, on_group)?,
+        groups,
+    ))
 }
 
 /// Subscribes with the group name `g` and the default settings.
@@ -67,7 +70,10 @@ fn every_driver_receives_from_current_and_later_topics() {
 
         let members = Vec::from_iter(groups.try_iter().map(|group| fixture.join(&group, "m")));
         fixture.run();
-        assert_eq!(Vec::from_iter(members.iter().map(Member::values)), [vec![2], vec![3, 4]]);
+        assert_eq!(
+            Vec::from_iter(members.iter().map(Member::values)),
+            [vec![2], vec![3, 4]]
+        );
         assert_eq!(topics(subscription.stats()), ["orders.eu", "orders.us"]);
         Ok(())
     });
@@ -90,11 +96,19 @@ fn patterns_match_whole_tokens() -> TestResult {
     ] {
         let broker = Broker::new();
         let (before, _) = collect(&broker, pattern, "before", GroupConfig::latest())?;
-        names.iter().rev().try_for_each(|name| create(&broker, name).map(drop))?;
+        names
+            .iter()
+            .rev()
+            .try_for_each(|name| create(&broker, name).map(drop))?;
         let (after, groups) = collect(&broker, pattern, "after", GroupConfig::latest())?;
         assert_eq!(topics(before.stats()), expected, "{pattern}");
         assert_eq!(topics(after.stats()), expected, "{pattern}");
-        assert!(groups.try_iter().map(|group| group.topic_name().to_owned()).eq(expected.to_vec()));
+        assert!(
+            groups
+                .try_iter()
+                .map(|group| group.topic_name().to_owned())
+                .eq(expected.to_vec())
+        );
     }
     Ok(())
 }
@@ -102,14 +116,23 @@ fn patterns_match_whole_tokens() -> TestResult {
 #[test]
 fn bad_arguments_name_their_field_without_any_topic() {
     let broker = Broker::new();
-    for pattern in ["", ".", "a.", ".a", "a..b", "a*", "a.b>", "**", ">.a", "a.>.>", "a\n"] {
-        assert_eq!(field(broker.subscribe_matching::<u64>(pattern, |_| Ok(()))), "pattern");
+    for pattern in [
+        "", ".", "a.", ".a", "a..b", "a*", "a.b>", "**", ">.a", "a.>.>", "a\n",
+    ] {
+        assert_eq!(
+            field(broker.subscribe_matching::<u64>(pattern, |_| Ok(()))),
+            "pattern"
+        );
     }
     for (name, config, expected) in [
         ("", GroupConfig::latest(), "group name"),
         ("g", GroupConfig::latest().lease(secs(0)), "lease"),
         ("g", GroupConfig::new(StartAt::Committed), "start"),
-        ("g", GroupConfig::latest().overflow(Overflow::Block(100_000)), "none"),
+        (
+            "g",
+            GroupConfig::latest().overflow(Overflow::Block(100_000)),
+            "none",
+        ),
     ] {
         assert_eq!(field(collect(&broker, ">", name, config)), expected);
     }
@@ -133,7 +156,12 @@ fn other_payload_types_are_skipped_and_listed() -> TestResult {
 fn unsuitable_later_topic_is_not_created() -> TestResult {
     let broker = Broker::new();
     let (plain, groups) = collect(&broker, ">", "plain", GroupConfig::latest())?;
-    let (keyed, _) = collect(&broker, "a.*", "keyed", GroupConfig::latest().order(Order::Key))?;
+    let (keyed, _) = collect(
+        &broker,
+        "a.*",
+        "keyed",
+        GroupConfig::latest().order(Order::Key),
+    )?;
     assert_eq!(
         create(&broker, "a.b").unwrap_err().to_string(),
         "invalid order: key order needs a topic with a key function \
@@ -152,15 +180,25 @@ fn taken_name_fails_and_leaves_no_group() -> TestResult {
     let broker = Broker::new();
     let (first, second) = (create(&broker, "a.1")?, create(&broker, "a.2")?);
     second.group("g", GroupConfig::latest())?;
-    assert_eq!(field(on_each(&broker, "a.*", |_| unreachable!())), "group name");
+    assert_eq!(
+        field(on_each(&broker, "a.*", |_| unreachable!())),
+        "group name"
+    );
     assert!(first.group_names().is_empty() && create(&broker, "a.3")?.group_names().is_empty());
     assert_eq!(second.group_names(), ["g"]);
 
     on_each(&broker, "b.*.c", |_| Ok(()))?;
-    for (pattern, expected) in
-        [("b.>", "group name"), ("*.x.*", "group name"), ("b.*", "none"), ("b.*.d", "none")]
-    {
-        assert_eq!(field(on_each(&broker, pattern, |_| Ok(()))), expected, "{pattern}");
+    for (pattern, expected) in [
+        ("b.>", "group name"),
+        ("*.x.*", "group name"),
+        ("b.*", "none"),
+        ("b.*.d", "none"),
+    ] {
+        assert_eq!(
+            field(on_each(&broker, pattern, |_| Ok(()))),
+            expected,
+            "{pattern}"
+        );
     }
     on_each(&broker, "c.>", |_| Ok(()))?;
     assert_eq!(field(on_each(&broker, "c.d.e", |_| Ok(()))), "group name");
@@ -183,8 +221,14 @@ fn callback_error_or_panic_undoes_the_call() -> TestResult {
         let (_, groups) = collect(&broker, "b", "other", GroupConfig::latest())?;
         on_each(&broker, "b", on_group)?;
         assert!(fails(&|| create(&broker, "b").map(drop)));
-        assert!(matches!(broker.topic::<u64>("b"), Err(Error::TopicNotFound(_))));
-        assert!(matches!(groups.try_recv().unwrap().consumer("m"), Err(Error::Closed)));
+        assert!(matches!(
+            broker.topic::<u64>("b"),
+            Err(Error::TopicNotFound(_))
+        ));
+        assert!(matches!(
+            groups.try_recv().unwrap().consumer("m"),
+            Err(Error::Closed)
+        ));
     }
     Ok(())
 }
@@ -195,8 +239,13 @@ fn deleted_topic_frees_its_records_and_is_matched_again() -> TestResult {
     let config = GroupConfig::<Arc<()>>::latest();
     let subscription = broker.group_matching("*", "g", config, |_| Ok(()))?;
     for _ in 0..10 {
-        broker.create_topic("a", TopicConfig::new())?.publish(payload.clone())?;
-        assert_eq!(Vec::from_iter(subscription.stats().iter().map(|group| group.lag)), [1]);
+        broker
+            .create_topic("a", TopicConfig::new())?
+            .publish(payload.clone())?;
+        assert_eq!(
+            Vec::from_iter(subscription.stats().iter().map(|group| group.lag)),
+            [1]
+        );
         broker.delete_topic("a")?;
         assert!(subscription.stats().is_empty());
         assert_eq!(Arc::strong_count(&payload), 1);
@@ -215,7 +264,10 @@ fn stop_deletes_groups_and_reports_unacked() -> TestResult {
     topic.publish(1)?;
 
     subscription.stop()?;
-    assert_eq!(Vec::from_iter(subscription.stats().iter().map(|group| group.unacked)), [1]);
+    assert_eq!(
+        Vec::from_iter(subscription.stats().iter().map(|group| group.unacked)),
+        [1]
+    );
     assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
     assert!(topic.group_names().is_empty() && create(&broker, "c")?.group_names().is_empty());
     assert_eq!(replaced.group_names(), ["g"]);
@@ -240,7 +292,10 @@ fn unsubscribe_and_close_deliver_the_backlog() -> TestResult {
     assert!(broker.close().is_drained());
     assert_eq!(acked(second.stats()), [2, 1, 1]);
     assert!(groups.recv().is_err(), "the callback is dropped");
-    assert!(matches!(on_each(broker, "x", |_| Ok(())), Err(Error::Closed)));
+    assert!(matches!(
+        on_each(broker, "x", |_| Ok(())),
+        Err(Error::Closed)
+    ));
     Ok(())
 }
 
@@ -252,7 +307,8 @@ fn subscription_during_creation_gets_the_topic() -> TestResult {
     let (inner, slot) = (broker.clone(), late.clone());
     on_each(&broker, "a", move |_| {
         assert!(inner.topic::<u64>("a").is_err());
-        slot.set(collect(&inner, "a", "late", GroupConfig::latest())?.0).unwrap();
+        slot.set(collect(&inner, "a", "late", GroupConfig::latest())?.0)
+            .unwrap();
         Ok(())
     })?;
     create(&broker, "a")?.publish(1)?;
@@ -283,7 +339,10 @@ fn topics_created_and_deleted_during_subscription_are_handled() -> TestResult {
 
 #[test]
 fn stop_during_creation_leaves_topic_without_group() -> TestResult {
-    let (broker, slot) = (Broker::new(), Arc::new(OnceLock::<WildcardSubscription>::new()));
+    let (broker, slot) = (
+        Broker::new(),
+        Arc::new(OnceLock::<WildcardSubscription>::new()),
+    );
     let own = slot.clone();
     let subscription = on_each(&broker, "a", move |group| {
         own.get().unwrap().stop()?;
@@ -304,7 +363,10 @@ fn close_during_creation_fails_it_and_closes_the_members() -> TestResult {
         Ok(())
     })?;
     assert!(matches!(create(&broker, "a"), Err(Error::Closed)));
-    assert_eq!(consumers.recv().unwrap().try_recv(1).unwrap_err(), RecvError::Closed);
+    assert_eq!(
+        consumers.recv().unwrap().try_recv(1).unwrap_err(),
+        RecvError::Closed
+    );
     Ok(())
 }
 
@@ -312,7 +374,9 @@ fn close_during_creation_fails_it_and_closes_the_members() -> TestResult {
 fn endless_recursion_through_auto_create_is_an_error() -> TestResult {
     let broker = Broker::with_config(BrokerConfig::new().auto_create(TopicConfig::new()));
     let inner = broker.clone();
-    on_each(&broker, "a", move |group| inner.topic::<u64>(group.topic_name()).map(drop))?;
+    on_each(&broker, "a", move |group| {
+        inner.topic::<u64>(group.topic_name()).map(drop)
+    })?;
     broker.group_matching("b", "h", GroupConfig::<u64>::latest(), |_| Ok(()))?;
     assert_eq!(field(broker.topic::<u64>("a")), "on_group");
     assert_eq!(broker.topic::<u64>("b")?.group_names(), ["h"]);
@@ -349,10 +413,14 @@ fn racing_creation_subscription_and_close_miss_no_record() {
                 })?;
                 Ok(())
             };
-            broker.group_matching("t.*", "g", GroupConfig::earliest(), on_group).unwrap();
+            broker
+                .group_matching("t.*", "g", GroupConfig::earliest(), on_group)
+                .unwrap();
             wait_until(|| broker.stats().topics.len() >= round % 9);
             assert!(broker.close().is_drained());
-            publishers.map(|publisher| publisher.join().unwrap()).concat()
+            publishers
+                .map(|publisher| publisher.join().unwrap())
+                .concat()
         });
         let mut received = received.lock().unwrap().clone();
         published.sort_unstable();
@@ -366,7 +434,11 @@ fn auto_create_returns_a_callback_error_about_another_topic() -> TestResult {
     let broker = Broker::with_config(BrokerConfig::new().auto_create(TopicConfig::new()));
     let (inner, calls) = (broker.clone(), Mutex::new(0..2));
     on_each(&broker, "a.*", move |_| {
-        calls.lock().unwrap().next().expect("the callback runs once for each topic");
+        calls
+            .lock()
+            .unwrap()
+            .next()
+            .expect("the callback runs once for each topic");
         create(&inner, "errors").map(drop)
     })?;
     broker.topic::<u64>("a.1")?;
@@ -389,7 +461,10 @@ fn drained_group_blocks_no_publisher_while_unsubscribe_waits_for_another() -> Te
         input.publish(0)?;
         subscription.unsubscribe(secs(1))?;
         let groups = subscription.stats();
-        assert_eq!(groups.iter().map(|group| group.counters.acked).sum::<u64>(), 1);
+        assert_eq!(
+            groups.iter().map(|group| group.counters.acked).sum::<u64>(),
+            1
+        );
     }
     Ok(())
 }
@@ -399,7 +474,9 @@ fn dead_letters_outlast_the_subscription() -> TestResult {
     let simulator = Simulator::new(0);
     let broker = simulator.broker();
     let audit = broker.subscribe_matching::<u64>("t.*", |_| Err(ringlog::Failure::reject("no")))?;
-    broker.create_topic("t.a", TopicConfig::<u64>::new())?.publish(7)?;
+    broker
+        .create_topic("t.a", TopicConfig::<u64>::new())?
+        .publish(7)?;
     simulator.run_until_idle();
     assert_eq!(audit.dead_letters().len(), 1);
     audit.stop()?;

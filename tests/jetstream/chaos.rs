@@ -93,8 +93,14 @@ fn faults_preserve_delivery_order_and_fencing() {
     while let Some(fault) = pending.pop() {
         // Some departures are reserved for the faults that have to be repeated.
         let length = (departures.len() - next) / (pending.len() + 4);
-        assert!(length >= 400, "too few departures remain for {fault:?} and {pending:?}");
-        println!("{:5.1} s: {fault:?} after {next} departures", start.elapsed().as_secs_f32());
+        assert!(
+            length >= 400,
+            "too few departures remain for {fault:?} and {pending:?}"
+        );
+        println!(
+            "{:5.1} s: {fault:?} after {next} departures",
+            start.elapsed().as_secs_f32()
+        );
         if cluster.run_slice(fault, next..next + length) {
             *injected.entry(fault).or_default() += 1;
         } else {
@@ -133,13 +139,21 @@ fn read_departures() -> Vec<Departure> {
     let path = env::var_os("RINGLOG_CHAOS_FILE").map(PathBuf::from);
     let mut input = flights::input::open(path.as_deref()).unwrap();
     let mut reader = csv::Reader::from_reader(input.reader().unwrap().0);
-    let key = reader.headers().unwrap().iter().position(|name| name == "tailnum").unwrap();
+    let key = reader
+        .headers()
+        .unwrap()
+        .iter()
+        .position(|name| name == "tailnum")
+        .unwrap();
     let departure = |(row, fields): (u32, csv::StringRecord)| Departure {
         row,
         tail_number: (&fields[key] != "NA").then(|| fields[key].to_owned()),
         text: fields.as_slice().to_owned(),
     };
-    (0..).zip(reader.records().map(Result::unwrap)).map(departure).collect()
+    (0..)
+        .zip(reader.records().map(Result::unwrap))
+        .map(departure)
+        .collect()
 }
 
 /// The handles of one process. The publisher and the workers make the same declarations.
@@ -154,22 +168,37 @@ struct Process {
 impl Process {
     fn connect(name: &str, urls: &[String]) -> Self {
         let (broker, runtime) = (Broker::new(), Runtime::new().unwrap());
-        let options = ConnectOptions::new().ignore_discovered_servers().retry_on_initial_connect();
+        let options = ConnectOptions::new()
+            .ignore_discovered_servers()
+            .retry_on_initial_connect();
         let client = runtime.block_on(options.connect(urls)).unwrap();
-        let config = JetStreamConfig::new().process_name(name).session_timeout(SESSION_TIMEOUT);
+        let config = JetStreamConfig::new()
+            .process_name(name)
+            .session_timeout(SESSION_TIMEOUT);
         wait_for("a connection", || {
             runtime.block_on(broker.connect(client.clone(), config.clone()))
         });
 
-        let config = TopicConfig::<Departure>::new().partitions(PARTITIONS).capacity(CAPACITY);
-        let config = config.block(WATCHDOG).durable().key(|departure| &departure.tail_number);
+        let config = TopicConfig::<Departure>::new()
+            .partitions(PARTITIONS)
+            .capacity(CAPACITY);
+        let config = config
+            .block(WATCHDOG)
+            .durable()
+            .key(|departure| &departure.tail_number);
         let topic = wait_for("the topic", || {
             runtime.block_on(broker.remote_topic("departures", config.clone()))
         });
         let group = wait_for("the group", || {
             runtime.block_on(topic.group("audit", GroupConfig::earliest()))
         });
-        Self { broker, topic, group, client, runtime }
+        Self {
+            broker,
+            topic,
+            group,
+            client,
+            runtime,
+        }
     }
 
     fn close(&self) {
@@ -183,7 +212,12 @@ fn run_worker((id, urls, log): (u32, Vec<String>, PathBuf)) {
     let process = Process::connect(&id.to_string(), &urls);
     let mut log = File::options().append(true).open(log).unwrap();
     let member = process.group.subscribe("worker", move |record| {
-        let fields = [id, record.partition(), record.offset().try_into()?, record.row];
+        let fields = [
+            id,
+            record.partition(),
+            record.offset().try_into()?,
+            record.row,
+        ];
         // The entry is aligned and never spans two pages, so a signal cannot split the write.
         log.write_all(fields.map(u32::to_le_bytes).as_flattened())?;
         Ok(())
@@ -217,7 +251,12 @@ impl Log {
         for entry in bytes.chunks(16) {
             let [worker, partition, offset, row] =
                 [0, 4, 8, 12].map(|at| u32::from_le_bytes(entry[at..at + 4].try_into().unwrap()));
-            self.entries.push(Entry { worker, partition, offset, row });
+            self.entries.push(Entry {
+                worker,
+                partition,
+                offset,
+                row,
+            });
             self.rows.insert(row);
         }
         self.rows.len()
@@ -227,12 +266,15 @@ impl Log {
     fn repeats_work_of(&mut self, worker: u32, rows: &Range<usize>) -> bool {
         self.processed();
         let mut seen = HashSet::new();
-        self.entries.iter().filter(|entry| rows.contains(&(entry.row as usize))).any(|entry| {
-            if entry.worker == worker {
-                seen.insert(entry.row);
-            }
-            entry.worker != worker && seen.contains(&entry.row)
-        })
+        self.entries
+            .iter()
+            .filter(|entry| rows.contains(&(entry.row as usize)))
+            .any(|entry| {
+                if entry.worker == worker {
+                    seen.insert(entry.row);
+                }
+                entry.worker != worker && seen.contains(&entry.row)
+            })
     }
 }
 
@@ -241,7 +283,12 @@ struct Network(Vec<Proxy>);
 
 impl Network {
     fn new(servers: &[Server]) -> Self {
-        Self(servers.iter().map(|server| Proxy::start(&server.url())).collect())
+        Self(
+            servers
+                .iter()
+                .map(|server| Proxy::start(&server.url()))
+                .collect(),
+        )
     }
 
     fn urls(&self) -> Vec<String> {
@@ -272,13 +319,24 @@ impl Worker {
     fn start(id: u32, servers: &[Server], log: &Path) -> Self {
         let network = Network::new(servers);
         let process = Command::new(env::current_exe().unwrap())
-            .args(["--exact", "chaos::faults_preserve_delivery_order_and_fencing", "--nocapture"])
-            .env(WORKER_VARIABLE, serde_json::to_string(&(id, network.urls(), log)).unwrap())
+            .args([
+                "--exact",
+                "chaos::faults_preserve_delivery_order_and_fencing",
+                "--nocapture",
+            ])
+            .env(
+                WORKER_VARIABLE,
+                serde_json::to_string(&(id, network.urls(), log)).unwrap(),
+            )
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        Self { id, process, network }
+        Self {
+            id,
+            process,
+            network,
+        }
     }
 
     fn signal(&self, signal: i32) {
@@ -314,7 +372,15 @@ impl PartitionState {
     }
 
     fn worker(&self) -> Option<u32> {
-        Some(self.owner.as_ref()?.split_once('/').unwrap().0.parse().unwrap())
+        Some(
+            self.owner
+                .as_ref()?
+                .split_once('/')
+                .unwrap()
+                .0
+                .parse()
+                .unwrap(),
+        )
     }
 }
 
@@ -347,7 +413,11 @@ impl<'a> Cluster<'a> {
         let mut cluster = Self {
             departures,
             rng,
-            log: Log { file, entries: Vec::new(), rows: HashSet::new() },
+            log: Log {
+                file,
+                entries: Vec::new(),
+                rows: HashSet::new(),
+            },
             fenced_commits: 0,
             workers: Vec::new(),
             inspector,
@@ -359,9 +429,13 @@ impl<'a> Cluster<'a> {
         // Keep every write to the bucket for the audit.
         let mut config = cluster.info(BUCKET_STREAM).config;
         config.max_messages_per_subject = 1 << 30;
-        wait_for("the history", || cluster.block_on(cluster.inspector.update_stream(&config)));
+        wait_for("the history", || {
+            cluster.block_on(cluster.inspector.update_stream(&config))
+        });
         for id in 0..WORKERS as u32 {
-            cluster.workers.push(Worker::start(id, &cluster.servers, cluster.log.file.path()));
+            cluster
+                .workers
+                .push(Worker::start(id, &cluster.servers, cluster.log.file.path()));
         }
         cluster.wait_until_healthy();
         cluster
@@ -424,9 +498,17 @@ impl<'a> Cluster<'a> {
         wait_for("the commits", || {
             let owners = self.owners();
             let committed: u64 = owners.iter().map(|owner| owner.committed).sum();
-            if committed >= rows.end as u64 { Ok(()) } else { Err((rows.end, owners)) }
+            if committed >= rows.end as u64 {
+                Ok(())
+            } else {
+                Err((rows.end, owners))
+            }
         });
-        assert_eq!(self.log.processed(), rows.end, "a record was skipped or stored twice");
+        assert_eq!(
+            self.log.processed(),
+            rows.end,
+            "a record was skipped or stored twice"
+        );
         result
     }
 
@@ -447,7 +529,9 @@ impl<'a> Cluster<'a> {
             let (worker, seen) = (&c.workers[index], c.log.entries.len());
             wait_until("the worker's progress", || {
                 c.log.processed() == rows.end
-                    || c.log.entries[seen..].iter().any(|entry| entry.worker == worker.id)
+                    || c.log.entries[seen..]
+                        .iter()
+                        .any(|entry| entry.worker == worker.id)
             });
             action(worker);
         })
@@ -459,7 +543,9 @@ impl<'a> Cluster<'a> {
         let (id, owners) = (self.workers[victim].id, self.owners());
         // An ordinary subscription receives each attempt to write, even if the stream rejects it.
         let client = self.inspector.client();
-        let mut writes = self.block_on(client.subscribe(format!("{GROUP_SUBJECT}*"))).unwrap();
+        let mut writes = self
+            .block_on(client.subscribe(format!("{GROUP_SUBJECT}*")))
+            .unwrap();
         self.interrupt(rows, |c| action(&c.workers[victim]));
         self.wait_until_healthy();
         // Dropping a subscription needs a runtime.
@@ -481,9 +567,13 @@ impl<'a> Cluster<'a> {
         let connections = stats.connects.load(Ordering::Relaxed);
         self.publisher_network.stall(direction);
         publish(&self.publisher.topic, &self.departures[rows.start..split]);
-        wait_until("publishes in transit", || stats.out_messages.load(Ordering::Relaxed) >= sent);
+        wait_until("publishes in transit", || {
+            stats.out_messages.load(Ordering::Relaxed) >= sent
+        });
         if let Direction::ToClient = direction {
-            wait_until("an unconfirmed record", || self.log.processed() > rows.start);
+            wait_until("an unconfirmed record", || {
+                self.log.processed() > rows.start
+            });
         }
         self.publisher_network.cut();
         self.publisher_network.restore();
@@ -494,8 +584,14 @@ impl<'a> Cluster<'a> {
     fn kill_leader(&mut self, stream: &str, first: &Range<usize>, second: &Range<usize>) -> bool {
         let mut index = 0;
         let flowing = self.interrupt(first, |c| {
-            let leader = wait_for("a leader", || c.info(stream).cluster.unwrap().leader.ok_or(()));
-            index = c.servers.iter().position(|server| server.name() == leader).unwrap();
+            let leader = wait_for("a leader", || {
+                c.info(stream).cluster.unwrap().leader.ok_or(())
+            });
+            index = c
+                .servers
+                .iter()
+                .position(|server| server.name() == leader)
+                .unwrap();
             c.servers[index].kill();
         });
         self.interrupt(second, |c| c.servers[index].restart());
@@ -503,7 +599,9 @@ impl<'a> Cluster<'a> {
     }
 
     fn wait_for_takeover(&self, victim: usize) {
-        wait_until("a takeover", || self.workers[victim].share(&self.owners()) == 0);
+        wait_until("a takeover", || {
+            self.workers[victim].share(&self.owners()) == 0
+        });
     }
 
     /// Waits until the workers own equal shares and every stream has three current replicas.
@@ -511,19 +609,32 @@ impl<'a> Cluster<'a> {
         wait_for("equal shares", || {
             let owners = self.owners();
             let has_share = |worker: &Worker| worker.share(&owners) == owners.len() / WORKERS;
-            if self.workers.iter().all(has_share) { Ok(()) } else { Err(owners) }
+            if self.workers.iter().all(has_share) {
+                Ok(())
+            } else {
+                Err(owners)
+            }
         });
-        for stream in (0..PARTITIONS).map(partition_stream).chain([BUCKET_STREAM.to_owned()]) {
+        for stream in (0..PARTITIONS)
+            .map(partition_stream)
+            .chain([BUCKET_STREAM.to_owned()])
+        {
             wait_for("current replicas", || {
                 let info = self.info(&stream).cluster.unwrap();
                 let followers = info.replicas.iter().filter(|peer| peer.current).count();
-                if info.leader.is_some() && followers == 2 { Ok(()) } else { Err(info) }
+                if info.leader.is_some() && followers == 2 {
+                    Ok(())
+                } else {
+                    Err(info)
+                }
             });
         }
     }
 
     fn close(&mut self) {
-        self.workers.iter_mut().for_each(|worker| drop(worker.process.stdin.take()));
+        self.workers
+            .iter_mut()
+            .for_each(|worker| drop(worker.process.stdin.take()));
         for worker in &mut self.workers {
             let status = wait_for("an exit", || worker.process.try_wait().unwrap().ok_or(()));
             assert!(status.success(), "worker {} failed: {status}", worker.id);
@@ -539,41 +650,72 @@ impl<'a> Cluster<'a> {
             assert_eq!(stored, self.departures[stored.row as usize]);
             stored.row
         };
-        let streams: Vec<_> =
-            (0..PARTITIONS).map(|p| self.read_stream(&partition_stream(p), decode)).collect();
+        let streams: Vec<_> = (0..PARTITIONS)
+            .map(|p| self.read_stream(&partition_stream(p), decode))
+            .collect();
         let mut copies = vec![0; self.departures.len()];
-        streams.iter().flatten().for_each(|&row| copies[row as usize] += 1);
+        streams
+            .iter()
+            .flatten()
+            .for_each(|&row| copies[row as usize] += 1);
         for (row, copies) in copies.into_iter().enumerate() {
-            assert_eq!(copies, 1, "the streams contain {copies} copies of row {row}");
+            assert_eq!(
+                copies, 1,
+                "the streams contain {copies} copies of row {row}"
+            );
         }
         streams
     }
 
     /// Checks every write to the partitions' entries. Returns the numbers of commits and takeovers.
     fn audit_bucket(&self, streams: &[Vec<u32>]) -> (u32, u32) {
-        let processed: HashSet<_> =
-            self.log.entries.iter().map(|e| (e.worker, e.partition as usize, e.offset)).collect();
-        let mut states: Vec<_> =
-            streams.iter().map(|_| PartitionState { owner: None, committed: 0 }).collect();
+        let processed: HashSet<_> = self
+            .log
+            .entries
+            .iter()
+            .map(|e| (e.worker, e.partition as usize, e.offset))
+            .collect();
+        let mut states: Vec<_> = streams
+            .iter()
+            .map(|_| PartitionState {
+                owner: None,
+                committed: 0,
+            })
+            .collect();
         let mut revisions = vec![0; streams.len()];
         let (mut commits, mut takeovers) = (0, 0);
         for (revision, message) in (1..).zip(self.read_stream(BUCKET_STREAM, Message::clone)) {
-            let Some((partition, new)) = PartitionState::parse(&message) else { continue };
+            let Some((partition, new)) = PartitionState::parse(&message) else {
+                continue;
+            };
             let old = &states[partition];
             let write = format!("partition {partition} changed from {old:?} to {new:?}");
-            assert!(new.committed >= old.committed, "the offset decreased: {write}");
+            assert!(
+                new.committed >= old.committed,
+                "the offset decreased: {write}"
+            );
             let claimed = new.owner.is_some() && new.owner != old.owner;
             if claimed && old.owner.is_some() {
                 takeovers += 1;
                 // A session that has been replaced can write again only through a new claim. Any
                 // other write of it would expect a revision from before its replacement.
-                let header = message.headers.as_ref().and_then(|h| h.get(EXPECTED_REVISION));
+                let header = message
+                    .headers
+                    .as_ref()
+                    .and_then(|h| h.get(EXPECTED_REVISION));
                 let expected = header.map(|value| value.as_str().parse().unwrap());
-                assert_eq!(expected, Some(revisions[partition]), "an outdated write: {write}");
+                assert_eq!(
+                    expected,
+                    Some(revisions[partition]),
+                    "an outdated write: {write}"
+                );
             }
             if new.committed > old.committed {
                 commits += 1;
-                assert!(!claimed && old.owner.is_some(), "the owner did not commit: {write}");
+                assert!(
+                    !claimed && old.owner.is_some(),
+                    "the owner did not commit: {write}"
+                );
                 let worker = old.worker().unwrap();
                 for offset in old.committed..new.committed {
                     let found = processed.contains(&(worker, partition, offset as u32));
@@ -613,13 +755,18 @@ impl<'a> Cluster<'a> {
     }
 
     fn owners(&self) -> Vec<PartitionOwner> {
-        wait_for("the owners", || self.block_on(self.publisher.group.owners()))
+        wait_for("the owners", || {
+            self.block_on(self.publisher.group.owners())
+        })
     }
 
     #[track_caller]
     fn block_on<F: IntoFuture>(&self, future: F) -> F::Output {
         let limited = async { tokio::time::timeout(WATCHDOG, future).await };
-        self.publisher.runtime.block_on(limited).expect("an operation timed out")
+        self.publisher
+            .runtime
+            .block_on(limited)
+            .expect("an operation timed out")
     }
 }
 
@@ -629,11 +776,18 @@ fn audit_log(entries: &[Entry], streams: &[Vec<u32>], departures: &[Departure]) 
     let mut last_rows = HashMap::new();
     for entry in entries {
         let stored = streams[entry.partition as usize].get(entry.offset as usize);
-        assert_eq!(stored, Some(&entry.row), "the stream differs from {entry:?}");
+        assert_eq!(
+            stored,
+            Some(&entry.row),
+            "the stream differs from {entry:?}"
+        );
         let is_first = seen.insert(entry.row);
         if let (true, Some(key)) = (is_first, &departures[entry.row as usize].tail_number) {
             let last = last_rows.insert(key, entry.row);
-            assert!(last < Some(entry.row), "{key} is out of order: {entry:?} after row {last:?}");
+            assert!(
+                last < Some(entry.row),
+                "{key} is out of order: {entry:?} after row {last:?}"
+            );
         }
     }
     assert_eq!(seen.len(), departures.len());

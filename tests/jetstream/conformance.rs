@@ -108,7 +108,13 @@ impl Fixture {
                     Broker::open_with_config(storage, support::broker_config())?
                 }
             };
-            test(&Self { backend, broker, _server: server, _directory: directory }).await
+            test(&Self {
+                backend,
+                broker,
+                _server: server,
+                _directory: directory,
+            })
+            .await
         });
     }
 
@@ -129,7 +135,11 @@ impl Fixture {
     }
 
     async fn drain(&self) {
-        assert!(self.broker.drain_async(WATCHDOG).await.is_ok(), "{:?}", self.broker.stats());
+        assert!(
+            self.broker.drain_async(WATCHDOG).await.is_ok(),
+            "{:?}",
+            self.broker.stats()
+        );
     }
 }
 
@@ -237,10 +247,16 @@ impl AnyGroup {
 /// A-2, A-42, A-43, A-75, B-38: the default and a chosen partitioner route as they do in memory.
 async fn keys_select_partitions(fixture: &Fixture) -> TestResult {
     let reference = Broker::new();
-    for (name, config) in [("default", keyed(5)), ("crc32", keyed(5).partitioner(Crc32::new()))] {
+    for (name, config) in [
+        ("default", keyed(5)),
+        ("crc32", keyed(5).partitioner(Crc32::new())),
+    ] {
         let expected = reference.create_topic(name, config.clone())?;
         let topic = fixture.topic(name, config).await?;
-        assert_eq!(either!(&topic, topic => (topic.name(), topic.partitions())), (name, 5));
+        assert_eq!(
+            either!(&topic, topic => (topic.name(), topic.partitions())),
+            (name, 5)
+        );
         for event in events(0..24) {
             let position = expected.publish(event)?;
             let partition = either!(&topic, topic => topic.partition_for(&event));
@@ -296,11 +312,15 @@ impl Inbox {
 async fn delivers(fixture: &Fixture, join: Join) -> TestResult {
     const COUNT: u64 = 48;
     let orders = [Order::Partition, Order::Key, Order::Shared];
-    let cases = orders.into_iter().flat_map(|order| [1, 2, 3, 1000].map(|size| (order, size)));
+    let cases = orders
+        .into_iter()
+        .flat_map(|order| [1, 2, 3, 1000].map(|size| (order, size)));
     let cases = try_join_all(cases.map(async |(order, capacity)| {
         let name = format!("{order:?}-{capacity}");
         let topic = fixture.topic(&name, keyed(2).capacity(capacity)).await?;
-        let config = Config::earliest().order(order).retry(RetryPolicy::immediate(2));
+        let config = Config::earliest()
+            .order(order)
+            .retry(RetryPolicy::immediate(2));
         let (group, inbox) = (topic.group("g", config).await?, Inbox::default());
         join(&group, "first", order, &inbox)?;
         join(&group, "second", order, &inbox)?;
@@ -316,7 +336,10 @@ async fn delivers(fixture: &Fixture, join: Join) -> TestResult {
             received.sort();
         }
         assert_once_in_key_order(&received, COUNT);
-        assert_eq!((stats.counters.acked, stats.counters.retried), (COUNT, COUNT.div_ceil(7)));
+        assert_eq!(
+            (stats.counters.acked, stats.counters.retried),
+            (COUNT, COUNT.div_ceil(7))
+        );
         assert!(stats.is_consistent(), "{stats:?}");
     }
     assert_clean(fixture.broker.close_async().await);
@@ -325,8 +348,10 @@ async fn delivers(fixture: &Fixture, join: Join) -> TestResult {
 
 /// A-4.
 async fn push_delivers(fixture: &Fixture) -> TestResult {
-    delivers(fixture, |group, name, _, inbox| group.subscribe(name, inbox.handler()).map(drop))
-        .await
+    delivers(fixture, |group, name, _, inbox| {
+        group.subscribe(name, inbox.handler()).map(drop)
+    })
+    .await
 }
 
 async fn batch_delivers(fixture: &Fixture) -> TestResult {
@@ -373,10 +398,15 @@ async fn pull_delivers(fixture: &Fixture) -> TestResult {
 async fn stream_delivers(fixture: &Fixture) -> TestResult {
     delivers(fixture, |group, name, _, inbox| {
         let mut handler = inbox.handler();
-        tokio::spawn(group.consumer(name)?.into_stream().for_each(move |delivery| {
-            let result = handler(delivery.as_record());
-            async { delivery.settle(result).unwrap() }
-        }));
+        tokio::spawn(
+            group
+                .consumer(name)?
+                .into_stream()
+                .for_each(move |delivery| {
+                    let result = handler(delivery.as_record());
+                    async { delivery.settle(result).unwrap() }
+                }),
+        );
         Ok(())
     })
     .await
@@ -399,7 +429,9 @@ async fn run_delivers(fixture: &Fixture) -> TestResult {
 
 /// B-18: in key order, a record waits for its own key only.
 async fn key_order_delays_only_one_key(fixture: &Fixture) -> TestResult {
-    let (topic, group) = fixture.filled(0, Config::earliest().order(Order::Key)).await?;
+    let (topic, group) = fixture
+        .filled(0, Config::earliest().order(Order::Key))
+        .await?;
     assert_eq!(event(0).key, event(16).key);
     topic.publish_all([0, 16, 1]).await?;
     let mut consumer = group.consumer("m")?;
@@ -429,8 +461,14 @@ async fn start_positions(fixture: &Fixture) -> TestResult {
     let (topic, _) = fixture.filled(10, Config::earliest()).await?;
 
     // This creates nothing, so the first group below can have the same name and another start.
-    let beyond = topic.group("g0", Config::new(StartAt::Offset(11))).await.map(drop);
-    assert!(matches!(beyond, Err(Error::OffsetOutOfRange { offset: 11, .. })), "{beyond:?}");
+    let beyond = topic
+        .group("g0", Config::new(StartAt::Offset(11)))
+        .await
+        .map(drop);
+    assert!(
+        matches!(beyond, Err(Error::OffsetOutOfRange { offset: 11, .. })),
+        "{beyond:?}"
+    );
 
     let mut groups = Vec::new();
     for (start, first) in [
@@ -471,7 +509,9 @@ async fn start_and_seek_by_time(fixture: &Fixture) -> TestResult {
         tokio::time::sleep(millis(2)).await;
     }
     let (time, offset) = times[1];
-    let late = topic.group("late", Config::new(StartAt::Time(time))).await?;
+    let late = topic
+        .group("late", Config::new(StartAt::Time(time)))
+        .await?;
     assert_eq!(receive(&mut late.consumer("m")?).await?.0, offset);
 
     let future = StartAt::Time(time.saturating_add(100 * WATCHDOG));
@@ -488,39 +528,65 @@ async fn retry_keeps_order(fixture: &Fixture) -> TestResult {
     let (sender, calls) = mpsc::channel();
     group.subscribe("m", move |event: Record<'_, Event>| {
         sender.send((event.id, event.attempt()))?;
-        if event.id == 0 && event.attempt() < 3 { Err("not yet".into()) } else { Ok(()) }
+        if event.id == 0 && event.attempt() < 3 {
+            Err("not yet".into())
+        } else {
+            Ok(())
+        }
     })?;
     fixture.drain().await;
-    assert_eq!(calls.try_iter().collect::<Vec<_>>(), [(0, 1), (0, 2), (0, 3), (1, 1)]);
-    assert_eq!((group.stats().counters.retried, group.dead_letters().await?.len()), (2, 0));
+    assert_eq!(
+        calls.try_iter().collect::<Vec<_>>(),
+        [(0, 1), (0, 2), (0, 3), (1, 1)]
+    );
+    assert_eq!(
+        (
+            group.stats().counters.retried,
+            group.dead_letters().await?.len()
+        ),
+        (2, 0)
+    );
     Ok(())
 }
 
 /// B-7: a nack and a drop use an attempt, and a release does not.
 async fn nack_and_drop_redeliver(fixture: &Fixture) -> TestResult {
-    let (_topic, group) =
-        fixture.filled(2, Config::earliest().retry(RetryPolicy::unlimited())).await?;
+    let (_topic, group) = fixture
+        .filled(2, Config::earliest().retry(RetryPolicy::unlimited()))
+        .await?;
     let mut consumer = group.consumer("m")?;
     receive(&mut consumer).await?.1.nack("failed")?;
     drop(receive(&mut consumer).await?);
     receive(&mut consumer).await?.1.release()?;
     let batch = consumer.recv_async(1).await?;
-    assert_eq!(batch.iter().map(|event| (event.id, event.attempt())).next(), Some((0, 3)));
+    assert_eq!(
+        batch.iter().map(|event| (event.id, event.attempt())).next(),
+        Some((0, 3))
+    );
     Ok(())
 }
 
 /// A-56, C-25.
 async fn panic_is_a_failure(fixture: &Fixture) -> TestResult {
-    let (_topic, group) =
-        fixture.filled(3, Config::earliest().retry(RetryPolicy::immediate(2))).await?;
+    let (_topic, group) = fixture
+        .filled(3, Config::earliest().retry(RetryPolicy::immediate(2)))
+        .await?;
     group.subscribe("m", |event: Record<'_, Event>| {
         assert!(event.id != 1, "a bug in the handler");
         Ok(())
     })?;
     fixture.drain().await;
-    let [dead] = &group.dead_letters().await?[..] else { panic!("expected one dead letter") };
-    assert_eq!((dead.payload(), dead.attempts(), dead.kind()), (Some(&event(1)), 2, "Panic"));
-    assert!(dead.error().to_string().contains("a bug in the handler"), "{dead}");
+    let [dead] = &group.dead_letters().await?[..] else {
+        panic!("expected one dead letter")
+    };
+    assert_eq!(
+        (dead.payload(), dead.attempts(), dead.kind()),
+        (Some(&event(1)), 2, "Panic")
+    );
+    assert!(
+        dead.error().to_string().contains("a bug in the handler"),
+        "{dead}"
+    );
     assert_eq!(group.stats().counters.acked, 2);
     Ok(())
 }
@@ -528,7 +594,9 @@ async fn panic_is_a_failure(fixture: &Fixture) -> TestResult {
 /// B-8, B-E5.
 async fn expired_lease_fences_ack(fixture: &Fixture) -> TestResult {
     let config = Config::earliest().order(Order::Shared).lease(millis(50));
-    let (_topic, group) = fixture.filled(1, config.retry(RetryPolicy::unlimited())).await?;
+    let (_topic, group) = fixture
+        .filled(1, config.retry(RetryPolicy::unlimited()))
+        .await?;
     let (mut slow, mut healthy) = (group.consumer("slow")?, group.consumer("healthy")?);
     let (_, late) = receive(&mut slow).await?;
     let batch = healthy.recv_async(1).await?;
@@ -559,18 +627,49 @@ async fn dead_letter_has_payload_and_error(fixture: &Fixture) -> TestResult {
     let summary = |dead: &DeadLetter<Event>| {
         assert_eq!((dead.topic(), dead.group()), ("t", "g"));
         assert!((before..=fixture.broker.now()).contains(&dead.failed_at()));
-        (dead.position(), dead.payload().copied(), dead.attempts(), dead.error().to_string())
+        (
+            dead.position(),
+            dead.payload().copied(),
+            dead.attempts(),
+            dead.error().to_string(),
+        )
     };
     // JetStream stores the error in a header, which cannot contain a line break.
-    let line_break = if fixture.backend == Backend::JetStream { "  " } else { "\r\n" };
+    let line_break = if fixture.backend == Backend::JetStream {
+        "  "
+    } else {
+        "\r\n"
+    };
     let expected = [
-        (at(0, 1), Some(event(1)), 3, "invalid digit found in string".to_owned()),
-        (at(0, 2), Some(event(2)), 1, format!("première ligne{line_break}second: line")),
+        (
+            at(0, 1),
+            Some(event(1)),
+            3,
+            "invalid digit found in string".to_owned(),
+        ),
+        (
+            at(0, 2),
+            Some(event(2)),
+            1,
+            format!("première ligne{line_break}second: line"),
+        ),
     ];
     assert_eq!(dead.iter().map(summary).collect::<Vec<_>>(), expected);
-    assert!(dead[0].kind().ends_with("ParseIntError"), "{}", dead[0].kind());
+    assert!(
+        dead[0].kind().ends_with("ParseIntError"),
+        "{}",
+        dead[0].kind()
+    );
     assert!(other.take_dead_letters().await?.is_empty());
-    assert_eq!(group.take_dead_letters().await?.iter().map(summary).collect::<Vec<_>>(), expected);
+    assert_eq!(
+        group
+            .take_dead_letters()
+            .await?
+            .iter()
+            .map(summary)
+            .collect::<Vec<_>>(),
+        expected
+    );
     assert!(group.dead_letters().await?.is_empty());
     Ok(())
 }
@@ -581,11 +680,19 @@ async fn hook_receives_dead_letters(fixture: &Fixture) -> TestResult {
     let config = Config::earliest().retry(RetryPolicy::immediate(1));
     let config = config.on_dead_letter(move |dead| sender.send(dead).unwrap());
     let (_topic, group) = fixture.filled(3, config).await?;
-    group.subscribe("m", FlakyHandler::new(0).poison(|event: &Event| event.id == 1).handler())?;
+    group.subscribe(
+        "m",
+        FlakyHandler::new(0)
+            .poison(|event: &Event| event.id == 1)
+            .handler(),
+    )?;
     fixture.drain().await;
     assert_eq!(group.dead_letters().await?.len(), 1);
     assert_clean(fixture.broker.close_async().await);
-    let hooked: Vec<_> = hooked.try_iter().map(|d| (d.position(), d.payload().copied())).collect();
+    let hooked: Vec<_> = hooked
+        .try_iter()
+        .map(|d| (d.position(), d.payload().copied()))
+        .collect();
     assert_eq!(hooked, [(at(0, 1), Some(event(1)))]);
     Ok(())
 }
@@ -593,13 +700,17 @@ async fn hook_receives_dead_letters(fixture: &Fixture) -> TestResult {
 /// C-18.
 async fn redrive_keeps_failures(fixture: &Fixture) -> TestResult {
     let (_topic, group) = fixture.filled(3, Config::earliest()).await?;
-    group.subscribe("m", |_: Record<'_, Event>| Err(Failure::reject("unavailable")))?;
+    group.subscribe("m", |_: Record<'_, Event>| {
+        Err(Failure::reject("unavailable"))
+    })?;
     fixture.drain().await;
 
     let handler = FlakyHandler::new(0).poison(|event: &Event| event.id == 1);
     assert_eq!(group.redrive(handler.handler()).await?, 2);
     assert_eq!(handler.payloads(), events([0, 2]));
-    let [dead] = &group.dead_letters().await?[..] else { panic!("expected one dead letter") };
+    let [dead] = &group.dead_letters().await?[..] else {
+        panic!("expected one dead letter")
+    };
     // JetStream leaves the stored message as it is, so it still describes the first failure.
     let (attempts, error) = match fixture.backend {
         Backend::JetStream => (1, "unavailable"),
@@ -622,12 +733,17 @@ async fn redrive_keeps_failures(fixture: &Fixture) -> TestResult {
 
 /// C-E3: the group also commits the filtered records at the end of the log.
 async fn filter_skips_records(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture.filled(9, Config::earliest().filter(|e| e.id % 3 == 0)).await?;
+    let (_topic, group) = fixture
+        .filled(9, Config::earliest().filter(|e| e.id % 3 == 0))
+        .await?;
     let inbox = RecordingHandler::new();
     group.subscribe("m", inbox.handler())?;
     fixture.drain().await;
     assert_eq!(inbox.payloads(), events([0, 3, 6]));
-    assert_eq!((group.stats().counters.filtered, group.lag().await?), (6, 0));
+    assert_eq!(
+        (group.stats().counters.filtered, group.lag().await?),
+        (6, 0)
+    );
     Ok(())
 }
 
@@ -636,9 +752,15 @@ async fn conflation_delivers_newest(fixture: &Fixture) -> TestResult {
     let mut consumer = group.consumer("m")?;
     topic.publish_all([0, 16, 1, 32]).await?;
     // A remote group conflates only the records that this process has fetched.
-    wait_until("the records arrive", async || group.stats().partitions[0].end == 4).await;
+    wait_until("the records arrive", async || {
+        group.stats().partitions[0].end == 4
+    })
+    .await;
     assert_eq!(consume(&mut consumer, 2).await?, [1, 32]);
-    assert_eq!((group.stats().counters.conflated, group.lag().await?), (2, 0));
+    assert_eq!(
+        (group.stats().counters.conflated, group.lag().await?),
+        (2, 0)
+    );
     Ok(())
 }
 
@@ -651,7 +773,10 @@ async fn pause_stops_delivery(fixture: &Fixture) -> TestResult {
     topic.publish_all(1..3).await?;
     wait_until("the records arrive", async || group.stats().lag == 2).await;
     assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Empty));
-    assert_eq!(either!(&group, group => group.diagnose(0)?.status), PartitionStatus::Paused);
+    assert_eq!(
+        either!(&group, group => group.diagnose(0)?.status),
+        PartitionStatus::Paused
+    );
     either!(&group, group => group.resume());
     assert_eq!(consume(&mut consumer, 2).await?, [1, 2]);
     Ok(())
@@ -680,7 +805,10 @@ async fn seek_clamps_and_fences(fixture: &Fixture) -> TestResult {
 /// A-67, A-78.
 async fn replay_redelivers_all_partitions(fixture: &Fixture) -> TestResult {
     let topic = fixture.topic("t", keyed(3)).await?;
-    let (group, inbox) = (topic.group("g", Config::earliest()).await?, RecordingHandler::new());
+    let (group, inbox) = (
+        topic.group("g", Config::earliest()).await?,
+        RecordingHandler::new(),
+    );
     group.subscribe("m", inbox.handler())?;
     topic.publish_all(0..40).await?;
     fixture.drain().await;
@@ -693,7 +821,9 @@ async fn replay_redelivers_all_partitions(fixture: &Fixture) -> TestResult {
 
 /// A-68, B-31.
 async fn lag_follows_oldest_unacked(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture.filled(5, Config::earliest().order(Order::Shared)).await?;
+    let (_topic, group) = fixture
+        .filled(5, Config::earliest().order(Order::Shared))
+        .await?;
     assert_eq!(group.lag().await?, 5);
     let mut consumer = group.consumer("m")?;
     consume(&mut consumer, 1).await?;
@@ -724,7 +854,10 @@ async fn drain_waits_for_acks(fixture: &Fixture) -> TestResult {
     let (_topic, group) = fixture.filled(1, Config::earliest()).await?;
     let mut consumer = group.consumer("m")?;
     let (_, receipt) = receive(&mut consumer).await?;
-    assert!(matches!(fixture.broker.drain_async(millis(200)).await, Err(Error::TimedOut)));
+    assert!(matches!(
+        fixture.broker.drain_async(millis(200)).await,
+        Err(Error::TimedOut)
+    ));
     receipt.ack()?;
     fixture.drain().await;
     Ok(())
@@ -734,9 +867,14 @@ async fn drain_waits_for_acks(fixture: &Fixture) -> TestResult {
 async fn close_delivers_accepted_records(fixture: &Fixture) -> TestResult {
     let topic = fixture.topic("t", keyed(4)).await?;
     let inbox = RecordingHandler::new();
-    topic.group("g", Config::earliest()).await?.subscribe("m", inbox.handler())?;
-    let mut idle =
-        topic.group("idle", Config::earliest().filter(|_| false)).await?.consumer("m")?;
+    topic
+        .group("g", Config::earliest())
+        .await?
+        .subscribe("m", inbox.handler())?;
+    let mut idle = topic
+        .group("idle", Config::earliest().filter(|_| false))
+        .await?
+        .consumer("m")?;
     let idle = tokio::spawn(async move { idle.recv_async(1).await.err() });
     for event in events(0..200) {
         either!(&topic, topic => drop(topic.publish(event)?));
@@ -751,9 +889,14 @@ async fn close_delivers_accepted_records(fixture: &Fixture) -> TestResult {
 /// A-12: a stage forwards its backlog during the close, through a topic of capacity 2.
 async fn close_drains_pipeline(fixture: &Fixture) -> TestResult {
     let (_topic, stage) = fixture.filled(50, Config::earliest()).await?;
-    let (results, inbox) =
-        (fixture.topic("r", keyed(2).capacity(2)).await?, RecordingHandler::new());
-    results.group("sink", Config::earliest()).await?.subscribe("m", inbox.handler())?;
+    let (results, inbox) = (
+        fixture.topic("r", keyed(2).capacity(2)).await?,
+        RecordingHandler::new(),
+    );
+    results
+        .group("sink", Config::earliest())
+        .await?
+        .subscribe("m", inbox.handler())?;
     // A handler publishes to a remote topic directly, and to a local one through an `Output`.
     let output = match results {
         Local(results) => Local(either!(&stage, stage => stage.output(&results)?)),
@@ -779,7 +922,11 @@ async fn close_timeout_reports_unacked(fixture: &Fixture) -> TestResult {
     group.subscribe("m", stuck.handler())?;
     assert!(stuck.wait_for(1, WATCHDOG));
     let report = fixture.broker.close_timeout_async(millis(50)).await;
-    assert_eq!((report.is_drained(), report.unacked()), (false, 3), "{report}");
+    assert_eq!(
+        (report.is_drained(), report.unacked()),
+        (false, 3),
+        "{report}"
+    );
     Ok(())
 }
 
@@ -787,7 +934,10 @@ async fn close_timeout_reports_unacked(fixture: &Fixture) -> TestResult {
 async fn publish_errors_return_value(fixture: &Fixture) -> TestResult {
     let topic = fixture.topic("t", keyed(2)).await?;
     let error = either!(&topic, topic => topic.publish_to(2, event(1)).unwrap_err());
-    assert!(matches!(error, PublishError::PartitionNotFound { partition: 2, .. }), "{error}");
+    assert!(
+        matches!(error, PublishError::PartitionNotFound { partition: 2, .. }),
+        "{error}"
+    );
     assert_eq!(error.into_value(), event(1));
 
     assert_clean(fixture.broker.close_async().await);
@@ -808,20 +958,44 @@ async fn publish_errors_return_value(fixture: &Fixture) -> TestResult {
 /// A-60, A-63, A-65, B-19, B-20.
 async fn invalid_calls_fail(fixture: &Fixture) -> TestResult {
     let (topic, group) = fixture.filled(1, Config::earliest()).await?;
-    assert!(matches!(fixture.topic("t", keyed(1)).await, Err(Error::TopicExists(_))));
-    assert!(matches!(fixture.topic("u", keyed(0)).await, Err(Error::InvalidConfig { .. })));
-    assert!(matches!(topic.group("", Config::latest()).await, Err(Error::InvalidConfig { .. })));
-    assert!(matches!(group.seek(1, StartAt::Latest).await, Err(Error::PartitionNotFound(1))));
+    assert!(matches!(
+        fixture.topic("t", keyed(1)).await,
+        Err(Error::TopicExists(_))
+    ));
+    assert!(matches!(
+        fixture.topic("u", keyed(0)).await,
+        Err(Error::InvalidConfig { .. })
+    ));
+    assert!(matches!(
+        topic.group("", Config::latest()).await,
+        Err(Error::InvalidConfig { .. })
+    ));
+    assert!(matches!(
+        group.seek(1, StartAt::Latest).await,
+        Err(Error::PartitionNotFound(1))
+    ));
 
     // Creating a group again returns the existing one.
-    let (member, same) = (group.consumer("m")?, topic.group("g", Config::latest()).await?);
-    assert!(matches!(same.consumer("m"), Err(Error::MemberExists { .. })));
+    let (member, same) = (
+        group.consumer("m")?,
+        topic.group("g", Config::latest()).await?,
+    );
+    assert!(matches!(
+        same.consumer("m"),
+        Err(Error::MemberExists { .. })
+    ));
     assert_eq!(same.lag().await?, 1);
 
     drop(member);
     fixture.broker.close_async().await;
-    assert!(matches!(topic.group("late", Config::latest()).await, Err(Error::Closed)));
-    assert!(matches!(fixture.topic("late", keyed(1)).await, Err(Error::Closed)));
+    assert!(matches!(
+        topic.group("late", Config::latest()).await,
+        Err(Error::Closed)
+    ));
+    assert!(matches!(
+        fixture.topic("late", keyed(1)).await,
+        Err(Error::Closed)
+    ));
     Ok(())
 }
 
@@ -832,7 +1006,10 @@ async fn slow_group_blocks_only_memory_topic(fixture: &Fixture) -> TestResult {
     topic.publish_all(0..2).await?;
     if fixture.backend == Backend::Memory {
         let error = either!(&topic, topic => topic.try_publish(event(2)).unwrap_err());
-        assert!(matches!(error, PublishError::Full { value, .. } if value == event(2)), "{error}");
+        assert!(
+            matches!(error, PublishError::Full { value, .. } if value == event(2)),
+            "{error}"
+        );
     } else {
         topic.publish_all(2..20).await?;
         assert_eq!(consume(&mut consumer, 20).await?, Vec::from_iter(0..20));

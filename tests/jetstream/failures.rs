@@ -59,7 +59,9 @@ fn wrong_password_is_unauthorized() {
         assert_eq!(storage_kind(log_in("wrong").await), Kind::Unauthorized);
 
         let broker = Broker::new();
-        broker.connect(log_in("right").await?, settings("a")).await?;
+        broker
+            .connect(log_in("right").await?, settings("a"))
+            .await?;
         publish(&open(&broker, keyed(1)).await?, [0]).await
     });
 }
@@ -71,7 +73,9 @@ fn server_or_account_without_jetstream_is_reported() {
                         b { jetstream: enabled } }\nno_auth_user: a";
         for config in ["jetstream: false", accounts] {
             let server = Server::start_with(nats::binary(), config);
-            let result = Broker::new().connect(client(&server.url()).await?, settings("a")).await;
+            let result = Broker::new()
+                .connect(client(&server.url()).await?, settings("a"))
+                .await;
             assert_eq!(storage_kind(result), Kind::JetStreamDisabled, "{config}");
         }
         Ok(())
@@ -82,13 +86,21 @@ fn server_or_account_without_jetstream_is_reported() {
 fn old_server_is_rejected() {
     let binary = nats::install_dir().join("old/nats-server");
     if !binary.exists() {
-        return eprintln!("skipped: {} is missing; run scripts/install-nats", binary.display());
+        return eprintln!(
+            "skipped: {} is missing; run scripts/install-nats",
+            binary.display()
+        );
     }
     run(async {
         let server = Server::start_with(binary, "");
-        let result = Broker::new().connect(client(&server.url()).await?, settings("a")).await;
+        let result = Broker::new()
+            .connect(client(&server.url()).await?, settings("a"))
+            .await;
         let message = result.clone().unwrap_err().to_string();
-        assert!(message.contains("2.9.10") && message.contains("2.10.27"), "{message}");
+        assert!(
+            message.contains("2.9.10") && message.contains("2.10.27"),
+            "{message}"
+        );
         assert_eq!(storage_kind(result), Kind::ServerTooOld);
         Ok(())
     });
@@ -111,7 +123,13 @@ fn different_topic_settings_are_rejected() {
             assert_eq!(storage_kind(open(&second, config).await), expected);
         }
         // The attempts changed nothing, and the capacity is a setting of each process.
-        assert!(Admin::connect(&server).await?.state("ringlog_t_2").await.is_err());
+        assert!(
+            Admin::connect(&server)
+                .await?
+                .state("ringlog_t_2")
+                .await
+                .is_err()
+        );
         let topic = open(&second, keyed(2).capacity(7)).await?;
         assert_eq!(topic.publish(event(0))?.await?.offset, 1);
         Ok(())
@@ -125,19 +143,30 @@ fn foreign_stream_is_rejected() {
         let admin = Admin::connect(&server).await?;
         let broker = connect(&server.url(), settings("a")).await?;
         open(&broker, keyed(1)).await?;
-        let ours = admin.context.get_stream("ringlog_t_0").await?.cached_info().config.clone();
+        let ours = admin
+            .context
+            .get_stream("ringlog_t_0")
+            .await?
+            .cached_info()
+            .config
+            .clone();
 
         type Change = fn(&mut Config);
         let changes: [(&str, Change); 4] = [
             ("subjects", |config| config.subjects = vec!["other".into()]),
-            ("retention", |config| config.retention = RetentionPolicy::WorkQueue),
+            ("retention", |config| {
+                config.retention = RetentionPolicy::WorkQueue
+            }),
             ("deletes", |config| config.deny_delete = false),
             ("limit", |config| config.max_messages = 10),
         ];
         for (name, change) in changes {
             let (stream, subject) = (format!("ringlog_{name}_0"), format!("ringlog.{name}.0"));
-            let mut config =
-                Config { name: stream.clone(), subjects: vec![subject], ..ours.clone() };
+            let mut config = Config {
+                name: stream.clone(),
+                subjects: vec![subject],
+                ..ours.clone()
+            };
             change(&mut config);
             admin.context.create_stream(config).await?;
             let result = broker.remote_topic(name, keyed(1).durable()).await;
@@ -167,8 +196,12 @@ fn oversized_record_is_returned() {
         let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
         let topic = broker.remote_topic("t", config).await?;
         // The server's limit includes the headers, so this record is too large.
-        let Err(PublishError::TooLarge { value, weight, max_bytes, .. }) =
-            topic.publish(vec![7; 4096])
+        let Err(PublishError::TooLarge {
+            value,
+            weight,
+            max_bytes,
+            ..
+        }) = topic.publish(vec![7; 4096])
         else {
             panic!("the record was not rejected as too large");
         };
@@ -191,7 +224,11 @@ fn unencodable_record_is_returned() {
     impl Codec<Event> for EvenOnly {
         fn encode(&self, value: &Event, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
             assert!(value.id != 3, "a bug in the codec");
-            if value.id == 1 { Err("odd".into()) } else { Json.encode(value, buffer) }
+            if value.id == 1 {
+                Err("odd".into())
+            } else {
+                Json.encode(value, buffer)
+            }
         }
 
         fn decode(&self, bytes: &[u8]) -> Result<Event, CodecError> {
@@ -202,7 +239,9 @@ fn unencodable_record_is_returned() {
     run(async {
         let server = Server::start();
         let broker = connect(&server.url(), settings("a")).await?;
-        let topic = broker.remote_topic("t", keyed(1).capacity(1).durable_with(EvenOnly)).await?;
+        let topic = broker
+            .remote_topic("t", keyed(1).capacity(1).durable_with(EvenOnly))
+            .await?;
         for id in [1, 3] {
             let Err(PublishError::Storage { value, error }) = topic.publish(event(id)) else {
                 panic!("the record was not rejected");
@@ -223,22 +262,34 @@ fn undecodable_record_stops_partition_until_seek() {
         let broker = connect(&server.url(), settings("a")).await?;
         let topic = open(&broker, keyed(2)).await?;
         topic.publish_to(0, event(0))?.await?;
-        admin.context.publish("ringlog.t.0", "not JSON".into()).await?.await?;
+        admin
+            .context
+            .publish("ringlog.t.0", "not JSON".into())
+            .await?
+            .await?;
         topic.publish_to(0, event(2))?.await?;
 
         let group = topic.group("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("m")?;
         assert_eq!(consume(&mut consumer, 1).await?, [0]);
-        assert_eq!(consumer.recv_async(1).await.err(), Some(RecvError::Storage(Kind::Decode)));
+        assert_eq!(
+            consumer.recv_async(1).await.err(),
+            Some(RecvError::Storage(Kind::Decode))
+        );
         let diagnosis = group.diagnose(0)?;
-        assert_eq!((diagnosis.status, diagnosis.offset), (PartitionStatus::StorageFailed, 1));
+        assert_eq!(
+            (diagnosis.status, diagnosis.offset),
+            (PartitionStatus::StorageFailed, 1)
+        );
         assert_eq!(broker.storage_errors()[0].kind(), Kind::Decode);
         assert_eq!(group.lag().await?, 2);
 
         // The other partition continues.
         topic.publish_to(1, event(3))?.await?;
-        wait_until("it delivers", async || consume(&mut consumer, 1).await.ok() == Some(vec![3]))
-            .await;
+        wait_until("it delivers", async || {
+            consume(&mut consumer, 1).await.ok() == Some(vec![3])
+        })
+        .await;
 
         group.seek(0, StartAt::Offset(2)).await?;
         assert_eq!(consume(&mut consumer, 1).await?, [2]);
@@ -251,7 +302,10 @@ fn undecodable_record_stops_partition_until_seek() {
 fn assert_invalid<T: Debug>(result: Result<T, Error>, expected: &str) {
     let is_invalid =
         matches!(&result, Err(Error::InvalidConfig { field, .. }) if *field == expected);
-    assert!(is_invalid, "expected {expected} to be invalid, got {result:?}");
+    assert!(
+        is_invalid,
+        "expected {expected} to be invalid, got {result:?}"
+    );
 }
 
 #[test]
@@ -261,34 +315,66 @@ fn unsupported_settings_are_rejected() {
         let (broker, client) = (Broker::new(), client(&server.url()).await?);
         assert_invalid(open(&broker, keyed(1)).await, "broker");
         let config = settings("a").session_timeout(millis(499));
-        assert_invalid(broker.connect(client.clone(), config).await, "session_timeout");
+        assert_invalid(
+            broker.connect(client.clone(), config).await,
+            "session_timeout",
+        );
         broker.connect(client.clone(), settings("a")).await?;
         assert_invalid(broker.connect(client, settings("a")).await, "client");
 
         for name in ["", "a.b", "a b", "a*", "é"] {
-            assert_invalid(broker.remote_topic(name, keyed(1).durable()).await, "topic name");
+            assert_invalid(
+                broker.remote_topic(name, keyed(1).durable()).await,
+                "topic name",
+            );
         }
         assert_invalid(broker.remote_topic("t", keyed(1)).await, "durable");
         let priorities = TopicConfig::new().priorities([2, 1], |_| 0);
         assert_invalid(open(&broker, priorities).await, "priorities");
-        assert_invalid(open(&broker, keyed(1).max_bytes(100, |_| 1)).await, "max_bytes");
+        assert_invalid(
+            open(&broker, keyed(1).max_bytes(100, |_| 1)).await,
+            "max_bytes",
+        );
 
         let topic = open(&broker, keyed(2)).await?;
         let group = topic.group("g", GroupConfig::earliest()).await?;
-        assert_invalid(topic.group("a.b", GroupConfig::earliest()).await, "group name");
+        assert_invalid(
+            topic.group("a.b", GroupConfig::earliest()).await,
+            "group name",
+        );
         for (config, field) in [
             (GroupConfig::earliest().after(["g"]), "after"),
-            (GroupConfig::earliest().overflow(Overflow::DropOldest(1)), "overflow"),
-            (GroupConfig::earliest().offset_store(MemoryOffsetStore::new()), "offset_store"),
+            (
+                GroupConfig::earliest().overflow(Overflow::DropOldest(1)),
+                "overflow",
+            ),
+            (
+                GroupConfig::earliest().offset_store(MemoryOffsetStore::new()),
+                "offset_store",
+            ),
             (GroupConfig::earliest().ephemeral(), "ephemeral"),
-            (GroupConfig::earliest().dead_letter_capacity(1024), "dead_letter_capacity"),
+            (
+                GroupConfig::earliest().dead_letter_capacity(1024),
+                "dead_letter_capacity",
+            ),
         ] {
             assert_invalid(topic.group("h", config).await, field);
         }
-        assert_invalid(topic.group("g", GroupConfig::earliest().filter(|_| true)).await, "filter");
+        assert_invalid(
+            topic
+                .group("g", GroupConfig::earliest().filter(|_| true))
+                .await,
+            "filter",
+        );
         assert_eq!(topic.find_group("g").await?.name(), "g");
-        assert!(matches!(topic.find_group("h").await, Err(Error::GroupNotFound(_))));
-        assert_invalid(group.consumer(MemberConfig::new("m").partitions([0])), "partitions");
+        assert!(matches!(
+            topic.find_group("h").await,
+            Err(Error::GroupNotFound(_))
+        ));
+        assert_invalid(
+            group.consumer(MemberConfig::new("m").partitions([0])),
+            "partitions",
+        );
         Ok(())
     });
 }

@@ -39,7 +39,11 @@ impl Process {
     ) -> TestResult<Self> {
         let broker = connect(url, settings).await?;
         let topic = open(&broker, topic).await?;
-        Ok(Self { group: topic.group("g", group).await?, topic, broker })
+        Ok(Self {
+            group: topic.group("g", group).await?,
+            topic,
+            broker,
+        })
     }
 
     fn join(&self, inbox: &RecordingHandler<Event>) -> TestResult<Subscription> {
@@ -47,7 +51,11 @@ impl Process {
     }
 
     async fn drain(&self) {
-        assert!(self.broker.drain_async(WATCHDOG).await.is_ok(), "{:?}", self.group.owners().await);
+        assert!(
+            self.broker.drain_async(WATCHDOG).await.is_ok(),
+            "{:?}",
+            self.group.owners().await
+        );
     }
 
     /// Waits until the partitions are spread evenly over `names`, and returns their owners.
@@ -56,8 +64,13 @@ impl Process {
         let even = partitions / names.len()..=partitions.div_ceil(names.len());
         wait_until(&format!("{names:?} share the partitions"), async || {
             let current = self.group.owners().await.unwrap_or_default();
-            owners = current.into_iter().filter_map(|owner| owner.process).collect();
-            let counts = names.iter().map(|name| owners.iter().filter(|o| o == name).count());
+            owners = current
+                .into_iter()
+                .filter_map(|owner| owner.process)
+                .collect();
+            let counts = names
+                .iter()
+                .map(|name| owners.iter().filter(|o| o == name).count());
             counts.clone().sum::<usize>() == partitions && counts.clone().all(|n| even.contains(&n))
         })
         .await;
@@ -70,10 +83,21 @@ impl Process {
 async fn wait_for_heartbeats(admin: &Admin) {
     let heartbeats = async || -> Vec<u64> {
         let sessions = admin.entry("g.sessions").await.unwrap();
-        sessions.as_object().unwrap().values().map(|s| s["heartbeat"].as_u64().unwrap()).collect()
+        sessions
+            .as_object()
+            .unwrap()
+            .values()
+            .map(|s| s["heartbeat"].as_u64().unwrap())
+            .collect()
     };
     let before = heartbeats().await;
-    let advanced = async || heartbeats().await.iter().zip(&before).all(|(new, old)| *new > old + 1);
+    let advanced = async || {
+        heartbeats()
+            .await
+            .iter()
+            .zip(&before)
+            .all(|(new, old)| *new > old + 1)
+    };
     wait_until("the processes send heartbeats", advanced).await;
 }
 
@@ -101,7 +125,10 @@ fn partitions_are_spread_evenly_and_processed_by_their_owners() {
             let mut positions = inbox.positions();
             positions.sort_by_key(|position| position.partition);
             let owned = (0..8).filter(|&partition| owners[partition as usize] == *name);
-            assert_eq!(positions, owned.map(|partition| at(partition, 0)).collect::<Vec<_>>());
+            assert_eq!(
+                positions,
+                owned.map(|partition| at(partition, 0)).collect::<Vec<_>>()
+            );
         }
         Ok(())
     });
@@ -167,9 +194,18 @@ fn handover_waits_for_records_in_flight() {
         b.join(&inbox)?;
         let admin = Admin::connect(&server).await?;
         let sessions = async || admin.entry("g.sessions").await.unwrap();
-        wait_until("b joins", async || sessions().await.as_object().unwrap().len() == 2).await;
+        wait_until("b joins", async || {
+            sessions().await.as_object().unwrap().len() == 2
+        })
+        .await;
         wait_for_heartbeats(&admin).await;
-        assert!(a.group.owners().await?.iter().all(|o| o.process.as_deref() == Some("a")));
+        assert!(
+            a.group
+                .owners()
+                .await?
+                .iter()
+                .all(|o| o.process.as_deref() == Some("a"))
+        );
 
         receipts.into_iter().try_for_each(|receipt| receipt.ack())?;
         a.wait_for_spread(&["a", "b"]).await;
@@ -215,8 +251,9 @@ fn disconnected_process_loses_partitions_and_rejoins() {
 fn restarted_process_resumes_at_committed_offset() {
     run(async {
         let mut server = Server::start();
-        for (round, start) in
-            [StartAt::Earliest, StartAt::Latest, StartAt::Earliest].iter().enumerate()
+        for (round, start) in [StartAt::Earliest, StartAt::Latest, StartAt::Earliest]
+            .iter()
+            .enumerate()
         {
             let config = GroupConfig::new(*start);
             let process = Process::with(&server.url(), settings("a"), keyed(1), config).await?;
@@ -258,7 +295,11 @@ fn stalled_owner_stops_delivering_and_its_commit_is_refused() {
         let (proxy, admin) = (Proxy::start(&server.url()), Admin::connect(&server).await?);
         let a = Process::new(&proxy.url(), short_timeouts("a"), 1).await?;
         let b = Process::new(&server.url(), settings("b"), 1).await?;
-        admin.update("KV_ringlog_t", |config| config.max_messages_per_subject = 1000).await?;
+        admin
+            .update("KV_ringlog_t", |config| {
+                config.max_messages_per_subject = 1000
+            })
+            .await?;
         let mut writes = admin.client.subscribe("$KV.ringlog_t.g.0").await?;
         publish(&b.topic, 0..10).await?;
         let mut stalled = a.group.consumer("m")?;
@@ -267,7 +308,10 @@ fn stalled_owner_stops_delivering_and_its_commit_is_refused() {
         let stale = batch.offsets().end;
         // Right after a commit, the owner has no reason to read its entry. Its next request for
         // the partition is therefore the commit of this batch, which stays in the proxy.
-        wait_until("a commits", async || admin.committed("g").await.unwrap() == 1).await;
+        wait_until("a commits", async || {
+            admin.committed("g").await.unwrap() == 1
+        })
+        .await;
         assert_eq!(a.group.lag().await?, 9);
         proxy.stall(Direction::ToServer);
         batch.ack()?;
@@ -335,7 +379,10 @@ fn commit_waits_until_dead_letter_is_stored() {
         let enabled = admin.disable("ringlog_t_dead").await?;
         publish(&process.topic, 0..2).await?;
         let mut consumer = process.group.consumer("m")?;
-        receive(&mut consumer).await?.1.nack(Failure::reject("invalid"))?;
+        receive(&mut consumer)
+            .await?
+            .1
+            .nack(Failure::reject("invalid"))?;
         consume(&mut consumer, 1).await?;
 
         let errors = || process.broker.storage_errors();
@@ -367,7 +414,10 @@ fn redelivered_record_is_dead_lettered_once() {
         // The first record is never acknowledged, so the second one is not committed.
         let mut consumer = a.group.consumer("m")?;
         let (_, first) = receive(&mut consumer).await?;
-        receive(&mut consumer).await?.1.nack(Failure::reject("from a"))?;
+        receive(&mut consumer)
+            .await?
+            .1
+            .nack(Failure::reject("from a"))?;
         let stored = async || admin.state("ringlog_t_dead").await.unwrap().messages;
         wait_until("the dead letter is stored", async || stored().await == 1).await;
         a.group.pause();
@@ -376,18 +426,26 @@ fn redelivered_record_is_dead_lettered_once() {
 
         let mut consumer = b.group.consumer("m")?;
         assert_eq!(consume(&mut consumer, 1).await?, [0]);
-        receive(&mut consumer).await?.1.nack(Failure::reject("from b"))?;
+        receive(&mut consumer)
+            .await?
+            .1
+            .nack(Failure::reject("from b"))?;
         b.drain().await;
         let dead = b.group.take_dead_letters().await?;
         assert_eq!(
-            dead.iter().map(|dead| dead.error().to_string()).collect::<Vec<_>>(),
+            dead.iter()
+                .map(|dead| dead.error().to_string())
+                .collect::<Vec<_>>(),
             ["from a"]
         );
         assert!(a.group.dead_letters().await?.is_empty());
 
         // A failure after a seek is a new dead letter.
         b.group.seek(0, StartAt::Offset(1)).await?;
-        receive(&mut consumer).await?.1.nack(Failure::reject("after the seek"))?;
+        receive(&mut consumer)
+            .await?
+            .1
+            .nack(Failure::reject("after the seek"))?;
         b.drain().await;
         assert_eq!(a.group.dead_letters().await?.len(), 1);
         Ok(())
@@ -401,9 +459,14 @@ fn commit_waits_for_publishes_of_handler() {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
         let process = Process::new(&server.url(), settings("a"), 1).await?;
-        let groups =
-            [process.group.clone(), process.topic.group("h", GroupConfig::earliest()).await?];
-        let results = process.broker.remote_topic("r", keyed(1).durable_with(Json)).await?;
+        let groups = [
+            process.group.clone(),
+            process.topic.group("h", GroupConfig::earliest()).await?,
+        ];
+        let results = process
+            .broker
+            .remote_topic("r", keyed(1).durable_with(Json))
+            .await?;
         let enabled = admin.disable("ringlog_r_0").await?;
 
         let output = results.clone();
@@ -416,11 +479,17 @@ fn commit_waits_for_publishes_of_handler() {
         let acked = async || groups.iter().all(|group| group.stats().counters.acked == 1);
         wait_until("the handlers return", acked).await;
         wait_for_heartbeats(&admin).await;
-        assert_eq!((admin.committed("g").await?, admin.committed("h").await?), (0, 0));
+        assert_eq!(
+            (admin.committed("g").await?, admin.committed("h").await?),
+            (0, 0)
+        );
 
         admin.context.update_stream(enabled).await?;
         process.drain().await;
-        assert_eq!((admin.committed("g").await?, admin.committed("h").await?), (1, 1));
+        assert_eq!(
+            (admin.committed("g").await?, admin.committed("h").await?),
+            (1, 1)
+        );
         assert_eq!(admin.events("ringlog_r_0").await?, events([0, 0]));
         Ok(())
     });
@@ -432,8 +501,10 @@ fn retention_gaps_are_reported() {
     run(async {
         let server = Server::start();
         let admin = Admin::connect(&server).await?;
-        let (topic, group) =
-            (keyed(1).capacity(64).max_disk_bytes(1 << 16), GroupConfig::earliest());
+        let (topic, group) = (
+            keyed(1).capacity(64).max_disk_bytes(1 << 16),
+            GroupConfig::earliest(),
+        );
         let process = Process::with(&server.url(), settings("a"), topic, group).await?;
         publish(&process.topic, 0..1000).await?;
         let oldest = admin.state("ringlog_t_0").await?.first_sequence - 1;
@@ -453,7 +524,10 @@ fn retention_gaps_are_reported() {
         while next < 2000 {
             let batch = consumer.recv_async(10).await?;
             for event in &batch {
-                assert_eq!((event.offset(), event.id), (next + event.gap(), next + event.gap()));
+                assert_eq!(
+                    (event.offset(), event.id),
+                    (next + event.gap(), next + event.gap())
+                );
                 (next, skipped) = (event.id + 1, skipped + event.gap());
             }
             batch.ack()?;
@@ -480,7 +554,10 @@ fn expired_records_are_skipped() {
         let inbox = RecordingHandler::new();
         process.join(&inbox)?;
         process.drain().await;
-        assert_eq!((inbox.len(), process.group.stats().counters.skipped), (0, 5));
+        assert_eq!(
+            (inbox.len(), process.group.stats().counters.skipped),
+            (0, 5)
+        );
         Ok(())
     });
 }
@@ -491,10 +568,17 @@ fn new_group_counts_the_records_that_are_gone_from_its_start_offset() {
         let server = Server::start();
         let process = Process::new(&server.url(), settings("a"), 1).await?;
         publish(&process.topic, 0..8).await?;
-        let stream = Admin::connect(&server).await?.context.get_stream("ringlog_t_0").await?;
+        let stream = Admin::connect(&server)
+            .await?
+            .context
+            .get_stream("ringlog_t_0")
+            .await?;
         stream.purge().keep(2).await?;
 
-        let group = process.topic.group("late", GroupConfig::new(StartAt::Offset(2))).await?;
+        let group = process
+            .topic
+            .group("late", GroupConfig::new(StartAt::Offset(2)))
+            .await?;
         let mut consumer = group.consumer("m")?;
         let batch = consumer.recv_async(1).await?;
 
@@ -560,7 +644,10 @@ fn unsubscribe_counts_the_records_of_partitions_that_the_process_has_given_up() 
         publish(&process.topic, 0..5).await?;
 
         let result = subscription.unsubscribe(WATCHDOG);
-        assert!(matches!(result, Err(Error::Incomplete { unacked: 5 })), "{result:?}");
+        assert!(
+            matches!(result, Err(Error::Incomplete { unacked: 5 })),
+            "{result:?}"
+        );
         Ok(())
     });
 }
@@ -573,7 +660,11 @@ struct SkewedClock {
 
 impl Clock for SkewedClock {
     fn now(&self) -> Timestamp {
-        let skew = if self.is_ahead.load(Relaxed) { 24 * 3_600_000 } else { 0 };
+        let skew = if self.is_ahead.load(Relaxed) {
+            24 * 3_600_000
+        } else {
+            0
+        };
         self.system.now().saturating_add(millis(skew))
     }
 }
@@ -583,9 +674,14 @@ fn record_that_is_too_old_is_not_delivered_although_the_server_has_it() {
     run(async {
         let server = Server::start();
         let is_ahead = Arc::new(AtomicBool::new(false));
-        let clock = SkewedClock { system: SystemClock::new(), is_ahead: is_ahead.clone() };
+        let clock = SkewedClock {
+            system: SystemClock::new(),
+            is_ahead: is_ahead.clone(),
+        };
         let broker = Broker::with_config(broker_config().clock(clock));
-        broker.connect(client(&server.url()).await?, settings("a")).await?;
+        broker
+            .connect(client(&server.url()).await?, settings("a"))
+            .await?;
 
         let topic = open(&broker, keyed(1).max_age(millis(3_600_000))).await?;
         publish(&topic, 0..3).await?;
@@ -613,7 +709,9 @@ fn group_keeps_all_dead_letters_or_none_with_a_capacity_of_zero() {
         let keeps_none = process.topic.group("none", config).await?;
 
         for (group, kept) in [(&process.group, 3), (&keeps_none, 0)] {
-            group.subscribe("m", |_| Err(Failure::reject("invalid")))?.unsubscribe(WATCHDOG)?;
+            group
+                .subscribe("m", |_| Err(Failure::reject("invalid")))?
+                .unsubscribe(WATCHDOG)?;
 
             assert_eq!(group.stats().counters.dead_lettered, 3);
             assert_eq!(group.dead_letters().await?.len(), kept);

@@ -14,11 +14,19 @@ use crate::support::{TestResult, WATCHDOG, at, connect, event, keyed, open, run,
 fn python(server: &Server, command: &str) -> TestResult<Vec<u8>> {
     const ADVICE: &str = "this test needs Python with nats-py, which scripts/install-nats installs";
     let installed = nats::install_dir().join("python/bin/python");
-    let output = Command::new(if installed.exists() { installed } else { "python3".into() })
-        .args(["-c", include_str!("interop.py"), &server.url(), command])
-        .output()
-        .context(ADVICE)?;
-    ensure!(output.status.success(), "{}\n{ADVICE}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new(if installed.exists() {
+        installed
+    } else {
+        "python3".into()
+    })
+    .args(["-c", include_str!("interop.py"), &server.url(), command])
+    .output()
+    .context(ADVICE)?;
+    ensure!(
+        output.status.success(),
+        "{}\n{ADVICE}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     Ok(output.stdout)
 }
 
@@ -46,7 +54,10 @@ fn python_exchanges_records_and_reads_group_state() {
         }
         broker.drain_async(WATCHDOG).await.unwrap();
         let read: Value = serde_json::from_slice(&python(&server, "read")?)?;
-        assert_eq!(read["records"], json!([[0, event(0)], [1, event(1)], [2, event(2)]]));
+        assert_eq!(
+            read["records"],
+            json!([[0, event(0)], [1, event(1)], [2, event(2)]])
+        );
         assert_eq!(read["committed"], json!([3, 2]));
         assert_eq!(read["owners"], json!(["rust", "rust"]));
         assert_eq!(read["partitions"], json!([0, 1]));

@@ -11,11 +11,19 @@ fn local_topic_cannot_take_the_name_of_a_remote_one() {
     let server = Server::start();
     run(async {
         let broker = Broker::with_config(broker_config().auto_create(TopicConfig::new()));
-        broker.connect(client(&server.url()).await?, settings("a")).await?;
+        broker
+            .connect(client(&server.url()).await?, settings("a"))
+            .await?;
         open(&broker, keyed(1)).await?;
-        assert!(matches!(broker.create_topic("t", keyed(1)), Err(Error::TopicExists(_))));
+        assert!(matches!(
+            broker.create_topic("t", keyed(1)),
+            Err(Error::TopicExists(_))
+        ));
         let error = broker.topic::<Event>("t").unwrap_err().to_string();
-        assert_eq!(error, "invalid topic: `t` is a remote topic; keep its `RemoteTopic` handle");
+        assert_eq!(
+            error,
+            "invalid topic: `t` is a remote topic; keep its `RemoteTopic` handle"
+        );
         Ok(())
     });
 }
@@ -31,8 +39,13 @@ fn stats_list_a_remote_topic_once_and_wildcards_ignore_it() {
         }
         let wildcard = broker.subscribe_matching::<Event>("*", |_| Ok(()))?;
         assert_eq!(wildcard.mismatched_topics(), [""; 0]);
-        let [stats] = &broker.stats().topics[..] else { panic!("{:?}", broker.stats()) };
-        assert_eq!(Vec::from_iter(stats.groups.iter().map(|g| &g.name)), ["first", "second"]);
+        let [stats] = &broker.stats().topics[..] else {
+            panic!("{:?}", broker.stats())
+        };
+        assert_eq!(
+            Vec::from_iter(stats.groups.iter().map(|g| &g.name)),
+            ["first", "second"]
+        );
         Ok(())
     });
 }
@@ -62,10 +75,19 @@ fn group_that_is_created_again_stores_a_new_dead_letter_for_the_same_record() {
             let topic = open(&broker, keyed(1)).await?;
             publish(&topic, round..1).await?;
             let group = topic.group("g", GroupConfig::earliest()).await?;
-            group.consumer("m")?.recv_async(1).await?.nack(Failure::reject("invalid"))?;
+            group
+                .consumer("m")?
+                .recv_async(1)
+                .await?
+                .nack(Failure::reject("invalid"))?;
             assert_eq!(group.take_dead_letters().await?.len(), 1);
             assert_clean(broker.close_async().await);
-            admin.context.get_stream("KV_ringlog_t").await?.purge().await?;
+            admin
+                .context
+                .get_stream("KV_ringlog_t")
+                .await?
+                .purge()
+                .await?;
         }
         Ok(())
     });
@@ -81,10 +103,16 @@ fn fetch_that_keeps_failing_is_reported() {
         let broker = connect(&server.url(), settings("a").request_timeout(millis(500))).await?;
         let topic = open(&broker, keyed(1)).await?;
         publish(&topic, 0..1).await?;
-        let _consumer = topic.group("g", GroupConfig::earliest()).await?.consumer("m")?;
+        let _consumer = topic
+            .group("g", GroupConfig::earliest())
+            .await?
+            .consumer("m")?;
         let is_fetch =
             |error: &ringlog::StorageError| error.to_string().contains("sent no records");
-        wait_until("the fetch fails", async || broker.storage_errors().iter().any(is_fetch)).await;
+        wait_until("the fetch fails", async || {
+            broker.storage_errors().iter().any(is_fetch)
+        })
+        .await;
         broker.close_timeout_async(millis(0)).await;
         Ok(())
     });
@@ -106,12 +134,18 @@ fn process_with_a_deleted_topic_leaves_the_new_one_to_the_others() {
         assert_ne!(topic.log_id(), old_topic.log_id());
         let group = topic.group("g", GroupConfig::earliest()).await?;
         let _old_consumer = old_group.consumer("m")?;
-        wait_until("the old process fails", async || !old.storage_errors().is_empty()).await;
+        wait_until("the old process fails", async || {
+            !old.storage_errors().is_empty()
+        })
+        .await;
 
         publish(&topic, 0..32).await?;
         assert_eq!(consume(&mut group.consumer("m")?, 32).await?.len(), 32);
         let error = old.storage_errors()[0].to_string();
-        assert!(error.contains("has been deleted and created again"), "{error}");
+        assert!(
+            error.contains("has been deleted and created again"),
+            "{error}"
+        );
         assert_eq!(old_group.diagnose(0)?.status, PartitionStatus::NotOwned);
         Ok(())
     });
@@ -122,13 +156,26 @@ fn close_reports_why_a_process_could_not_join() {
     let server = Server::start();
     run(async {
         let broker = connect(&server.url(), settings("a")).await?;
-        let group = open(&broker, keyed(1)).await?.group("g", GroupConfig::earliest()).await?;
-        Admin::connect(&server).await?.disable("KV_ringlog_t").await?;
+        let group = open(&broker, keyed(1))
+            .await?
+            .group("g", GroupConfig::earliest())
+            .await?;
+        Admin::connect(&server)
+            .await?
+            .disable("KV_ringlog_t")
+            .await?;
         let _consumer = group.consumer("m")?;
-        wait_until("a heartbeat fails", async || !broker.storage_errors().is_empty()).await;
+        wait_until("a heartbeat fails", async || {
+            !broker.storage_errors().is_empty()
+        })
+        .await;
         let report = broker.close_timeout_async(millis(1)).await;
         assert!(!report.is_drained());
-        assert!(report.to_string().starts_with("closed with 0 unacknowledged records and errors"));
+        assert!(
+            report
+                .to_string()
+                .starts_with("closed with 0 unacknowledged records and errors")
+        );
         Ok(())
     });
 }

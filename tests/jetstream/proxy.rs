@@ -49,7 +49,10 @@ impl Proxy {
     pub(crate) fn start(url: &str) -> Self {
         let server: SocketAddr = url.trim_start_matches("nats://").parse().unwrap();
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let proxy = Self { address: listener.local_addr().unwrap(), shared: Arc::default() };
+        let proxy = Self {
+            address: listener.local_addr().unwrap(),
+            shared: Arc::default(),
+        };
         let shared = proxy.shared.clone();
         thread::spawn(move || {
             for (id, client) in listener.incoming().flatten().enumerate() {
@@ -60,7 +63,9 @@ impl Proxy {
                 if state.refusing {
                     continue;
                 }
-                let Ok(server) = TcpStream::connect(server) else { continue };
+                let Ok(server) = TcpStream::connect(server) else {
+                    continue;
+                };
                 let sockets = Arc::new([client, server]);
                 state.connections.insert(id, sockets.clone());
                 for direction in [Direction::ToServer, Direction::ToClient] {
@@ -83,7 +88,8 @@ impl Proxy {
 
     /// Closes the open connections and discards their stalled data. Clients can reconnect.
     pub(crate) fn cut(&self) {
-        self.shared.update(|state| state.connections.drain().for_each(|(_, pair)| close(pair)));
+        self.shared
+            .update(|state| state.connections.drain().for_each(|(_, pair)| close(pair)));
     }
 
     /// Closes new connections immediately, until [`Proxy::restore`]. Open ones are not affected.
@@ -93,26 +99,32 @@ impl Proxy {
 
     /// Delays all data in one direction until [`Proxy::restore`].
     pub(crate) fn stall(&self, direction: Direction) {
-        self.shared.update(|state| state.stalled[direction as usize] = true);
+        self.shared
+            .update(|state| state.stalled[direction as usize] = true);
     }
 
     /// Blocks until a stall has delayed some data.
     pub(crate) fn wait_until_stalled(&self) {
         let state = self.shared.state.lock().unwrap();
         let timeout = Duration::from_secs(60);
-        let result = self.shared.changed.wait_timeout_while(state, timeout, |s| s.waiting == 0);
+        let result = self
+            .shared
+            .changed
+            .wait_timeout_while(state, timeout, |s| s.waiting == 0);
         let timed_out = result.unwrap().1.timed_out();
         assert!(!timed_out, "no data arrived in the stalled direction");
     }
 
     /// Limits the bytes that each connection forwards per second in each direction.
     pub(crate) fn throttle(&self, bandwidth: u32) {
-        self.shared.update(|state| state.bandwidth = Some(bandwidth));
+        self.shared
+            .update(|state| state.bandwidth = Some(bandwidth));
     }
 
     /// Accepts connections again, and forwards the stalled data of those that were not cut.
     pub(crate) fn restore(&self) {
-        self.shared.update(|state| (state.refusing, state.stalled) = (false, [false; 2]));
+        self.shared
+            .update(|state| (state.refusing, state.stalled) = (false, [false; 2]));
     }
 }
 
@@ -147,7 +159,9 @@ impl Shared {
                 state = self.changed.wait_while(state, stalled).unwrap();
                 state.waiting -= 1;
             }
-            let delay = state.bandwidth.map(|limit| Duration::from_secs(length as u64) / limit);
+            let delay = state
+                .bandwidth
+                .map(|limit| Duration::from_secs(length as u64) / limit);
             drop(state);
             thread::sleep(delay.unwrap_or_default());
             if length == 0 {

@@ -29,9 +29,19 @@ impl Fixture {
     async fn new(config: TopicConfig<Event>) -> TestResult<Self> {
         let server = Server::start();
         let (proxy, admin) = (Proxy::start(&server.url()), Admin::connect(&server).await?);
-        let (broker, client) = (Broker::with_config(broker_config()), client(&proxy.url()).await?);
+        let (broker, client) = (
+            Broker::with_config(broker_config()),
+            client(&proxy.url()).await?,
+        );
         broker.connect(client.clone(), short_timeouts("a")).await?;
-        Ok(Self { topic: open(&broker, config).await?, broker, client, admin, proxy, server })
+        Ok(Self {
+            topic: open(&broker, config).await?,
+            broker,
+            client,
+            admin,
+            proxy,
+            server,
+        })
     }
 
     fn disconnect(&self) {
@@ -52,7 +62,10 @@ fn confirmation_waits_for_server() {
         fixture.proxy.stall(Direction::ToServer);
         drop(fixture.topic.publish(event(0))?);
         let mut confirmation = Box::pin(fixture.topic.publish(event(16))?);
-        assert!(matches!(fixture.broker.drain_async(millis(100)).await, Err(Error::TimedOut)));
+        assert!(matches!(
+            fixture.broker.drain_async(millis(100)).await,
+            Err(Error::TimedOut)
+        ));
         assert!(confirmation.as_mut().now_or_never().is_none());
         assert!(fixture.topic.flush().now_or_never().is_none());
 
@@ -77,8 +90,14 @@ fn retry_after_lost_reply_is_deduplicated() {
         fixture.proxy.restore();
         assert_eq!(confirmation.await?, at(0, 0));
 
-        let (first, second) = (attempts.next().await.unwrap(), attempts.next().await.unwrap());
-        assert_eq!((first.headers, first.payload), (second.headers, second.payload));
+        let (first, second) = (
+            attempts.next().await.unwrap(),
+            attempts.next().await.unwrap(),
+        );
+        assert_eq!(
+            (first.headers, first.payload),
+            (second.headers, second.payload)
+        );
         // An equal value that is published again is a new record.
         assert_eq!(fixture.topic.publish(event(0))?.await?, at(0, 1));
         assert_eq!(fixture.admin.events(STREAM).await?, events([0, 0]));
@@ -92,7 +111,10 @@ fn processes_with_one_name_do_not_deduplicate_each_other() {
         let fixture = Fixture::new(keyed(1)).await?;
         let other = connect(&fixture.server.url(), short_timeouts("a")).await?;
         assert_eq!(fixture.topic.publish(event(0))?.await?, at(0, 0));
-        assert_eq!(open(&other, keyed(1)).await?.publish(event(0))?.await?, at(0, 1));
+        assert_eq!(
+            open(&other, keyed(1)).await?.publish(event(0))?.await?,
+            at(0, 1)
+        );
         Ok(())
     });
 }
@@ -192,7 +214,10 @@ fn close_wakes_blocked_publisher_and_returns_unconfirmed() {
         publish(&fixture.topic, [0]).await?;
         fixture.disconnect();
         let confirmation = fixture.topic.publish(event(1))?;
-        drop((fixture.topic.publish(event(2))?, fixture.topic.publish(event(17))?));
+        drop((
+            fixture.topic.publish(event(2))?,
+            fixture.topic.publish(event(17))?,
+        ));
         let mut blocked = Box::pin(fixture.topic.publish_async(event(3)));
         assert!(futures::poll!(&mut blocked).is_pending());
 
@@ -221,7 +246,10 @@ fn close_confirms_records_across_server_restart() {
         fixture.server.restart();
         assert_clean(fixture.broker.close_async().await);
         assert_eq!(fixture.topic.take_unconfirmed(), []);
-        let stored = Admin::connect(&fixture.server).await?.events(STREAM).await?;
+        let stored = Admin::connect(&fixture.server)
+            .await?
+            .events(STREAM)
+            .await?;
         assert_once_in_key_order(&stored, 40);
         Ok(())
     });

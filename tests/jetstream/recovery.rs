@@ -22,7 +22,9 @@ fn burst_over_slow_link_is_confirmed() {
         let server = Server::start();
         let proxy = Proxy::start(&server.url());
         let broker = connect(&proxy.url(), JetStreamConfig::new()).await?;
-        let config = TopicConfig::<Vec<u8>>::new().key(|bytes| &bytes[..1]).durable_with(RawBytes);
+        let config = TopicConfig::<Vec<u8>>::new()
+            .key(|bytes| &bytes[..1])
+            .durable_with(RawBytes);
         let topic = broker.remote_topic("t", config).await?;
         proxy.throttle(6 << 20);
         for key in 0..72 {
@@ -43,7 +45,10 @@ fn recreated_group_stores_dead_letter_of_same_record() {
             let group = topic.group("g", GroupConfig::earliest()).await?;
             publish(&topic, [0]).await?;
             let mut consumer = group.consumer("worker")?;
-            receive(&mut consumer).await?.1.nack(Failure::reject("invalid"))?;
+            receive(&mut consumer)
+                .await?
+                .1
+                .nack(Failure::reject("invalid"))?;
             assert_eq!(group.dead_letters().await?.len(), 1);
             drop(consumer);
             broker.close_async().await;
@@ -68,24 +73,34 @@ fn owner_commits_after_bucket_has_lost_writes() {
         let mut consumer = group.consumer("worker")?;
         publish(&topic, 0..2).await?;
         let (_, receipt) = receive(&mut consumer).await?;
-        let old =
-            [("sessions", admin.entry("g.sessions").await?), ("0", admin.entry("g.0").await?)];
+        let old = [
+            ("sessions", admin.entry("g.sessions").await?),
+            ("0", admin.entry("g.0").await?),
+        ];
         receipt.ack()?;
-        wait_until("the first commit", async || admin.committed("g").await.is_ok_and(|n| n == 1))
-            .await;
+        wait_until("the first commit", async || {
+            admin.committed("g").await.is_ok_and(|n| n == 1)
+        })
+        .await;
 
         proxy.refuse();
         proxy.cut();
         admin.recreate("KV_ringlog_t").await?;
         for (key, value) in old {
             let subject = format!("$KV.ringlog_t.g.{key}");
-            admin.context.publish(subject, value.to_string().into()).await?.await?;
+            admin
+                .context
+                .publish(subject, value.to_string().into())
+                .await?
+                .await?;
         }
         proxy.restore();
 
         consumer.recv_async(1).await?.ack()?;
-        wait_until("the next commit", async || admin.committed("g").await.is_ok_and(|n| n == 2))
-            .await;
+        wait_until("the next commit", async || {
+            admin.committed("g").await.is_ok_and(|n| n == 2)
+        })
+        .await;
         Ok(())
     });
 }
@@ -98,12 +113,17 @@ fn stream_that_ends_before_committed_offset_is_reported() {
         let broker = connect(&server.url(), settings("a")).await?;
         let topic = open(&broker, keyed(1)).await?;
         publish(&topic, 0..5).await?;
-        let group = topic.group("g", GroupConfig::earliest().start(StartAt::Latest)).await?;
+        let group = topic
+            .group("g", GroupConfig::earliest().start(StartAt::Latest))
+            .await?;
         admin.recreate("ringlog_t_0").await?;
         publish(&topic, [5]).await?;
 
         let mut consumer = group.consumer("worker")?;
-        wait_until("the loss is reported", async || !broker.storage_errors().is_empty()).await;
+        wait_until("the loss is reported", async || {
+            !broker.storage_errors().is_empty()
+        })
+        .await;
         assert_eq!(broker.storage_errors()[0].kind(), StorageErrorKind::Corrupt);
         group.seek(0, StartAt::Earliest).await?;
         assert_eq!(consume(&mut consumer, 1).await?, [5]);
@@ -129,20 +149,32 @@ fn error_is_cleared_after_partition_is_given_up() {
             let entry = bucket.entry("g.sessions").await.unwrap().unwrap();
             let mut sessions: Value = serde_json::from_slice(&entry.value).unwrap();
             sessions["b"] = json!({ "heartbeat": 1, "timeout_ms": 300_000, "partitions": [] });
-            bucket.update("g.sessions", sessions.to_string().into(), entry.revision).await.is_ok()
+            bucket
+                .update("g.sessions", sessions.to_string().into(), entry.revision)
+                .await
+                .is_ok()
         };
         wait_until("the session is added", join).await;
         let is_assigned =
             async || admin.entry("g.sessions").await.unwrap()["b"]["partitions"] == json!([1]);
         wait_until("the partition is assigned", is_assigned).await;
         bucket.delete("g.1").await?;
-        wait_until("the owner gives up", async || receipt.extend(WATCHDOG).is_err()).await;
+        wait_until("the owner gives up", async || {
+            receipt.extend(WATCHDOG).is_err()
+        })
+        .await;
 
         // A step in the other partition shows that time has passed since that failure.
         topic.publish_to(0, event(1))?.await?;
         consume(&mut consumer, 1).await?;
-        wait_until("a commit", async || admin.committed("g").await.unwrap() == 1).await;
-        wait_until("the error is cleared", async || broker.storage_errors().is_empty()).await;
+        wait_until("a commit", async || {
+            admin.committed("g").await.unwrap() == 1
+        })
+        .await;
+        wait_until("the error is cleared", async || {
+            broker.storage_errors().is_empty()
+        })
+        .await;
         Ok(())
     });
 }
@@ -160,14 +192,30 @@ fn slow_close_does_not_fetch_backlog() {
 
         // The close waits for this dead letter until it gives up.
         admin.disable("ringlog_t_dead").await?;
-        receive(&mut consumer).await?.1.nack(Failure::reject("invalid"))?;
-        assert_eq!(broker.close_timeout_async(millis(0)).await.store_errors.len(), 1);
+        receive(&mut consumer)
+            .await?
+            .1
+            .nack(Failure::reject("invalid"))?;
+        assert_eq!(
+            broker
+                .close_timeout_async(millis(0))
+                .await
+                .store_errors
+                .len(),
+            1
+        );
 
         let stream = admin.context.get_stream("ringlog_t_0").await?;
         let fetchers: Vec<_> = stream.consumers().try_collect().await?;
-        let fetched = fetchers.iter().map(|info| info.delivered.stream_sequence).max();
+        let fetched = fetchers
+            .iter()
+            .map(|info| info.delivered.stream_sequence)
+            .max();
         // A request asks for at least 512 records.
-        assert!(fetched < Some(1000), "{fetched:?} records have been fetched");
+        assert!(
+            fetched < Some(1000),
+            "{fetched:?} records have been fetched"
+        );
         Ok(())
     });
 }
@@ -181,7 +229,12 @@ fn drain_and_close_do_not_wait_for_deleted_group() {
         let topic = open(&broker, keyed(1)).await?;
         let group = topic.group("g", GroupConfig::earliest()).await?;
         group.subscribe("worker", |_| Ok(()))?;
-        admin.context.get_key_value("ringlog_t").await?.delete("g.0").await?;
+        admin
+            .context
+            .get_key_value("ringlog_t")
+            .await?
+            .delete("g.0")
+            .await?;
 
         assert!(broker.drain_async(Duration::MAX).await.is_err());
         broker.close_timeout_async(Duration::MAX).await;
@@ -200,7 +253,10 @@ fn message_with_status_code_is_reported() {
         let mut socket = TcpStream::connect(server.url().trim_start_matches("nats://"))?;
         let headers = "NATS/1.0 100 Idle Heartbeat\r\n\r\n";
         let length = headers.len();
-        write!(socket, "CONNECT {{\"headers\":true}}\r\nHPUB ringlog.t.0 {length} {length}\r\n")?;
+        write!(
+            socket,
+            "CONNECT {{\"headers\":true}}\r\nHPUB ringlog.t.0 {length} {length}\r\n"
+        )?;
         write!(socket, "{headers}\r\n")?;
         let is_stored = async || admin.state("ringlog_t_0").await.unwrap().messages == 1;
         wait_until("the message is stored", is_stored).await;
@@ -208,12 +264,19 @@ fn message_with_status_code_is_reported() {
 
         let group = topic.group("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("worker")?;
-        let is_reported =
-            async || broker.storage_errors().iter().any(|e| e.to_string().contains("offset 0"));
+        let is_reported = async || {
+            broker
+                .storage_errors()
+                .iter()
+                .any(|e| e.to_string().contains("offset 0"))
+        };
         wait_until("the message is reported", is_reported).await;
         group.seek(0, StartAt::Offset(1)).await?;
         assert_eq!(consume(&mut consumer, 1).await?, [1]);
-        wait_until("the error is cleared", async || broker.storage_errors().is_empty()).await;
+        wait_until("the error is cleared", async || {
+            broker.storage_errors().is_empty()
+        })
+        .await;
         Ok(())
     });
 }

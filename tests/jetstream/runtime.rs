@@ -19,8 +19,14 @@ fn close_after_runtime_shutdown_fails_confirmations() -> TestResult {
 
     let confirmation = topic.publish(event(0))?;
     assert_eq!(broker.close_timeout(Duration::ZERO).store_errors.len(), 1);
-    assert!(matches!(confirmation.now_or_never(), Some(Err(Error::Closed))));
-    assert!(matches!(topic.flush().now_or_never(), Some(Err(Error::Closed))));
+    assert!(matches!(
+        confirmation.now_or_never(),
+        Some(Err(Error::Closed))
+    ));
+    assert!(matches!(
+        topic.flush().now_or_never(),
+        Some(Err(Error::Closed))
+    ));
     Ok(())
 }
 
@@ -106,7 +112,10 @@ fn suspended_read_of_dead_letters_does_not_stop_commits() {
         let group = topic.group("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("worker")?;
         publish(&topic, [0]).await?;
-        receive(&mut consumer).await?.1.nack(Failure::reject("invalid"))?;
+        receive(&mut consumer)
+            .await?
+            .1
+            .nack(Failure::reject("invalid"))?;
 
         let mut dead_letters = pin!(group.dead_letters());
         let _ = futures::poll!(&mut dead_letters);

@@ -52,7 +52,9 @@ pub(crate) fn events(ids: impl IntoIterator<Item = u64>) -> Vec<Event> {
 pub(crate) fn assert_once_in_key_order(received: &[Event], count: u64) {
     let by_key = |events: &[Event]| {
         let mut ids = BTreeMap::<u64, Vec<u64>>::new();
-        events.iter().for_each(|event| ids.entry(event.key).or_default().push(event.id));
+        events
+            .iter()
+            .for_each(|event| ids.entry(event.key).or_default().push(event.id));
         ids
     };
     assert_eq!(by_key(received), by_key(&events(0..count)));
@@ -72,14 +74,20 @@ impl Codec<Event> for Json {
 
 /// Returns the settings of a keyed topic, without a codec.
 pub(crate) fn keyed(partitions: u32) -> TopicConfig<Event> {
-    TopicConfig::<Event>::new().partitions(partitions).key(|event| &event.key).block(WATCHDOG)
+    TopicConfig::<Event>::new()
+        .partitions(partitions)
+        .key(|event| &event.key)
+        .block(WATCHDOG)
 }
 
 /// Polls `condition` until it is true.
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < WATCHDOG, "timed out waiting until {description}");
+        assert!(
+            start.elapsed() < WATCHDOG,
+            "timed out waiting until {description}"
+        );
         tokio::time::sleep(millis(5)).await;
     }
 }
@@ -97,7 +105,10 @@ pub(crate) fn run(test: impl Future<Output = TestResult>) {
 /// Connects a client that reconnects quickly.
 pub(crate) async fn client(url: &str) -> TestResult<Client> {
     let options = ConnectOptions::new().connection_timeout(WATCHDOG);
-    Ok(options.reconnect_delay_callback(|_| millis(10)).connect(url).await?)
+    Ok(options
+        .reconnect_delay_callback(|_| millis(10))
+        .connect(url)
+        .await?)
 }
 
 pub(crate) fn broker_config() -> BrokerConfig {
@@ -107,12 +118,16 @@ pub(crate) fn broker_config() -> BrokerConfig {
 /// Returns settings whose session outlasts the test, however slow the machine is.
 pub(crate) fn settings(name: &str) -> JetStreamConfig {
     let config = JetStreamConfig::new().process_name(name);
-    config.session_timeout(5 * WATCHDOG).request_timeout(Duration::from_secs(10))
+    config
+        .session_timeout(5 * WATCHDOG)
+        .request_timeout(Duration::from_secs(10))
 }
 
 /// Returns the settings of a process whose requests a test causes to be lost.
 pub(crate) fn short_timeouts(name: &str) -> JetStreamConfig {
-    JetStreamConfig::new().process_name(name).session_timeout(SHORT_SESSION)
+    JetStreamConfig::new()
+        .process_name(name)
+        .session_timeout(SHORT_SESSION)
 }
 
 pub(crate) async fn connect(url: &str, config: JetStreamConfig) -> TestResult<Broker> {
@@ -166,7 +181,10 @@ pub(crate) async fn consume(consumer: &mut Consumer<Event>, count: usize) -> Tes
 
 #[track_caller]
 pub(crate) fn assert_clean(report: CloseReport) {
-    assert!(report.is_drained() && report.store_errors.is_empty(), "{report}");
+    assert!(
+        report.is_drained() && report.store_errors.is_empty(),
+        "{report}"
+    );
 }
 
 #[track_caller]
@@ -192,7 +210,13 @@ impl Admin {
     }
 
     pub(crate) async fn state(&self, stream: &str) -> TestResult<stream::State> {
-        Ok(self.context.get_stream(stream).await?.cached_info().state.clone())
+        Ok(self
+            .context
+            .get_stream(stream)
+            .await?
+            .cached_info()
+            .state
+            .clone())
     }
 
     /// Returns the JSON bodies of a stream's messages.
@@ -200,7 +224,9 @@ impl Admin {
         let stream = self.context.get_stream(stream).await?;
         let mut events = Vec::new();
         for sequence in 1..=stream.cached_info().state.last_sequence {
-            events.push(serde_json::from_slice(&stream.get_raw_message(sequence).await?.payload)?);
+            events.push(serde_json::from_slice(
+                &stream.get_raw_message(sequence).await?.payload,
+            )?);
         }
         Ok(events)
     }
@@ -211,7 +237,13 @@ impl Admin {
         stream: &str,
         change: impl FnOnce(&mut stream::Config),
     ) -> TestResult<stream::Config> {
-        let previous = self.context.get_stream(stream).await?.cached_info().config.clone();
+        let previous = self
+            .context
+            .get_stream(stream)
+            .await?
+            .cached_info()
+            .config
+            .clone();
         let mut config = previous.clone();
         change(&mut config);
         self.context.update_stream(config).await?;
@@ -220,7 +252,13 @@ impl Admin {
 
     /// Replaces a stream with an empty one that has the same settings and metadata.
     pub(crate) async fn recreate(&self, stream: &str) -> TestResult {
-        let config = self.context.get_stream(stream).await?.cached_info().config.clone();
+        let config = self
+            .context
+            .get_stream(stream)
+            .await?
+            .cached_info()
+            .config
+            .clone();
         self.context.delete_stream(stream).await?;
         self.context.create_stream(config).await?;
         Ok(())
@@ -228,12 +266,15 @@ impl Admin {
 
     /// Makes publishes to a stream fail until the returned settings are restored.
     pub(crate) async fn disable(&self, stream: &str) -> TestResult<stream::Config> {
-        self.update(stream, |config| config.subjects = vec!["disabled".into()]).await
+        self.update(stream, |config| config.subjects = vec!["disabled".into()])
+            .await
     }
 
     /// Returns the offset that a group has committed in the first partition of the topic `t`.
     pub(crate) async fn committed(&self, group: &str) -> TestResult<u64> {
-        Ok(self.entry(&format!("{group}.0")).await?["committed"].as_u64().unwrap())
+        Ok(self.entry(&format!("{group}.0")).await?["committed"]
+            .as_u64()
+            .unwrap())
     }
 
     /// Returns an entry of the bucket of the topic `t`.

@@ -21,9 +21,16 @@ fn directory() -> TempDir {
 
 /// Returns the batches of a run. Each record consists of copies of its payload.
 fn batches(records: u64, batch: u64) -> Vec<Vec<Vec<u8>>> {
-    let record = |n| payload(n).map(u64::to_le_bytes).as_flattened().repeat(RECORD_LEN / 32);
+    let record = |n| {
+        payload(n)
+            .map(u64::to_le_bytes)
+            .as_flattened()
+            .repeat(RECORD_LEN / 32)
+    };
     let firsts = (0..records).step_by(batch as usize);
-    firsts.map(|first| (first..records.min(first + batch)).map(record).collect()).collect()
+    firsts
+        .map(|first| (first..records.min(first + batch)).map(record).collect())
+        .collect()
 }
 
 fn check(verifier: &mut Verifier, record: &[u8]) {
@@ -38,7 +45,11 @@ pub(crate) fn file(setup: &Setup) -> Sample {
     let path = directory.path().join("log");
     let mut file = File::create(&path).unwrap();
     file.sync_all().unwrap();
-    let batches = Vec::from_iter(batches(setup.records, setup.batch).iter().map(|b| b.concat()));
+    let batches = Vec::from_iter(
+        batches(setup.records, setup.batch)
+            .iter()
+            .map(|b| b.concat()),
+    );
     let stopwatch = Stopwatch::start();
     for batch in &batches {
         file.write_all(batch).unwrap();
@@ -46,7 +57,10 @@ pub(crate) fn file(setup: &Setup) -> Sample {
     }
     let sample = stopwatch.stop(setup.records);
     let mut verifier = Verifier::new(1);
-    fs::read(path).unwrap().chunks(RECORD_LEN).for_each(|record| check(&mut verifier, record));
+    fs::read(path)
+        .unwrap()
+        .chunks(RECORD_LEN)
+        .for_each(|record| check(&mut verifier, record));
     verify(&[verifier], setup.records, 0);
     sample
 }
@@ -70,8 +84,9 @@ pub(crate) fn ringlog(setup: &Setup, publish_batch: bool) -> (Sample, Sample) {
             topic.publish_batch(&mut batch).unwrap();
             topic.flush().unwrap();
         } else {
-            let last =
-                batch.into_iter().fold(None, |_, value| topic.publish(value).unwrap().into());
+            let last = batch
+                .into_iter()
+                .fold(None, |_, value| topic.publish(value).unwrap().into());
             topic.confirm(last.unwrap()).unwrap();
         }
     }
@@ -83,7 +98,9 @@ pub(crate) fn ringlog(setup: &Setup, publish_batch: bool) -> (Sample, Sample) {
     let group = topic.group("group", GroupConfig::earliest()).unwrap();
     let mut consumer = group.consumer("consumer").unwrap();
     while let Ok(batch) = consumer.try_recv(usize::MAX) {
-        batch.iter().for_each(|record| check(&mut verifier, &record));
+        batch
+            .iter()
+            .for_each(|record| check(&mut verifier, &record));
         batch.ack().unwrap();
     }
     let replay = stopwatch.stop(setup.records);
@@ -93,7 +110,11 @@ pub(crate) fn ringlog(setup: &Setup, publish_batch: bool) -> (Sample, Sample) {
 
 /// kafko's writer is a task. On this scheduler, a call to it does not wake another thread.
 fn block_on<F: Future>(future: F) -> F::Output {
-    tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_time()
+        .build()
+        .unwrap()
+        .block_on(future)
 }
 
 /// kafko syncs only on request. Its producers and consumers are wrappers around a `Partition`.
@@ -115,13 +136,27 @@ async fn kafko_write(directory: &Path, config: LogConfig, records: u64, batch: u
 
 /// Writes an index entry for every `index_interval` bytes. A changed index needs a sync of its own.
 pub(crate) fn kafko_publish(setup: &Setup, index_interval: u64) -> Sample {
-    let (directory, config) = (directory(), LogConfig { index_interval, ..LogConfig::default() });
-    let sample = block_on(kafko_write(directory.path(), config, setup.records, setup.batch));
+    let (directory, config) = (
+        directory(),
+        LogConfig {
+            index_interval,
+            ..LogConfig::default()
+        },
+    );
+    let sample = block_on(kafko_write(
+        directory.path(),
+        config,
+        setup.records,
+        setup.batch,
+    ));
     // With these settings `read_record_at` is too slow, so this decodes the only segment.
     let segment = fs::read(directory.path().join(format!("{:020}.log", 0))).unwrap();
     let (mut bytes, mut verifier) = (&segment[..], Verifier::new(1));
     while !bytes.is_empty() {
-        check(&mut verifier, kafko::Record::decode(&mut bytes).unwrap().value());
+        check(
+            &mut verifier,
+            kafko::Record::decode(&mut bytes).unwrap().value(),
+        );
     }
     verify(&[verifier], setup.records, 0);
     sample
@@ -131,8 +166,11 @@ pub(crate) fn kafko_publish(setup: &Setup, index_interval: u64) -> Sample {
 /// every record. Each segment keeps two files open, which rules out much smaller ones.
 pub(crate) fn kafko_replay(setup: &Setup) -> Sample {
     let directory = directory();
-    let config =
-        LogConfig { segment_size_threshold: 32 * 1024, index_interval: 1, ..LogConfig::default() };
+    let config = LogConfig {
+        segment_size_threshold: 32 * 1024,
+        index_interval: 1,
+        ..LogConfig::default()
+    };
     block_on(async {
         // A batch cannot span segments.
         kafko_write(directory.path(), config, setup.records, 100).await;

@@ -125,7 +125,12 @@ impl Stopwatch {
     pub(crate) fn stop(&self, records: u64) -> Sample {
         let [time, cpu] = [self.0.elapsed(), self.1.elapsed()]
             .map(|total| total.as_nanos() as f64 / records as f64);
-        Sample { time, cpu, delivered: 1.0, latencies: Histogram::new(3).unwrap() }
+        Sample {
+            time,
+            cpu,
+            delivered: 1.0,
+            latencies: Histogram::new(3).unwrap(),
+        }
     }
 }
 
@@ -144,7 +149,9 @@ impl Sample {
     /// Records latencies, apart from the first twentieth, during which the queue warms up.
     fn with_latencies(mut self, latencies: impl ExactSizeIterator<Item = Duration>) -> Self {
         let warm_up = latencies.len() / 20;
-        latencies.skip(warm_up).for_each(|latency| self.latencies += latency.as_nanos() as u64);
+        latencies
+            .skip(warm_up)
+            .for_each(|latency| self.latencies += latency.as_nanos() as u64);
         self
     }
 }
@@ -173,7 +180,12 @@ impl Setup {
     }
 
     fn throughput(&self, (senders, receivers): (Vec<impl Sender>, Vec<impl Receiver>)) -> Sample {
-        let Self { records, batch, work, .. } = *self;
+        let Self {
+            records,
+            batch,
+            work,
+            ..
+        } = *self;
         let count = senders.len() as u64;
         let senders = (0..).zip(senders).map(|(index, mut sender)| {
             move |start: &Start| {
@@ -196,17 +208,32 @@ impl Setup {
             .map(|receiver| move |start: &Start| receiver.run(verifier.clone(), || start.wait()));
         let (sample, _, received) = self.run_threads(senders, receivers);
         let (verifiers, dropped): (Vec<_>, Vec<_>) = received.into_iter().unzip();
-        assert!(self.is_lossy || dropped.iter().all(|&count| count == 0), "records were dropped");
-        let members = if let Receivers::Competing(count) = self.receivers { count } else { 1 };
-        verifiers.chunks(members).for_each(|group| verify(group, records, dropped[0]));
-        Sample { delivered: 1.0 - dropped[0] as f64 / records as f64, ..sample }
+        assert!(
+            self.is_lossy || dropped.iter().all(|&count| count == 0),
+            "records were dropped"
+        );
+        let members = if let Receivers::Competing(count) = self.receivers {
+            count
+        } else {
+            1
+        };
+        verifiers
+            .chunks(members)
+            .for_each(|group| verify(group, records, dropped[0]));
+        Sample {
+            delivered: 1.0 - dropped[0] as f64 / records as f64,
+            ..sample
+        }
     }
 
     fn round_trip<S: Sender, R: Receiver>(&self, requests: (S, R), replies: (S, R)) -> Sample {
         let ((mut request, requests), (reply, replies)) = (requests, replies);
         let client = |start: &Start| {
             request.send(payload(0));
-            let client = Client { log: ArrivalLog::new(self.records), sender: Some(request) };
+            let client = Client {
+                log: ArrivalLog::new(self.records),
+                sender: Some(request),
+            };
             replies.run(client, || start.wait()).0.log
         };
         let server = |start: &Start| drop(requests.run(Echo(reply), || start.wait()));
@@ -235,11 +262,19 @@ impl Setup {
             }
             sent
         };
-        let receive =
-            |start: &Start| receiver.run(ArrivalLog::new(self.records), || start.wait()).0;
+        let receive = |start: &Start| {
+            receiver
+                .run(ArrivalLog::new(self.records), || start.wait())
+                .0
+        };
         let (sample, sent, mut logs) = self.run_threads([send], [receive]);
         let arrivals = logs.remove(0).verified();
-        sample.with_latencies(arrivals.iter().zip(&sent[0]).map(|(end, start)| *end - *start))
+        sample.with_latencies(
+            arrivals
+                .iter()
+                .zip(&sent[0])
+                .map(|(end, start)| *end - *start),
+        )
     }
 
     /// Runs each closure on a thread of its own, and returns their results. The measurement starts
@@ -250,7 +285,10 @@ impl Setup {
         receivers: impl IntoIterator<Item = impl FnOnce(&Start) -> B + Send>,
     ) -> (Sample, Vec<A>, Vec<B>) {
         let (senders, receivers) = (Vec::from_iter(senders), Vec::from_iter(receivers));
-        let start = &Start(Barrier::new(senders.len() + receivers.len()), OnceLock::new());
+        let start = &Start(
+            Barrier::new(senders.len() + receivers.len()),
+            OnceLock::new(),
+        );
         let (cores, is_finished) = (cores(), AtomicBool::new(false));
         let pin = |index: usize| {
             let core = match self.placement {
@@ -262,7 +300,10 @@ impl Setup {
             start
         };
         thread::scope(|scope| {
-            for _ in cores.iter().filter(|_| self.placement == Placement::BusyMachine) {
+            for _ in cores
+                .iter()
+                .filter(|_| self.placement == Placement::BusyMachine)
+            {
                 scope.spawn(|| {
                     while !is_finished.load(Relaxed) {
                         hint::black_box(());
@@ -275,7 +316,11 @@ impl Setup {
             let sent: Result<_, _> = senders.into_iter().map(|thread| thread.join()).collect();
             let received: Result<_, _> = receivers.into_iter().map(|t| t.join()).collect();
             is_finished.store(true, Relaxed);
-            (start.1.get().unwrap().stop(self.records), sent.unwrap(), received.unwrap())
+            (
+                start.1.get().unwrap().stop(self.records),
+                sent.unwrap(),
+                received.unwrap(),
+            )
         })
     }
 }
@@ -288,7 +333,10 @@ struct ArrivalLog {
 
 impl ArrivalLog {
     fn new(records: u64) -> Self {
-        Self { verifier: Verifier::new(1), times: vec![Instant::now(); records as usize] }
+        Self {
+            verifier: Verifier::new(1),
+            times: vec![Instant::now(); records as usize],
+        }
     }
 
     fn verified(self) -> Vec<Instant> {

@@ -51,7 +51,10 @@ pub(crate) struct Servers {
 
 impl Servers {
     pub(crate) fn new(count: usize) -> Self {
-        Self { count, ..Self::default() }
+        Self {
+            count,
+            ..Self::default()
+        }
     }
 
     /// Runs `job` with a new runtime and a new client.
@@ -66,7 +69,9 @@ impl Servers {
         };
         builder.enable_all().build().unwrap().block_on(async {
             let client = async_nats::connect(servers[0].url()).await.unwrap();
-            timeout(WATCHDOG, job(client)).await.expect("the run has stalled")
+            timeout(WATCHDOG, job(client))
+                .await
+                .expect("the run has stalled")
         })
     }
 
@@ -78,7 +83,9 @@ impl Servers {
     fn backlog(&self, load: Load) -> String {
         let name = format!("backlog{}", load.partitions);
         if self.backlogs.borrow_mut().insert(name.clone()) {
-            self.run(Runtime::CurrentThread, async |client| load.publish(client, &name).await);
+            self.run(Runtime::CurrentThread, async |client| {
+                load.publish(client, &name).await
+            });
         }
         name
     }
@@ -125,8 +132,14 @@ impl Load {
     /// Opens a topic that has the default settings apart from its partitions and its key.
     async fn open(self, client: Client, name: &str) -> (Broker, RemoteTopic<Payload>) {
         let broker = Broker::new();
-        broker.connect(client, JetStreamConfig::new()).await.unwrap();
-        let config = TopicConfig::new().partitions(self.partitions).durable().block(WATCHDOG);
+        broker
+            .connect(client, JetStreamConfig::new())
+            .await
+            .unwrap();
+        let config = TopicConfig::new()
+            .partitions(self.partitions)
+            .durable()
+            .block(WATCHDOG);
         let config = config.key_with(move |value: &Payload| value[0] % self.keys);
         let topic = broker.remote_topic(name, config).await.unwrap();
         (broker, topic)
@@ -193,7 +206,10 @@ async fn read(context: &Context, stream: &str, consumer: Consumer, verifiers: &m
         }
         Consumer::Ordered => {
             let deliver_subject = context.client().new_inbox();
-            let config = push::OrderedConfig { deliver_subject, ..Default::default() };
+            let config = push::OrderedConfig {
+                deliver_subject,
+                ..Default::default()
+            };
             let consumer = stream.create_consumer(config).await.unwrap();
             check(consumer.messages().await.unwrap(), count, verifiers).await;
         }
@@ -202,7 +218,9 @@ async fn read(context: &Context, stream: &str, consumer: Consumer, verifiers: &m
 
 /// Measures the time until the server has confirmed all records.
 pub(crate) fn ringlog_publish(servers: &Servers, load: Load, runtime: Runtime) -> Sample {
-    servers.with_new_topic(runtime, load, async |client, name| load.publish(client, name).await)
+    servers.with_new_topic(runtime, load, async |client, name| {
+        load.publish(client, name).await
+    })
 }
 
 /// Publishes to one partition, each message with an id, and with up to `window` unconfirmed.
@@ -215,14 +233,21 @@ pub(crate) fn direct_publish(
     servers.with_new_topic(runtime, load, async |client, name| {
         // ringlog creates the stream, so that it has the same settings.
         close(load.open(client.clone(), name).await.0).await;
-        let (context, subject) =
-            (jetstream::new(client), Subject::from(format!("ringlog.{name}.0")));
+        let (context, subject) = (
+            jetstream::new(client),
+            Subject::from(format!("ringlog.{name}.0")),
+        );
         let (stopwatch, mut unconfirmed) = (Stopwatch::start(), VecDeque::new());
         for n in 0..load.records {
             let bytes = postcard::to_stdvec(&payload(n)).unwrap();
             let message = PublishMessage::build().payload(bytes.into());
             let message = message.message_id(format!("{name}-{n}"));
-            unconfirmed.push_back(context.send_publish(subject.clone(), message).await.unwrap());
+            unconfirmed.push_back(
+                context
+                    .send_publish(subject.clone(), message)
+                    .await
+                    .unwrap(),
+            );
             if unconfirmed.len() == window {
                 unconfirmed.pop_front().unwrap().await.unwrap();
             }

@@ -38,8 +38,14 @@ fn main() -> Result<()> {
         scenarios.into_iter().for_each(|scenario| check(&scenario));
         return Ok(());
     }
-    ensure!(!scenarios.is_empty(), "no scenario's name contains any of {filters:?}");
-    ensure!(harness::cores().len() >= 2, "the spinning scenarios need two cores");
+    ensure!(
+        !scenarios.is_empty(),
+        "no scenario's name contains any of {filters:?}"
+    );
+    ensure!(
+        harness::cores().len() >= 2,
+        "the spinning scenarios need two cores"
+    );
 
     let rounds = env::var("RINGLOG_BENCH_ROUNDS").map_or(Ok(ROUNDS), |rounds| rounds.parse());
     let rounds = rounds.ok().filter(|&rounds| rounds > 0);
@@ -48,7 +54,10 @@ fn main() -> Result<()> {
         [] => rounds.min(MAX_ROUNDS_WITHOUT_TARGETS),
         _ => rounds,
     };
-    let runs = scenarios.iter().map(|s| s.queues.len() * rounds(s)).sum::<usize>();
+    let runs = scenarios
+        .iter()
+        .map(|s| s.queues.len() * rounds(s))
+        .sum::<usize>();
     let progress = progress_bar(runs as u64);
     let (mut results, mut throughputs) = (Results::default(), String::new());
     // Dropping a scenario stops its servers, which would otherwise disturb the later ones.
@@ -58,7 +67,9 @@ fn main() -> Result<()> {
         if scenario.targets.is_empty() {
             throughputs.extend(throughput_lines(&scenario, &samples));
         } else {
-            results.rows.extend(scenario.targets.iter().map(|t| row(&scenario, t, &samples)));
+            results
+                .rows
+                .extend(scenario.targets.iter().map(|t| row(&scenario, t, &samples)));
             results.charts.extend(chart(&scenario, &samples));
         }
     }
@@ -72,9 +83,15 @@ fn main() -> Result<()> {
 
 /// Runs each queue of a scenario with few records, and checks that its targets name its queues.
 fn check(scenario: &Scenario) {
-    let setup = Setup { records: (scenario.setup.records / 1000).max(4), ..scenario.setup };
+    let setup = Setup {
+        records: (scenario.setup.records / 1000).max(4),
+        ..scenario.setup
+    };
     let samples = Vec::from_iter(scenario.queues.iter().map(|queue| vec![queue.run(&setup)]));
-    scenario.targets.iter().for_each(|target| drop(row(scenario, target, &samples)));
+    scenario
+        .targets
+        .iter()
+        .for_each(|target| drop(row(scenario, target, &samples)));
     println!("{}: verified", scenario.name);
 }
 
@@ -100,7 +117,9 @@ fn row(scenario: &Scenario, target: &Target, samples: &[Vec<Sample>]) -> Row {
         Metric::Percentile(p) => sample.latencies.value_at_percentile(p) as f64,
     };
     let queues = || scenario.queues.iter().map(|queue| queue.name).zip(samples);
-    let (_, ours) = queues().find(|(name, _)| *name == target.ours).expect("ringlog is measured");
+    let (_, ours) = queues()
+        .find(|(name, _)| *name == target.ours)
+        .expect("ringlog is measured");
     // A peer that runs with several settings competes with its best one.
     let (peer, theirs) = queues()
         .filter(|(name, _)| target.peers.iter().any(|peer| name.starts_with(peer)))
@@ -113,14 +132,21 @@ fn row(scenario: &Scenario, target: &Target, samples: &[Vec<Sample>]) -> Row {
         Metric::Percentile(p) => format!("{}{variant}, p{p}", scenario.name),
     };
     let rounds = Vec::from_iter(ours.iter().map(value).zip(theirs.iter().map(value)));
-    Row { required: target.required, goal: target.goal, ..Row::new(&name, peer, "ns", &rounds) }
+    Row {
+        required: target.required,
+        goal: target.goal,
+        ..Row::new(&name, peer, "ns", &rounds)
+    }
 }
 
 /// Returns a line of a Markdown table for each queue, with its records per second.
 fn throughput_lines(scenario: &Scenario, samples: &[Vec<Sample>]) -> Vec<String> {
     let line = |(queue, samples): (&Queue, &Vec<Sample>)| {
         let Summary { min, median, max } = Summary::of(samples.iter().map(|s| 1e9 / s.time));
-        format!("| {} | {} | {median:.0} | {min:.0}-{max:.0} |\n", scenario.name, queue.name)
+        format!(
+            "| {} | {} | {median:.0} | {min:.0}-{max:.0} |\n",
+            scenario.name, queue.name
+        )
     };
     scenario.queues.iter().zip(samples).map(line).collect()
 }
@@ -131,19 +157,35 @@ fn chart(scenario: &Scenario, samples: &[Vec<Sample>]) -> Option<Chart> {
         _ if matches!(scenario.targets[0].metric, Metric::Cpu) => return None,
         _ => (Axes::Percentiles, percentiles),
     };
-    let series = scenario.queues.iter().zip(samples).map(|(q, s)| (q.name.into(), points(s)));
-    Some(Chart { title: scenario.name.into(), series: series.collect(), axes })
+    let series = scenario
+        .queues
+        .iter()
+        .zip(samples)
+        .map(|(q, s)| (q.name.into(), points(s)));
+    Some(Chart {
+        title: scenario.name.into(),
+        series: series.collect(),
+        axes,
+    })
 }
 
 fn rates(samples: &[Sample]) -> Vec<(f64, f64)> {
-    (0..).zip(samples).map(|(round, sample)| (f64::from(round), 1e3 / sample.time)).collect()
+    (0..)
+        .zip(samples)
+        .map(|(round, sample)| (f64::from(round), 1e3 / sample.time))
+        .collect()
 }
 
 /// Returns the median of the rounds' latencies at ten quantiles for each nine, up to p99.99 or as
 /// far as a round has measurements.
 fn percentiles(samples: &[Sample]) -> Vec<(f64, f64)> {
     let median = |quantile| {
-        Summary::of(samples.iter().map(|s| s.latencies.value_at_quantile(quantile) as f64)).median
+        Summary::of(
+            samples
+                .iter()
+                .map(|s| s.latencies.value_at_quantile(quantile) as f64),
+        )
+        .median
     };
     (0..=40)
         .map(|step| 10_f64.powf(f64::from(step) / -10.0))

@@ -75,14 +75,22 @@ pub(crate) mod ringlog {
             true => setup.run(|| {
                 let (broker, config) = broker(setup, options);
                 let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
-                let publisher = Publisher { handle: producer, batch: Vec::new(), _broker: broker };
+                let publisher = Publisher {
+                    handle: producer,
+                    batch: Vec::new(),
+                    _broker: broker,
+                };
                 (vec![publisher], members(&topic, setup, options))
             }),
             false => setup.run(|| {
                 let (broker, config) = broker(setup, options);
                 let handle = broker.0.create_topic("topic", config).unwrap();
                 let members = members(&handle, setup, options);
-                let publisher = Publisher { handle, batch: Vec::new(), _broker: broker };
+                let publisher = Publisher {
+                    handle,
+                    batch: Vec::new(),
+                    _broker: broker,
+                };
                 (vec![publisher; setup.senders], members)
             }),
         }
@@ -94,11 +102,15 @@ pub(crate) mod ringlog {
             Wait::Yield | Wait::Pause => WaitStrategy::Yield,
             Wait::Default => WaitStrategy::default(),
         };
-        let config = BrokerConfig::new().wait_strategy(strategy).close_timeout(WATCHDOG);
+        let config = BrokerConfig::new()
+            .wait_strategy(strategy)
+            .close_timeout(WATCHDOG);
         let capacity = setup.capacity / setup.partitions as usize;
         let mut topic = TopicConfig::new().capacity(capacity).block(WATCHDOG);
         if setup.partitions > 1 {
-            topic = topic.partitions(setup.partitions).key(|value: &Payload| &value[1]);
+            topic = topic
+                .partitions(setup.partitions)
+                .key(|value: &Payload| &value[1]);
         }
         if options.drop_oldest {
             topic = topic.drop_oldest();
@@ -115,12 +127,18 @@ pub(crate) mod ringlog {
                     (name, settings.after(["group0", "group1"]), config)
                 }
                 Receivers::FanOut(_) | Receivers::Diamond => (name, settings, config),
-                Receivers::Competing(_) => {
-                    ("group".into(), settings.order(Order::Shared), config.prefetch(64))
-                }
+                Receivers::Competing(_) => (
+                    "group".into(),
+                    settings.order(Order::Shared),
+                    config.prefetch(64),
+                ),
             };
             let group = topic.group(&name, settings).unwrap();
-            Member { group, config, driver: options.driver }
+            Member {
+                group,
+                config,
+                driver: options.driver,
+            }
         };
         (0..setup.receivers.count()).map(member).collect()
     }
@@ -192,7 +210,11 @@ pub(crate) mod ringlog {
 
     impl Receiver for Member {
         fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64) {
-            let Self { group, config, driver } = self;
+            let Self {
+                group,
+                config,
+                driver,
+            } = self;
             let ((executor, tasks), (sender, returned)) = (mpsc::channel(), mpsc::channel());
             let mut handler = Returning(Some(handler), sender);
             let subscription = match driver {
@@ -220,7 +242,10 @@ pub(crate) mod ringlog {
             subscription.unwrap();
             ready();
             tasks.recv().unwrap().run();
-            (returned.recv().unwrap().unwrap(), group.stats().counters.skipped)
+            (
+                returned.recv().unwrap().unwrap(),
+                group.stats().counters.skipped,
+            )
         }
     }
 }
@@ -237,7 +262,10 @@ pub(crate) mod disruptor {
         setup.run(|| {
             let builder = build_single_producer(setup.capacity, Payload::default, BusySpin);
             let (poller, builder) = builder.new_event_poller();
-            (vec![Publisher(builder.build(), wait)], vec![Waiting(poller, wait)])
+            (
+                vec![Publisher(builder.build(), wait)],
+                vec![Waiting(poller, wait)],
+            )
         })
     }
 
@@ -283,7 +311,10 @@ pub(crate) mod disruptor {
         setup.run(|| {
             let builder = build_multi_producer(setup.capacity, Payload::default, BusySpin);
             let (poller, builder) = builder.new_event_poller();
-            (vec![Publisher(builder.build(), wait); setup.senders], vec![Waiting(poller, wait)])
+            (
+                vec![Publisher(builder.build(), wait); setup.senders],
+                vec![Waiting(poller, wait)],
+            )
         })
     }
 
@@ -293,14 +324,17 @@ pub(crate) mod disruptor {
     impl<P: Producer<Payload> + Send + 'static> Sender for Publisher<P> {
         #[inline(always)]
         fn send(&mut self, value: Payload) {
-            self.1.until(|| self.0.try_publish(|slot| *slot = value).ok());
+            self.1
+                .until(|| self.0.try_publish(|slot| *slot = value).ok());
         }
 
         fn send_batch(&mut self, numbers: Range<u64>) {
             let len = (numbers.end - numbers.start) as usize;
             self.1.until(|| {
                 let result = self.0.try_batch_publish(len, |slots| {
-                    slots.zip(numbers.clone()).for_each(|(slot, n)| *slot = payload(n));
+                    slots
+                        .zip(numbers.clone())
+                        .for_each(|(slot, n)| *slot = payload(n));
                 });
                 result.ok()
             });
@@ -380,7 +414,10 @@ pub(crate) mod rtrb {
                 }
                 let chunk = consumer.read_chunk(len).unwrap();
                 let (first, second) = chunk.as_slices();
-                first.iter().chain(second).for_each(|value| handler.handle(value));
+                first
+                    .iter()
+                    .chain(second)
+                    .for_each(|value| handler.handle(value));
                 chunk.commit_all();
             }
         }
@@ -400,7 +437,10 @@ pub(crate) mod photon_ring {
             };
             let closed = Arc::default();
             let receiver = Waiting((source.subscribe(), Arc::clone(&closed)), wait);
-            (vec![Waiting((publisher, CloseFlag(closed)), wait)], vec![receiver])
+            (
+                vec![Waiting((publisher, CloseFlag(closed)), wait)],
+                vec![receiver],
+            )
         })
     }
 
@@ -434,7 +474,10 @@ pub(crate) mod crossbeam {
     pub(crate) fn run(setup: &Setup) -> Sample {
         setup.run(|| {
             let (sender, receiver) = crossbeam_channel::bounded(setup.capacity);
-            (vec![sender; setup.senders], vec![receiver; setup.receivers.count()])
+            (
+                vec![sender; setup.senders],
+                vec![receiver; setup.receivers.count()],
+            )
         })
     }
 

@@ -29,7 +29,10 @@ pub(crate) struct Queue {
 
 impl Queue {
     fn new(name: &'static str, run: impl Fn(&Setup) -> Sample + 'static) -> Self {
-        Self { name, run: Box::new(run) }
+        Self {
+            name,
+            run: Box::new(run),
+        }
     }
 
     pub(crate) fn run(&self, setup: &Setup) -> Sample {
@@ -62,16 +65,28 @@ impl Target {
     }
 
     fn required(self, ratio: f64) -> Self {
-        Self { required: Some(ratio), ..self }
+        Self {
+            required: Some(ratio),
+            ..self
+        }
     }
 
     fn goal(self, ratio: f64) -> Self {
-        Self { goal: Some(ratio), ..self }
+        Self {
+            goal: Some(ratio),
+            ..self
+        }
     }
 }
 
 fn compare(metric: Metric, peers: &'static [&'static str]) -> Target {
-    Target { ours: "ringlog", peers, metric, required: None, goal: None }
+    Target {
+        ours: "ringlog",
+        peers,
+        metric,
+        required: None,
+        goal: None,
+    }
 }
 
 const P50: Metric = Percentile(50.0);
@@ -94,7 +109,11 @@ const THROUGHPUT: Setup = Setup {
     placement: Placement::TwoCores,
     is_lossy: false,
 };
-const ROUND_TRIP: Setup = Setup { traffic: Traffic::RoundTrip, records: 200_000, ..THROUGHPUT };
+const ROUND_TRIP: Setup = Setup {
+    traffic: Traffic::RoundTrip,
+    records: 200_000,
+    ..THROUGHPUT
+};
 
 /// `Topic::publish`, a handler that commits each record, and the default wait strategy.
 const TOPIC: Options = Options {
@@ -103,7 +122,10 @@ const TOPIC: Options = Options {
     wait: Wait::Default,
     drop_oldest: false,
 };
-const PRODUCER: Options = Options { single_producer: true, ..TOPIC };
+const PRODUCER: Options = Options {
+    single_producer: true,
+    ..TOPIC
+};
 
 fn ringlog(options: Options) -> Queue {
     let name = match options.driver {
@@ -124,14 +146,23 @@ fn disruptor(run: fn(&Setup, Wait) -> Sample, wait: Wait) -> Queue {
 }
 
 fn rtrb(wait: Wait) -> Queue {
-    let name = if let Wait::Spin = wait { "rtrb, spinning" } else { "rtrb, yielding" };
+    let name = if let Wait::Spin = wait {
+        "rtrb, spinning"
+    } else {
+        "rtrb, yielding"
+    };
     Queue::new(name, move |setup| queues::rtrb::run(setup, wait))
 }
 
 fn photon_ring(wait: Wait, drop_oldest: bool) -> Queue {
-    let name =
-        if let Wait::Spin = wait { "photon-ring, spinning" } else { "photon-ring, yielding" };
-    Queue::new(name, move |setup| queues::photon_ring::run(setup, wait, drop_oldest))
+    let name = if let Wait::Spin = wait {
+        "photon-ring, spinning"
+    } else {
+        "photon-ring, yielding"
+    };
+    Queue::new(name, move |setup| {
+        queues::photon_ring::run(setup, wait, drop_oldest)
+    })
 }
 
 fn crossbeam() -> Queue {
@@ -152,11 +183,22 @@ fn scenario<const N: usize>(
     queues: impl Into<Vec<Queue>>,
     targets: [Target; N],
 ) -> Scenario {
-    Scenario { name, setup, queues: queues.into(), targets: targets.into() }
+    Scenario {
+        name,
+        setup,
+        queues: queues.into(),
+        targets: targets.into(),
+    }
 }
 
 pub(crate) fn all() -> Vec<Scenario> {
-    let local = [latency(), throughput(), async_tasks(), few_cores(), on_disk()];
+    let local = [
+        latency(),
+        throughput(),
+        async_tasks(),
+        few_cores(),
+        on_disk(),
+    ];
     let scenarios = local.into_iter().flatten();
     #[cfg(feature = "jetstream")]
     let scenarios = scenarios.chain(on_jetstream()).chain(jetstream_capacity());
@@ -166,7 +208,10 @@ pub(crate) fn all() -> Vec<Scenario> {
 fn latency() -> Vec<Scenario> {
     let spinning = || {
         [
-            ringlog(Options { wait: Wait::Spin, ..PRODUCER }),
+            ringlog(Options {
+                wait: Wait::Spin,
+                ..PRODUCER
+            }),
             disruptor(queues::disruptor::single, Wait::Spin),
             rtrb(Wait::Spin),
             photon_ring(Wait::Spin, false),
@@ -204,7 +249,10 @@ fn latency() -> Vec<Scenario> {
             "One way at 1 M records/s, spinning",
             paced(1_000, 200_000),
             spinning(),
-            [compare(P50, DISRUPTOR).required(1.3).goal(0.9), compare(Percentile(99.0), DISRUPTOR)],
+            [
+                compare(P50, DISRUPTOR).required(1.3).goal(0.9),
+                compare(Percentile(99.0), DISRUPTOR),
+            ],
         ),
         scenario(
             "One way at 100,000 records/s, spinning",
@@ -214,10 +262,16 @@ fn latency() -> Vec<Scenario> {
         ),
         scenario(
             "Round trip, default settings",
-            Setup { records: 100_000, ..ROUND_TRIP },
+            Setup {
+                records: 100_000,
+                ..ROUND_TRIP
+            },
             [
                 ringlog(TOPIC),
-                ringlog(Options { driver: Receive::Pull, ..TOPIC }),
+                ringlog(Options {
+                    driver: Receive::Pull,
+                    ..TOPIC
+                }),
                 crossbeam(),
                 noise_floor(),
             ],
@@ -230,7 +284,12 @@ fn latency() -> Vec<Scenario> {
         scenario(
             "Wake-up after 5 ms asleep",
             sleeping(5_000, 120),
-            [ringlog(TOPIC), crossbeam(), tokio_broadcast(), noise_floor()],
+            [
+                ringlog(TOPIC),
+                crossbeam(),
+                tokio_broadcast(),
+                noise_floor(),
+            ],
             [compare(P50, CROSSBEAM).required(1.1).goal(1.0)],
         ),
         cpu("CPU time at 1,000 records/s", sleeping(1_000, 300)),
@@ -243,7 +302,11 @@ fn throughput() -> Vec<Scenario> {
 
     // Spinning is not always the disruptor's best setting, because it slows the other thread down.
     let against_disruptor = |options, run, others: Vec<Queue>| {
-        let queues = [ringlog(options), disruptor(run, Wait::Spin), disruptor(run, Wait::Yield)];
+        let queues = [
+            ringlog(options),
+            disruptor(run, Wait::Spin),
+            disruptor(run, Wait::Yield),
+        ];
         Vec::from_iter(queues.into_iter().chain(others))
     };
     let single_producer = |name, setup| {
@@ -261,10 +324,17 @@ fn throughput() -> Vec<Scenario> {
         )
     };
     let batches = |name, options, run| {
-        let options = Options { driver: Receive::BatchHandler, ..options };
+        let options = Options {
+            driver: Receive::BatchHandler,
+            ..options
+        };
         scenario(
             name,
-            Setup { batch: 64, records: 16_000_000, ..THROUGHPUT },
+            Setup {
+                batch: 64,
+                records: 16_000_000,
+                ..THROUGHPUT
+            },
             against_disruptor(options, run, vec![rtrb(Wait::Spin), rtrb(Wait::Yield)]),
             [
                 compare(Time, DISRUPTOR).of(BATCH_HANDLER).required(1.25),
@@ -276,29 +346,51 @@ fn throughput() -> Vec<Scenario> {
         single_producer("Single producer, capacity 1,024", THROUGHPUT),
         single_producer(
             "Single producer, capacity 65,536",
-            Setup { capacity: 65_536, ..THROUGHPUT },
+            Setup {
+                capacity: 65_536,
+                ..THROUGHPUT
+            },
         ),
         scenario(
             "Single producer with work of its own",
-            Setup { work: 32, records: 1_000_000, ..THROUGHPUT },
+            Setup {
+                work: 32,
+                records: 1_000_000,
+                ..THROUGHPUT
+            },
             against_disruptor(PRODUCER, single, Vec::new()),
             [compare(Time, DISRUPTOR)],
         ),
         scenario(
             "Topic::publish from one thread",
             THROUGHPUT,
-            against_disruptor(TOPIC, multi, vec![disruptor(multi, Wait::Pause), crossbeam()]),
-            [compare(Time, DISRUPTOR).required(0.75).goal(0.4), compare(Time, PAUSING)],
+            against_disruptor(
+                TOPIC,
+                multi,
+                vec![disruptor(multi, Wait::Pause), crossbeam()],
+            ),
+            [
+                compare(Time, DISRUPTOR).required(0.75).goal(0.4),
+                compare(Time, PAUSING),
+            ],
         ),
         scenario(
             "Topic::publish by key to 4 partitions",
-            Setup { partitions: 4, ..THROUGHPUT },
+            Setup {
+                partitions: 4,
+                ..THROUGHPUT
+            },
             [ringlog(TOPIC), crossbeam()],
             [compare(Time, CROSSBEAM).required(1.0).goal(0.5)],
         ),
         scenario(
             "4 producers",
-            Setup { senders: 4, records: 2_000_000, placement: Unpinned, ..THROUGHPUT },
+            Setup {
+                senders: 4,
+                records: 2_000_000,
+                placement: Unpinned,
+                ..THROUGHPUT
+            },
             [
                 ringlog(TOPIC),
                 disruptor(multi, Wait::Yield),
@@ -316,31 +408,59 @@ fn throughput() -> Vec<Scenario> {
         batches("Batches of 64, multi-producer", TOPIC, multi),
         scenario(
             "Fan-out to 3 groups",
-            Setup { receivers: Receivers::FanOut(3), placement: Unpinned, ..THROUGHPUT },
+            Setup {
+                receivers: Receivers::FanOut(3),
+                placement: Unpinned,
+                ..THROUGHPUT
+            },
             [
-                ringlog(Options { wait: Wait::Yield, ..PRODUCER }),
+                ringlog(Options {
+                    wait: Wait::Yield,
+                    ..PRODUCER
+                }),
                 disruptor(fan_out_to_3, Wait::Yield),
             ],
             [compare(Time, DISRUPTOR).required(1.25).goal(0.75)],
         ),
         scenario(
             "Diamond of 3 stages",
-            Setup { receivers: Receivers::Diamond, placement: Unpinned, ..THROUGHPUT },
+            Setup {
+                receivers: Receivers::Diamond,
+                placement: Unpinned,
+                ..THROUGHPUT
+            },
             [
-                ringlog(Options { wait: Wait::Yield, ..PRODUCER }),
-                ringlog(Options { wait: Wait::Yield, driver: Receive::BatchHandler, ..PRODUCER }),
+                ringlog(Options {
+                    wait: Wait::Yield,
+                    ..PRODUCER
+                }),
+                ringlog(Options {
+                    wait: Wait::Yield,
+                    driver: Receive::BatchHandler,
+                    ..PRODUCER
+                }),
                 disruptor(diamond, Wait::Yield),
             ],
             [
                 compare(Time, DISRUPTOR).required(1.25).goal(1.0),
-                compare(Time, DISRUPTOR).of(BATCH_HANDLER).required(1.25).goal(1.0),
+                compare(Time, DISRUPTOR)
+                    .of(BATCH_HANDLER)
+                    .required(1.25)
+                    .goal(1.0),
             ],
         ),
         scenario(
             "Drop-oldest with one reader",
-            Setup { records: 2_000_000, is_lossy: true, ..THROUGHPUT },
+            Setup {
+                records: 2_000_000,
+                is_lossy: true,
+                ..THROUGHPUT
+            },
             [
-                ringlog(Options { drop_oldest: true, ..TOPIC }),
+                ringlog(Options {
+                    drop_oldest: true,
+                    ..TOPIC
+                }),
                 tokio_broadcast(),
                 photon_ring(Wait::Spin, true),
                 photon_ring(Wait::Yield, true),
@@ -353,15 +473,25 @@ fn throughput() -> Vec<Scenario> {
         ),
         scenario(
             "Work queue, 2 members, prefetch 64",
-            Setup { receivers: Receivers::Competing(2), placement: Unpinned, ..THROUGHPUT },
+            Setup {
+                receivers: Receivers::Competing(2),
+                placement: Unpinned,
+                ..THROUGHPUT
+            },
             [
                 ringlog(TOPIC),
-                ringlog(Options { driver: Receive::BatchHandler, ..TOPIC }),
+                ringlog(Options {
+                    driver: Receive::BatchHandler,
+                    ..TOPIC
+                }),
                 crossbeam(),
             ],
             [
                 compare(Time, CROSSBEAM).required(1.0).goal(0.5),
-                compare(Time, CROSSBEAM).of(BATCH_HANDLER).required(1.0).goal(0.5),
+                compare(Time, CROSSBEAM)
+                    .of(BATCH_HANDLER)
+                    .required(1.0)
+                    .goal(0.5),
             ],
         ),
         scenario(
@@ -390,9 +520,19 @@ fn async_tasks() -> Vec<Scenario> {
 
     const STREAM: &str = "ringlog, stream";
     const RUN: &str = "ringlog, run";
-    const ONE_TO_ONE: Setup = Setup { records: 1 << 21, placement: Unpinned, ..THROUGHPUT };
-    const BY_RECORD: Setup = Setup { records: 1 << 19, ..ONE_TO_ONE };
-    const ONE_TO_EIGHT: Setup = Setup { receivers: Receivers::FanOut(8), ..BY_RECORD };
+    const ONE_TO_ONE: Setup = Setup {
+        records: 1 << 21,
+        placement: Unpinned,
+        ..THROUGHPUT
+    };
+    const BY_RECORD: Setup = Setup {
+        records: 1 << 19,
+        ..ONE_TO_ONE
+    };
+    const ONE_TO_EIGHT: Setup = Setup {
+        receivers: Receivers::FanOut(8),
+        ..BY_RECORD
+    };
 
     let batches = |on| Queue::new("ringlog", move |s| tasks::ringlog(s, on, tasks::recv_async));
     let one_to_one = |name, on| {
@@ -403,14 +543,21 @@ fn async_tasks() -> Vec<Scenario> {
             mpsc("tokio mpsc, recv_many", Budget::Default),
             mpsc("tokio mpsc, recv_many, no budget", Unconstrained),
         ];
-        scenario(name, ONE_TO_ONE, queues, [compare(Time, &["tokio"]).required(1.0).goal(0.5)])
+        scenario(
+            name,
+            ONE_TO_ONE,
+            queues,
+            [compare(Time, &["tokio"]).required(1.0).goal(0.5)],
+        )
     };
     let one_to_eight = |name, on| {
         let paced =
             |name, budget| Queue::new(name, move |s| tasks::broadcast(s, on, budget, s.capacity));
         // This channel holds all records of a run.
         let large = |name, budget| {
-            Queue::new(name, move |s| tasks::broadcast(s, on, budget, s.records as usize))
+            Queue::new(name, move |s| {
+                tasks::broadcast(s, on, budget, s.records as usize)
+            })
         };
         let queues = [
             batches(on),
@@ -419,7 +566,12 @@ fn async_tasks() -> Vec<Scenario> {
             large("tokio broadcast, large", Budget::Default),
             large("tokio broadcast, large, no budget", Unconstrained),
         ];
-        scenario(name, ONE_TO_EIGHT, queues, [compare(Time, &["tokio"]).required(0.5).goal(0.2)])
+        scenario(
+            name,
+            ONE_TO_EIGHT,
+            queues,
+            [compare(Time, &["tokio"]).required(0.5).goal(0.2)],
+        )
     };
     let by_record = |name, on| {
         let mpsc =
@@ -430,7 +582,12 @@ fn async_tasks() -> Vec<Scenario> {
             mpsc("tokio mpsc, recv", Budget::Default),
             mpsc("tokio mpsc, recv, no budget", Unconstrained),
         ];
-        scenario(name, BY_RECORD, queues, [STREAM, RUN].map(|q| compare(Time, &["tokio"]).of(q)))
+        scenario(
+            name,
+            BY_RECORD,
+            queues,
+            [STREAM, RUN].map(|q| compare(Time, &["tokio"]).of(q)),
+        )
     };
     vec![
         one_to_one("Async 1 to 1, current-thread", CurrentThread),
@@ -452,7 +609,9 @@ fn on_disk() -> Vec<Scenario> {
             Queue::new("ringlog", |setup| durable::ringlog(setup, false).0),
             Queue::new(FILE[0], durable::file),
             Queue::new("kafko", |setup| durable::kafko_publish(setup, 4096)),
-            Queue::new("kafko, no index", |setup| durable::kafko_publish(setup, u64::MAX)),
+            Queue::new("kafko, no index", |setup| {
+                durable::kafko_publish(setup, u64::MAX)
+            }),
         ]
     };
     let against_file = || compare(Time, FILE).required(3.0).goal(1.3);
@@ -461,7 +620,11 @@ fn on_disk() -> Vec<Scenario> {
     vec![
         scenario(
             "Durable publish, 1,000 per sync",
-            Setup { records: 100_000, batch: 1000, ..THROUGHPUT },
+            Setup {
+                records: 100_000,
+                batch: 1000,
+                ..THROUGHPUT
+            },
             Vec::from_iter(publishers().into_iter().chain([batch])),
             [
                 against_file(),
@@ -472,13 +635,20 @@ fn on_disk() -> Vec<Scenario> {
         ),
         scenario(
             "Durable publish, 1 per sync",
-            Setup { records: 300, ..THROUGHPUT },
+            Setup {
+                records: 300,
+                ..THROUGHPUT
+            },
             publishers(),
             [compare(Time, FILE), against_kafko()],
         ),
         scenario(
             "Durable replay after a restart",
-            Setup { records: 20_000, batch: 1000, ..THROUGHPUT },
+            Setup {
+                records: 20_000,
+                batch: 1000,
+                ..THROUGHPUT
+            },
             [
                 Queue::new("ringlog", |setup| durable::ringlog(setup, true).1),
                 Queue::new("kafko", durable::kafko_replay),
@@ -505,26 +675,65 @@ fn on_jetstream() -> [Scenario; 2] {
     let measure = |name, records, keys, runs: &[(&'static str, Run)]| {
         let server = Rc::new(Servers::new(1));
         let queues = runs.iter().map(|&(name, run)| {
-            let (server, load) = (server.clone(), Load { records, keys, partitions: 1 });
-            Queue::new(name, move |setup| run(&server, Load { records: setup.records, ..load }))
+            let (server, load) = (
+                server.clone(),
+                Load {
+                    records,
+                    keys,
+                    partitions: 1,
+                },
+            );
+            Queue::new(name, move |setup| {
+                run(
+                    &server,
+                    Load {
+                        records: setup.records,
+                        ..load
+                    },
+                )
+            })
         });
         let required = compare(Time, PEER).required(1.25).goal(1.0);
         let targets = [required, compare(Time, PEER).of(ONE_THREAD)];
-        scenario(name, Setup { records, ..THROUGHPUT }, Vec::from_iter(queues), targets)
+        scenario(
+            name,
+            Setup {
+                records,
+                ..THROUGHPUT
+            },
+            Vec::from_iter(queues),
+            targets,
+        )
     };
     let publishers: [(_, Run); 5] = [
         ("ringlog", |s, load| ringlog_publish(s, load, MultiThread)),
-        (ONE_THREAD, |s, load| ringlog_publish(s, load, CurrentThread)),
-        ("async-nats, window 1,024", |s, load| direct_publish(s, load, CurrentThread, 1024)),
-        ("async-nats, window 4,096", |s, load| direct_publish(s, load, CurrentThread, 4096)),
-        ("async-nats, multi-thread", |s, load| direct_publish(s, load, MultiThread, 4096)),
+        (ONE_THREAD, |s, load| {
+            ringlog_publish(s, load, CurrentThread)
+        }),
+        ("async-nats, window 1,024", |s, load| {
+            direct_publish(s, load, CurrentThread, 1024)
+        }),
+        ("async-nats, window 4,096", |s, load| {
+            direct_publish(s, load, CurrentThread, 4096)
+        }),
+        ("async-nats, multi-thread", |s, load| {
+            direct_publish(s, load, MultiThread, 4096)
+        }),
     ];
     let consumers: [(_, Run); 5] = [
         ("ringlog", |s, load| ringlog_consume(s, load, MultiThread)),
-        (ONE_THREAD, |s, load| ringlog_consume(s, load, CurrentThread)),
-        ("async-nats, ordered", |s, load| direct_consume(s, load, CurrentThread, Ordered)),
-        ("async-nats, pull", |s, load| direct_consume(s, load, CurrentThread, Pull(16_384))),
-        ("async-nats, multi-thread", |s, load| direct_consume(s, load, MultiThread, Pull(16_384))),
+        (ONE_THREAD, |s, load| {
+            ringlog_consume(s, load, CurrentThread)
+        }),
+        ("async-nats, ordered", |s, load| {
+            direct_consume(s, load, CurrentThread, Ordered)
+        }),
+        ("async-nats, pull", |s, load| {
+            direct_consume(s, load, CurrentThread, Pull(16_384))
+        }),
+        ("async-nats, multi-thread", |s, load| {
+            direct_consume(s, load, MultiThread, Pull(16_384))
+        }),
     ];
     [
         // ringlog has one publish in flight for each key, so the keys match the largest window.
@@ -555,33 +764,102 @@ fn jetstream_capacity() -> Vec<Scenario> {
             let servers = servers.clone();
             Queue::new(name, move |setup| {
                 let records = setup.records.div_ceil(divisor);
-                run(&servers, Load { records, keys, partitions }, MultiThread)
+                run(
+                    &servers,
+                    Load {
+                        records,
+                        keys,
+                        partitions,
+                    },
+                    MultiThread,
+                )
             })
         });
-        scenario(name, Setup { records, ..THROUGHPUT }, Vec::from_iter(queues), [])
+        scenario(
+            name,
+            Setup {
+                records,
+                ..THROUGHPUT
+            },
+            Vec::from_iter(queues),
+            [],
+        )
     };
     let (publish, consume) = (jetstream::ringlog_publish, jetstream::ringlog_consume);
     vec![
-        measure("JetStream capacity, 1 server, publish", 1, 30_000, &LOADS, publish),
-        measure("JetStream capacity, 3 replicas, publish", 3, 15_000, &LOADS, publish),
-        measure("JetStream capacity, 1 server, consume", 1, 100_000, &LOADS[2..], consume),
-        measure("JetStream capacity, 3 replicas, consume", 3, 100_000, &LOADS[2..], consume),
+        measure(
+            "JetStream capacity, 1 server, publish",
+            1,
+            30_000,
+            &LOADS,
+            publish,
+        ),
+        measure(
+            "JetStream capacity, 3 replicas, publish",
+            3,
+            15_000,
+            &LOADS,
+            publish,
+        ),
+        measure(
+            "JetStream capacity, 1 server, consume",
+            1,
+            100_000,
+            &LOADS[2..],
+            consume,
+        ),
+        measure(
+            "JetStream capacity, 3 replicas, consume",
+            3,
+            100_000,
+            &LOADS[2..],
+            consume,
+        ),
     ]
 }
 
 /// The default settings with more threads than cores.
 fn few_cores() -> Vec<Scenario> {
     let defaults = |name, setup, metric| {
-        scenario(name, setup, [ringlog(TOPIC), crossbeam()], [compare(metric, CROSSBEAM)])
+        scenario(
+            name,
+            setup,
+            [ringlog(TOPIC), crossbeam()],
+            [compare(metric, CROSSBEAM)],
+        )
     };
-    let round_trip = Setup { records: 10_000, ..ROUND_TRIP };
-    let throughput = Setup { records: 1_000_000, ..THROUGHPUT };
+    let round_trip = Setup {
+        records: 10_000,
+        ..ROUND_TRIP
+    };
+    let throughput = Setup {
+        records: 1_000_000,
+        ..THROUGHPUT
+    };
     vec![
-        defaults("Round trip on one core", Setup { placement: OneCore, ..round_trip }, P50),
-        defaults("Throughput on one core", Setup { placement: OneCore, ..throughput }, Time),
+        defaults(
+            "Round trip on one core",
+            Setup {
+                placement: OneCore,
+                ..round_trip
+            },
+            P50,
+        ),
+        defaults(
+            "Throughput on one core",
+            Setup {
+                placement: OneCore,
+                ..throughput
+            },
+            Time,
+        ),
         defaults(
             "Throughput beside busy threads",
-            Setup { placement: BusyMachine, records: 250_000, ..throughput },
+            Setup {
+                placement: BusyMachine,
+                records: 250_000,
+                ..throughput
+            },
             Time,
         ),
     ]

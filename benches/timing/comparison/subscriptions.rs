@@ -39,11 +39,15 @@ fn run<S: FnMut(Range<u64>)>(
     let mut phase = |end| {
         let stopwatch = Stopwatch::start();
         for first in (end - RECORDS_EACH..end).step_by(setup.batch as usize) {
-            senders.iter_mut().for_each(|send| send(first..first + setup.batch));
+            senders
+                .iter_mut()
+                .for_each(|send| send(first..first + setup.batch));
         }
         let received = Vec::from_iter((0..count).map(|_| reports.recv_timeout(WATCHDOG).unwrap()));
         let sample = stopwatch.stop(count * RECORDS_EACH);
-        received.chunks(1).for_each(|subscriber| verify(subscriber, end, 0));
+        received
+            .chunks(1)
+            .for_each(|subscriber| verify(subscriber, end, 0));
         sample
     };
     // The first phase allocates the queues' memory.
@@ -78,7 +82,9 @@ pub(crate) fn ringlog(setup: &Setup, uses_publish_batch: bool) -> Sample {
 pub(crate) fn tokio(setup: &Setup) -> Sample {
     use tokio::sync::mpsc;
 
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).build();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(THREADS)
+        .build();
     let runtime = runtime.unwrap();
     run(setup, |_, mut subscriber| {
         let (sender, mut receiver) = mpsc::channel(setup.capacity);

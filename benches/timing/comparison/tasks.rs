@@ -36,9 +36,15 @@ pub(crate) enum Budget {
 fn pinned_runtime(indices: Range<usize>) -> Runtime {
     let next = AtomicUsize::new(indices.start);
     let pin = move || {
-        cores().get(next.fetch_add(1, Relaxed)).map(|&core| core_affinity::set_for_current(core));
+        cores()
+            .get(next.fetch_add(1, Relaxed))
+            .map(|&core| core_affinity::set_for_current(core));
     };
-    Builder::new_multi_thread().worker_threads(indices.len()).on_thread_start(pin).build().unwrap()
+    Builder::new_multi_thread()
+        .worker_threads(indices.len())
+        .on_thread_start(pin)
+        .build()
+        .unwrap()
 }
 
 /// The sender runs on the first runtime, and the receivers on the last.
@@ -79,7 +85,9 @@ impl Tasks {
         first.block_on(self.spawn(first, sender)).unwrap();
         let received = Vec::from_iter(receivers.into_iter().map(|t| last.block_on(t).unwrap()));
         let sample = stopwatch.stop(setup.records);
-        received.chunks(1).for_each(|receiver| verify(receiver, setup.records, 0));
+        received
+            .chunks(1)
+            .for_each(|receiver| verify(receiver, setup.records, 0));
         sample
     }
 }
@@ -94,7 +102,9 @@ pub(crate) fn ringlog<F: Future<Output = Verifier> + Send + 'static>(
     let config = TopicConfig::new().capacity(setup.capacity).block(WATCHDOG);
     let topic = broker.create_topic("topic", config).unwrap();
     let receivers = Vec::from_iter((0..setup.receivers.count()).map(|index| {
-        let group = topic.group(&format!("group{index}"), GroupConfig::earliest()).unwrap();
+        let group = topic
+            .group(&format!("group{index}"), GroupConfig::earliest())
+            .unwrap();
         receive(group.consumer("member").unwrap())
     }));
     let sender = async move {

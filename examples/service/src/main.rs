@@ -82,7 +82,10 @@ async fn main() -> Result<ExitCode> {
         .await
         .with_context(|| format!("cannot listen on port {port}; pass 0 to use any free port"))?;
     let mut stop_signal = stop_signals()?;
-    tracing_subscriber::fmt().with_max_level(LevelFilter::DEBUG).with_writer(io::stderr).init();
+    tracing_subscriber::fmt()
+        .with_max_level(LevelFilter::DEBUG)
+        .with_writer(io::stderr)
+        .init();
     let prometheus = PrometheusBuilder::new().install_recorder()?;
 
     let broker = Broker::with_config(BrokerConfig::new().close_timeout(Duration::from_secs(60)));
@@ -94,7 +97,13 @@ async fn main() -> Result<ExitCode> {
     let orders = broker.create_topic("orders", config)?;
     let enriched = broker.create_topic("enriched", TopicConfig::new().capacity(CAPACITY))?;
     let reporter = Reporter::new(&broker);
-    let app = Arc::new(App { broker, orders, view: Mutex::default(), reporter, prometheus });
+    let app = Arc::new(App {
+        broker,
+        orders,
+        view: Mutex::default(),
+        reporter,
+        prometheus,
+    });
     let mut workers = start_workers(&app, &enriched)?;
 
     print_usage(&format!("http://{}", listener.local_addr()?));
@@ -129,7 +138,11 @@ async fn main() -> Result<ExitCode> {
     // Let the current requests finish, but do not wait for a stalled client.
     drop(stop_server);
     _ = tokio::time::timeout(Duration::from_secs(5), server).await;
-    Ok(if is_success { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_success {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 type WorkerResult = Result<(), ringlog::Error>;
@@ -141,7 +154,9 @@ fn start_workers(app: &Arc<App>, enriched: &Topic<EnrichedOrder>) -> Result<Join
     let by_customer = GroupConfig::earliest().order(ringlog::Order::Key);
 
     let retry = RetryPolicy::exponential(3, Duration::from_millis(50)).jitter(0.5);
-    let billing = app.orders.group("billing", by_customer.clone().retry(retry))?;
+    let billing = app
+        .orders
+        .group("billing", by_customer.clone().retry(retry))?;
     workers.spawn(billing.consumer("worker")?.run(8, bill));
 
     let enrichment = app.orders.group("enrichment", by_customer)?;
@@ -169,7 +184,13 @@ async fn bill(order: OwnedRecord<Order>) -> Result<(), Failure> {
 async fn enrich(order: OwnedRecord<Order>, output: Output<EnrichedOrder>) -> Result<(), Failure> {
     let (offset, loyalty_points) = (order.offset(), order.cents / 100);
     let order = order.into_value();
-    output.publish_async(EnrichedOrder { offset, order, loyalty_points }).await?;
+    output
+        .publish_async(EnrichedOrder {
+            offset,
+            order,
+            loyalty_points,
+        })
+        .await?;
     Ok(())
 }
 
@@ -182,7 +203,11 @@ async fn update_view(mut consumer: Consumer<EnrichedOrder>, app: Arc<App>) -> Wo
         };
 
         let mut view = app.view.lock().unwrap();
-        view.extend(batch.iter().map(|order| (order.offset, order.value().clone())));
+        view.extend(
+            batch
+                .iter()
+                .map(|order| (order.offset, order.value().clone())),
+        );
         while view.len() > VIEW_SIZE {
             view.pop_first();
         }
@@ -198,7 +223,10 @@ fn router(app: Arc<App>) -> Router {
         .route("/groups/{name}/dead-letters", get(dead_letters))
         .route("/groups/{name}/{action}", post(control_group))
         .route("/metrics", get(metrics))
-        .route("/stats", get(async |State(app): State<Arc<App>>| Json(app.broker.stats())))
+        .route(
+            "/stats",
+            get(async |State(app): State<Arc<App>>| Json(app.broker.stats())),
+        )
         .with_state(app)
 }
 
@@ -212,24 +240,37 @@ async fn create_order(State(app): State<Arc<App>>, Json(order): Json<Order>) -> 
         Ok(position) => (StatusCode::ACCEPTED, Json(position)).into_response(),
         Err(error @ PublishError::Full { .. }) => {
             let retry_after = [(header::RETRY_AFTER, "1")];
-            (StatusCode::SERVICE_UNAVAILABLE, retry_after, format!("{error}\n")).into_response()
+            (
+                StatusCode::SERVICE_UNAVAILABLE,
+                retry_after,
+                format!("{error}\n"),
+            )
+                .into_response()
         }
-        Err(PublishError::Closed { .. }) => {
-            (StatusCode::SERVICE_UNAVAILABLE, "the service is shutting down\n").into_response()
-        }
+        Err(PublishError::Closed { .. }) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the service is shutting down\n",
+        )
+            .into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }
 }
 
 async fn find_order(State(app): State<Arc<App>>, Path(offset): Path<u64>) -> impl IntoResponse {
     let order = app.view.lock().unwrap().get(&offset).cloned();
-    order.map(Json).ok_or((StatusCode::NOT_FOUND, "the order is unknown or not enriched yet\n"))
+    order.map(Json).ok_or((
+        StatusCode::NOT_FOUND,
+        "the order is unknown or not enriched yet\n",
+    ))
 }
 
 async fn dead_letters(State(app): State<Arc<App>>, Path(name): Path<String>) -> Response {
     match app.orders.find_group(&name) {
         Ok(group) => {
-            let lines = group.dead_letters().into_iter().map(|dead| format!("{dead}\n"));
+            let lines = group
+                .dead_letters()
+                .into_iter()
+                .map(|dead| format!("{dead}\n"));
             lines.collect::<String>().into_response()
         }
         Err(error) => (StatusCode::NOT_FOUND, format!("{error}\n")).into_response(),
@@ -251,7 +292,10 @@ async fn control_group(
 
 async fn metrics(State(app): State<Arc<App>>) -> impl IntoResponse {
     app.reporter.report();
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], app.prometheus.render())
+    (
+        [(header::CONTENT_TYPE, "text/plain; version=0.0.4")],
+        app.prometheus.render(),
+    )
 }
 
 /// Installs the signal handlers, and returns a function that waits for the next SIGINT or SIGTERM.

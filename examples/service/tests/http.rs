@@ -49,13 +49,26 @@ struct Exit {
 impl Service {
     fn start() -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_service"));
-        command.arg("0").stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+            .arg("0")
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut process = KillOnDrop(command.spawn().unwrap());
         let stdout = lines(process.0.stdout.take().unwrap());
         let stderr = lines(process.0.stderr.take().unwrap());
-        let first = stdout.recv_timeout(WATCHDOG).expect("the service did not print its address");
-        let address = first.strip_prefix("Listening on http://").expect(&first).to_owned();
-        Self { process, address, stdout, stderr }
+        let first = stdout
+            .recv_timeout(WATCHDOG)
+            .expect("the service did not print its address");
+        let address = first
+            .strip_prefix("Listening on http://")
+            .expect(&first)
+            .to_owned();
+        Self {
+            process,
+            address,
+            stdout,
+            stderr,
+        }
     }
 
     /// Sends a request on a plain socket, so that proxy settings have no effect.
@@ -76,7 +89,11 @@ impl Service {
         let text = self.send(method, path, body).unwrap();
         let (head, body) = text.split_once("\r\n\r\n").expect(&text);
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        Response { status, head: head.to_owned(), body: body.to_owned() }
+        Response {
+            status,
+            head: head.to_owned(),
+            body: body.to_owned(),
+        }
     }
 
     fn get(&self, path: &str) -> Response {
@@ -97,7 +114,11 @@ impl Service {
     }
 
     fn control(&self, group: &str, action: &str) {
-        assert_eq!(self.request("POST", &format!("/groups/{group}/{action}"), "").status, 204);
+        assert_eq!(
+            self.request("POST", &format!("/groups/{group}/{action}"), "")
+                .status,
+            204
+        );
     }
 
     /// Requests the stats until they satisfy `condition`.
@@ -108,7 +129,10 @@ impl Service {
             if condition(&stats) {
                 return stats;
             }
-            assert!(start.elapsed() < WATCHDOG, "the condition is still false for {stats:#}");
+            assert!(
+                start.elapsed() < WATCHDOG,
+                "the condition is still false for {stats:#}"
+            );
         }
     }
 
@@ -117,18 +141,30 @@ impl Service {
         let committed =
             |stats: &Value, name| group(stats, name)["partitions"][0]["committed"] == count;
         self.wait_for_stats(|stats| {
-            ["billing", "enrichment", "view"].into_iter().all(|name| committed(stats, name))
+            ["billing", "enrichment", "view"]
+                .into_iter()
+                .all(|name| committed(stats, name))
         })
     }
 
     fn signal(&self, name: &str) {
         let kill = format!("kill -s {name} {}", self.process.0.id());
-        assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
+        assert!(
+            Command::new("sh")
+                .args(["-c", &kill])
+                .status()
+                .unwrap()
+                .success()
+        );
     }
 
     fn wait_for_exit(mut self) -> Exit {
         let (stdout, stderr) = (remaining_lines(&self.stdout), remaining_lines(&self.stderr));
-        Exit { code: self.process.0.wait().unwrap().code(), stdout, stderr }
+        Exit {
+            code: self.process.0.wait().unwrap().code(),
+            stdout,
+            stderr,
+        }
     }
 }
 
@@ -141,7 +177,11 @@ impl Response {
 impl Exit {
     /// Checks the report that ends the output. The order of the groups does not matter.
     fn assert_report(&self, summary: &str, groups: [&str; 3]) {
-        let report = self.stdout.split_once(&format!("\n{summary}\n")).expect(&self.stdout).1;
+        let report = self
+            .stdout
+            .split_once(&format!("\n{summary}\n"))
+            .expect(&self.stdout)
+            .1;
         let mut lines: Vec<_> = report.lines().collect();
         lines.sort_unstable();
         assert_eq!(lines, groups);
@@ -169,14 +209,18 @@ fn remaining_lines(lines: &Receiver<String>) -> String {
 
 fn group<'a>(stats: &'a Value, name: &str) -> &'a Value {
     let topics = stats["topics"].as_array().unwrap();
-    let mut groups = topics.iter().flat_map(|topic| topic["groups"].as_array().unwrap());
+    let mut groups = topics
+        .iter()
+        .flat_map(|topic| topic["groups"].as_array().unwrap());
     groups.find(|group| group["name"] == name).expect(name)
 }
 
 /// Returns the value of the only sample of a metric that has the given label.
 fn sample(scrape: &str, metric: &str, label: &str) -> f64 {
     let prefix = format!("{metric}{{");
-    let samples = scrape.lines().filter(|line| line.starts_with(&prefix) && line.contains(label));
+    let samples = scrape
+        .lines()
+        .filter(|line| line.starts_with(&prefix) && line.contains(label));
     let [line] = samples.collect::<Vec<_>>()[..] else {
         panic!("expected one sample of {metric} with {label} in:\n{scrape}");
     };
@@ -193,16 +237,31 @@ fn orders_are_billed_enriched_and_reported() {
 
     let stats = service.wait_until_committed(3);
     let billing = &group(&stats, "billing")["counters"];
-    assert_eq!([&billing["acked"], &billing["retried"], &billing["dead_lettered"]], [2, 1, 1]);
+    assert_eq!(
+        [
+            &billing["acked"],
+            &billing["retried"],
+            &billing["dead_lettered"]
+        ],
+        [2, 1, 1]
+    );
     let order = json!({ "customer": "ada", "cents": 2500, "card": "flaky" });
     let enriched = json!({ "offset": 1, "order": order, "loyalty_points": 25 });
     assert_eq!(service.get("/orders/1").json(), enriched);
     let dead_letters = service.get("/groups/billing/dead-letters").body;
     assert_eq!(dead_letters.lines().count(), 1, "{dead_letters}");
-    assert!(dead_letters.contains("the card was declined"), "{dead_letters}");
+    assert!(
+        dead_letters.contains("the card was declined"),
+        "{dead_letters}"
+    );
 
     let scrape = service.get("/metrics");
-    assert!(scrape.head.contains("content-type: text/plain; version=0.0.4"), "{scrape:?}");
+    assert!(
+        scrape
+            .head
+            .contains("content-type: text/plain; version=0.0.4"),
+        "{scrape:?}"
+    );
     for (metric, label, expected) in [
         ("ringlog_published_total", r#"topic="orders""#, 3.0),
         ("ringlog_acked_total", r#"group="billing""#, 2.0),
@@ -210,7 +269,11 @@ fn orders_are_billed_enriched_and_reported() {
         ("ringlog_dead_lettered_total", r#"group="billing""#, 1.0),
         ("ringlog_acked_total", r#"group="view""#, 3.0),
     ] {
-        assert_eq!(sample(&scrape.body, metric, label), expected, "{metric} with {label}");
+        assert_eq!(
+            sample(&scrape.body, metric, label),
+            expected,
+            "{metric} with {label}"
+        );
     }
 
     service.signal("TERM");
@@ -224,7 +287,11 @@ fn orders_are_billed_enriched_and_reported() {
         ],
     );
     assert_eq!(exit.code, Some(0));
-    assert!(exit.stderr.contains("the card was declined"), "{}", exit.stderr);
+    assert!(
+        exit.stderr.contains("the card was declined"),
+        "{}",
+        exit.stderr
+    );
 }
 
 #[test]
@@ -233,12 +300,27 @@ fn invalid_orders_are_not_published() {
     for (body, status, message) in [
         ("{", 400, "JSON"),
         (r#"{"customer":"ada"}"#, 422, "missing field `cents`"),
-        (r#"{"customer":"ada","cents":1,"crad":"flaky"}"#, 422, "unknown field `crad`"),
-        (r#"{"customer":"ada","cents":0}"#, 422, "`cents` must be positive"),
-        (r#"{"customer":"","cents":1}"#, 422, "`customer` must not be empty"),
+        (
+            r#"{"customer":"ada","cents":1,"crad":"flaky"}"#,
+            422,
+            "unknown field `crad`",
+        ),
+        (
+            r#"{"customer":"ada","cents":0}"#,
+            422,
+            "`cents` must be positive",
+        ),
+        (
+            r#"{"customer":"","cents":1}"#,
+            422,
+            "`customer` must not be empty",
+        ),
     ] {
         let response = service.request("POST", "/orders", body);
-        assert!(response.status == status && response.body.contains(message), "{response:?}");
+        assert!(
+            response.status == status && response.body.contains(message),
+            "{response:?}"
+        );
     }
     service.accept_order("valid", 0);
 }
@@ -253,9 +335,15 @@ fn full_topic_returns_503_until_billing_resumes() {
     let response = service.order("valid");
     assert_eq!(response.status, 503, "{response:?}");
     assert!(response.head.contains("retry-after: 1"), "{response:?}");
-    assert!(response.body.contains("because of group `billing`"), "{response:?}");
+    assert!(
+        response.body.contains("because of group `billing`"),
+        "{response:?}"
+    );
     let scrape = service.get("/metrics").body;
-    assert_eq!(sample(&scrape, "ringlog_lag_records", r#"group="billing""#), CAPACITY as f64);
+    assert_eq!(
+        sample(&scrape, "ringlog_lag_records", r#"group="billing""#),
+        CAPACITY as f64
+    );
 
     service.control("billing", "resume");
     service.wait_until_committed(CAPACITY);
@@ -278,7 +366,10 @@ fn interrupt_with_backlog() -> Service {
 fn sigint_rejects_new_orders_and_drains_the_backlog() {
     let service = interrupt_with_backlog();
     let response = service.order("valid");
-    assert_eq!((response.status, &*response.body), (503, "the service is shutting down\n"));
+    assert_eq!(
+        (response.status, &*response.body),
+        (503, "the service is shutting down\n")
+    );
 
     service.control("billing", "resume");
     // The service can finish its backlog and exit before it responds to this request.
@@ -286,7 +377,11 @@ fn sigint_rejects_new_orders_and_drains_the_backlog() {
     let exit = service.wait_for_exit();
     exit.assert_report(
         "closed with 0 unacknowledged records",
-        ["enriched/view: 16 acked", "orders/billing: 16 acked", "orders/enrichment: 16 acked"],
+        [
+            "enriched/view: 16 acked",
+            "orders/billing: 16 acked",
+            "orders/enrichment: 16 acked",
+        ],
     );
     assert_eq!(exit.code, Some(0));
 }

@@ -98,7 +98,11 @@ fn two_waiters_against_one_ack() {
         let (group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         let batch = consumer.try_recv(1).unwrap();
-        race3(|| drain(&fixture), || drain(&fixture), || uninterrupted(|| batch.ack().unwrap()));
+        race3(
+            || drain(&fixture),
+            || drain(&fixture),
+            || uninterrupted(|| batch.ack().unwrap()),
+        );
         group.stats().counters.acked
     });
 }
@@ -120,7 +124,9 @@ fn publisher_against_group_deletion() {
         let fixture = Fixture::new(capacity(1));
         let group = fixture.group("group");
         fixture.publish(0);
-        race(|| publish(&fixture), || group.delete().unwrap()).1.unacked
+        race(|| publish(&fixture), || group.delete().unwrap())
+            .1
+            .unacked
     });
 }
 
@@ -132,7 +138,12 @@ fn drain_against_group_deletion() {
         let group = fixture.group("group");
         fixture.publish(0);
 
-        match race(|| fixture.broker.drain(Duration::MAX), || group.delete().unwrap()).0 {
+        match race(
+            || fixture.broker.drain(Duration::MAX),
+            || group.delete().unwrap(),
+        )
+        .0
+        {
             Err(ringlog::Error::Incomplete { unacked }) => unacked,
             result => result.map(|()| 0).unwrap(),
         }
@@ -145,7 +156,10 @@ fn publisher_against_forward_seek() {
         let fixture = Fixture::new(capacity(1));
         let group = fixture.group("group");
         fixture.publish(0);
-        race(|| fixture.publish(1), || group.seek(0, StartAt::Offset(1)).unwrap())
+        race(
+            || fixture.publish(1),
+            || group.seek(0, StartAt::Offset(1)).unwrap(),
+        )
     });
 }
 

@@ -9,7 +9,9 @@ use crate::harness::{check, race, race3, uninterrupted};
 /// Publishes records whose ids are their offsets until the topic is full or the log ends at `end`.
 /// Returns the end of the log.
 fn fill(fixture: &Fixture, from: u64, end: u64) -> u64 {
-    (from..end).find(|&id| fixture.try_publish(id).is_none()).unwrap_or(end)
+    (from..end)
+        .find(|&id| fixture.try_publish(id).is_none())
+        .unwrap_or(end)
 }
 
 /// Without groups, publishers cache a limit that they never reach. If `published` is 0, they have
@@ -20,7 +22,10 @@ fn join_against_publish(producers: Producers, published: u64) {
         fill(&fixture, 0, published);
         let (end, group) = race(|| fill(&fixture, published, 3), || fixture.group("group"));
         let start = group.stats().partitions[0].start;
-        assert_eq!(consume_all(&mut group.consumer("first").unwrap()), Vec::from_iter(start..end));
+        assert_eq!(
+            consume_all(&mut group.consumer("first").unwrap()),
+            Vec::from_iter(start..end)
+        );
         start
     });
 }
@@ -76,7 +81,10 @@ fn seek_against_publish(producers: Producers) {
         let start = start.unwrap();
         // A new consumer has no pinned page that could hide an overwrite.
         drop(consumer);
-        assert_eq!(consume_all(&mut group.consumer("second").unwrap()), Vec::from_iter(start..end));
+        assert_eq!(
+            consume_all(&mut group.consumer("second").unwrap()),
+            Vec::from_iter(start..end)
+        );
         start
     });
 }

@@ -64,7 +64,9 @@ fn close_waits_for_a_consumer_and_then_wakes_it() {
             assert_eq!(consume(consumer.recv(1).unwrap()), [0]);
             consumer.recv(1).unwrap_err().to_string()
         };
-        race(receive, || fixture.broker.close_timeout(Duration::MAX).is_drained())
+        race(receive, || {
+            fixture.broker.close_timeout(Duration::MAX).is_drained()
+        })
     });
 }
 
@@ -72,10 +74,19 @@ fn close_waits_for_a_consumer_and_then_wakes_it() {
 fn close_waits_for_a_push_member() {
     check(1, [(1, 0)], || {
         let fixture = Fixture::new(capacity(1));
-        let _subscription = fixture.group("group").subscribe("first", |_| Ok(())).unwrap();
+        let _subscription = fixture
+            .group("group")
+            .subscribe("first", |_| Ok(()))
+            .unwrap();
         fixture.publish(0);
         let task = fixture.take_task();
-        let ((), report) = race(|| task.run(), || fixture.broker.close_timeout(Duration::MAX));
-        (report.groups[0].counters.acked, report.running_members.len())
+        let ((), report) = race(
+            || task.run(),
+            || fixture.broker.close_timeout(Duration::MAX),
+        );
+        (
+            report.groups[0].counters.acked,
+            report.running_members.len(),
+        )
     });
 }

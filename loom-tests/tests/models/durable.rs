@@ -46,18 +46,32 @@ fn stored_end(store: &MemoryStore) -> u64 {
 
 /// The outcome is whether the writer and the publisher have slept.
 fn confirm_against_writer(producers: Producers) {
-    check(2, [(false, false), (false, true), (true, false), (true, true)], move || {
-        let (fixture, store, mut writer) = Fixture::durable(producers, capacity(2));
-        let publish = || {
-            let offset = fixture.publish(0);
-            fixture.topic.confirm(Position { partition: 0, offset }).unwrap();
-            assert_eq!(stored_end(&store), 1);
-        };
-        (
-            race(|| write_until(&mut writer, || store.end("topic") == 1), publish).0,
-            fixture.sleeps() > 0,
-        )
-    });
+    check(
+        2,
+        [(false, false), (false, true), (true, false), (true, true)],
+        move || {
+            let (fixture, store, mut writer) = Fixture::durable(producers, capacity(2));
+            let publish = || {
+                let offset = fixture.publish(0);
+                fixture
+                    .topic
+                    .confirm(Position {
+                        partition: 0,
+                        offset,
+                    })
+                    .unwrap();
+                assert_eq!(stored_end(&store), 1);
+            };
+            (
+                race(
+                    || write_until(&mut writer, || store.end("topic") == 1),
+                    publish,
+                )
+                .0,
+                fixture.sleeps() > 0,
+            )
+        },
+    );
 }
 
 #[test]
@@ -78,7 +92,11 @@ fn sleeping_consumer_against_transaction() {
         fixture.publish(0);
         let receive = || {
             let batch = consumer.recv(1).unwrap();
-            assert_eq!(stored_end(&store), 1, "received a record that is not stored");
+            assert_eq!(
+                stored_end(&store),
+                1,
+                "received a record that is not stored"
+            );
             consume(batch)
         };
         (race(|| writer.poll(None), receive).1, fixture.sleeps() > 0)
@@ -93,7 +111,11 @@ fn blocked_publisher_against_writer() {
         fixture.publish(0);
         let publish = || {
             fixture.publish(1);
-            assert_eq!(stored_end(&store), 1, "the publisher has passed the high watermark");
+            assert_eq!(
+                stored_end(&store),
+                1,
+                "the publisher has passed the high watermark"
+            );
         };
         race(|| writer.poll(None), publish);
         fixture.sleeps() > 0

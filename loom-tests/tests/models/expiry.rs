@@ -34,15 +34,19 @@ fn settled_behind_expired(
 /// The group receives the record at which its seek arrives, even if the publish pushes it out.
 #[test]
 fn publish_against_a_backward_seek() {
-    check(2, [(1, vec![1, 2]), (1, vec![1, 2, 3]), (2, vec![2, 3])], || {
-        let (fixture, group, mut consumer) = settled_behind_expired(capacity(2));
+    check(
+        2,
+        [(1, vec![1, 2]), (1, vec![1, 2, 3]), (2, vec![2, 3])],
+        || {
+            let (fixture, group, mut consumer) = settled_behind_expired(capacity(2));
 
-        let seek = || group.seek(0, StartAt::Earliest).unwrap();
-        let (_, offset) = race(|| fixture.try_publish(3), seek);
+            let seek = || group.seek(0, StartAt::Earliest).unwrap();
+            let (_, offset) = race(|| fixture.try_publish(3), seek);
 
-        assert_eq!(fixture.topic.stats().partitions[0].dropped, 0);
-        (offset, consume_all(&mut consumer))
-    });
+            assert_eq!(fixture.topic.stats().partitions[0].dropped, 0);
+            (offset, consume_all(&mut consumer))
+        },
+    );
 }
 
 /// The publish can also fail after it has chosen to remove record 1, which the seek then skips.

@@ -19,7 +19,10 @@ fn blocked_publisher_against_member() {
         let (group, mut consumer) = fixture.consumer_with("group", even(Overflow::Block(1)));
         fixture.publish(1);
         fixture.publish(2);
-        let (_, mut ids) = race(|| fixture.publish(4), || consume(consumer.try_recv(1).unwrap()));
+        let (_, mut ids) = race(
+            || fixture.publish(4),
+            || consume(consumer.try_recv(1).unwrap()),
+        );
         ids.extend(consume_all(&mut consumer));
         (ids, group.stats().counters.filtered)
     });
@@ -46,7 +49,10 @@ fn rejected_record_against_matching_record() {
         let _member = fixture.consumer_with("group", even(Overflow::Block(1)));
         fixture.publish(0);
 
-        race(|| fixture.try_publish(1).is_some(), || fixture.try_publish(2).is_some())
+        race(
+            || fixture.try_publish(1).is_some(),
+            || fixture.try_publish(2).is_some(),
+        )
     });
 }
 
@@ -56,11 +62,16 @@ fn rejected_record_against_topic_deletion() {
     for producers in [Producers::Multi, Producers::Single] {
         check(2, [(false, 1), (true, 2)], move || {
             let fixture = Fixture::with_producers(producers, capacity(4));
-            let group = fixture.topic.group("group", even(Overflow::Block(1))).unwrap();
+            let group = fixture
+                .topic
+                .group("group", even(Overflow::Block(1)))
+                .unwrap();
             fixture.publish(0);
 
-            let (offset, ()) =
-                race(|| fixture.try_publish(1), || fixture.broker.delete_topic("topic").unwrap());
+            let (offset, ()) = race(
+                || fixture.try_publish(1),
+                || fixture.broker.delete_topic("topic").unwrap(),
+            );
             (offset.is_some(), group.stats().partitions[0].end)
         });
     }

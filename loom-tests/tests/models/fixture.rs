@@ -31,12 +31,19 @@ pub(crate) struct Payload {
 impl Payload {
     fn new(id: u64, live: &Arc<Mutex<Vec<u64>>>) -> Self {
         live.lock().unwrap().push(id);
-        Self { id, memory: Memory::default(), live: live.clone() }
+        Self {
+            id,
+            memory: Memory::default(),
+            live: live.clone(),
+        }
     }
 
     pub(crate) fn id(&self) -> u64 {
         self.memory.read();
-        assert!(self.live.lock().unwrap().contains(&self.id), "read a dropped payload");
+        assert!(
+            self.live.lock().unwrap().contains(&self.id),
+            "read a dropped payload"
+        );
         self.id
     }
 }
@@ -52,7 +59,10 @@ impl Drop for Payload {
     fn drop(&mut self) {
         self.memory.write();
         let mut live = self.live.lock().unwrap();
-        let index = live.iter().position(|&id| id == self.id).expect("dropped a payload twice");
+        let index = live
+            .iter()
+            .position(|&id| id == self.id)
+            .expect("dropped a payload twice");
         live.remove(index);
     }
 }
@@ -111,7 +121,9 @@ struct ModelExecutor(mpsc::Sender<Task>);
 
 impl Executor for ModelExecutor {
     fn spawn(&self, task: Task) -> io::Result<()> {
-        self.0.send(task).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.0
+            .send(task)
+            .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 
@@ -186,8 +198,14 @@ impl Fixture {
             None => (Broker::with_config(broker), config),
             Some(store) => {
                 let storage = store.config().save_interval(Duration::ZERO);
-                let codec = PayloadCodec { live: live.0.clone(), decoded: Arc::clone(&decoded) };
-                (Broker::open_with_config(storage, broker).unwrap(), config.durable_with(codec))
+                let codec = PayloadCodec {
+                    live: live.0.clone(),
+                    decoded: Arc::clone(&decoded),
+                };
+                (
+                    Broker::open_with_config(storage, broker).unwrap(),
+                    config.durable_with(codec),
+                )
             }
         };
         let (topic, producer) = match producers {
@@ -197,7 +215,15 @@ impl Fixture {
                 (topic, Some(Mutex::new(producer)))
             }
         };
-        Self { topic, producer, tasks: Mutex::new(tasks), broker, clock, decoded, live }
+        Self {
+            topic,
+            producer,
+            tasks: Mutex::new(tasks),
+            broker,
+            clock,
+            decoded,
+            live,
+        }
     }
 
     pub(crate) fn payload(&self, id: u64) -> Payload {
@@ -221,7 +247,10 @@ impl Fixture {
     ) -> Result<u64, PublishError<Payload>> {
         let result = match &self.producer {
             None => self.topic.publish_timeout(self.payload(id), timeout),
-            Some(producer) => producer.lock().unwrap().publish_timeout(self.payload(id), timeout),
+            Some(producer) => producer
+                .lock()
+                .unwrap()
+                .publish_timeout(self.payload(id), timeout),
         };
         result.map(|position| position.offset)
     }
@@ -260,7 +289,10 @@ impl Fixture {
     ) -> (Group<Payload>, Consumer<Payload>) {
         let group = self.topic.group(name, config).unwrap();
         let mut consumer = group.consumer("first").unwrap();
-        assert!(consumer.try_recv(1).is_err(), "create the consumer before publishing");
+        assert!(
+            consumer.try_recv(1).is_err(),
+            "create the consumer before publishing"
+        );
         (group, consumer)
     }
 
@@ -315,5 +347,7 @@ pub(crate) fn consume(batch: Batch<'_, Payload>) -> Vec<u64> {
 
 /// Consumes batches until none is available, and returns their ids.
 pub(crate) fn consume_all(consumer: &mut Consumer<Payload>) -> Vec<u64> {
-    iter::from_fn(|| consumer.try_recv(usize::MAX).ok().map(consume)).flatten().collect()
+    iter::from_fn(|| consumer.try_recv(usize::MAX).ok().map(consume))
+        .flatten()
+        .collect()
 }

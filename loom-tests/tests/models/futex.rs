@@ -14,7 +14,10 @@ fn add_permit(permits: &PortableFutex) {
 /// Takes a permit as a pool thread does. Returns `true` if it had to wait.
 fn take_permit(permits: &PortableFutex) -> bool {
     let mut has_waited = false;
-    while permits.fetch_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_err() {
+    while permits
+        .fetch_update(Relaxed, Relaxed, |count| count.checked_sub(1))
+        .is_err()
+    {
         preemption_point();
         permits.wait(0, None);
         has_waited = true;

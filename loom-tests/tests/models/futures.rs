@@ -50,7 +50,12 @@ struct AsyncTask<'a, T> {
 impl<'a, T> AsyncTask<'a, T> {
     fn new(future: impl Future<Output = T> + Send + 'a) -> Self {
         let scheduled = Arc::new(Scheduled(AtomicBool::new(true)));
-        Self { future: Box::pin(future), output: Poll::Pending, scheduled, completion: Ready }
+        Self {
+            future: Box::pin(future),
+            output: Poll::Pending,
+            scheduled,
+            completion: Ready,
+        }
     }
 
     /// Returns a task that has been polled and is waiting for a wake-up.
@@ -62,7 +67,11 @@ impl<'a, T> AsyncTask<'a, T> {
 
     /// Moves the future to a new task. Waking the earlier waker has no effect from now on.
     fn with_new_waker(self) -> Self {
-        Self { scheduled: Arc::new(Scheduled(AtomicBool::new(true))), completion: Ready, ..self }
+        Self {
+            scheduled: Arc::new(Scheduled(AtomicBool::new(true))),
+            completion: Ready,
+            ..self
+        }
     }
 
     /// Polls the future while it is scheduled, and returns `true` if it has completed.
@@ -88,7 +97,9 @@ impl<'a, T> AsyncTask<'a, T> {
             self.completion = Rechecked;
             self.run();
         }
-        let Poll::Ready(output) = self.output else { panic!("the future lost a wake-up") };
+        let Poll::Ready(output) = self.output else {
+            panic!("the future lost a wake-up")
+        };
         (self.completion, output)
     }
 }
@@ -116,7 +127,9 @@ fn any_completion<T: Clone>(output: T) -> [(Completion, T); 3] {
 /// Receives and acknowledges one record, and returns its id.
 async fn receive(consumer: &mut Consumer<Payload>) -> Result<u64, String> {
     let result = consumer.recv_async(1).await;
-    result.map(|batch| consume(batch)[0]).map_err(|error| error.to_string())
+    result
+        .map(|batch| consume(batch)[0])
+        .map_err(|error| error.to_string())
 }
 
 /// Returns a topic that is full with record 0, and the consumer that can free it.
@@ -131,7 +144,9 @@ fn recv_against_publish(producers: Producers) {
     check(3, any_completion(Ok(0)), move || {
         let fixture = Fixture::with_producers(producers, capacity(1));
         let (_group, mut consumer) = fixture.consumer("group");
-        run_against(&fixture, AsyncTask::new(receive(&mut consumer)), || _ = fixture.publish(0))
+        run_against(&fixture, AsyncTask::new(receive(&mut consumer)), || {
+            _ = fixture.publish(0)
+        })
     });
 }
 
@@ -152,7 +167,9 @@ fn two_recvs_against_two_publishes() {
         let fixture = Fixture::with_producers(Producers::Single, capacity(2));
         let (_group, mut consumer) = fixture.consumer("group");
         let twice = async { [receive(&mut consumer).await, receive(&mut consumer).await] };
-        run_against(&fixture, AsyncTask::new(twice), || _ = [0, 1].map(|id| fixture.publish(id)))
+        run_against(&fixture, AsyncTask::new(twice), || {
+            _ = [0, 1].map(|id| fixture.publish(id))
+        })
     });
 }
 
@@ -176,7 +193,9 @@ fn multi_producer_against_ack() {
     check(3, ready_or_woken(1), || {
         let (fixture, _group, mut consumer) = full_topic(Producers::Multi);
         let publish = fixture.topic.publish_async(fixture.payload(1));
-        wait_against_ack(&fixture, &mut consumer, async { publish.await.unwrap().offset })
+        wait_against_ack(&fixture, &mut consumer, async {
+            publish.await.unwrap().offset
+        })
     });
 }
 
@@ -186,7 +205,9 @@ fn single_producer_against_ack() {
         let (mut fixture, _group, mut consumer) = full_topic(Producers::Single);
         let mut producer = fixture.take_producer();
         let publish = producer.publish_async(fixture.payload(1));
-        wait_against_ack(&fixture, &mut consumer, async { publish.await.unwrap().offset })
+        wait_against_ack(&fixture, &mut consumer, async {
+            publish.await.unwrap().offset
+        })
     });
 }
 
@@ -211,11 +232,17 @@ fn close_against_ack() {
 
 #[test]
 fn recv_against_cancellation() {
-    check(3, ready_or_woken(Err(RecvError::Cancelled.to_string())), || {
-        let (fixture, token) = (Fixture::new(capacity(1)), CancellationToken::new());
-        let mut consumer = fixture.consumer("group").1.with_cancellation(token.clone());
-        run_against(&fixture, AsyncTask::new(receive(&mut consumer)), || token.cancel())
-    });
+    check(
+        3,
+        ready_or_woken(Err(RecvError::Cancelled.to_string())),
+        || {
+            let (fixture, token) = (Fixture::new(capacity(1)), CancellationToken::new());
+            let mut consumer = fixture.consumer("group").1.with_cancellation(token.clone());
+            run_against(&fixture, AsyncTask::new(receive(&mut consumer)), || {
+                token.cancel()
+            })
+        },
+    );
 }
 
 /// A record that was published before the cancellation is still delivered.
@@ -239,18 +266,25 @@ fn publish_against_cancellation() {
         let topic = fixture.topic.clone().with_cancellation(token.clone());
         let task = AsyncTask::new(topic.publish_async(fixture.payload(1)));
         let (completion, result) = run_against(&fixture, task, || token.cancel());
-        (completion, matches!(result, Err(PublishError::Cancelled { .. })))
+        (
+            completion,
+            matches!(result, Err(PublishError::Cancelled { .. })),
+        )
     });
 }
 
 #[test]
 fn recv_against_close() {
-    check(2, ready_or_woken(Err(RecvError::Closed.to_string())), || {
-        let fixture = Fixture::new(capacity(1));
-        let (_group, mut consumer) = fixture.consumer("group");
-        let task = AsyncTask::new(receive(&mut consumer));
-        run_against(&fixture, task, || drop(fixture.broker.close()))
-    });
+    check(
+        2,
+        ready_or_woken(Err(RecvError::Closed.to_string())),
+        || {
+            let fixture = Fixture::new(capacity(1));
+            let (_group, mut consumer) = fixture.consumer("group");
+            let task = AsyncTask::new(receive(&mut consumer));
+            run_against(&fixture, task, || drop(fixture.broker.close()))
+        },
+    );
 }
 
 #[test]
@@ -259,7 +293,10 @@ fn publish_against_close() {
         let (fixture, _group, _consumer) = full_topic(Producers::Multi);
         let task = AsyncTask::new(fixture.topic.publish_async(fixture.payload(1)));
         let (completion, result) = run_against(&fixture, task, || drop(fixture.broker.close()));
-        (completion, matches!(result, Err(PublishError::Closed { .. })))
+        (
+            completion,
+            matches!(result, Err(PublishError::Closed { .. })),
+        )
     });
 }
 
@@ -275,12 +312,16 @@ fn recv_with_new_waker_against_publish() {
 
 #[test]
 fn recv_with_new_waker_against_cancellation() {
-    check(3, ready_or_woken(Err(RecvError::Cancelled.to_string())), || {
-        let (fixture, token) = (Fixture::new(capacity(1)), CancellationToken::new());
-        let mut consumer = fixture.consumer("group").1.with_cancellation(token.clone());
-        let task = AsyncTask::pending(receive(&mut consumer)).with_new_waker();
-        run_against(&fixture, task, || token.cancel())
-    });
+    check(
+        3,
+        ready_or_woken(Err(RecvError::Cancelled.to_string())),
+        || {
+            let (fixture, token) = (Fixture::new(capacity(1)), CancellationToken::new());
+            let mut consumer = fixture.consumer("group").1.with_cancellation(token.clone());
+            let task = AsyncTask::pending(receive(&mut consumer)).with_new_waker();
+            run_against(&fixture, task, || token.cancel())
+        },
+    );
 }
 
 #[test]
@@ -303,7 +344,11 @@ fn dropped_publish_leaves_the_wake_up_to_another() {
         let batch = consumer.try_recv(1).unwrap();
         let dropped = AsyncTask::pending(fixture.topic.publish_async(fixture.payload(1)));
         let mut other = AsyncTask::new(fixture.topic.publish_async(fixture.payload(2)));
-        race3(|| drop(dropped), || other.run(), || uninterrupted(|| batch.ack().unwrap()));
+        race3(
+            || drop(dropped),
+            || other.run(),
+            || uninterrupted(|| batch.ack().unwrap()),
+        );
         (other.finish(&fixture).0, consume_all(&mut consumer))
     });
 }
@@ -319,7 +364,11 @@ fn dropped_recv_leaves_the_wake_up_to_another_member() {
         let mut second = group.consumer("second").unwrap();
         let dropped = AsyncTask::pending(receive(&mut first));
         let mut other = AsyncTask::new(receive(&mut second));
-        race3(|| drop(dropped), || other.run(), || uninterrupted(|| fixture.publish(0)));
+        race3(
+            || drop(dropped),
+            || other.run(),
+            || uninterrupted(|| fixture.publish(0)),
+        );
         other.finish(&fixture)
     });
 }
@@ -336,7 +385,11 @@ fn dropped_recv_leaves_a_nacked_record_to_another_member() {
         let receipt = failing.try_recv(1).unwrap().detach();
         let dropped = AsyncTask::pending(receive(&mut first));
         let mut other = AsyncTask::new(receive(&mut second));
-        race3(|| drop(dropped), || other.run(), || receipt.nack("failed").unwrap());
+        race3(
+            || drop(dropped),
+            || other.run(),
+            || receipt.nack("failed").unwrap(),
+        );
         other.finish(&fixture)
     });
 }
@@ -352,7 +405,10 @@ fn abandoned_publish_stores_or_returns_its_value() {
             AsyncTask::new(&mut publish).run();
             publish.into_inner().map(|value| value.id())
         };
-        (race(abandon, || batch.ack().unwrap()).0, consume_all(&mut consumer))
+        (
+            race(abandon, || batch.ack().unwrap()).0,
+            consume_all(&mut consumer),
+        )
     });
 }
 

@@ -40,10 +40,19 @@ pub(crate) fn check<O: Debug + Ord + Send + 'static>(
         outcomes.insert(outcome);
     });
     let (executions, outcomes) = &*results.lock().unwrap();
-    println!("{executions} executions with at most {} preemptions", preemptions + extra);
+    println!(
+        "{executions} executions with at most {} preemptions",
+        preemptions + extra
+    );
     let mut expected = BTreeSet::from_iter(expected);
-    if builder.max_duration.is_some_and(|limit| start.elapsed() >= limit) {
-        println!("{} reached the time limit", thread::current().name().unwrap_or("the model"));
+    if builder
+        .max_duration
+        .is_some_and(|limit| start.elapsed() >= limit)
+    {
+        println!(
+            "{} reached the time limit",
+            thread::current().name().unwrap_or("the model")
+        );
         expected.retain(|outcome| outcomes.contains(outcome));
     }
     assert_eq!(*outcomes, expected, "the outcomes differ from the expected");
@@ -57,7 +66,11 @@ fn exit_on_panic() {
     HOOK.call_once(|| {
         panic::set_hook(Box::new(|info| {
             // Unlike `eprintln`, this bypasses the output capture of the test harness.
-            let _ = writeln!(io::stderr(), "\n{} {info}", thread::current().name().unwrap_or(""));
+            let _ = writeln!(
+                io::stderr(),
+                "\n{} {info}",
+                thread::current().name().unwrap_or("")
+            );
             process::exit(101);
         }));
     });
@@ -69,7 +82,10 @@ pub(crate) fn race<A: Send, B: Send>(
     b: impl FnOnce() -> B + Send,
 ) -> (A, B) {
     let mut results = (None, None);
-    run([Box::new(|| results.0 = Some(a())), Box::new(|| results.1 = Some(b()))]);
+    run([
+        Box::new(|| results.0 = Some(a())),
+        Box::new(|| results.1 = Some(b())),
+    ]);
     (results.0.unwrap(), results.1.unwrap())
 }
 
@@ -119,7 +135,9 @@ fn run<const N: usize>(actors: [Actor<'_>; N]) {
             actor();
         })
     });
-    threads.into_iter().for_each(|thread| thread.join().unwrap());
+    threads
+        .into_iter()
+        .for_each(|thread| thread.join().unwrap());
 }
 
 /// Stands for non-atomic memory. Loom fails the model unless a write is ordered with every other

@@ -49,8 +49,11 @@ fn two_publishers_compete_for_the_slot_that_an_acquire_frees() {
         let (_group, mut consumer) = fixture.consumer_with("group", config(Block(1)));
         fixture.publish(0);
         let acquire = || uninterrupted(|| consume(consumer.try_recv(1).unwrap()));
-        let (first, second, _) =
-            race3(|| fixture.try_publish(1), || fixture.try_publish(2), acquire);
+        let (first, second, _) = race3(
+            || fixture.try_publish(1),
+            || fixture.try_publish(2),
+            acquire,
+        );
         (first, second)
     });
 }
@@ -82,12 +85,17 @@ fn single_producer_against_the_join_of_a_blocking_group() {
 fn blocked_publisher_against_unsubscribe() {
     check(2, [(1, 1)], || {
         let fixture = Fixture::new(capacity(4));
-        let subscription =
-            fixture.topic.subscribe_with_config(config(Block(1)), |_| Ok(())).unwrap();
+        let subscription = fixture
+            .topic
+            .subscribe_with_config(config(Block(1)), |_| Ok(()))
+            .unwrap();
         let _task = fixture.take_task();
         fixture.publish(0);
         let unsubscribe = || subscription.unsubscribe(Duration::ZERO).unwrap_err();
-        (race(|| fixture.publish(1), unsubscribe).0, subscription.stats().unacked)
+        (
+            race(|| fixture.publish(1), unsubscribe).0,
+            subscription.stats().unacked,
+        )
     });
 }
 
@@ -97,8 +105,10 @@ fn drop_oldest_delivers_or_counts_the_record_that_a_publish_pushes_out() {
         let fixture = Fixture::new(capacity(2));
         let (group, mut consumer) = fixture.consumer_with("group", config(DropOldest(1)));
         fixture.publish(0);
-        let (_, mut ids) =
-            race(|| fixture.publish(1), || consumer.try_recv(1).map_or(vec![], consume));
+        let (_, mut ids) = race(
+            || fixture.publish(1),
+            || consumer.try_recv(1).map_or(vec![], consume),
+        );
         ids.extend(consume_all(&mut consumer));
         (ids, dropped(&group))
     });
@@ -181,6 +191,10 @@ fn eager_reclamation_of_a_copied_record_against_consumer() {
 fn copy_against_group_deletion() {
     check(2, [2], || {
         let (fixture, group) = about_to_overwrite(Producers::Multi);
-        race(|| fixture.try_publish(2).unwrap(), || group.delete().unwrap()).0
+        race(
+            || fixture.try_publish(2).unwrap(),
+            || group.delete().unwrap(),
+        )
+        .0
     });
 }

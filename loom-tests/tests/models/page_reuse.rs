@@ -22,7 +22,11 @@ fn stale_publisher(start: u64, end: u64) {
         fixture.publish_batch(0..start);
         let (stale, mut offsets) = race(
             || fixture.publish(99),
-            || (start..end).map(|id| fixture.publish(id)).collect::<Vec<_>>(),
+            || {
+                (start..end)
+                    .map(|id| fixture.publish(id))
+                    .collect::<Vec<_>>()
+            },
         );
         offsets.insert((stale - start) as usize, stale);
         assert_eq!(offsets, Vec::from_iter(start..=end));
@@ -48,7 +52,10 @@ fn stale_publisher_against_a_page_that_returns_to_its_entry() {
 fn stale_batch_against_page_reuse() {
     check(1, [false, true], || {
         let fixture = Fixture::new(capacity(2));
-        race(|| fixture.publish_batch([98, 99]), || fixture.publish_batch(0..6));
+        race(
+            || fixture.publish_batch([98, 99]),
+            || fixture.publish_batch(0..6),
+        );
         let mut consumer = fixture.group("late").consumer("late").unwrap();
         let last = consume_all(&mut consumer);
         assert!(last == [4, 5] || last == [98, 99], "{last:?}");
@@ -127,7 +134,10 @@ fn reader_against_overwrite(producers: Producers) {
         };
         // After each of these, a single producer installs the page of the next record.
         let (offset, _) = race(read, || [1, 2, 3].map(|id| fixture.publish(id)));
-        assert_eq!(consume_all(&mut consumer), Vec::from_iter((offset != Some(3)).then_some(3)));
+        assert_eq!(
+            consume_all(&mut consumer),
+            Vec::from_iter((offset != Some(3)).then_some(3))
+        );
         let counters = group.stats().counters;
         assert_eq!(counters.acked + counters.skipped, 4);
         offset
@@ -154,7 +164,9 @@ fn unpin_against_page_reuse() {
         fixture.publish(0);
         let read = || {
             for _ in 0..2 {
-                let Ok(batch) = consumer.try_recv(1) else { continue };
+                let Ok(batch) = consumer.try_recv(1) else {
+                    continue;
+                };
                 let offset = batch.offsets().start;
                 assert_eq!(consume(batch), [offset]);
             }

@@ -48,7 +48,9 @@ impl Threads {
     /// Waits for the temporary threads, and returns their number.
     fn join_temporary(&self) -> usize {
         let next = || self.temporary.lock().unwrap().pop();
-        std::iter::from_fn(next).map(|thread| thread.join().unwrap()).count()
+        std::iter::from_fn(next)
+            .map(|thread| thread.join().unwrap())
+            .count()
     }
 }
 
@@ -65,9 +67,15 @@ impl Probe {
     fn spawn(pool: &Pool, flags: usize) -> Arc<Self> {
         let flags = (0..flags).map(|_| AtomicBool::new(false)).collect();
         let (waker, polls, state) = Default::default();
-        let probe = Arc::new(Self { flags, waker, polls, state });
+        let probe = Arc::new(Self {
+            flags,
+            waker,
+            polls,
+            state,
+        });
         let shared = probe.clone();
-        pool.spawn(Task::from_fn(move |waker| shared.poll(waker))).unwrap();
+        pool.spawn(Task::from_fn(move |waker| shared.poll(waker)))
+            .unwrap();
         probe
     }
 
@@ -101,7 +109,9 @@ fn wake_against_run() {
         let (pool, threads) = Threads::pool(1, 1);
         let probe = Probe::spawn(&pool, 2);
         drop(pool);
-        race(threads.take(), || [0, 1].map(|flag| probe.set_and_wake(flag)));
+        race(threads.take(), || {
+            [0, 1].map(|flag| probe.set_and_wake(flag))
+        });
         probe.polls.load(Relaxed)
     });
 }
@@ -112,7 +122,11 @@ fn two_wakers_queue_a_task_once() {
         let (pool, threads) = Threads::pool(1, 1);
         let probe = Probe::spawn(&pool, 2);
         drop(pool);
-        race3(threads.take(), || probe.set_and_wake(0), || probe.set_and_wake(1));
+        race3(
+            threads.take(),
+            || probe.set_and_wake(0),
+            || probe.set_and_wake(1),
+        );
         probe.polls.load(Relaxed)
     });
 }
@@ -204,7 +218,10 @@ fn relay_against_publish(producers: Producers, members: usize, records: u64) -> 
     let received = Arc::<AtomicUsize>::default();
     for index in 0..members {
         let (group, received) = (fixture.group(&index.to_string()), received.clone());
-        let (member, handle) = (MemberConfig::new("first").executor(pool.clone()), group.clone());
+        let (member, handle) = (
+            MemberConfig::new("first").executor(pool.clone()),
+            group.clone(),
+        );
         let handler = move |record: Record<'_, Payload>| {
             received.fetch_add(1, Relaxed);
             if record.value().id() + 1 == records {
@@ -227,15 +244,21 @@ fn relay_against_publish(producers: Producers, members: usize, records: u64) -> 
 /// The second round arms the relay while the publisher may still be disarming it.
 #[test]
 fn relay_against_multi_producer() {
-    check(2, [0, 1, 2], || relay_against_publish(Producers::Multi, 1, 2));
+    check(2, [0, 1, 2], || {
+        relay_against_publish(Producers::Multi, 1, 2)
+    });
 }
 
 #[test]
 fn relay_against_single_producer() {
-    check(2, [0, 1, 2], || relay_against_publish(Producers::Single, 1, 2));
+    check(2, [0, 1, 2], || {
+        relay_against_publish(Producers::Single, 1, 2)
+    });
 }
 
 #[test]
 fn two_members_share_a_relay() {
-    check(2, [0, 1, 2], || relay_against_publish(Producers::Multi, 2, 1));
+    check(2, [0, 1, 2], || {
+        relay_against_publish(Producers::Multi, 2, 1)
+    });
 }

@@ -9,8 +9,10 @@ fn publish_against_receive(producers: Producers) {
     check(3, [0, 1, 2], move || {
         let fixture = Fixture::with_producers(producers, capacity(2));
         let (_group, mut consumer) = fixture.consumer("group");
-        let (offsets, early) =
-            race(|| [fixture.publish(0), fixture.publish(1)], || consume_all(&mut consumer));
+        let (offsets, early) = race(
+            || [fixture.publish(0), fixture.publish(1)],
+            || consume_all(&mut consumer),
+        );
         assert_eq!(offsets, [0, 1]);
         assert_eq!([early.clone(), consume_all(&mut consumer)].concat(), [0, 1]);
         early.len()
@@ -34,7 +36,10 @@ fn batch_against_receive(producers: Producers) {
         let (_group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         consume_all(&mut consumer);
-        let ((), early) = race(|| fixture.publish_batch([1, 2]), || consume_all(&mut consumer));
+        let ((), early) = race(
+            || fixture.publish_batch([1, 2]),
+            || consume_all(&mut consumer),
+        );
         assert_eq!([early.clone(), consume_all(&mut consumer)].concat(), [1, 2]);
         early.len()
     });
@@ -73,33 +78,43 @@ fn single_producer_batch_on_one_page_against_receive() {
 /// A reader that starts within a batch never loads the first slot, and relies on the others.
 #[test]
 fn batch_against_a_reader_that_starts_within_it() {
-    check(2, [None, Some(vec![]), Some(vec![1]), Some(vec![1, 2])], || {
-        let fixture = Fixture::new(capacity(4));
-        let (group, mut consumer) = fixture.consumer("group");
-        let receive = || {
-            let is_claimed = group.seek(0, StartAt::Offset(1)).unwrap() == 1;
-            is_claimed.then(|| consumer.try_recv(4).map_or(Vec::new(), consume))
-        };
-        race(|| fixture.publish_batch([0, 1, 2]), receive).1
-    });
+    check(
+        2,
+        [None, Some(vec![]), Some(vec![1]), Some(vec![1, 2])],
+        || {
+            let fixture = Fixture::new(capacity(4));
+            let (group, mut consumer) = fixture.consumer("group");
+            let receive = || {
+                let is_claimed = group.seek(0, StartAt::Offset(1)).unwrap() == 1;
+                is_claimed.then(|| consumer.try_recv(4).map_or(Vec::new(), consume))
+            };
+            race(|| fixture.publish_batch([0, 1, 2]), receive).1
+        },
+    );
 }
 
 #[test]
 fn two_publishers_against_receive() {
-    let outcomes = [0, 1, 2].into_iter().flat_map(|early| [(early, [0, 1]), (early, [1, 0])]);
-    check(1, outcomes.map(|(early, ids)| (early, ids.to_vec())), || {
-        let fixture = Fixture::new(capacity(2));
-        let (_group, mut consumer) = fixture.consumer("group");
-        let (first, second, mut ids) = race3(
-            || fixture.publish(0),
-            || fixture.publish(1),
-            || consumer.try_recv(2).map_or(Vec::new(), consume),
-        );
-        let early = ids.len();
-        ids.extend(consume_all(&mut consumer));
-        assert_eq!([ids[first as usize], ids[second as usize]], [0, 1]);
-        (early, ids)
-    });
+    let outcomes = [0, 1, 2]
+        .into_iter()
+        .flat_map(|early| [(early, [0, 1]), (early, [1, 0])]);
+    check(
+        1,
+        outcomes.map(|(early, ids)| (early, ids.to_vec())),
+        || {
+            let fixture = Fixture::new(capacity(2));
+            let (_group, mut consumer) = fixture.consumer("group");
+            let (first, second, mut ids) = race3(
+                || fixture.publish(0),
+                || fixture.publish(1),
+                || consumer.try_recv(2).map_or(Vec::new(), consume),
+            );
+            let early = ids.len();
+            ids.extend(consume_all(&mut consumer));
+            assert_eq!([ids[first as usize], ids[second as usize]], [0, 1]);
+            (early, ids)
+        },
+    );
 }
 
 #[test]
@@ -126,7 +141,11 @@ fn single_producer_end_implies_a_readable_record() {
     check(2, [(0, false), (0, true), (1, true)], || {
         let fixture = Fixture::with_producers(Producers::Single, capacity(1));
         let (group, mut consumer) = fixture.consumer("group");
-        race(|| fixture.publish(0), || (group.lag(), consumer.try_recv(1).map(consume).is_ok())).1
+        race(
+            || fixture.publish(0),
+            || (group.lag(), consumer.try_recv(1).map(consume).is_ok()),
+        )
+        .1
     });
 }
 
@@ -142,6 +161,9 @@ fn single_producer_end_implies_a_readable_record_during_the_next_publish() {
             consume(consumer.try_recv(1).unwrap());
         }
         let publish = || (fixture.publish(2), fixture.publish(3));
-        race(publish, || (group.lag() > 0, consumer.try_recv(1).map(consume).is_ok())).1
+        race(publish, || {
+            (group.lag() > 0, consumer.try_recv(1).map(consume).is_ok())
+        })
+        .1
     });
 }

@@ -19,7 +19,10 @@ fn ack_against_publish() {
         let fixture = Fixture::new(eager(2));
         let (_group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
-        race(|| fixture.publish(1), || consumer.try_recv(2).map(consume).unwrap());
+        race(
+            || fixture.publish(1),
+            || consumer.try_recv(2).map(consume).unwrap(),
+        );
         fixture.live()
     });
 }
@@ -66,7 +69,10 @@ fn seek_against_a_borrowing_reader() {
         let (group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         let batch = consumer.try_recv(1).unwrap();
-        race(move || assert_eq!(ids(&batch), [0]), || group.seek(0, StartAt::Latest).unwrap());
+        race(
+            move || assert_eq!(ids(&batch), [0]),
+            || group.seek(0, StartAt::Latest).unwrap(),
+        );
         fixture.live()
     });
 }
@@ -114,8 +120,10 @@ fn seek_against_a_reader_that_moves_its_hazard_offset() {
         let config = start_at(StartAt::Earliest).order(Order::Key);
         let (group, mut consumer) = fixture.consumer_with("group", config);
         fixture.publish_batch([0, 1]);
-        let (batch, _) =
-            race(|| consumer.try_recv(1).unwrap(), || group.seek(0, StartAt::Offset(1)).unwrap());
+        let (batch, _) = race(
+            || consumer.try_recv(1).unwrap(),
+            || group.seek(0, StartAt::Offset(1)).unwrap(),
+        );
         let offset = batch.offsets().start;
         assert_eq!(ids(&batch), [offset]);
         // The seek may have fenced the batch.
@@ -141,7 +149,12 @@ fn join_against_publish(producers: Producers) {
         let fixture = Fixture::with_producers(producers, eager(1));
         let (_, group) = race(
             || fixture.publish(0),
-            || fixture.topic.group("group", start_at(StartAt::Latest)).unwrap(),
+            || {
+                fixture
+                    .topic
+                    .group("group", start_at(StartAt::Latest))
+                    .unwrap()
+            },
         );
         let start = group.stats().partitions[0].start;
         (start, consume_all(&mut group.consumer("first").unwrap()))
@@ -169,7 +182,14 @@ fn join_against_single_producer_and_another_reclaimer() {
         old.delete().unwrap();
         let (_, group, ()) = race3(
             || fixture.publish(0),
-            || uninterrupted(|| fixture.topic.group("group", start_at(StartAt::Latest)).unwrap()),
+            || {
+                uninterrupted(|| {
+                    fixture
+                        .topic
+                        .group("group", start_at(StartAt::Latest))
+                        .unwrap()
+                })
+            },
             || drop(fenced),
         );
         let start = group.stats().partitions[0].start - 1;
@@ -219,10 +239,16 @@ fn backward_seek_against_ack() {
         let fixture = Fixture::new(eager(1));
         let (_other, mut other) = fixture.consumer("other");
         fixture.publish(0);
-        let group = fixture.topic.group("group", start_at(StartAt::Latest)).unwrap();
+        let group = fixture
+            .topic
+            .group("group", start_at(StartAt::Latest))
+            .unwrap();
         let batch = other.try_recv(1).unwrap();
 
-        let (_, offset) = race(|| consume(batch), || group.seek(0, StartAt::Earliest).unwrap());
+        let (_, offset) = race(
+            || consume(batch),
+            || group.seek(0, StartAt::Earliest).unwrap(),
+        );
         (offset, consume_all(&mut group.consumer("first").unwrap()))
     });
 }

@@ -47,17 +47,29 @@ fn ack_against_forward_seek() {
 /// The seek leaves the committed offset as it is, but must still fence the ack.
 #[test]
 fn receive_and_ack_against_seek_to_the_same_offset() {
-    check(3, [(Accepted, 1, vec![0]), (Fenced, 0, vec![0]), (Accepted, 0, vec![])], || {
-        let fixture = Fixture::new(capacity(1));
-        let (group, mut consumer) = fixture.consumer("group");
-        fixture.publish(0);
-        let (ack, _) = race(
-            || ack(consumer.try_recv(1).unwrap()),
-            || group.seek(0, StartAt::Offset(0)).unwrap(),
-        );
-        assert!(group.stats().is_consistent());
-        (ack, group.stats().counters.replayed, consume_all(&mut consumer))
-    });
+    check(
+        3,
+        [
+            (Accepted, 1, vec![0]),
+            (Fenced, 0, vec![0]),
+            (Accepted, 0, vec![]),
+        ],
+        || {
+            let fixture = Fixture::new(capacity(1));
+            let (group, mut consumer) = fixture.consumer("group");
+            fixture.publish(0);
+            let (ack, _) = race(
+                || ack(consumer.try_recv(1).unwrap()),
+                || group.seek(0, StartAt::Offset(0)).unwrap(),
+            );
+            assert!(group.stats().is_consistent());
+            (
+                ack,
+                group.stats().counters.replayed,
+                consume_all(&mut consumer),
+            )
+        },
+    );
 }
 
 /// A second member must not enter the fast path and recreate the word that the ack expects.
@@ -74,7 +86,10 @@ fn ack_against_seek_and_redelivery_to_another_member() {
             || {
                 group.seek(0, StartAt::Offset(0)).unwrap();
                 let config = MemberConfig::new("second").partitions([0]);
-                second.insert(group.consumer(config).unwrap()).try_recv(1).unwrap()
+                second
+                    .insert(group.consumer(config).unwrap())
+                    .try_recv(1)
+                    .unwrap()
             },
         );
         assert_eq!(group.lag(), 1);
@@ -84,20 +99,34 @@ fn ack_against_seek_and_redelivery_to_another_member() {
 }
 
 fn ack_against_lease_expiry(detach: bool) {
-    check(3, [(Accepted, 0, vec![]), (Fenced, 1, vec![0])], move || {
-        let fixture = Fixture::new(capacity(1));
-        let config = start_at(StartAt::Earliest).lease(LEASE);
-        let (group, mut consumer) = fixture.consumer_with("group", config);
-        let mut timer = fixture.take_task();
-        fixture.publish(0);
-        let batch = consumer.try_recv(1).unwrap();
-        fixture.advance_clock(2 * LEASE);
-        let (ack, ()) = race(
-            || if detach { outcome(batch.detach().ack()) } else { ack(batch) },
-            || run_until_idle(&mut timer),
-        );
-        (ack, group.stats().counters.retried, consume_all(&mut consumer))
-    });
+    check(
+        3,
+        [(Accepted, 0, vec![]), (Fenced, 1, vec![0])],
+        move || {
+            let fixture = Fixture::new(capacity(1));
+            let config = start_at(StartAt::Earliest).lease(LEASE);
+            let (group, mut consumer) = fixture.consumer_with("group", config);
+            let mut timer = fixture.take_task();
+            fixture.publish(0);
+            let batch = consumer.try_recv(1).unwrap();
+            fixture.advance_clock(2 * LEASE);
+            let (ack, ()) = race(
+                || {
+                    if detach {
+                        outcome(batch.detach().ack())
+                    } else {
+                        ack(batch)
+                    }
+                },
+                || run_until_idle(&mut timer),
+            );
+            (
+                ack,
+                group.stats().counters.retried,
+                consume_all(&mut consumer),
+            )
+        },
+    );
 }
 
 #[test]
@@ -121,7 +150,10 @@ fn receive_against_lease_check() {
         let mut timer = fixture.take_task();
         fixture.publish(0);
         fixture.advance_clock(2 * LEASE);
-        let (batch, ()) = race(|| consumer.try_recv(1).unwrap(), || run_until_idle(&mut timer));
+        let (batch, ()) = race(
+            || consumer.try_recv(1).unwrap(),
+            || run_until_idle(&mut timer),
+        );
         let early = group.stats().counters.retried;
         fixture.advance_clock(2 * LEASE);
         run_until_idle(&mut timer);
@@ -142,7 +174,12 @@ fn receive_and_ack_against_handover() {
             || first.try_recv(1).map_or(Vec::new(), consume),
             || {
                 let config = MemberConfig::new("second").partitions([0]);
-                consume(second.insert(group.consumer(config).unwrap()).recv(1).unwrap())
+                consume(
+                    second
+                        .insert(group.consumer(config).unwrap())
+                        .recv(1)
+                        .unwrap(),
+                )
             },
         )
     });
@@ -154,7 +191,12 @@ fn receive_and_ack_against_pause() {
         let fixture = Fixture::new(capacity(2));
         let (group, mut consumer) = fixture.consumer("group");
         fixture.publish_batch([0, 1]);
-        let receive = || (0..2).flat_map(|_| consumer.try_recv(1).map(consume)).flatten().collect();
+        let receive = || {
+            (0..2)
+                .flat_map(|_| consumer.try_recv(1).map(consume))
+                .flatten()
+                .collect()
+        };
         let (early, ()): (Vec<_>, _) = race(receive, || group.pause());
         assert_eq!(consume_all(&mut consumer), []);
         assert_eq!(group.stats().counters.acked, early.len() as u64);

@@ -31,7 +31,11 @@ fn two_members_against_publish() {
     check(1, [(0, 1), (1, 0)], || {
         let (fixture, _group, [mut a, mut b]) = two_members(Order::Shared);
         let take = |consumer: &mut Consumer<_>| consumer.recv(1).unwrap().detach();
-        let (a, b, ()) = race3(|| take(&mut a), || take(&mut b), || fixture.publish_batch([0, 1]));
+        let (a, b, ()) = race3(
+            || take(&mut a),
+            || take(&mut b),
+            || fixture.publish_batch([0, 1]),
+        );
         (a.offsets().start, b.offsets().start)
     });
 }
@@ -89,7 +93,12 @@ fn sleep_against_publish_and_ack_of_one_key() {
         let (fixture, _group, [mut a, mut b]) = two_members(Order::Key);
         fixture.publish(0);
         let receipt = a.try_recv(1).unwrap().detach();
-        race3(|| receive(&mut b), || receipt.ack().unwrap(), || fixture.publish(10)).0
+        race3(
+            || receive(&mut b),
+            || receipt.ack().unwrap(),
+            || fixture.publish(10),
+        )
+        .0
     });
 }
 
@@ -124,10 +133,16 @@ fn prefetching_handler(fixture: &Fixture, group: &Group<Payload>, resume: Arc<No
 fn blocked_publisher_against_ack_of_a_prefetched_record() {
     check(2, [2], || {
         let (fixture, resume) = (Fixture::new(capacity(2)), Arc::new(Notify::new()));
-        let group = fixture.topic.group("group", start_at(StartAt::Earliest).order(Order::Shared));
+        let group = fixture
+            .topic
+            .group("group", start_at(StartAt::Earliest).order(Order::Shared));
         let mut task = prefetching_handler(&fixture, &group.unwrap(), resume.clone());
         fixture.publish_batch([0, 1]);
-        race(|| task.poll(None), || (fixture.publish(2), resume.notify()).0).1
+        race(
+            || task.poll(None),
+            || (fixture.publish(2), resume.notify()).0,
+        )
+        .1
     });
 }
 
@@ -137,10 +152,16 @@ fn sleep_against_ack_of_a_prefetched_record_that_frees_a_key() {
     check(2, [0, 10], || {
         let fixture = Fixture::new(capacity(4).key_with(|payload| payload.id() % 10));
         let config = start_at(StartAt::Earliest).order(Order::Key);
-        let ((group, mut consumer), resume) =
-            (fixture.consumer_with("group", config), Arc::new(Notify::new()));
+        let ((group, mut consumer), resume) = (
+            fixture.consumer_with("group", config),
+            Arc::new(Notify::new()),
+        );
         let mut task = prefetching_handler(&fixture, &group, resume.clone());
         fixture.publish_batch([0, 1, 10]);
-        race(|| task.poll(None), || (receive(&mut consumer), resume.notify()).0).1
+        race(
+            || task.poll(None),
+            || (receive(&mut consumer), resume.notify()).0,
+        )
+        .1
     });
 }

@@ -86,7 +86,10 @@ impl Wake for Flag {
 fn idle_task_against_publish(producers: Producers) {
     check(3, ["delivered", "recheck", "woken"], move || {
         let fixture = Fixture::with_producers(producers, capacity(1));
-        let _subscription = fixture.group("group").subscribe("first", |_| Ok(())).unwrap();
+        let _subscription = fixture
+            .group("group")
+            .subscribe("first", |_| Ok(()))
+            .unwrap();
         let mut task = fixture.take_task();
         run_until_idle(&mut task);
         let woken = Arc::new(Flag::default());
@@ -128,7 +131,11 @@ fn sleep_against_backward_seek() {
         let (group, mut consumer) = fixture.consumer("group");
         fixture.publish(0);
         consume_all(&mut consumer);
-        race(|| consume(consumer.recv(1).unwrap()), || group.seek(0, StartAt::Earliest).unwrap()).0
+        race(
+            || consume(consumer.recv(1).unwrap()),
+            || group.seek(0, StartAt::Earliest).unwrap(),
+        )
+        .0
     });
 }
 
@@ -152,7 +159,14 @@ fn join_and_sleep_against_publish() {
         let fixture = Fixture::new(capacity(1));
         let group = fixture.group("group");
         let mut consumer = None;
-        let join = || consume(consumer.insert(group.consumer("first").unwrap()).recv(1).unwrap());
+        let join = || {
+            consume(
+                consumer
+                    .insert(group.consumer("first").unwrap())
+                    .recv(1)
+                    .unwrap(),
+            )
+        };
         race(join, || fixture.publish(0)).0
     });
 }

@@ -8,7 +8,9 @@ use crate::fixture::{Fixture, Payload, capacity, consume, consume_all, start_at}
 use crate::harness::{Memory, check, race, race3};
 
 fn stage(fixture: &Fixture, order: Order, upstream: &[&str]) -> Consumer<Payload> {
-    let config = start_at(StartAt::Earliest).order(order).after(upstream.iter().copied());
+    let config = start_at(StartAt::Earliest)
+        .order(order)
+        .after(upstream.iter().copied());
     fixture.consumer_with("stage", config).1
 }
 
@@ -25,8 +27,17 @@ fn join_against_commits(order: Order) {
             memory.write();
             batch.ack().unwrap();
         };
-        let receive = || join.try_recv(1).map(|_| written.iter().for_each(Memory::read)).is_ok();
-        race3(|| commit(&mut left, &written[0]), || commit(&mut right, &written[1]), receive).2
+        let receive = || {
+            join.try_recv(1)
+                .map(|_| written.iter().for_each(Memory::read))
+                .is_ok()
+        };
+        race3(
+            || commit(&mut left, &written[0]),
+            || commit(&mut right, &written[1]),
+            receive,
+        )
+        .2
     });
 }
 
@@ -48,7 +59,10 @@ fn sleeping_stage_against_commit() {
         let mut stage = stage(&fixture, Order::Partition, &["first"]);
         fixture.publish(0);
         let commit = || consume(upstream.try_recv(1).unwrap());
-        (race(commit, || consume(stage.recv(1).unwrap())).1, fixture.sleeps() > 0)
+        (
+            race(commit, || consume(stage.recv(1).unwrap())).1,
+            fixture.sleeps() > 0,
+        )
     });
 }
 
@@ -60,10 +74,17 @@ fn stage_against_dead_letter() {
         let mut stage = stage(&fixture, Order::Partition, &["first"]);
         fixture.publish_batch(0..2);
         let reject = || {
-            upstream.try_recv(1).unwrap().nack(Failure::reject("rejected")).unwrap();
+            upstream
+                .try_recv(1)
+                .unwrap()
+                .nack(Failure::reject("rejected"))
+                .unwrap();
             consume(upstream.try_recv(1).unwrap());
         };
-        (race(reject, || consume_all(&mut stage)).1, consume_all(&mut stage))
+        (
+            race(reject, || consume_all(&mut stage)).1,
+            consume_all(&mut stage),
+        )
     });
 }
 
@@ -75,11 +96,23 @@ fn stage_against_replay_of_a_dead_letter() {
         let (group, mut upstream) = fixture.consumer("first");
         let mut stage = stage(&fixture, Order::Partition, &["first"]);
         fixture.publish(0);
-        upstream.try_recv(1).unwrap().nack(Failure::reject("rejected")).unwrap();
-        let (_, ids) =
-            race(|| group.replay(StartAt::Earliest).unwrap(), || consume_all(&mut stage));
+        upstream
+            .try_recv(1)
+            .unwrap()
+            .nack(Failure::reject("rejected"))
+            .unwrap();
+        let (_, ids) = race(
+            || group.replay(StartAt::Earliest).unwrap(),
+            || consume_all(&mut stage),
+        );
         assert_eq!(ids, []);
-        fixture.topic.find_group("stage").unwrap().stats().counters.withheld
+        fixture
+            .topic
+            .find_group("stage")
+            .unwrap()
+            .stats()
+            .counters
+            .withheld
     });
 }
 

@@ -18,7 +18,11 @@ fn stats_against_two_batches() {
         let fixture = Fixture::new(capacity(2));
         let (group, mut consumer) = fixture.consumer("group");
         fixture.publish_batch([0, 1]);
-        race(|| progress(&group), || [(); 2].map(|()| consume(consumer.try_recv(1).unwrap()))).0
+        race(
+            || progress(&group),
+            || [(); 2].map(|()| consume(consumer.try_recv(1).unwrap())),
+        )
+        .0
     });
 }
 

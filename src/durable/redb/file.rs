@@ -115,7 +115,11 @@ impl DataFile {
             deferred.needs_sync = true;
             return Ok(());
         }
-        let Deferred { headers, needs_sync, .. } = mem::take(&mut *deferred);
+        let Deferred {
+            headers,
+            needs_sync,
+            ..
+        } = mem::take(&mut *deferred);
         drop(deferred);
 
         let mut unsynced = mem::take(&mut *self.unsynced.lock());
@@ -207,7 +211,9 @@ impl StorageBackend for Backend {
         if self.0.deferred.lock().is_read_only {
             return Err(BackendError::Unsupported);
         }
-        self.0.check(self.0.backend.set_len(len)).map_err(backend_error)
+        self.0
+            .check(self.0.backend.set_len(len))
+            .map_err(backend_error)
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
@@ -225,11 +231,17 @@ impl StorageBackend for Backend {
             return Err(BackendError::Unsupported);
         }
         drop(deferred);
-        self.0.with_checksum(offset, data, |stored, actual| *stored = actual);
-        self.0.check(self.0.backend.write(offset, data)).map_err(backend_error)?;
+        self.0
+            .with_checksum(offset, data, |stored, actual| *stored = actual);
+        self.0
+            .check(self.0.backend.write(offset, data))
+            .map_err(backend_error)?;
 
         // Listing the page earlier would let a concurrent sync remove it before it is written.
-        self.0.unsynced.lock().insert(offset..offset + data.len() as u64);
+        self.0
+            .unsynced
+            .lock()
+            .insert(offset..offset + data.len() as u64);
         Ok(())
     }
 }

@@ -41,8 +41,18 @@ fn reopen_returns_committed_rows() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("a/b");
     let store = RedbStore::open(&dir, CACHE_BYTES).unwrap();
-    store.commit(vec![put(1, 5), put(2, 5), Change::Remove(key(0)..key(2)), put(0, 0)]).unwrap();
-    assert_eq!(kind(RedbStore::open(&dir, CACHE_BYTES)), Some(StorageErrorKind::Locked));
+    store
+        .commit(vec![
+            put(1, 5),
+            put(2, 5),
+            Change::Remove(key(0)..key(2)),
+            put(0, 0),
+        ])
+        .unwrap();
+    assert_eq!(
+        kind(RedbStore::open(&dir, CACHE_BYTES)),
+        Some(StorageErrorKind::Locked)
+    );
     store.close(None).unwrap();
     assert_eq!(kind(read_all(&store)), Some(StorageErrorKind::Closed));
 
@@ -69,7 +79,10 @@ fn survives_power_failures(prepare: fn(&SimulatedDisk)) -> bool {
         let disk = disk.restart();
         disk.cut_power_after(operations % 11);
         drop(disk.open(CACHE_BYTES));
-        let rows = disk.restart().open(CACHE_BYTES).and_then(|store| read_all(&store));
+        let rows = disk
+            .restart()
+            .open(CACHE_BYTES)
+            .and_then(|store| read_all(&store));
         if !rows.is_ok_and(|rows| [confirmed, confirmed + 2].contains(&rows.len())) {
             return false;
         }
@@ -109,13 +122,19 @@ fn reopening_after_a_failed_sync_stores_a_transaction_of_scattered_pages() {
     let disk = SimulatedDisk::new(0);
     let store = disk.open(CACHE_BYTES).unwrap();
     let remove = |index| Change::Remove(key(index)..key(index + 1));
-    store.commit((0..ROWS).map(|index| put(index, 3000)).collect()).unwrap();
-    store.commit((0..ROWS).step_by(2).map(remove).collect()).unwrap();
+    store
+        .commit((0..ROWS).map(|index| put(index, 3000)).collect())
+        .unwrap();
+    store
+        .commit((0..ROWS).step_by(2).map(remove).collect())
+        .unwrap();
     store.commit(vec![put(ROWS, 10)]).unwrap();
 
     // These rows fill more gaps than a header can list.
     disk.fail_sync_after(0);
-    store.commit((0..ROWS).step_by(3).map(|index| put(index, 2900)).collect()).unwrap_err();
+    store
+        .commit((0..ROWS).step_by(3).map(|index| put(index, 2900)).collect())
+        .unwrap_err();
     drop(store);
 
     let store = disk.open(CACHE_BYTES).unwrap();
@@ -130,11 +149,16 @@ fn reopening_after_a_failed_sync_stores_a_transaction_of_scattered_pages() {
 fn open_rewrites_only_the_last_transaction_unless_its_list_is_damaged() {
     let file = MemoryFile::default();
     let store = file.open().unwrap();
-    store.commit((0..20).map(|index| put(index, 60_000)).collect()).unwrap();
+    store
+        .commit((0..20).map(|index| put(index, 60_000)).collect())
+        .unwrap();
     store.commit(vec![put(20, 10)]).unwrap();
 
     let rewritten_bytes = |block: &[u8]| -> u64 {
-        unsynced::ranges_to_rewrite(block).iter().map(|range| range.end - range.start).sum()
+        unsynced::ranges_to_rewrite(block)
+            .iter()
+            .map(|range| range.end - range.start)
+            .sum()
     };
     let mut block = file.bytes()[..BLOCK_LEN].to_vec();
     assert!((2 * BLOCK_LEN as u64..100_000).contains(&rewritten_bytes(&block)));
@@ -155,11 +179,22 @@ fn full_disk_is_reported_by_every_later_commit() {
     store.commit(vec![put(0, 10)]).unwrap();
     disk.fail_with(io::ErrorKind::StorageFull);
     for index in 1..3 {
-        assert_eq!(kind(store.commit(vec![put(index, 10)])), Some(StorageErrorKind::DiskFull));
+        assert_eq!(
+            kind(store.commit(vec![put(index, 10)])),
+            Some(StorageErrorKind::DiskFull)
+        );
     }
     assert_eq!(kind(store.close(None)), Some(StorageErrorKind::DiskFull));
-    assert_eq!(kind(disk.open(CACHE_BYTES)), Some(StorageErrorKind::DiskFull));
-    assert_eq!(read_all(&disk.restart().open(CACHE_BYTES).unwrap()).unwrap().len(), 1);
+    assert_eq!(
+        kind(disk.open(CACHE_BYTES)),
+        Some(StorageErrorKind::DiskFull)
+    );
+    assert_eq!(
+        read_all(&disk.restart().open(CACHE_BYTES).unwrap())
+            .unwrap()
+            .len(),
+        1
+    );
 }
 
 #[test]
@@ -197,7 +232,10 @@ fn commit_syncs_once() {
 fn open_discards_an_interrupted_creation() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join(NEW_FILE), [1; 5000]).unwrap();
-    assert_eq!(read_all(&RedbStore::open(dir.path(), CACHE_BYTES).unwrap()), Ok(Rows::new()));
+    assert_eq!(
+        read_all(&RedbStore::open(dir.path(), CACHE_BYTES).unwrap()),
+        Ok(Rows::new())
+    );
 }
 
 #[test]
@@ -216,7 +254,11 @@ fn open_rejects_other_formats_without_modifying_them() {
 
     let database = Database::create(&path).unwrap();
     let transaction = database.begin_write().unwrap();
-    transaction.open_table(VERSION).unwrap().insert((), FORMAT_VERSION + 1).unwrap();
+    transaction
+        .open_table(VERSION)
+        .unwrap()
+        .insert((), FORMAT_VERSION + 1)
+        .unwrap();
     transaction.commit().unwrap();
     drop(database);
     assert_rejected(StorageErrorKind::UnknownVersion);
@@ -271,7 +313,9 @@ impl StorageBackend for MemoryFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        self.0.read(offset, out).map_err(|_| io::Error::from(io::ErrorKind::UnexpectedEof).into())
+        self.0
+            .read(offset, out)
+            .map_err(|_| io::Error::from(io::ErrorKind::UnexpectedEof).into())
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
@@ -305,12 +349,20 @@ impl Sample {
         for commit in 0..4 {
             rows_before_last_commit = read_all(&store).unwrap();
             let mut changes = Vec::from_iter((1..30).map(|row| put(30 * commit + row, 200)));
-            changes.extend([put(30 * commit, 7000), Change::Remove(key(0)..key(5 * commit))]);
+            changes.extend([
+                put(30 * commit, 7000),
+                Change::Remove(key(0)..key(5 * commit)),
+            ]);
             store.commit(changes).unwrap();
         }
         let (rows, crashed) = (read_all(&store).unwrap(), file.bytes());
         store.close(None).unwrap();
-        Self { closed: file.bytes(), crashed, rows, rows_before_last_commit }
+        Self {
+            closed: file.bytes(),
+            crashed,
+            rows,
+            rows_before_last_commit,
+        }
     }
 }
 
@@ -319,14 +371,26 @@ fn damage(bytes: &mut Vec<u8>, rng: &mut fastrand::Rng) -> &'static [StorageErro
     use StorageErrorKind::{Corrupt, Truncated, UnknownVersion};
     if rng.u8(..5) == 0 {
         let len = rng.usize(1..bytes.len());
-        bytes.truncate(if rng.bool() { len } else { (len - len % BLOCK_LEN).max(1) });
+        bytes.truncate(if rng.bool() {
+            len
+        } else {
+            (len - len % BLOCK_LEN).max(1)
+        });
         return &[Truncated];
     }
     for _ in 0..rng.u8(1..4) {
         // Most of the structure is in the file header and at the start of each page.
-        let block = if rng.u8(..8) == 0 { 0 } else { rng.usize(..bytes.len() / BLOCK_LEN) };
+        let block = if rng.u8(..8) == 0 {
+            0
+        } else {
+            rng.usize(..bytes.len() / BLOCK_LEN)
+        };
         let range = [16, 320, BLOCK_LEN][rng.usize(..3)];
-        let mask = if rng.bool() { 1 << rng.u8(..8) } else { rng.u8(1..) };
+        let mask = if rng.bool() {
+            1 << rng.u8(..8)
+        } else {
+            rng.u8(1..)
+        };
         bytes[block * BLOCK_LEN + rng.usize(..range)] ^= mask;
     }
     // The file header has a length and a version that no checksum protects.
@@ -347,12 +411,18 @@ fn check_corruptions(
             (Err(error), kinds) => {
                 // A caught panic would abort a program that is built with `panic = "abort"`.
                 let panicked = error.to_string().contains("panicked");
-                assert!(kinds.contains(&error.kind()) && !panicked, "seed {seed}: {error}");
+                assert!(
+                    kinds.contains(&error.kind()) && !panicked,
+                    "seed {seed}: {error}"
+                );
                 errors += 1;
             }
         }
     }
-    assert!(errors > seeds / 10, "only {errors} corruptions had an effect");
+    assert!(
+        errors > seeds / 10,
+        "only {errors} corruptions had an effect"
+    );
 }
 
 fn check_corruptions_before_open(original: &[u8], allowed_rows: &[&Rows]) {
@@ -361,7 +431,10 @@ fn check_corruptions_before_open(original: &[u8], allowed_rows: &[&Rows]) {
         let kinds = damage(&mut bytes, rng);
         let file = MemoryFile::new(&bytes);
         let store = file.open();
-        assert!(store.is_ok() || file.bytes() == bytes, "a failed open modified the file");
+        assert!(
+            store.is_ok() || file.bytes() == bytes,
+            "a failed open modified the file"
+        );
         (store.map(|store| read_all(&store).unwrap()), kinds)
     });
 }
@@ -391,7 +464,11 @@ fn corruption_while_open_loses_no_rows_silently() {
         let mut result = Ok(());
         if rng.bool() {
             // A commit copies pages, and must not give damaged ones a valid checksum.
-            let (key, value) = sample.rows.iter().nth(rng.usize(..sample.rows.len())).unwrap();
+            let (key, value) = sample
+                .rows
+                .iter()
+                .nth(rng.usize(..sample.rows.len()))
+                .unwrap();
             result = store.commit(vec![Change::Put(key.clone(), value.clone())]);
             // Its writes can extend a truncated file, whose missing pages then read as zeros.
             kinds = &[StorageErrorKind::Corrupt, StorageErrorKind::Truncated];
@@ -405,9 +482,15 @@ fn chunk_fills_one_page() {
     let store = MemoryFile::default().open().unwrap();
     let chunk_len = store.chunk_len(key(0).len());
     let unused_bytes = |len| {
-        store.commit(vec![Change::Remove(key(0)..key(1)), put(0, len)]).unwrap();
+        store
+            .commit(vec![Change::Remove(key(0)..key(1)), put(0, len)])
+            .unwrap();
         store.with_database(|database| {
-            Ok(database.begin_read()?.open_table(ROWS)?.stats()?.fragmented_bytes())
+            Ok(database
+                .begin_read()?
+                .open_table(ROWS)?
+                .stats()?
+                .fragmented_bytes())
         })
     };
     assert_eq!(unused_bytes(chunk_len), Ok(0));
@@ -443,7 +526,10 @@ fn retention_by_footprint_keeps_the_file_within_twice_the_limit() {
             let len = file.len().unwrap();
             // The worst limit is just below a length that the file takes as it grows.
             limit = limit.or((len > 1 << 20).then_some(len - BLOCK_LEN as u64));
-            assert!(limit.is_none_or(|limit| len <= 2 * limit), "{lens:?}: {len} for {limit:?}");
+            assert!(
+                limit.is_none_or(|limit| len <= 2 * limit),
+                "{lens:?}: {len} for {limit:?}"
+            );
         }
     }
 }

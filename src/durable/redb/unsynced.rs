@@ -76,7 +76,9 @@ pub(super) fn ranges_to_rewrite(block: &[u8]) -> Vec<Range<u64>> {
     }
 
     let whole_file = 0..u64::MAX;
-    let Some(mut ranges) = parse(block) else { return vec![whole_file] };
+    let Some(mut ranges) = parse(block) else {
+        return vec![whole_file];
+    };
 
     ranges.push(0..block.len() as u64);
     ranges

@@ -24,7 +24,10 @@ fn value(offset: u64) -> String {
 
 /// Opens a broker without a cache, so that it reads everything from the file.
 fn open(directory: &Path) -> Result<Broker, Error> {
-    Broker::open_with_config(StorageConfig::new(directory).cache_bytes(0), BrokerConfig::new())
+    Broker::open_with_config(
+        StorageConfig::new(directory).cache_bytes(0),
+        BrokerConfig::new(),
+    )
 }
 
 fn declare(broker: &Broker) -> Result<Topic<String>, Error> {
@@ -54,11 +57,15 @@ fn verify(broker: &Broker) -> TestResult {
     assert_eq!(topic.stats().partitions[0].end, RECORDS);
     let group = topic.group("g", GroupConfig::latest())?;
     let dead_letters = group.dead_letters();
-    let found = dead_letters.iter().map(|dead| (dead.position().offset, dead.payload().cloned()));
+    let found = dead_letters
+        .iter()
+        .map(|dead| (dead.position().offset, dead.payload().cloned()));
     assert!(found.eq((0..DEAD_LETTERS).map(|offset| (offset, Some(value(offset))))));
 
-    let consumers =
-        [(group.consumer("m")?, COMMITTED), (topic.consumer(GroupConfig::earliest())?, 0)];
+    let consumers = [
+        (group.consumer("m")?, COMMITTED),
+        (topic.consumer(GroupConfig::earliest())?, 0),
+    ];
     for (mut consumer, start) in consumers {
         for offset in start..RECORDS {
             let batch = consumer.recv_timeout(1, WATCHDOG)?;
@@ -79,7 +86,11 @@ fn damage(path: &Path, rng: &mut Rng) {
         for _ in 0..rng.u32(1..4) {
             // Much of the file is unused, so this prefers bytes that are not zero.
             let mut indexes = std::iter::repeat_with(|| rng.usize(..bytes.len()));
-            let index = indexes.by_ref().take(20).find(|&i| bytes[i] != 0).or(indexes.next());
+            let index = indexes
+                .by_ref()
+                .take(20)
+                .find(|&i| bytes[i] != 0)
+                .or(indexes.next());
             bytes[index.unwrap()] ^= rng.u8(1..);
         }
     }
@@ -97,7 +108,11 @@ fn check(open_and_damage: impl Fn(&Path, &mut Rng) -> Result<Broker, Error>) -> 
         let broker = open(directory.path())?;
         let result = verify(&broker);
         // A failed write closes the storage, and then only the close report has the cause.
-        broker.close_timeout(Duration::ZERO).store_errors.pop().map_or(result, Err)
+        broker
+            .close_timeout(Duration::ZERO)
+            .store_errors
+            .pop()
+            .map_or(result, Err)
     };
     verify_copy(&open)?;
     for seed in 0..seeds {
@@ -107,7 +122,10 @@ fn check(open_and_damage: impl Fn(&Path, &mut Rng) -> Result<Broker, Error>) -> 
             Err(Error::Recv(RecvError::Storage(kind))) => kind,
             Err(error) => panic!("seed {seed}: {error}"),
         };
-        assert!(matches!(kind, Corrupt | Truncated | UnknownVersion), "seed {seed}: {kind}");
+        assert!(
+            matches!(kind, Corrupt | Truncated | UnknownVersion),
+            "seed {seed}: {kind}"
+        );
         errors += 1;
     }
     println!("{errors} of {seeds} damaged files gave an error");

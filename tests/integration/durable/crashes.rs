@@ -42,7 +42,12 @@ type Value = (Id, String);
 impl Id {
     /// Returns the record. Its size is up to more than a chunk.
     fn value(self) -> Value {
-        let Self { run, publisher, partition, sequence } = self;
+        let Self {
+            run,
+            publisher,
+            partition,
+            sequence,
+        } = self;
         let text = format!("{run} {publisher} {partition} {sequence} ");
         let repeats = match Rng::with_seed(crc32fast::hash(text.as_bytes()).into()).usize(..200) {
             0 => 9000,
@@ -99,7 +104,10 @@ type Report = Arc<dyn Fn(Event) + Send + Sync>;
 fn declare_topics(broker: &Broker, capacity: usize) -> Result<[Topic<Value>; 2], Error> {
     let config = TopicConfig::new().durable().partitions(PARTITIONS as u32);
     let config = config.capacity(capacity).block(WATCHDOG);
-    Ok([broker.create_topic("inputs", config.clone())?, broker.create_topic("outputs", config)?])
+    Ok([
+        broker.create_topic("inputs", config.clone())?,
+        broker.create_topic("outputs", config)?,
+    ])
 }
 
 /// Runs until the storage fails, and returns that error.
@@ -113,7 +121,11 @@ fn run_workload(storage: StorageConfig, run: u32, seed: u64, report: Report) -> 
     let error = publish_and_consume(&broker, run, Rng::with_seed(seed), &report).unwrap_err();
     assert!(matches!(error, Error::Storage(_)), "{error}");
     // The last error is the failure that has closed the storage.
-    broker.close_timeout(Duration::ZERO).store_errors.pop().unwrap()
+    broker
+        .close_timeout(Duration::ZERO)
+        .store_errors
+        .pop()
+        .unwrap()
 }
 
 fn publish_and_consume(
@@ -129,7 +141,11 @@ fn publish_and_consume(
             let report = report.clone();
             group.subscribe(member, move |record| {
                 report(Event::Received(id, record.0, record.offset()));
-                if record.0.is_rejected() { Err(Failure::reject("rejected")) } else { Ok(()) }
+                if record.0.is_rejected() {
+                    Err(Failure::reject("rejected"))
+                } else {
+                    Ok(())
+                }
             })?;
         }
     }
@@ -156,7 +172,9 @@ fn publish_and_consume(
         }
         publish(&inputs, run, 0, rng.usize(..3), rng, report)?;
         let mut late = GroupId::Late.declare(&inputs)?.consumer("a")?;
-        report(Event::LateDeclared(inputs.stats().partitions.iter().map(|p| p.end).collect()));
+        report(Event::LateDeclared(
+            inputs.stats().partitions.iter().map(|p| p.end).collect(),
+        ));
         loop {
             let batch = match late.recv_timeout(5, WATCHDOG) {
                 Err(RecvError::Storage(_)) => return inputs.flush(),
@@ -187,7 +205,12 @@ fn publish(
     for _ in 0..bursts {
         for remaining in (0..rng.u32(1..6)).rev() {
             let partition = rng.usize(..PARTITIONS);
-            let id = Id { run, publisher, partition, sequence: sequences[partition] };
+            let id = Id {
+                run,
+                publisher,
+                partition,
+                sequence: sequences[partition],
+            };
             sequences[partition] += 1;
             let position = match inputs.publish_to(partition as u32, id.value()) {
                 Err(PublishError::Storage { .. }) => return inputs.flush(),
@@ -244,21 +267,39 @@ impl Checker {
                     None => lost += 1,
                 },
                 Event::Confirmed(id, offset) => {
-                    ensure!(stored(id, offset) == Some(id), "{LOST_CONFIRMED}: {event:?}");
+                    ensure!(
+                        stored(id, offset) == Some(id),
+                        "{LOST_CONFIRMED}: {event:?}"
+                    );
                     confirmed += 1;
                 }
                 Event::Received(group, id, offset) => {
-                    ensure!(stored(id, offset) == Some(id), "a received record is lost: {event:?}");
+                    ensure!(
+                        stored(id, offset) == Some(id),
+                        "a received record is lost: {event:?}"
+                    );
                     let is_withheld = group == GroupId::Stage && id.is_rejected();
-                    ensure!(!is_withheld, "the stage has received a dead letter: {event:?}");
+                    ensure!(
+                        !is_withheld,
+                        "the stage has received a dead letter: {event:?}"
+                    );
                     redelivered += usize::from(!self.received.insert((group, id)));
                 }
                 Event::LateDeclared(ref ends) => _ = self.late_start.get_or_insert(ends.clone()),
             }
         }
-        count("crashes during creation", usize::from(!is_open && !self.was_opened));
-        count("crashes during recovery", usize::from(!is_open && self.was_opened));
-        count("crashes that lost unconfirmed records", usize::from(lost > 0));
+        count(
+            "crashes during creation",
+            usize::from(!is_open && !self.was_opened),
+        );
+        count(
+            "crashes during recovery",
+            usize::from(!is_open && self.was_opened),
+        );
+        count(
+            "crashes that lost unconfirmed records",
+            usize::from(lost > 0),
+        );
         count("confirmations", confirmed);
         count("redeliveries", redelivered);
         self.was_opened |= is_open;
@@ -272,8 +313,16 @@ impl Checker {
     fn check_logs(&mut self, inputs: &Topic<Value>, outputs: &Topic<Value>) -> anyhow::Result<()> {
         let mut sequences = HashMap::new();
         read_again(inputs, &mut self.inputs, |record| {
-            let id @ Id { run, publisher, partition, sequence } = record.0;
-            ensure!(partition == record.partition() as usize, "{id:?} is in another partition");
+            let id @ Id {
+                run,
+                publisher,
+                partition,
+                sequence,
+            } = record.0;
+            ensure!(
+                partition == record.partition() as usize,
+                "{id:?} is in another partition"
+            );
             ensure!(*record == id.value(), "{id:?} has the wrong payload");
             let next = sequences.entry((run, publisher, partition)).or_insert(0);
             ensure!(sequence == *next, "found {id:?} instead of sequence {next}");
@@ -282,7 +331,11 @@ impl Checker {
         })?;
         let inputs: HashSet<_> = self.inputs.iter().flatten().collect();
         read_again(outputs, &mut self.outputs, |record| {
-            ensure!(inputs.contains(&record.0), "{:?} has an output, but is lost", record.0);
+            ensure!(
+                inputs.contains(&record.0),
+                "{:?} has an output, but is lost",
+                record.0
+            );
             Ok(())
         })
     }
@@ -297,7 +350,13 @@ impl Checker {
         let ends = self.inputs.each_ref().map(|ids| ids.len() as u64);
         self.late_start = (self.late_start.take())
             .filter(|starts| starts.iter().zip(ends).any(|(&start, end)| start < end))
-            .map(|starts| starts.iter().zip(ends).map(|(&start, end)| start.min(end)).collect());
+            .map(|starts| {
+                starts
+                    .iter()
+                    .zip(ends)
+                    .map(|(&start, end)| start.min(end))
+                    .collect()
+            });
 
         let outputs: HashSet<_> = self.outputs.iter().flatten().collect();
         for (group_id, name) in [
@@ -326,7 +385,10 @@ impl Checker {
 
             for (partition, stats) in group.stats().partitions.iter().enumerate() {
                 let (ids, committed) = (&self.inputs[partition], stats.committed as usize);
-                let before = self.committed.insert((group_id, partition), committed).unwrap_or(0);
+                let before = self
+                    .committed
+                    .insert((group_id, partition), committed)
+                    .unwrap_or(0);
                 let valid = before..=ids.len();
                 ensure!(
                     valid.contains(&committed),
@@ -358,18 +420,33 @@ fn read_again(
 ) -> anyhow::Result<()> {
     let mut consumer = topic.consumer(GroupConfig::earliest())?;
     let (stats, mut found) = (topic.stats(), <[Vec<Id>; PARTITIONS]>::default());
-    while found.iter().zip(&stats.partitions).any(|(ids, stats)| ids.len() < stats.end as usize) {
+    while found
+        .iter()
+        .zip(&stats.partitions)
+        .any(|(ids, stats)| ids.len() < stats.end as usize)
+    {
         let batch = consumer.recv_timeout(usize::MAX, WATCHDOG)?;
         for record in batch.iter() {
             let ids = &mut found[record.partition() as usize];
-            ensure!(record.offset() == ids.len() as u64, "a gap before {}", record.position());
+            ensure!(
+                record.offset() == ids.len() as u64,
+                "a gap before {}",
+                record.position()
+            );
             ids.push(record.0);
             check(record)?;
         }
         batch.ack()?;
     }
-    let is_extension = found.iter().zip(&*known).all(|(found, known)| found.starts_with(known));
-    ensure!(is_extension, "a record of {} that survived an earlier crash is lost", topic.name());
+    let is_extension = found
+        .iter()
+        .zip(&*known)
+        .all(|(found, known)| found.starts_with(known));
+    ensure!(
+        is_extension,
+        "a record of {} that survived an earlier crash is lost",
+        topic.name()
+    );
     *known = found;
     Ok(())
 }
@@ -385,7 +462,10 @@ fn repeat(
     let wanted = env::var(variable).map_or(default, |count| count.parse().unwrap());
     let (mut coverage, mut crashes) = (Coverage::new(), 0);
     while crashes < wanted || coverage.values().any(|&count| count == 0) {
-        assert!(crashes < wanted + MAX_EXTRA_CRASHES, "a situation never occurs: {coverage:#?}");
+        assert!(
+            crashes < wanted + MAX_EXTRA_CRASHES,
+            "a situation never occurs: {coverage:#?}"
+        );
         let seed = u64::from(crashes / RUNS);
         scenario(seed, &mut coverage).unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
         crashes += RUNS;
@@ -408,10 +488,15 @@ fn cut_power(
         let (sender, events) = mpsc::channel();
         let report = Arc::new(move |event| _ = sender.send(event));
         let error = run_workload(disk.storage(), run, rng.u64(..), report);
-        ensure!(error.to_string().contains("has no power"), "run {run} has failed: {error}");
+        ensure!(
+            error.to_string().contains("has no power"),
+            "run {run} has failed: {error}"
+        );
         // Every restart of a disk has the same contents.
         let (copy, events) = (disk.restart().storage(), Vec::from_iter(events.try_iter()));
-        checker.check(copy, &events, coverage).with_context(|| format!("run {run}"))?;
+        checker
+            .check(copy, &events, coverage)
+            .with_context(|| format!("run {run}"))?;
         disk = disk.restart();
     }
     Ok(())
@@ -420,7 +505,9 @@ fn cut_power(
 // A-E1, B-E1
 #[test]
 fn power_failures_lose_nothing_confirmed() {
-    repeat("RINGLOG_POWER_FAILURES", 40, |seed, coverage| cut_power(seed, coverage, |_| {}));
+    repeat("RINGLOG_POWER_FAILURES", 40, |seed, coverage| {
+        cut_power(seed, coverage, |_| {})
+    });
 }
 
 #[test]
@@ -485,7 +572,10 @@ mod kill {
             let line = format!("{PREFIX}{}\n", serde_json::to_string(&event).unwrap());
             io::stdout().write_all(line.as_bytes()).unwrap();
         };
-        panic!("{}", run_workload(StorageConfig::new(directory), run, seed, Arc::new(report)));
+        panic!(
+            "{}",
+            run_workload(StorageConfig::new(directory), run, seed, Arc::new(report))
+        );
     }
 
     /// Kills a child a random time after a random event, and returns all of its events. `open_time`
@@ -498,7 +588,9 @@ mod kill {
     ) -> anyhow::Result<Vec<Event>> {
         let mut command = child_command((directory, run, rng.u64(..)));
         let mut child = command.stdout(Stdio::piped()).spawn()?;
-        let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+        let lines = BufReader::new(child.stdout.take().unwrap())
+            .lines()
+            .map(Result::unwrap);
         let mut pipe = lines
             .filter_map(|line| Some(serde_json::from_str(line.split_once(PREFIX)?.1).unwrap()));
 
@@ -516,7 +608,10 @@ mod kill {
         thread::sleep(max_delay.mul_f64(rng.f64()));
         child.kill()?;
         let status = child.wait()?;
-        ensure!(status.signal() == Some(SIGKILL), "the child of run {run} has ended: {status}");
+        ensure!(
+            status.signal() == Some(SIGKILL),
+            "the child of run {run} has ended: {status}"
+        );
         events.extend(pipe);
         Ok(events)
     }

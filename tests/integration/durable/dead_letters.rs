@@ -28,7 +28,11 @@ impl Run {
         let simulator = simulator_on(disk);
         let topic = simulator.broker().create_topic("t", config()).unwrap();
         let group = topic.group("g", group).unwrap();
-        Self { topic, group, simulator }
+        Self {
+            topic,
+            group,
+            simulator,
+        }
     }
 
     fn reject(&self, values: Range<u64>) {
@@ -42,7 +46,11 @@ impl Run {
     }
 
     fn payloads(&self) -> Vec<u64> {
-        self.group.dead_letters().iter().map(|dead| *dead.payload().unwrap()).collect()
+        self.group
+            .dead_letters()
+            .iter()
+            .map(|dead| *dead.payload().unwrap())
+            .collect()
     }
 }
 
@@ -82,7 +90,15 @@ fn restored_dead_letter_is_not_evicted_after_a_failed_redrive() {
 
         let run = Run::start(&disk, Some(capacity as usize));
         run.topic.flush().unwrap();
-        run.group.redrive(|value| if *value == 2 { Ok(()) } else { Err("no".into()) }).unwrap();
+        run.group
+            .redrive(|value| {
+                if *value == 2 {
+                    Ok(())
+                } else {
+                    Err("no".into())
+                }
+            })
+            .unwrap();
         run.reject(4..8);
         drop(run);
 
@@ -95,19 +111,28 @@ fn restored_dead_letter_is_not_evicted_after_a_failed_redrive() {
 fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let service = simulator_on(&disk);
-    let topic = service.broker().create_topic("t", TopicConfig::<(u8, u8)>::new().durable())?;
+    let topic = service
+        .broker()
+        .create_topic("t", TopicConfig::<(u8, u8)>::new().durable())?;
     let group = topic.group("g", GroupConfig::earliest())?;
     topic.confirm(topic.publish((1, 2))?)?;
     group.consumer("m")?.recv(1)?.nack(Failure::reject("no"))?;
     service.broker().close();
 
     let script = simulator_on(&disk);
-    let topic = script.broker().create_topic("t", TopicConfig::new().durable_with(FirstByte))?;
-    assert_eq!(topic.group("g", GroupConfig::earliest())?.dead_letters()[0].payload(), Some(&1));
+    let topic = script
+        .broker()
+        .create_topic("t", TopicConfig::new().durable_with(FirstByte))?;
+    assert_eq!(
+        topic.group("g", GroupConfig::earliest())?.dead_letters()[0].payload(),
+        Some(&1)
+    );
     script.broker().close();
 
     let service = simulator_on(&disk);
-    let topic = service.broker().create_topic("t", TopicConfig::<(u8, u8)>::new().durable())?;
+    let topic = service
+        .broker()
+        .create_topic("t", TopicConfig::<(u8, u8)>::new().durable())?;
     let group = topic.group("g", GroupConfig::earliest())?;
     assert_eq!(group.dead_letters()[0].payload(), Some(&(1, 2)));
     Ok(())
@@ -132,7 +157,11 @@ fn removal_errors(group: &Group<u64>) -> [Error; 3] {
     [
         group.take_dead_letters().unwrap_err(),
         group.redrive(|_| Ok(())).unwrap_err(),
-        group.redrive_async(async |_| Ok(())).now_or_never().unwrap().unwrap_err(),
+        group
+            .redrive_async(async |_| Ok(()))
+            .now_or_never()
+            .unwrap()
+            .unwrap_err(),
     ]
 }
 
@@ -142,7 +171,11 @@ fn removing_dead_letters_fails_after_a_close() {
     run.reject(0..2);
     run.simulator.broker().close();
 
-    assert!(removal_errors(&run.group).iter().all(|error| matches!(error, Error::Closed)));
+    assert!(
+        removal_errors(&run.group)
+            .iter()
+            .all(|error| matches!(error, Error::Closed))
+    );
     assert_eq!(run.group.dead_letters().len(), 2);
 }
 
@@ -171,11 +204,24 @@ fn removing_dead_letters_fails_after_their_wildcard_has_stopped() -> TestResult 
     let wildcard = broker.group_matching("*", "g", GroupConfig::<u64>::earliest(), |_| Ok(()))?;
     let group = topic.find_group("g")?;
     store(&topic, 0..2);
-    group.consumer("m")?.try_recv(2)?.nack(Failure::reject("no"))?;
+    group
+        .consumer("m")?
+        .try_recv(2)?
+        .nack(Failure::reject("no"))?;
     wildcard.stop()?;
 
-    assert!(removal_errors(&group).iter().all(|error| matches!(error, Error::Closed)));
-    assert_eq!(topic.group("g", GroupConfig::earliest())?.take_dead_letters()?.len(), 2);
+    assert!(
+        removal_errors(&group)
+            .iter()
+            .all(|error| matches!(error, Error::Closed))
+    );
+    assert_eq!(
+        topic
+            .group("g", GroupConfig::earliest())?
+            .take_dead_letters()?
+            .len(),
+        2
+    );
     Ok(())
 }
 

@@ -25,7 +25,10 @@ fn run_service(disk: &SimulatedDisk, ends: &mut Range<u64>) -> bool {
         let simulator = Simulator::open(1, disk.storage(), BrokerConfig::new())?;
         let topic = simulator.broker().create_topic("t", config())?;
         let end = topic.stats().partitions[0].end;
-        assert!(ends.start <= end && end <= ends.end, "{end} is outside {ends:?}");
+        assert!(
+            ends.start <= end && end <= ends.end,
+            "{end} is outside {ends:?}"
+        );
 
         // A record that is there after opening can be delivered, so it must not be lost any more.
         *ends = end..end;
@@ -45,11 +48,20 @@ fn check_records(disk: &SimulatedDisk, ends: &Range<u64>) -> TestResult {
     let simulator = simulator_on(disk);
     let topic = simulator.broker().create_topic("t", config())?;
     let end = topic.stats().partitions[0].end;
-    assert!(ends.start <= end && end <= ends.end, "{end} is outside {ends:?}");
+    assert!(
+        ends.start <= end && end <= ends.end,
+        "{end} is outside {ends:?}"
+    );
 
     topic.flush()?;
-    let mut consumer = topic.group("g", GroupConfig::earliest().ephemeral())?.consumer("m")?;
-    assert!(take(&mut consumer, end as usize).into_iter().eq((0..end).map(value)));
+    let mut consumer = topic
+        .group("g", GroupConfig::earliest().ephemeral())?
+        .consumer("m")?;
+    assert!(
+        take(&mut consumer, end as usize)
+            .into_iter()
+            .eq((0..end).map(value))
+    );
     Ok(())
 }
 

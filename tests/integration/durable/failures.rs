@@ -44,7 +44,11 @@ fn accept(_: u64) -> Result<(), CodecError> {
 }
 
 fn refuse_3(value: u64) -> Result<(), CodecError> {
-    if value == 3 { Err("unknown field".into()) } else { Ok(()) }
+    if value == 3 {
+        Err("unknown field".into())
+    } else {
+        Ok(())
+    }
 }
 
 fn panic_at_3(value: u64) -> Result<(), CodecError> {
@@ -75,9 +79,15 @@ fn write_error_reaches_every_caller_and_damages_nothing() -> TestResult {
         assert_eq!(storage_kind(topic.confirm(at(0, 3))), kind);
         assert_eq!(storage_kind(topic.flush()), kind);
         assert_eq!(storage_kind(broker.create_topic("u", config())), kind);
-        assert_eq!(storage_kind(topic.group("late", GroupConfig::earliest())), kind);
+        assert_eq!(
+            storage_kind(topic.group("late", GroupConfig::earliest())),
+            kind
+        );
         assert_eq!(storage_kind(topic.find_group("g")?.consumer("late")), kind);
-        assert_eq!(Vec::from_iter(broker.storage_errors().iter().map(|e| e.kind())), [kind]);
+        assert_eq!(
+            Vec::from_iter(broker.storage_errors().iter().map(|e| e.kind())),
+            [kind]
+        );
         assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Storage(kind));
         assert_eq!(storage_kind(broker.drain(WATCHDOG)), kind);
         let report = broker.close_timeout(WATCHDOG);
@@ -85,7 +95,10 @@ fn write_error_reaches_every_caller_and_damages_nothing() -> TestResult {
 
         let broker = open(&disk.restart());
         let topic = broker.create_topic("t", config())?;
-        assert_eq!(consume(&mut topic.consumer(GroupConfig::earliest())?), [0, 1, 2]);
+        assert_eq!(
+            consume(&mut topic.consumer(GroupConfig::earliest())?),
+            [0, 1, 2]
+        );
     }
     Ok(())
 }
@@ -95,7 +108,9 @@ fn stored_group_accepts_no_change_after_a_write_error() {
     each_order(|order| {
         let disk = SimulatedDisk::new(1);
         let simulator = simulator_on(&disk);
-        let topic = simulator.broker().create_topic("t", config().key_with(|value| *value))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", config().key_with(|value| *value))?;
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
         let mut consumer = group.consumer("m")?;
         let mut ephemeral = topic.consumer(GroupConfig::earliest())?;
@@ -109,7 +124,10 @@ fn stored_group_accepts_no_change_after_a_write_error() {
         assert_eq!(storage_kind(topic.flush()), kind);
 
         assert_eq!(batch.ack(), Err(SettleError::Fenced));
-        assert_eq!(receipt.nack(Failure::reject("no")), Err(SettleError::Fenced));
+        assert_eq!(
+            receipt.nack(Failure::reject("no")),
+            Err(SettleError::Fenced)
+        );
         assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Storage(kind));
         assert_eq!(storage_kind(group.seek(0, StartAt::Latest)), kind);
         assert_eq!(storage_kind(group.commit(0, 0, 1)), kind);
@@ -148,7 +166,10 @@ fn consumer_is_told_if_a_close_leaves_its_backlog_on_disk() -> TestResult {
     let mut consumer = topic.consumer(GroupConfig::earliest())?;
     store(&topic, 0..9);
     simulator.broker().close();
-    assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Storage(StorageErrorKind::Closed));
+    assert_eq!(
+        consumer.recv(1).unwrap_err(),
+        RecvError::Storage(StorageErrorKind::Closed)
+    );
     assert_eq!(topic.stats().partitions[0].peak_backlog, 9);
     Ok(())
 }
@@ -165,19 +186,27 @@ fn close_reports_unstored_records_of_a_topic_without_groups() -> TestResult {
 
 #[test]
 fn encode_error_keeps_earlier_records_and_no_acknowledgement() -> TestResult {
-    for (encode, cause) in [refuse_3, panic_at_3].into_iter().zip(["unknown field", "injected"]) {
+    for (encode, cause) in [refuse_3, panic_at_3]
+        .into_iter()
+        .zip(["unknown field", "injected"])
+    {
         let disk = SimulatedDisk::new(1);
         let simulator = simulator_on(&disk);
         let input = simulator.broker().create_topic("input", config())?;
         let output = config().durable_with(Checked(encode, accept));
         let output = simulator.broker().create_topic("output", output)?;
-        let mut stage = input.group("stage", GroupConfig::earliest())?.consumer("m")?;
+        let mut stage = input
+            .group("stage", GroupConfig::earliest())?
+            .consumer("m")?;
         store(&input, 0..5);
         output.group("late", GroupConfig::latest())?;
         output.publish_batch(&mut consume(&mut stage))?;
         output.confirm(at(0, 2))?;
         let error = output.confirm(at(0, 3)).unwrap_err().to_string();
-        assert!(error.starts_with("a value cannot be encoded: output/0@3: "), "{error}");
+        assert!(
+            error.starts_with("a value cannot be encoded: output/0@3: "),
+            "{error}"
+        );
         assert!(error.contains(cause), "{error}");
 
         let restarted = simulator_on(&disk.restart());
@@ -185,7 +214,11 @@ fn encode_error_keeps_earlier_records_and_no_acknowledgement() -> TestResult {
             ["input", "output"].map(|n| restarted.broker().create_topic(n, config()));
         assert_eq!(input?.group("stage", GroupConfig::earliest())?.lag(), 5);
         assert_eq!(
-            consume(&mut output?.group("late", GroupConfig::latest())?.consumer("m")?),
+            consume(
+                &mut output?
+                    .group("late", GroupConfig::latest())?
+                    .consumer("m")?
+            ),
             [0, 1, 2]
         );
     }
@@ -202,9 +235,14 @@ fn postcard_refuses_a_type_that_it_could_not_decode() -> TestResult {
     }
 
     let simulator = simulator(1);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().durable())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().durable())?;
     let position = topic.publish(Untagged::Number(1))?;
-    assert_eq!(storage_kind(topic.confirm(position)), StorageErrorKind::Encode);
+    assert_eq!(
+        storage_kind(topic.confirm(position)),
+        StorageErrorKind::Encode
+    );
     Ok(())
 }
 
@@ -219,9 +257,15 @@ fn undecodable_record_stops_the_group_until_a_seek() {
 
         assert_eq!(member.values().len(), 3);
         let diagnosis = group.diagnose(0)?;
-        assert_eq!((diagnosis.offset, diagnosis.status), (3, PartitionStatus::StorageFailed));
+        assert_eq!(
+            (diagnosis.offset, diagnosis.status),
+            (3, PartitionStatus::StorageFailed)
+        );
         let message = diagnosis.storage_error.unwrap().to_string();
-        assert_eq!(message, "a stored value cannot be decoded: durable/0@3: unknown field");
+        assert_eq!(
+            message,
+            "a stored value cannot be decoded: durable/0@3: unknown field"
+        );
         let drained = fixture.simulator.broker().drain(secs(1));
         assert_eq!(storage_kind(drained), StorageErrorKind::Decode);
 
@@ -236,9 +280,15 @@ fn undecodable_record_stops_the_group_until_a_seek() {
 
 #[test]
 fn consumer_gets_a_decode_error_after_the_other_partitions() -> TestResult {
-    for group_config in [GroupConfig::earliest(), GroupConfig::earliest().filter(|_| true)] {
+    for group_config in [
+        GroupConfig::earliest(),
+        GroupConfig::earliest().filter(|_| true),
+    ] {
         let simulator = simulator(1);
-        let config = config().durable_with(Checked(accept, panic_at_3)).partitions(2).capacity(1);
+        let config = config()
+            .durable_with(Checked(accept, panic_at_3))
+            .partitions(2)
+            .capacity(1);
         let topic = simulator.broker().create_topic("t", config)?;
         (0..12).try_for_each(|value| topic.publish_to(value as u32 % 2, value).map(drop))?;
         topic.flush()?;
@@ -247,7 +297,10 @@ fn consumer_gets_a_decode_error_after_the_other_partitions() -> TestResult {
         values.sort_unstable();
 
         assert_eq!(values, [0, 1, 2, 4, 6, 8, 10]);
-        assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Storage(StorageErrorKind::Decode));
+        assert_eq!(
+            consumer.recv(1).unwrap_err(),
+            RecvError::Storage(StorageErrorKind::Decode)
+        );
         assert_eq!(simulator.broker().close().store_errors.len(), 1);
     }
     Ok(())
@@ -276,13 +329,19 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
     );
     assert_eq!(group.redrive(|_| Ok(()))?, 0);
     simulator.broker().close();
-    assert_eq!(open_group(config()).0?.dead_letters()[0].payload(), Some(&3));
+    assert_eq!(
+        open_group(config()).0?.dead_letters()[0].payload(),
+        Some(&3)
+    );
     Ok(())
 }
 
 #[test]
 fn codec_that_waits_for_the_storage_gets_an_error() -> TestResult {
-    let (broker, handle) = (open(&SimulatedDisk::new(1)), Arc::new(OnceLock::<Topic<u64>>::new()));
+    let (broker, handle) = (
+        open(&SimulatedDisk::new(1)),
+        Arc::new(OnceLock::<Topic<u64>>::new()),
+    );
     let weak = Arc::downgrade(&handle);
     let encode = move |_| match weak.upgrade().unwrap().get().unwrap().flush() {
         Err(Error::TimedOut) => Ok(()),
@@ -303,15 +362,33 @@ fn settings_that_would_lose_records_are_rejected() -> TestResult {
     let broker = simulator.broker();
     assert_eq!(field(&Broker::new(), config()), "durable");
     assert_eq!(field(broker, config().drop_oldest()), "drop_oldest");
-    assert_eq!(field(broker, config().retention(RetentionPolicy::Unacked)), "retention");
-    assert_eq!(field(broker, config().max_disk_bytes(1000)), "max_disk_bytes");
-    assert_eq!(field(broker, TopicConfig::new().max_disk_bytes(1 << 20)), "max_disk_bytes");
+    assert_eq!(
+        field(broker, config().retention(RetentionPolicy::Unacked)),
+        "retention"
+    );
+    assert_eq!(
+        field(broker, config().max_disk_bytes(1000)),
+        "max_disk_bytes"
+    );
+    assert_eq!(
+        field(broker, TopicConfig::new().max_disk_bytes(1 << 20)),
+        "max_disk_bytes"
+    );
 
     let durable = broker.create_topic("t", config())?;
-    assert_eq!(durable.publish_after(7, secs(1)), Err(PublishError::DelayNotDurable { value: 7 }));
-    assert!(matches!(durable.confirm(at(0, 0)), Err(Error::OffsetOutOfRange { .. })));
+    assert_eq!(
+        durable.publish_after(7, secs(1)),
+        Err(PublishError::DelayNotDurable { value: 7 })
+    );
+    assert!(matches!(
+        durable.confirm(at(0, 0)),
+        Err(Error::OffsetOutOfRange { .. })
+    ));
     let in_memory = broker.create_topic("u", TopicConfig::new())?;
-    assert!(matches!(in_memory.confirm(in_memory.publish(1)?), Err(Error::InvalidConfig { .. })));
+    assert!(matches!(
+        in_memory.confirm(in_memory.publish(1)?),
+        Err(Error::InvalidConfig { .. })
+    ));
     Ok(())
 }
 
@@ -325,14 +402,20 @@ fn read_from_disk_after_a_failed_write_reports_that_failure() -> TestResult {
     disk.fail_with(ErrorKind::StorageFull);
     topic.publish(10)?;
     assert_eq!(storage_kind(topic.flush()), StorageErrorKind::DiskFull);
-    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Storage(StorageErrorKind::DiskFull));
+    assert_eq!(
+        consumer.try_recv(1).unwrap_err(),
+        RecvError::Storage(StorageErrorKind::DiskFull)
+    );
     Ok(())
 }
 
 #[test]
 fn member_continues_when_an_undecodable_record_expires() -> TestResult {
     let simulator = simulator(1);
-    let config = config().durable_with(Checked(accept, refuse_3)).capacity(1).max_age(secs(10));
+    let config = config()
+        .durable_with(Checked(accept, refuse_3))
+        .capacity(1)
+        .max_age(secs(10));
     let topic = simulator.broker().create_topic("t", config)?;
     store(&topic, 0..9);
     simulator.advance(secs(5));
@@ -358,7 +441,11 @@ fn waiting_consumer_is_woken_when_its_group_reaches_an_undecodable_record() -> T
     batch.ack()?;
 
     // The set polls its future again only if that has been woken.
-    let error = waiting.next().now_or_never().flatten().and_then(Result::err);
+    let error = waiting
+        .next()
+        .now_or_never()
+        .flatten()
+        .and_then(Result::err);
     assert_eq!(error, Some(RecvError::Storage(StorageErrorKind::Decode)));
     Ok(())
 }
@@ -366,7 +453,10 @@ fn waiting_consumer_is_woken_when_its_group_reaches_an_undecodable_record() -> T
 #[test]
 fn unreadable_retry_and_unreadable_new_record_give_an_error() -> TestResult {
     let simulator = simulator(1);
-    let (is_broken, failures) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
+    let (is_broken, failures) = (
+        Arc::new(AtomicBool::new(false)),
+        Arc::new(AtomicU32::new(0)),
+    );
     let (flag, count) = (is_broken.clone(), failures.clone());
     // The limit ends a loop that would otherwise read the records forever.
     let decode = move |value| match flag.load(Relaxed) && count.fetch_add(1, Relaxed) < 100 {
@@ -377,7 +467,10 @@ fn unreadable_retry_and_unreadable_new_record_give_an_error() -> TestResult {
     let topic = simulator.broker().create_topic("t", config)?;
     store(&topic, 2..9);
     let retry = RetryPolicy::fixed(10, secs(0));
-    let group = topic.group("g", GroupConfig::earliest().order(Order::Shared).retry(retry))?;
+    let group = topic.group(
+        "g",
+        GroupConfig::earliest().order(Order::Shared).retry(retry),
+    )?;
     let mut consumer = group.consumer("m")?;
     for _ in 0..2 {
         consumer.recv(1)?.nack("no")?;
@@ -400,12 +493,20 @@ fn unsubscribe_returns_the_error_that_stops_its_group() -> TestResult {
     let topic = simulator.broker().create_topic("t", config)?;
     store(&topic, 0..9);
     let subscription = topic.subscribe_with_config(GroupConfig::earliest(), |_| Ok(()))?;
-    assert_eq!(storage_kind(subscription.unsubscribe(Duration::MAX)), StorageErrorKind::Decode);
+    assert_eq!(
+        storage_kind(subscription.unsubscribe(Duration::MAX)),
+        StorageErrorKind::Decode
+    );
 
     let group_config = GroupConfig::<u64>::earliest();
     let join = |group: ringlog::Group<u64>| group.subscribe("m", |_| Ok(())).map(drop);
-    let wildcard = simulator.broker().group_matching("*", "g", group_config, join)?;
-    assert_eq!(storage_kind(wildcard.unsubscribe(Duration::MAX)), StorageErrorKind::Decode);
+    let wildcard = simulator
+        .broker()
+        .group_matching("*", "g", group_config, join)?;
+    assert_eq!(
+        storage_kind(wildcard.unsubscribe(Duration::MAX)),
+        StorageErrorKind::Decode
+    );
     assert_eq!(wildcard.stats()[0].lag, 6);
     Ok(())
 }
@@ -413,7 +514,9 @@ fn unsubscribe_returns_the_error_that_stops_its_group() -> TestResult {
 #[test]
 fn codec_that_publishes_to_a_full_durable_topic_does_not_wait() -> TestResult {
     let simulator = simulator(1);
-    let audit = simulator.broker().create_topic("audit", config().capacity(1))?;
+    let audit = simulator
+        .broker()
+        .create_topic("audit", config().capacity(1))?;
     let encode = move |value| match audit.publish(value).and_then(|_| audit.publish(value)) {
         Err(PublishError::Full { .. }) => Ok(()),
         other => Err(format!("{other:?}").into()),

@@ -35,7 +35,10 @@ fn group_replays_history_and_joins_the_ring() {
         if fixture.order == Order::Partition {
             assert!(first.is_sorted() && replayed.is_sorted());
         }
-        assert_eq!((sorted(first), sorted(replayed)), ((0..16).collect(), (2..16).collect()));
+        assert_eq!(
+            (sorted(first), sorted(replayed)),
+            ((0..16).collect(), (2..16).collect())
+        );
         Ok(())
     });
 }
@@ -47,12 +50,21 @@ fn old_records_are_filtered_retried_and_dead_lettered() {
         fixture.publish(&topic, 0..12);
         let config = GroupConfig::<u64>::earliest().retry(RetryPolicy::fixed(2, millis(1)));
         let group = fixture.group(&topic, "g", config.filter(|value| value % 3 != 0))?;
-        let fails = |value: u64| if value == 4 { Err(Failure::from("no")) } else { Ok(()) };
+        let fails = |value: u64| {
+            if value == 4 {
+                Err(Failure::from("no"))
+            } else {
+                Ok(())
+            }
+        };
         let member = fixture.join_with(&group, "m", move |record| fails(*record));
         fixture.advance(2);
 
         assert_eq!(sorted(member.values()), [1, 2, 4, 4, 5, 7, 8, 10, 11]);
-        assert_eq!((group.dead_letters()[0].payload(), group.lag()), (Some(&4), 0));
+        assert_eq!(
+            (group.dead_letters()[0].payload(), group.lag()),
+            (Some(&4), 0)
+        );
         Ok(())
     });
 }
@@ -95,10 +107,16 @@ fn overflow_policies_apply_to_history() -> TestResult {
     let mut oldest = topic.consumer(GroupConfig::latest().overflow(Overflow::DropOldest(2)))?;
     let mut newest = topic.consumer(GroupConfig::latest().overflow(Overflow::DropNewest(2)))?;
     store(&topic, 0..20);
-    assert_eq!((consume(&mut oldest), consume(&mut newest)), (vec![18, 19], vec![0, 1]));
+    assert_eq!(
+        (consume(&mut oldest), consume(&mut newest)),
+        (vec![18, 19], vec![0, 1])
+    );
 
     let mut blocking = topic.consumer(GroupConfig::earliest().overflow(Overflow::Block(2)))?;
-    assert!(matches!(topic.try_publish(20), Err(PublishError::Full { capacity: 2, .. })));
+    assert!(matches!(
+        topic.try_publish(20),
+        Err(PublishError::Full { capacity: 2, .. })
+    ));
     assert_eq!(consume(&mut blocking), Vec::from_iter(0..20));
     topic.try_publish(20)?;
     Ok(())
@@ -138,10 +156,19 @@ fn record_is_delivered_and_confirmed_only_after_its_sync() -> TestResult {
 
     assert_eq!(consume(&mut consumer), [0]);
     assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
-    assert_eq!(group.diagnose(0)?.status, PartitionStatus::WaitingForStorage);
-    assert!(matches!(topic.confirm_timeout(at(0, 1), millis(0)), Err(ringlog::Error::TimedOut)));
+    assert_eq!(
+        group.diagnose(0)?.status,
+        PartitionStatus::WaitingForStorage
+    );
+    assert!(matches!(
+        topic.confirm_timeout(at(0, 1), millis(0)),
+        Err(ringlog::Error::TimedOut)
+    ));
     let full = topic.try_publish(9).unwrap_err().to_string();
-    assert_eq!(full, "t/0 is full (capacity 8): the oldest record is waiting for storage");
+    assert_eq!(
+        full,
+        "t/0 is full (capacity 8): the oldest record is waiting for storage"
+    );
     disk.resume_syncs();
     futures::executor::block_on(topic.confirm_async(at(0, 8)))?;
     assert_eq!(consume(&mut consumer), Vec::from_iter(1..9));
@@ -177,7 +204,9 @@ fn waiting_records_share_a_sync_and_an_idle_broker_makes_none() -> TestResult {
 #[test]
 fn size_retention_removes_the_oldest_records_and_reports_a_gap() -> TestResult {
     let disk = SimulatedDisk::new(1);
-    let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes).capacity(4);
+    let config = TopicConfig::<Vec<u8>>::new()
+        .durable_with(RawBytes)
+        .capacity(4);
     let config = config.max_disk_bytes(100_000);
     let simulator = simulator_on(&disk);
     let topic = simulator.broker().create_topic("t", config.clone())?;
@@ -196,7 +225,10 @@ fn size_retention_removes_the_oldest_records_and_reports_a_gap() -> TestResult {
     }
     let mut consumer = reopened.find_group("resumed")?.consumer("m")?;
     let batch = consumer.try_recv(1)?;
-    assert_eq!((batch.gap(), batch.iter().next().unwrap()[0]), (start, start as u8));
+    assert_eq!(
+        (batch.gap(), batch.iter().next().unwrap()[0]),
+        (start, start as u8)
+    );
     Ok(())
 }
 
@@ -204,7 +236,9 @@ fn size_retention_removes_the_oldest_records_and_reports_a_gap() -> TestResult {
 fn age_retention_removes_records_of_an_idle_topic() -> TestResult {
     let disk = SimulatedDisk::new(1);
     let simulator = simulator_on(&disk);
-    let topic = simulator.broker().create_topic("t", config().max_age(secs(10)))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", config().max_age(secs(10)))?;
     let group = topic.group("g", GroupConfig::earliest())?;
     store(&topic, 0..3);
     simulator.advance(secs(5));
@@ -212,7 +246,13 @@ fn age_retention_removes_records_of_an_idle_topic() -> TestResult {
     simulator.advance(secs(5));
     assert_eq!(group.lag(), 5);
     simulator.advance(millis(1));
-    assert_eq!((group.stats().counters.expired, topic.stats().partitions[0].expired), (3, 3));
+    assert_eq!(
+        (
+            group.stats().counters.expired,
+            topic.stats().partitions[0].expired
+        ),
+        (3, 3)
+    );
     simulator.advance(secs(5));
 
     let restarted = simulator_on(&disk.restart());
@@ -231,9 +271,14 @@ fn acknowledgement_is_saved_only_with_all_output_of_a_split_round() -> TestResul
         let declare = |simulator: &ringlog::testing::Simulator| -> Result<_, ringlog::Error> {
             let input = simulator.broker().create_topic("input", config())?;
             let output = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
-            let output =
-                simulator.broker().create_topic("output", output.max_disk_bytes(1 << 20))?;
-            Ok((input.group("stage", GroupConfig::earliest())?, input, output))
+            let output = simulator
+                .broker()
+                .create_topic("output", output.max_disk_bytes(1 << 20))?;
+            Ok((
+                input.group("stage", GroupConfig::earliest())?,
+                input,
+                output,
+            ))
         };
         let simulator = simulator_on(&disk);
         let (stage, input, output) = declare(&simulator)?;

@@ -29,7 +29,11 @@ fn value(offset: u64, len: u64) -> Vec<u8> {
 /// Writes ten times `limit` in records of `len` bytes, and waits for the disk after each `batch`.
 fn check_disk_use(limit: u64, len: u64, batch: u64) -> TestResult {
     let directory = directory();
-    let file_len = || fs::metadata(directory.path().join(DATA_FILE)).unwrap().len();
+    let file_len = || {
+        fs::metadata(directory.path().join(DATA_FILE))
+            .unwrap()
+            .len()
+    };
     let broker = Broker::open(&directory)?;
     let topic = broker.create_topic("t", config().max_disk_bytes(limit))?;
     let mut peak = 0;
@@ -46,7 +50,11 @@ fn check_disk_use(limit: u64, len: u64, batch: u64) -> TestResult {
     let topic = broker.create_topic("t", config())?;
     let (mut consumer, mut retained) = (topic.consumer(GroupConfig::earliest())?, 0);
     while let Ok(records) = consumer.try_recv(usize::MAX) {
-        assert!(records.iter().all(|record| *record == value(record.offset(), len)));
+        assert!(
+            records
+                .iter()
+                .all(|record| *record == value(record.offset(), len))
+        );
         retained += records.len() as u64 * len;
         records.ack()?;
     }
@@ -107,7 +115,12 @@ mod memory {
 
         // The filters accept every other record, and only the first and the last one.
         for step in [1, 2, count - 1] {
-            assert!(child_command((directory.path(), count, step)).status().unwrap().success());
+            assert!(
+                child_command((directory.path(), count, step))
+                    .status()
+                    .unwrap()
+                    .success()
+            );
         }
         Ok(())
     }
@@ -120,19 +133,27 @@ mod memory {
             let offset = |value: &[u8]| u64::from_le_bytes(*value.first_chunk().unwrap());
             group = group.filter(move |value| offset(value) % step == 0);
         }
-        let group = broker.create_topic("t", config())?.group(&format!("step-{step}"), group)?;
+        let group = broker
+            .create_topic("t", config())?
+            .group(&format!("step-{step}"), group)?;
         let (mut consumer, mut next) = (group.consumer("m")?, 0);
         while next < count {
             let batch = consumer.recv(usize::MAX)?;
             for record in batch.iter() {
-                assert!(record.offset() == next && *record == value(next, RECORD_LEN), "{next}");
+                assert!(
+                    record.offset() == next && *record == value(next, RECORD_LEN),
+                    "{next}"
+                );
                 next += step;
             }
             batch.ack()?;
         }
 
         let status = fs::read_to_string("/proc/self/status").unwrap();
-        let peak = status.split_whitespace().skip_while(|&word| word != "VmHWM:").nth(1);
+        let peak = status
+            .split_whitespace()
+            .skip_while(|&word| word != "VmHWM:")
+            .nth(1);
         let peak = peak.unwrap().parse::<u64>().unwrap() * KIB;
         println!("1 in {step} of {count} records: at most {peak} bytes were resident");
         assert!(peak < MAX_RESIDENT_BYTES);

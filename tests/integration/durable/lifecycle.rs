@@ -43,20 +43,31 @@ fn acknowledgement_is_saved_only_with_output_to_a_new_topic() -> TestResult {
     let simulator = simulator_on(&disk);
     let broker = simulator.broker().clone();
     let input = broker.create_topic("input", config())?;
-    let mut stage = input.group("stage", GroupConfig::earliest())?.consumer("m")?;
+    let mut stage = input
+        .group("stage", GroupConfig::earliest())?
+        .consumer("m")?;
     // The writer drops this codec after it has taken its requests and before it reads the offsets.
     let codec = OnDrop::new(move || {
-        broker.create_topic("output", config()).unwrap().publish(7).unwrap();
+        broker
+            .create_topic("output", config())
+            .unwrap()
+            .publish(7)
+            .unwrap();
         consume(&mut stage);
     });
-    simulator.broker().create_topic("deleted", config().durable_with(codec))?;
+    simulator
+        .broker()
+        .create_topic("deleted", config().durable_with(codec))?;
     store(&input, [7]);
     simulator.broker().delete_topic("deleted")?;
 
     let restarted = simulator_on(&disk.restart());
     let [input, output] = ["input", "output"].map(|n| restarted.broker().create_topic(n, config()));
     assert_eq!(input?.group("stage", GroupConfig::earliest())?.lag(), 0);
-    assert_eq!(consume(&mut output?.consumer(GroupConfig::earliest())?), [7]);
+    assert_eq!(
+        consume(&mut output?.consumer(GroupConfig::earliest())?),
+        [7]
+    );
     Ok(())
 }
 
@@ -65,7 +76,13 @@ fn deleting_an_in_memory_topic_keeps_its_durable_successor() -> TestResult {
     let simulator = simulator(1);
     let broker = simulator.broker().clone();
     let payload = OnDrop::new(move || drop(broker.create_topic("t", config())));
-    assert!(simulator.broker().create_topic("t", TopicConfig::new())?.publish(payload).is_ok());
+    assert!(
+        simulator
+            .broker()
+            .create_topic("t", TopicConfig::new())?
+            .publish(payload)
+            .is_ok()
+    );
     simulator.broker().delete_topic("t")?;
 
     let successor = simulator.broker().topic::<u64>("t")?;
@@ -91,7 +108,13 @@ fn group_created_during_a_deletion_starts_afresh() -> TestResult {
     topic.flush()?;
 
     let broker = crash(broker, &mut disk);
-    assert_eq!(broker.create_topic("t", config())?.group("g", GroupConfig::latest())?.lag(), 3);
+    assert_eq!(
+        broker
+            .create_topic("t", config())?
+            .group("g", GroupConfig::latest())?
+            .lag(),
+        3
+    );
     Ok(())
 }
 
@@ -102,9 +125,13 @@ fn wildcard_group_is_saved_when_it_unsubscribes() -> TestResult {
         let simulator = simulator_on(&disk);
         let topic = simulator.broker().create_topic("t", config())?;
         let config_of_group = GroupConfig::<u64>::earliest();
-        let wildcard = simulator.broker().group_matching("*", "g", config_of_group, |group| {
-            group.subscribe("m", |_| Err(Failure::reject("no"))).map(drop)
-        })?;
+        let wildcard = simulator
+            .broker()
+            .group_matching("*", "g", config_of_group, |group| {
+                group
+                    .subscribe("m", |_| Err(Failure::reject("no")))
+                    .map(drop)
+            })?;
         store(&topic, 0..3);
         simulator.run_until_idle();
         wildcard.unsubscribe(timeout)?;
@@ -162,7 +189,9 @@ fn settling_after_the_close_is_fenced() {
     each_order(|order| {
         let disk = SimulatedDisk::new(1);
         let simulator = simulator_on(&disk);
-        let topic = simulator.broker().create_topic("t", config().key_with(|value| *value))?;
+        let topic = simulator
+            .broker()
+            .create_topic("t", config().key_with(|value| *value))?;
         let group = topic.group("g", GroupConfig::earliest().order(order))?;
         let mut consumer = group.consumer("m")?;
         store(&topic, 0..5);
@@ -174,7 +203,10 @@ fn settling_after_the_close_is_fenced() {
         assert_eq!(simulator.broker().close_timeout(secs(0)).unacked(), 4);
 
         assert_eq!(acked.ack(), Err(SettleError::Fenced));
-        assert_eq!(rejected.nack(Failure::reject("no")), Err(SettleError::Fenced));
+        assert_eq!(
+            rejected.nack(Failure::reject("no")),
+            Err(SettleError::Fenced)
+        );
         assert_eq!(batch.ack(), Err(SettleError::Fenced));
         assert!(consumer.ack_through(at(0, 3)).is_err());
         assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Closed));

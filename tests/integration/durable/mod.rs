@@ -45,7 +45,9 @@ fn config() -> TopicConfig<u64> {
 
 /// Publishes the values and waits until they are on disk.
 fn store(topic: &Topic<u64>, values: impl IntoIterator<Item = u64>) {
-    topic.publish_batch(&mut values.into_iter().collect()).unwrap();
+    topic
+        .publish_batch(&mut values.into_iter().collect())
+        .unwrap();
     topic.flush().unwrap();
 }
 
@@ -53,7 +55,9 @@ fn store(topic: &Topic<u64>, values: impl IntoIterator<Item = u64>) {
 fn take<T: Clone + Send + Sync + 'static>(consumer: &mut Consumer<T>, count: usize) -> Vec<T> {
     let mut values = Vec::new();
     while values.len() < count {
-        let batch = consumer.recv_timeout(count - values.len(), WATCHDOG).unwrap();
+        let batch = consumer
+            .recv_timeout(count - values.len(), WATCHDOG)
+            .unwrap();
         values.extend(batch.iter().map(|record| record.value().clone()));
         batch.ack().unwrap();
     }
@@ -74,8 +78,17 @@ fn child_command(argument: impl serde::Serialize) -> std::process::Command {
     let thread = std::thread::current();
     let test = thread.name().expect("a test thread has the test's name");
     let mut command = std::process::Command::new(std::env::current_exe().unwrap());
-    command.args([test, "--exact", "--include-ignored", "--nocapture", "--quiet"]);
-    command.env("RINGLOG_TEST_CHILD", serde_json::to_string(&argument).unwrap());
+    command.args([
+        test,
+        "--exact",
+        "--include-ignored",
+        "--nocapture",
+        "--quiet",
+    ]);
+    command.env(
+        "RINGLOG_TEST_CHILD",
+        serde_json::to_string(&argument).unwrap(),
+    );
     command
 }
 

@@ -69,7 +69,9 @@ fn group_at_latest_misses_no_confirmed_record() -> TestResult {
     topic.confirm(topic.publish(3)?)?;
 
     let broker = crash(broker, &mut disk);
-    let group = broker.create_topic("t", config())?.group("g", GroupConfig::latest())?;
+    let group = broker
+        .create_topic("t", config())?
+        .group("g", GroupConfig::latest())?;
     assert_eq!(consume(&mut group.consumer("m")?), [3]);
     Ok(())
 }
@@ -77,7 +79,9 @@ fn group_at_latest_misses_no_confirmed_record() -> TestResult {
 #[test]
 fn saved_offset_never_passes_the_stored_end() -> TestResult {
     // With this limit, each of the large records needs a transaction of its own.
-    let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes).max_disk_bytes(1 << 20);
+    let config = TopicConfig::<Vec<u8>>::new()
+        .durable_with(RawBytes)
+        .max_disk_bytes(1 << 20);
     let mut partial = 0;
     for operations in (0..100).step_by(5) {
         let disk = SimulatedDisk::new(operations);
@@ -109,7 +113,10 @@ fn records_that_expired_during_the_downtime_are_not_delivered() -> TestResult {
     let restarted = simulator_on(&disk.restart());
     restarted.advance(secs(11));
     let topic = restarted.broker().create_topic("t", config)?;
-    assert_eq!(consume(&mut topic.consumer(GroupConfig::earliest())?), [0; 0]);
+    assert_eq!(
+        consume(&mut topic.consumer(GroupConfig::earliest())?),
+        [0; 0]
+    );
     Ok(())
 }
 
@@ -120,12 +127,19 @@ fn failed_declaration_keeps_the_stored_records() -> TestResult {
     store(&broker.create_topic("t", config())?, 0..3);
 
     let broker = crash(broker, &mut disk);
-    let failing =
-        broker.group_matching("t", "g", GroupConfig::<u64>::latest(), |_| Err(Error::TimedOut))?;
-    assert!(matches!(broker.create_topic("t", config()), Err(Error::TimedOut)));
+    let failing = broker.group_matching("t", "g", GroupConfig::<u64>::latest(), |_| {
+        Err(Error::TimedOut)
+    })?;
+    assert!(matches!(
+        broker.create_topic("t", config()),
+        Err(Error::TimedOut)
+    ));
     failing.stop()?;
     let topic = broker.create_topic("t", config())?;
-    assert_eq!(consume(&mut topic.consumer(GroupConfig::earliest())?), [0, 1, 2]);
+    assert_eq!(
+        consume(&mut topic.consumer(GroupConfig::earliest())?),
+        [0, 1, 2]
+    );
     Ok(())
 }
 
@@ -136,7 +150,9 @@ fn wildcard_group_with_a_generated_name_is_not_restored() -> TestResult {
         let simulator = simulator_on(&disk);
         let topic = simulator.broker().create_topic("t", config())?;
         store(&topic, [0]);
-        let subscription = simulator.broker().subscribe_matching::<u64>("t", |_| Ok(()))?;
+        let subscription = simulator
+            .broker()
+            .subscribe_matching::<u64>("t", |_| Ok(()))?;
         assert_eq!(subscription.stats()[0].partitions[0].start, run + 1);
         simulator.broker().close();
     }
@@ -152,11 +168,14 @@ fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
     store(&topic, 10..13);
     let mut consumer = group.consumer("m")?;
     for _ in 0..3 {
-        consumer.recv(1)?.nack(Failure::reject("x".parse::<u8>().unwrap_err()))?;
+        consumer
+            .recv(1)?
+            .nack(Failure::reject("x".parse::<u8>().unwrap_err()))?;
     }
     let describe = |group: &ringlog::Group<u64>| -> Vec<_> {
         let all = group.dead_letters().into_iter();
-        all.map(|dead| (dead.to_string(), dead.payload().copied(), dead.failed_at())).collect()
+        all.map(|dead| (dead.to_string(), dead.payload().copied(), dead.failed_at()))
+            .collect()
     };
     let mut expected = describe(&group);
     group.save_offsets()?;
@@ -168,7 +187,15 @@ fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
         assert_eq!((describe(&group), group.lag()), (expected, 0));
         topic.flush()?;
         match step {
-            0 => _ = group.redrive(|value| if *value == 11 { Ok(()) } else { Err("no".into()) })?,
+            0 => {
+                _ = group.redrive(|value| {
+                    if *value == 11 {
+                        Ok(())
+                    } else {
+                        Err("no".into())
+                    }
+                })?
+            }
             _ => _ = group.take_dead_letters()?,
         }
         expected = describe(&group);
@@ -194,7 +221,9 @@ fn crash_during_redrive_keeps_the_dead_letter() -> TestResult {
     })?;
 
     let broker = open(&survivor.unwrap());
-    let group = broker.create_topic("t", config())?.group("g", GroupConfig::earliest())?;
+    let group = broker
+        .create_topic("t", config())?
+        .group("g", GroupConfig::earliest())?;
     assert_eq!(group.dead_letters()[0].payload(), Some(&7));
     Ok(())
 }
@@ -213,14 +242,21 @@ fn stage_skips_upstream_dead_letters_after_a_restart() -> TestResult {
     store(&topic, 0..20);
     let mut checker = risk.consumer("m")?;
     for value in 0..20 {
-        let result = if value % 7 == 1 { Err(Failure::reject("no")) } else { Ok(()) };
+        let result = if value % 7 == 1 {
+            Err(Failure::reject("no"))
+        } else {
+            Ok(())
+        };
         checker.recv(1)?.settle(value, result)?;
     }
     topic.flush()?;
 
     let broker = crash(broker, &mut disk);
     let (_, _, stage) = declare(&broker)?;
-    assert_eq!(consume(&mut stage.consumer("m")?), Vec::from_iter((0..20).filter(|v| v % 7 != 1)));
+    assert_eq!(
+        consume(&mut stage.consumer("m")?),
+        Vec::from_iter((0..20).filter(|v| v % 7 != 1))
+    );
     assert_eq!(stage.stats().counters.withheld, 3);
     Ok(())
 }
@@ -252,12 +288,24 @@ fn stored_topic_keeps_its_shape_until_it_is_deleted() -> TestResult {
     for name in ["t", "t2"] {
         store(&broker.create_topic(name, config().partitions(2))?, 0..4);
     }
-    assert!(matches!(broker.create_topic("t", config()), Err(Error::TopicExists(_))));
+    assert!(matches!(
+        broker.create_topic("t", config()),
+        Err(Error::TopicExists(_))
+    ));
 
     let broker = crash(broker, &mut disk);
-    assert_eq!(storage_kind(broker.create_topic("t", config())), StorageErrorKind::PartitionCount);
+    assert_eq!(
+        storage_kind(broker.create_topic("t", config())),
+        StorageErrorKind::PartitionCount
+    );
     let in_memory = broker.create_topic("t", TopicConfig::<u64>::new());
-    assert!(matches!(in_memory, Err(Error::InvalidConfig { field: "durable", .. })));
+    assert!(matches!(
+        in_memory,
+        Err(Error::InvalidConfig {
+            field: "durable",
+            ..
+        })
+    ));
     for _ in 0..2 {
         broker.delete_topic("t")?;
         let topic = broker.create_topic("t", config())?;
@@ -265,6 +313,9 @@ fn stored_topic_keeps_its_shape_until_it_is_deleted() -> TestResult {
         topic.flush()?;
     }
     let other = broker.create_topic("t2", config().partitions(2))?;
-    assert_eq!(consume(&mut other.consumer(GroupConfig::earliest())?).len(), 4);
+    assert_eq!(
+        consume(&mut other.consumer(GroupConfig::earliest())?).len(),
+        4
+    );
     Ok(())
 }

@@ -109,11 +109,18 @@ fn ack_of_a_prefetched_record_frees_capacity_without_a_copy() {
         let (simulator, cloned) = (Simulator::new(0), Arc::new(AtomicBool::new(false)));
         let flag = cloned.clone();
         let payload = payloads(&LiveCounts::new(9), move |_| flag.store(true, SeqCst));
-        let config = TopicConfig::<Payload>::new().capacity(8).key_with(|p| p.0.id() as u64);
+        let config = TopicConfig::<Payload>::new()
+            .capacity(8)
+            .key_with(|p| p.0.id() as u64);
         let topic = simulator.broker().create_topic("t", config).unwrap();
-        let group = topic.group("g", GroupConfig::latest().order(order).overflow(DropNewest(4)));
+        let group = topic.group(
+            "g",
+            GroupConfig::latest().order(order).overflow(DropNewest(4)),
+        );
         let (group, publisher) = (group.unwrap(), topic.clone());
-        topic.publish_batch(&mut Vec::from_iter((0..4).map(&payload))).unwrap();
+        topic
+            .publish_batch(&mut Vec::from_iter((0..4).map(&payload)))
+            .unwrap();
         let subscription = group.subscribe(MemberConfig::new("m").prefetch(4), move |record| {
             // The last publish needs the capacity that the ack of record 0 has freed.
             if record.0.id() == 1 {
@@ -123,7 +130,11 @@ fn ack_of_a_prefetched_record_frees_capacity_without_a_copy() {
         });
         subscription.unwrap();
         simulator.run_until_idle();
-        assert_eq!((group.stats().counters.acked, cloned.load(SeqCst)), (8, false), "{order:?}");
+        assert_eq!(
+            (group.stats().counters.acked, cloned.load(SeqCst)),
+            (8, false),
+            "{order:?}"
+        );
     }
 }
 
@@ -139,7 +150,11 @@ fn copies_are_dropped_when_they_are_acknowledged_or_their_group_is_deleted() {
             } else {
                 assert_eq!(consume_ids(&mut group.consumer("m")?), [0, 1]);
             }
-            assert!(counts.unbalanced().iter().all(|&id| id > 1), "{:?}", counts.unbalanced());
+            assert!(
+                counts.unbalanced().iter().all(|&id| id > 1),
+                "{:?}",
+                counts.unbalanced()
+            );
             Ok(())
         });
     }
@@ -212,7 +227,10 @@ fn publisher_copies_again_after_another_saves_fewer_records() {
         if log.producer.is_some() {
             return Ok(());
         }
-        let (barriers, clones) = (Arc::new([(); 3].map(|()| Barrier::new(2))), AtomicUsize::new(0));
+        let (barriers, clones) = (
+            Arc::new([(); 3].map(|()| Barrier::new(2))),
+            AtomicUsize::new(0),
+        );
         let shared = barriers.clone();
         // The slow publisher clones records 0, 1 and 4, and the other one clones record 4.
         let payload = payloads(counts, move |_| {
@@ -254,9 +272,15 @@ fn clone_can_publish_to_its_own_topic_and_inspect_its_group() {
         let handles = Mutex::new(Some((log.clone(), group.clone(), results.clone())));
         let plain = payloads(counts, |_| ());
         let payload = payloads(counts, move |_| {
-            let Some((log, group, results)) = handles.lock().unwrap().take() else { return };
-            let accepted = (40..60).filter(|&id| log.try_publish(plain(id)).is_ok()).count();
-            results.set((accepted, group.stats().is_consistent())).unwrap();
+            let Some((log, group, results)) = handles.lock().unwrap().take() else {
+                return;
+            };
+            let accepted = (40..60)
+                .filter(|&id| log.try_publish(plain(id)).is_ok())
+                .count();
+            results
+                .set((accepted, group.stats().is_consistent()))
+                .unwrap();
         });
         (0..40).try_for_each(|id| log.try_publish(payload(id)).map(drop))?;
         assert_eq!(results.get(), Some(&(20, true)));
@@ -277,7 +301,8 @@ fn clone_that_always_publishes_does_not_recurse_without_end() {
         let own = Arc::new(log.clone());
         let weak = Arc::downgrade(&own);
         let payload = payloads(counts, move |_| {
-            weak.upgrade().inspect(|log| _ = log.try_publish(plain(399)));
+            weak.upgrade()
+                .inspect(|log| _ = log.try_publish(plain(399)));
         });
         (0..40).try_for_each(|id| log.try_publish(payload(id)).map(drop))?;
         let received = consume_ids(&mut group.consumer("m")?).len() as u64;
@@ -291,8 +316,9 @@ fn clone_that_always_publishes_does_not_recurse_without_end() {
 #[test]
 fn copy_keeps_the_timestamp_of_its_record() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic =
-        simulator.broker().create_topic("t", TopicConfig::new().capacity(4).timestamps())?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().capacity(4).timestamps())?;
     let group = topic.group("g", GroupConfig::latest().overflow(DropNewest(2)))?;
     for value in 0..40 {
         simulator.advance(secs(1));
@@ -302,7 +328,12 @@ fn copy_keeps_the_timestamp_of_its_record() -> TestResult {
     for second in [1, 2] {
         let batch = consumer.try_recv(1)?;
         let expected = Timestamp::ZERO.saturating_add(secs(second));
-        assert!(batch.iter().map(|record| record.timestamp()).eq([Some(expected)]));
+        assert!(
+            batch
+                .iter()
+                .map(|record| record.timestamp())
+                .eq([Some(expected)])
+        );
         batch.ack()?;
     }
     Ok(())
@@ -324,24 +355,27 @@ fn drop_newest_keeps_its_backlog_when_the_producer_reuses_values_in_place() -> T
 #[test]
 fn megabyte_payload_reaches_a_drop_newest_subscriber_on_a_library_thread() {
     // The publisher passes the payload by value, so its own stack must be large.
-    let publisher = thread::Builder::new().stack_size(128 << 20).spawn(|| -> TestResult {
-        let broker = threaded_broker();
-        let topic = broker.create_topic("t", TopicConfig::<[u8; 1 << 20]>::new().capacity(3))?;
-        let group = topic.group("g", GroupConfig::latest().overflow(DropNewest(2)))?;
-        for byte in 0..16 {
-            topic.publish([byte; 1 << 20])?;
-        }
-        let (sender, received) = std::sync::mpsc::channel();
-        group.subscribe("m", move |record| match record[record.len() - 1] {
-            1 => Err(Failure::reject("failed")),
-            byte => Ok(sender.send(byte)?),
-        })?;
-        broker.drain(WATCHDOG).unwrap();
-        topic.publish([16; 1 << 20])?;
-        assert!(broker.close().is_drained());
-        assert_eq!(Vec::from_iter(received), [0, 16]);
-        assert!(group.dead_letters()[0].payload() == Some(&[1; 1 << 20]));
-        Ok(())
-    });
+    let publisher = thread::Builder::new()
+        .stack_size(128 << 20)
+        .spawn(|| -> TestResult {
+            let broker = threaded_broker();
+            let topic =
+                broker.create_topic("t", TopicConfig::<[u8; 1 << 20]>::new().capacity(3))?;
+            let group = topic.group("g", GroupConfig::latest().overflow(DropNewest(2)))?;
+            for byte in 0..16 {
+                topic.publish([byte; 1 << 20])?;
+            }
+            let (sender, received) = std::sync::mpsc::channel();
+            group.subscribe("m", move |record| match record[record.len() - 1] {
+                1 => Err(Failure::reject("failed")),
+                byte => Ok(sender.send(byte)?),
+            })?;
+            broker.drain(WATCHDOG).unwrap();
+            topic.publish([16; 1 << 20])?;
+            assert!(broker.close().is_drained());
+            assert_eq!(Vec::from_iter(received), [0, 16]);
+            assert!(group.dead_letters()[0].payload() == Some(&[1; 1 << 20]));
+            Ok(())
+        });
     publisher.unwrap().join().unwrap().unwrap();
 }

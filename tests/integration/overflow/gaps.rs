@@ -45,7 +45,10 @@ fn batch_reports_the_gap_of_its_first_record_and_a_redelivery_reports_none() {
         for gap in [1, 0] {
             let batch = consumer.try_recv(usize::MAX)?;
             let records = Vec::from_iter(batch.iter().map(|r| (r.offset(), r.gap())));
-            assert_eq!((batch.gap(), records), (gap, after_gap(gap, batch.offsets())));
+            assert_eq!(
+                (batch.gap(), records),
+                (gap, after_gap(gap, batch.offsets()))
+            );
             batch.release()?;
         }
         Ok(())
@@ -103,7 +106,10 @@ fn received_records_and_gaps_add_up_to_the_published_records() {
                 }
             }
             let counters = group.stats().counters;
-            assert_eq!((received + gaps, received, gaps), (end, counters.acked, counters.dropped));
+            assert_eq!(
+                (received + gaps, received, gaps),
+                (end, counters.acked, counters.dropped)
+            );
             Ok(())
         });
     }
@@ -117,7 +123,12 @@ fn record_that_is_overwritten_between_attempts_takes_its_attempts_with_it() {
         consumer.try_recv(1)?.nack("failed")?;
         c.log.publish(1..c.capacity + 2);
         let batch = consumer.try_recv(1)?;
-        assert!(batch.iter().map(|r| (r.offset(), r.gap(), r.attempt())).eq([(2, 2, 1)]));
+        assert!(
+            batch
+                .iter()
+                .map(|r| (r.offset(), r.gap(), r.attempt()))
+                .eq([(2, 2, 1)])
+        );
         Ok(())
     });
 }
@@ -125,7 +136,9 @@ fn record_that_is_overwritten_between_attempts_takes_its_attempts_with_it() {
 #[test]
 fn each_partition_reports_its_own_gap() -> TestResult {
     let simulator = Simulator::new(0);
-    let topic = simulator.broker().create_topic("t", TopicConfig::new().partitions(2))?;
+    let topic = simulator
+        .broker()
+        .create_topic("t", TopicConfig::new().partitions(2))?;
     let group = topic.group("g", GroupConfig::latest().overflow(DropOldest(1)))?;
     for partition in [0, 0, 0, 1, 1] {
         topic.publish_to(partition, 0)?;

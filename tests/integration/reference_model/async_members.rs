@@ -48,7 +48,11 @@ struct Reporter {
 impl Reporter {
     fn report(&self, report: Report) {
         let Self { group, member, .. } = *self;
-        self.calls.push(Call::Async { group, member, report });
+        self.calls.push(Call::Async {
+            group,
+            member,
+            report,
+        });
     }
 }
 
@@ -68,7 +72,8 @@ impl Finish {
 
 impl Drop for Finish {
     fn drop(&mut self) {
-        self.reporter.report(Report::Finished(self.number, self.verdict));
+        self.reporter
+            .report(Report::Finished(self.number, self.verdict));
     }
 }
 
@@ -88,7 +93,11 @@ impl Handler {
         self.calls += 1;
         let records = records.iter().copied().map(Seen::new).collect();
         self.reporter.report(Report::Started(self.calls, records));
-        let finish = Finish { reporter: self.reporter.clone(), number: self.calls, verdict: None };
+        let finish = Finish {
+            reporter: self.reporter.clone(),
+            number: self.calls,
+            verdict: None,
+        };
         let suspended = self.suspended.clone();
         async move {
             match suspended {
@@ -140,10 +149,18 @@ impl Harness {
         spec: MemberSpec,
         consumer: Consumer<Payload>,
     ) -> Handle {
-        let reporter = Reporter { calls: self.calls_of(group), group, member };
+        let reporter = Reporter {
+            calls: self.calls_of(group),
+            group,
+            member,
+        };
         // The model does not know which other partitions a task has tried before a handler starts.
         let suspended = (self.model.spec.partitions == 1).then(|| self.suspended.clone());
-        let handler = Handler { reporter: reporter.clone(), calls: 0, suspended };
+        let handler = Handler {
+            reporter: reporter.clone(),
+            calls: 0,
+            suspended,
+        };
         Handle::Async(self.tasks.spawn(async move {
             consume(consumer, spec, handler).await;
             reporter.report(Report::Ended);
@@ -175,14 +192,20 @@ impl Harness {
 
     /// Returns the deliveries that a member's handlers are working on.
     pub(super) fn deliveries_of(&self, member: usize) -> Vec<usize> {
-        self.async_calls.iter().filter(|c| c.member == member).map(|c| c.delivery).collect()
+        self.async_calls
+            .iter()
+            .filter(|c| c.member == member)
+            .map(|c| c.delivery)
+            .collect()
     }
 
     /// Returns whether a member's concurrency and its group's order allow one more handler. The
     /// model itself lets a consumer have several deliveries from one partition in flight.
     pub(super) fn may_start(&mut self, group: usize, member: usize, partition: usize) -> bool {
         let running = self.deliveries_of(member);
-        let is_busy = running.iter().any(|&id| self.model.deliveries[id].partition == partition);
+        let is_busy = running
+            .iter()
+            .any(|&id| self.model.deliveries[id].partition == partition);
         let group = &mut self.model.groups[group];
         running.len() < group.member(member).spec.concurrency()
             && !(is_busy && group.spec.order == Order::Partition)
@@ -194,13 +217,19 @@ impl Harness {
         match report {
             Report::Started(number, records) => {
                 let partition = records[0].partition;
-                assert!(self.may_start(group, member, partition), "{member} is busy: {records:?}");
+                assert!(
+                    self.may_start(group, member, partition),
+                    "{member} is busy: {records:?}"
+                );
                 self.model.groups[group].member(member).stalled = false;
                 self.model.groups[group].member(member).poll_deadline = 0;
                 self.model.groups[group].renew_poll_deadline(member, self.model.now);
                 self.check_priority(group, member, partition);
                 let max = self.batch_limit(group, spec.max_batch(), records.len());
-                let size = BatchSize { max, actual: records.len() };
+                let size = BatchSize {
+                    max,
+                    actual: records.len(),
+                };
                 let delivery = self.model.acquire(group, member, partition, size);
                 let delivery =
                     delivery.unwrap_or_else(|| panic!("{member} must not receive {records:?}"));
@@ -209,7 +238,11 @@ impl Harness {
                 if !self.deliveries_of(member).is_empty() {
                     self.model.groups[group].events.insert(Event::Overlapped);
                 }
-                self.async_calls.push(AsyncCall { member, number, delivery });
+                self.async_calls.push(AsyncCall {
+                    member,
+                    number,
+                    delivery,
+                });
             }
             Report::Finished(number, verdict) => {
                 let is_this = |call: &AsyncCall| (call.member, call.number) == (member, number);
@@ -217,7 +250,10 @@ impl Harness {
                 let id = self.async_calls.remove(index).delivery;
                 let has_left = self.members.iter().all(|other| other.id != member);
                 let is_expired = self.model.deliveries[id].deadline <= self.model.now;
-                assert!(verdict.is_some() || has_left || is_expired, "a handler was dropped");
+                assert!(
+                    verdict.is_some() || has_left || is_expired,
+                    "a handler was dropped"
+                );
                 let verdict = verdict.unwrap_or(match spec.driver {
                     Driver::Run => Verdict::Release,
                     _ => Verdict::Fail(Fault::Retry, "Unsettled"),
@@ -227,7 +263,10 @@ impl Harness {
             }
             Report::Ended => {
                 self.ask_in_model(group, member);
-                assert!(self.ending.contains(&member), "{member} has ended too early");
+                assert!(
+                    self.ending.contains(&member),
+                    "{member} has ended too early"
+                );
                 self.model.groups[group].events.insert(Event::Ended);
                 self.members.retain(|other| other.id != member);
                 self.model.leave(group, member);
@@ -248,7 +287,10 @@ impl Harness {
             let size = BatchSize { max: 1, actual: 0 };
             let missed = self.model.acquire(group, member, partition, size);
             let missed = missed.map(|delivery| self.records(delivery));
-            assert_eq!(missed, None, "async member {member} is idle although it has records");
+            assert_eq!(
+                missed, None,
+                "async member {member} is idle although it has records"
+            );
         }
         if has_asked_all && self.model.is_finished(group, member) {
             self.ending.insert(member);
@@ -274,10 +316,16 @@ impl Harness {
             let Member { group, id, .. } = self.members[index];
             self.ask_in_model(group, id);
             let running = self.deliveries_of(id);
-            assert!(!(self.ending.contains(&id) && running.is_empty()), "{id} has not ended");
+            assert!(
+                !(self.ending.contains(&id) && running.is_empty()),
+                "{id} has not ended"
+            );
             if self.model.groups[group].member(id).spec.driver == Driver::Run {
                 let is_expired = |&d: &usize| self.model.deliveries[d].deadline <= self.model.now;
-                assert!(!running.iter().any(is_expired), "a handler of {id} outlives its lease");
+                assert!(
+                    !running.iter().any(is_expired),
+                    "a handler of {id} outlives its lease"
+                );
             }
         }
     }

@@ -32,19 +32,35 @@ impl Harness {
         let due = self.model.now.saturating_add_signed(delay);
         let expected = if self.model.closed {
             Err(Refusal::Closed)
-        } else if self.model.spec.max_bytes.is_some_and(|max| weight(value.id) > max) {
+        } else if self
+            .model
+            .spec
+            .max_bytes
+            .is_some_and(|max| weight(value.id) > max)
+        {
             Err(Refusal::TooLarge)
         } else if Some(self.delayed.len()) == self.model.spec.delay_capacity {
             Err(Refusal::Full)
         } else {
             let index = self.delayed.iter().filter(|other| other.due <= due).count();
             let (payload, key) = (value.id, script.key);
-            self.delayed.insert(index, Delayed { partition, due, payload, key, has_waited: false });
+            self.delayed.insert(
+                index,
+                Delayed {
+                    partition,
+                    due,
+                    payload,
+                    key,
+                    has_waited: false,
+                },
+            );
             Ok(())
         };
         let actual = match u64::try_from(delay) {
             Ok(delay) => self.topic.publish_after(value, ms(delay)),
-            Err(_) => self.topic.publish_at(value, Timestamp::ZERO.saturating_add(ms(due))),
+            Err(_) => self
+                .topic
+                .publish_at(value, Timestamp::ZERO.saturating_add(ms(due))),
         };
         assert_eq!(actual.map_err(refusal), expected);
     }
@@ -53,12 +69,17 @@ impl Harness {
         let describe =
             |(due, value): (Timestamp, Payload)| (due.as_nanos() / 1_000_000, value.id());
         let actual = Vec::from_iter(self.topic.take_delayed().into_iter().map(describe));
-        assert_eq!(actual, Vec::from_iter(self.delayed.drain(..).map(|d| (d.due, d.payload))));
+        assert_eq!(
+            actual,
+            Vec::from_iter(self.delayed.drain(..).map(|d| (d.due, d.payload)))
+        );
     }
 
     /// Returns the index of the partition's next delayed record, if that is due.
     fn next_due(&self, partition: usize) -> Option<usize> {
-        self.delayed.iter().position(|d| d.partition == partition && d.due <= self.model.now)
+        self.delayed
+            .iter()
+            .position(|d| d.partition == partition && d.due <= self.model.now)
     }
 
     /// Repeats the job's work in the model until its logs have the bounds that the broker's had.
@@ -81,9 +102,15 @@ impl Harness {
         let offsets = log.start..log.end();
         for (group, capacity) in self.model.full_capacities(partition) {
             let is_stage = |&group: &usize| self.model.groups[group].spec.after != 0;
-            let Some(stage) = group.filter(is_stage) else { continue };
+            let Some(stage) = group.filter(is_stage) else {
+                continue;
+            };
             for offset in offsets.clone() {
-                if !self.model.full_capacities(partition).contains(&(group, capacity)) {
+                if !self
+                    .model
+                    .full_capacities(partition)
+                    .contains(&(group, capacity))
+                {
                     break;
                 }
                 self.repeat_empty_receives(stage, partition, offset + 1);
@@ -91,18 +118,37 @@ impl Harness {
         }
         self.replay_removals(partition, offsets.end);
 
-        let index = self.next_due(partition).expect("a record was published early");
-        let Delayed { payload, key, has_waited, .. } = self.delayed.remove(index);
-        let record = Stored { payload, time: self.model.now, key };
-        self.model.append(partition, record).expect("the log must refuse the record");
+        let index = self
+            .next_due(partition)
+            .expect("a record was published early");
+        let Delayed {
+            payload,
+            key,
+            has_waited,
+            ..
+        } = self.delayed.remove(index);
+        let record = Stored {
+            payload,
+            time: self.model.now,
+            key,
+        };
+        self.model
+            .append(partition, record)
+            .expect("the log must refuse the record");
         self.model.forget_exemptions(payload);
-        self.model.note(if has_waited { Event::DueWhileFull } else { Event::Due });
+        self.model.note(if has_waited {
+            Event::DueWhileFull
+        } else {
+            Event::Due
+        });
     }
 
     /// Removes the records below `end` whose bytes the next due record needs, unless a group
     /// retains them. Returns `true` if it has removed any.
     fn replay_removals(&mut self, partition: usize, end: u64) -> bool {
-        let Some(index) = self.next_due(partition) else { return false };
+        let Some(index) = self.next_due(partition) else {
+            return false;
+        };
         let weight = weight(self.delayed[index].payload);
 
         let mut has_removed = false;
@@ -127,13 +173,21 @@ impl Harness {
     /// Checks that each due record waits for capacity. The job must be idle.
     pub(super) fn check_idle_delays(&mut self) {
         for partition in (0..self.model.spec.partitions).filter(|_| !self.model.closed) {
-            let Some(index) = self.next_due(partition) else { continue };
+            let Some(index) = self.next_due(partition) else {
+                continue;
+            };
             let delayed = &mut self.delayed[index];
-            let record =
-                Stored { payload: delayed.payload, time: self.model.now, key: delayed.key };
+            let record = Stored {
+                payload: delayed.payload,
+                time: self.model.now,
+                key: delayed.key,
+            };
 
             let has_room = self.model.has_room(partition, record);
-            assert!(!has_room, "{delayed:?} is due and fits, but was not published");
+            assert!(
+                !has_room,
+                "{delayed:?} is due and fits, but was not published"
+            );
             delayed.has_waited = true;
         }
     }

@@ -32,7 +32,8 @@ impl GroupSpec {
     }
 
     pub(in super::super) fn accepts(&self, payload: usize) -> bool {
-        self.filter.is_none_or(|mask| (mask >> (payload % 8)) & 1 == 1)
+        self.filter
+            .is_none_or(|mask| (mask >> (payload % 8)) & 1 == 1)
     }
 
     pub(in super::super) fn upstream(self) -> impl Iterator<Item = usize> {
@@ -68,35 +69,52 @@ impl Model {
 
     pub(super) fn has_valid_upstream(&self, spec: GroupSpec) -> bool {
         let is_valid = |up: &Group| !(up.deleted || up.spec.drops() || up.spec.conflates);
-        spec.upstream().all(|up| self.groups.get(up).is_some_and(is_valid))
+        spec.upstream()
+            .all(|up| self.groups.get(up).is_some_and(is_valid))
     }
 
     /// Returns the first offset that an upstream group has not committed or that the disk does not
     /// have, or `u64::MAX`.
     pub(in super::super) fn upstream_limit(&self, group: usize, partition: usize) -> u64 {
-        self.upstream_committed(group, partition).min(self.stored_limit(partition))
+        self.upstream_committed(group, partition)
+            .min(self.stored_limit(partition))
     }
 
     fn upstream_committed(&self, group: usize, partition: usize) -> u64 {
         let committed = |up: usize| self.groups[up].partitions[partition].committed();
-        self.groups[group].spec.upstream().map(committed).min().unwrap_or(u64::MAX)
+        self.groups[group]
+            .spec
+            .upstream()
+            .map(committed)
+            .min()
+            .unwrap_or(u64::MAX)
     }
 
     fn stored_limit(&self, partition: usize) -> u64 {
-        if self.spec.is_durable { self.logs[partition].stored_end } else { u64::MAX }
+        if self.spec.is_durable {
+            self.logs[partition].stored_end
+        } else {
+            u64::MAX
+        }
     }
 
     /// Returns the end of the records that the group may deliver, or drop by its overflow policy.
     pub(super) fn visible_end(&self, group: usize, partition: usize) -> u64 {
-        let Group { spec, partitions, .. } = &self.groups[group];
+        let Group {
+            spec, partitions, ..
+        } = &self.groups[group];
         let examined_end = spec.selects().then_some(partitions[partition].examined_end);
-        self.upstream_limit(group, partition).min(examined_end.unwrap_or(u64::MAX))
+        self.upstream_limit(group, partition)
+            .min(examined_end.unwrap_or(u64::MAX))
     }
 
     /// Returns whether all upstream groups have committed a record, and one has not processed it.
     pub(super) fn is_withheld(&self, group: usize, partition: usize, offset: u64) -> bool {
-        let withholds =
-            |up: usize| self.groups[up].partitions[partition].withheld.contains(&offset);
+        let withholds = |up: usize| {
+            self.groups[up].partitions[partition]
+                .withheld
+                .contains(&offset)
+        };
         offset < self.upstream_limit(group, partition)
             && self.groups[group].spec.upstream().any(withholds)
     }
@@ -154,13 +172,22 @@ impl Model {
 
     /// Applies the group's filter and conflation to its new records below `end`.
     pub(in super::super) fn examine(&mut self, group: usize, partition: usize, end: u64) {
-        let Group { spec, ref partitions, deleted, .. } = self.groups[group];
+        let Group {
+            spec,
+            ref partitions,
+            deleted,
+            ..
+        } = self.groups[group];
         if deleted || !spec.selects() {
             return;
         }
         let new =
             partitions[partition].examined_end..end.min(self.upstream_committed(group, partition));
-        let offsets = partitions[partition].queue.iter().copied().filter(|at| new.contains(at));
+        let offsets = partitions[partition]
+            .queue
+            .iter()
+            .copied()
+            .filter(|at| new.contains(at));
         for offset in Vec::from_iter(offsets) {
             let record = &self.logs[partition].records[offset as usize];
             let (payload, key) = (record.payload, record.key.filter(|_| spec.conflates));
@@ -187,9 +214,18 @@ impl Model {
 
     fn conflate(&mut self, group: usize, partition: usize, offset: u64, key: u8) {
         let records = &self.logs[partition].records;
-        let Group { spec, partitions, events, .. } = &mut self.groups[group];
+        let Group {
+            spec,
+            partitions,
+            events,
+            ..
+        } = &mut self.groups[group];
         let progress = &mut partitions[partition];
-        let Turns { ref newest, admitted, longest_queue } = progress.turns;
+        let Turns {
+            ref newest,
+            admitted,
+            longest_queue,
+        } = progress.turns;
         let mut since = admitted;
         if let Some(&(old, old_since)) = newest.get(&key) {
             let has_entered = progress.window.contains_key(&old);
@@ -219,7 +255,12 @@ impl Model {
     /// Returns the groups whose new records the next publisher must examine before it can publish.
     fn groups_at_limit(&self, partition: usize) -> Vec<usize> {
         let is_at_limit = |&index: &usize| {
-            let Group { spec, partitions, deleted, .. } = &self.groups[index];
+            let Group {
+                spec,
+                partitions,
+                deleted,
+                ..
+            } = &self.groups[index];
             let progress = &partitions[partition];
             let first = progress.committed().max(self.logs[partition].expired_end);
             let without_copy = progress.end.saturating_sub(first.max(progress.copied_end));
@@ -268,7 +309,9 @@ impl Model {
     pub(super) fn examine_as_publisher(&mut self, partition: usize) {
         for group in self.groups_at_limit(partition) {
             self.examine_ahead(group, partition, u64::MAX);
-            let Group { partitions, events, .. } = &mut self.groups[group];
+            let Group {
+                partitions, events, ..
+            } = &mut self.groups[group];
             partitions[partition].copied_end = partitions[partition].end;
             events.insert(Event::ExaminedByPublisher);
         }
@@ -279,9 +322,14 @@ impl Model {
     pub(in super::super) fn is_publish_ambiguous(&self, partition: usize) -> bool {
         let differs_from_other_limit = |group: usize| {
             let own = (Some(group), self.groups[group].spec.capacity as u64);
-            self.full_capacities(partition).iter().any(|&full| full != own)
+            self.full_capacities(partition)
+                .iter()
+                .any(|&full| full != own)
         };
         partition < self.spec.partitions
-            && self.groups_at_limit(partition).into_iter().any(differs_from_other_limit)
+            && self
+                .groups_at_limit(partition)
+                .into_iter()
+                .any(differs_from_other_limit)
     }
 }

@@ -52,11 +52,20 @@ pub(super) fn run(scenario: &Scenario, executor: Executor) -> HashSet<Event> {
     run_steps(&harness, usize::MAX);
     let mut harness = Arc::into_inner(harness).unwrap().into_inner().unwrap();
     harness.compare(true);
-    let events = harness.model.groups.first().map(|group| group.events.clone());
+    let events = harness
+        .model
+        .groups
+        .first()
+        .map(|group| group.events.clone());
     let drops = harness.drops.clone();
     drop(harness);
-    let wrong =
-        drops.lock().unwrap().iter().enumerate().find(|(_, n)| **n != 1).map(|(i, n)| (i, *n));
+    let wrong = drops
+        .lock()
+        .unwrap()
+        .iter()
+        .enumerate()
+        .find(|(_, n)| **n != 1)
+        .map(|(i, n)| (i, *n));
     assert_eq!(wrong, None, "a payload was not dropped exactly once");
     events.unwrap_or_default()
 }
@@ -65,7 +74,11 @@ pub(super) fn run(scenario: &Scenario, executor: Executor) -> HashSet<Event> {
 ///
 /// The broker catches a failed assertion inside a handler, but that poisons the mutex.
 fn run_steps(harness: &Mutex<Harness>, count: usize) {
-    let lock = || harness.lock().expect("an assertion has failed inside a handler");
+    let lock = || {
+        harness
+            .lock()
+            .expect("an assertion has failed inside a handler")
+    };
     let finish_step = |skips_stats| {
         // A restart replaces the simulator.
         let simulator = lock().simulator.clone();
@@ -76,7 +89,12 @@ fn run_steps(harness: &Mutex<Harness>, count: usize) {
     // A handler has interrupted the previous step.
     finish_step(true);
     for _ in 0..count {
-        let Some(Step { operation, skips_stats, skips_polls }) = lock().steps.pop_front() else {
+        let Some(Step {
+            operation,
+            skips_stats,
+            skips_polls,
+        }) = lock().steps.pop_front()
+        else {
             break;
         };
         lock().apply(operation);
@@ -113,7 +131,12 @@ impl Payload {
         let mut counts = drops.lock().unwrap();
         let id = counts.len();
         counts.push(0);
-        Self { id, instance: id, script, drops: drops.clone() }
+        Self {
+            id,
+            instance: id,
+            script,
+            drops: drops.clone(),
+        }
     }
 
     fn id(&self) -> usize {
@@ -180,7 +203,12 @@ impl Calls {
 
     fn push_bounds(&self) {
         if let Some(topic) = self.delaying.upgrade() {
-            let bounds = topic.stats().partitions.iter().map(|log| log.start..log.end).collect();
+            let bounds = topic
+                .stats()
+                .partitions
+                .iter()
+                .map(|log| log.start..log.end)
+                .collect();
             self.list.lock().unwrap().push(Call::LogBounds(bounds));
         }
     }
@@ -188,11 +216,24 @@ impl Calls {
 
 enum Call {
     LogBounds(Vec<Range<u64>>),
-    Encode { payload: usize },
-    UpstreamLimit { group: usize, partition: usize, end: u64 },
-    Filter { group: usize, payload: usize },
+    Encode {
+        payload: usize,
+    },
+    UpstreamLimit {
+        group: usize,
+        partition: usize,
+        end: u64,
+    },
+    Filter {
+        group: usize,
+        payload: usize,
+    },
     Push(PushCall),
-    Async { group: usize, member: usize, report: Report },
+    Async {
+        group: usize,
+        member: usize,
+        report: Report,
+    },
 }
 
 /// The start or the return of a push handler.
@@ -284,9 +325,18 @@ fn verdict(fault: Option<Fault>) -> Verdict {
 
 /// Returns the number of steps that pass while a handler has these records, and how it then fails.
 fn follow_scripts(records: &[Record<'_, Payload>]) -> (usize, Option<Fault>) {
-    let steps = records.iter().filter(|r| r.attempt() == 1).map(|r| r.script.steps).max();
-    let failing = records.iter().find(|record| record.attempt() <= record.script.failures);
-    (steps.unwrap_or(0), failing.map(|record| record.script.fault))
+    let steps = records
+        .iter()
+        .filter(|r| r.attempt() == 1)
+        .map(|r| r.script.steps)
+        .max();
+    let failing = records
+        .iter()
+        .find(|record| record.attempt() <= record.script.failures);
+    (
+        steps.unwrap_or(0),
+        failing.map(|record| record.script.fault),
+    )
 }
 
 /// Creates the topic, and its producer if it has only one.
@@ -306,7 +356,11 @@ fn create_topic(
         config = config.key_with(|payload: &Payload| payload.script.key.map(|key| [key]));
     }
     let max_wait = ms(spec.max_wait.unwrap_or(0));
-    config = if spec.drop_oldest { config.drop_oldest() } else { config.block(max_wait) };
+    config = if spec.drop_oldest {
+        config.drop_oldest()
+    } else {
+        config.block(max_wait)
+    };
     if let Some(max_bytes) = spec.max_bytes {
         config = config.max_bytes(max_bytes, |payload| model::weight(payload.id));
     }
@@ -412,9 +466,15 @@ impl Harness {
     fn new(scenario: &Scenario, executor: Executor, this: Weak<Mutex<Self>>) -> Self {
         let spec = scenario.topic;
         let drops = Drops::default();
-        let mut calls = Calls { list: Arc::default(), delaying: Weak::new(), stage: None };
+        let mut calls = Calls {
+            list: Arc::default(),
+            delaying: Weak::new(),
+            stage: None,
+        };
 
-        let storage = spec.is_durable.then(|| Storage::new(scenario.seed, &calls, &drops));
+        let storage = spec
+            .is_durable
+            .then(|| Storage::new(scenario.seed, &calls, &drops));
         let simulator = Arc::new(match &storage {
             Some(storage) => storage.open(),
             None => Simulator::new(scenario.seed),
@@ -453,7 +513,9 @@ impl Harness {
     }
 
     fn select_members(&self, select: impl Fn(&Handle) -> bool) -> Vec<usize> {
-        (0..self.members.len()).filter(|&index| select(&self.members[index].handle)).collect()
+        (0..self.members.len())
+            .filter(|&index| select(&self.members[index].handle))
+            .collect()
     }
 
     fn idle_consumer(&self, choice: usize) -> Option<usize> {
@@ -489,7 +551,10 @@ impl Harness {
 
                 // A consumer that has been closed stays in its group until its receipts are gone.
                 let Member { id, handle, .. } = &self.members[member];
-                let mut receipts = self.receipts.iter().map(|&(_, d)| &self.model.deliveries[d]);
+                let mut receipts = self
+                    .receipts
+                    .iter()
+                    .map(|&(_, d)| &self.model.deliveries[d]);
                 let has_receipts = receipts.any(|delivery| delivery.member == *id);
 
                 // Aborting a task releases its records instead of failing them if the close has
@@ -517,25 +582,52 @@ impl Harness {
                     None => self.settle_receipt(index - busy.len(), call),
                 }
             }
-            Operation::AckThrough { member, partition, ahead } => {
+            Operation::AckThrough {
+                member,
+                partition,
+                ahead,
+            } => {
                 let Member { group, id, handle } = &self.members[self.idle_consumer(member)?];
-                let Handle::Idle(consumer) = handle else { unreachable!() };
+                let Handle::Idle(consumer) = handle else {
+                    unreachable!()
+                };
                 let offset = self.committed(*group, partition) + ahead;
-                let actual = consumer.ack_through(Position { partition: partition as u32, offset });
-                assert_settled(actual, self.model.ack_through(*group, *id, partition, offset));
+                let actual = consumer.ack_through(Position {
+                    partition: partition as u32,
+                    offset,
+                });
+                assert_settled(
+                    actual,
+                    self.model.ack_through(*group, *id, partition, offset),
+                );
             }
-            Operation::Seek { group, partition, to } => {
+            Operation::Seek {
+                group,
+                partition,
+                to,
+            } => {
                 let group = group.checked_rem(groups)?;
                 let actual = self.groups[group].seek(partition as u32, to);
-                assert_eq!(actual.map_err(refusal), self.model.seek(group, partition, to));
+                assert_eq!(
+                    actual.map_err(refusal),
+                    self.model.seek(group, partition, to)
+                );
             }
-            Operation::Commit { group, partition, is_stale, back } => {
+            Operation::Commit {
+                group,
+                partition,
+                is_stale,
+                back,
+            } => {
                 let group = group.checked_rem(groups)?;
                 let old = self.committed(group, partition) + u64::from(is_stale);
                 let end = self.model.logs.get(partition).map_or(0, model::Log::end);
                 let new = (end + 1).saturating_sub(back);
                 let actual = self.groups[group].commit(partition as u32, old, new);
-                assert_eq!(actual.map_err(refusal), self.model.commit(group, partition, old, new));
+                assert_eq!(
+                    actual.map_err(refusal),
+                    self.model.commit(group, partition, old, new)
+                );
             }
             Operation::SetPaused { group, paused } => {
                 let group = group.checked_rem(groups)?;
@@ -566,7 +658,10 @@ impl Harness {
         let report = if self.is_async {
             let close = async move { broker.close_timeout_async(ms(0)).await };
             tasks::complete(self.tasks.executor, close, |_| {
-                assert!(self.model.spec.is_durable, "a close may wait only for the disk");
+                assert!(
+                    self.model.spec.is_durable,
+                    "a close may wait only for the disk"
+                );
                 assert!(self.simulator.step(), "the close has not been woken");
             })
         } else {
@@ -584,11 +679,16 @@ impl Harness {
 
     /// Runs a future that has no reason to wait as a task.
     fn complete<T: Send + 'static>(&self, future: impl Future<Output = T> + Send + 'static) -> T {
-        tasks::complete(self.tasks.executor, future, |_| panic!("the task must not wait"))
+        tasks::complete(self.tasks.executor, future, |_| {
+            panic!("the task must not wait")
+        })
     }
 
     fn committed(&self, group: usize, partition: usize) -> u64 {
-        self.model.groups[group].partitions.get(partition).map_or(0, model::Progress::committed)
+        self.model.groups[group]
+            .partitions
+            .get(partition)
+            .map_or(0, model::Progress::committed)
     }
 
     /// Returns the partition of a value that has a key.
@@ -600,7 +700,11 @@ impl Harness {
     }
 
     fn publish_in_model(&mut self, partition: usize, value: &Payload) -> Result<u64, Refusal> {
-        let record = Stored { payload: value.id, time: self.model.now, key: value.script.key };
+        let record = Stored {
+            payload: value.id,
+            time: self.model.now,
+            key: value.script.key,
+        };
         self.model.publish(partition, record)
     }
 
@@ -627,7 +731,13 @@ impl Harness {
             Some(single) => (single.publish_to(to, payload), producer),
             None => (topic.publish_to(to, payload), None),
         };
-        if let Err(PublishError::Full { gating_group, capacity, is_byte_limit, .. }) = &actual {
+        if let Err(PublishError::Full {
+            gating_group,
+            capacity,
+            is_byte_limit,
+            ..
+        }) = &actual
+        {
             let group = gating_group.as_ref().map(|name| name[1..].parse().unwrap());
             let mut full = self.model.full_capacities(partition);
             full.retain(|&(group, capacity)| !self.model.may_pass(group, capacity, id));
@@ -641,16 +751,32 @@ impl Harness {
                 "expected one of {full:?}: {group:?}, {capacity}"
             );
         }
-        assert_eq!(actual.map(|position| position.offset).map_err(refusal), expected);
+        assert_eq!(
+            actual.map(|position| position.offset).map_err(refusal),
+            expected
+        );
     }
 
     fn publish_batch(&mut self, len: u64, keys: u64, script: Script) {
         // Only every third record follows the script, so that batches mix failures and successes.
         let script = |index| {
-            let script = Script { key: Some((index % keys) as u8), ..script };
-            if index % 3 == 1 { script } else { Script { failures: 0, steps: 0, ..script } }
+            let script = Script {
+                key: Some((index % keys) as u8),
+                ..script
+            };
+            if index % 3 == 1 {
+                script
+            } else {
+                Script {
+                    failures: 0,
+                    steps: 0,
+                    ..script
+                }
+            }
         };
-        let mut values: Vec<_> = (0..len).map(|i| Payload::new(&self.drops, script(i))).collect();
+        let mut values: Vec<_> = (0..len)
+            .map(|i| Payload::new(&self.drops, script(i)))
+            .collect();
         if self.model.spec.max_wait.is_some() {
             return self.publish_until_waiting(values);
         }
@@ -685,7 +811,10 @@ impl Harness {
             None => (topic.publish_batch(&mut values), values, None),
         };
         assert_eq!(actual.map_err(refusal), expected);
-        assert_eq!(values.iter().map(Payload::id).collect::<Vec<_>>(), unpublished);
+        assert_eq!(
+            values.iter().map(Payload::id).collect::<Vec<_>>(),
+            unpublished
+        );
     }
 
     fn create_group(&mut self, mut spec: GroupSpec) {
@@ -697,7 +826,12 @@ impl Harness {
 
         // A start beyond the end is rejected, which would leave the scenario with fewer groups.
         if let StartAt::Offset(offset) = &mut spec.start {
-            *offset = self.model.logs.iter().map(|log| log.end()).fold(*offset, u64::min);
+            *offset = self
+                .model
+                .logs
+                .iter()
+                .map(|log| log.end())
+                .fold(*offset, u64::min);
         }
 
         let config = self.with_exclusions(spec, group_config(spec));
@@ -708,7 +842,9 @@ impl Harness {
 
     fn join(&mut self, group: usize, mut spec: MemberSpec) {
         if self.model.spec.delay_capacity.is_some()
-            && self.model.groups[group].spec.has_unreported_effects(&self.model.spec)
+            && self.model.groups[group]
+                .spec
+                .has_unreported_effects(&self.model.spec)
         {
             spec.driver = Driver::Pull;
         }
@@ -740,14 +876,21 @@ impl Harness {
                 stats.map(|s| s.partitions[records[0].partition() as usize].in_flight as usize);
             let log = |returned| {
                 let records = records.iter().copied().map(Seen::new).collect();
-                let call = PushCall { group, member: id, records, in_flight, returned };
+                let call = PushCall {
+                    group,
+                    member: id,
+                    records,
+                    in_flight,
+                    returned,
+                };
                 calls.push(Call::Push(call));
             };
             log(None);
             let (steps, fault) = follow_scripts(records);
             // The harness is locked if an operation has run this handler.
-            if let Some(harness) =
-                harness.upgrade().filter(|h| runs_steps && steps > 0 && h.try_lock().is_ok())
+            if let Some(harness) = harness
+                .upgrade()
+                .filter(|h| runs_steps && steps > 0 && h.try_lock().is_ok())
             {
                 run_steps(&harness, steps);
             }
@@ -757,9 +900,9 @@ impl Harness {
         let real = &self.groups[group];
         let joined = match spec.driver {
             Driver::Pull => real.consumer(config).map(Handle::Idle),
-            Driver::PushRecords => {
-                real.subscribe(config, move |record| handle(&[record])).map(Handle::Push)
-            }
+            Driver::PushRecords => real
+                .subscribe(config, move |record| handle(&[record]))
+                .map(Handle::Push),
             Driver::PushBatches => real
                 .subscribe_batch(config, move |batch| handle(&Vec::from_iter(batch)))
                 .map(Handle::Push),
@@ -770,9 +913,9 @@ impl Harness {
                 };
                 real.subscribe_with(config, factory).map(Handle::Push)
             }
-            Driver::RecvAsync | Driver::Stream | Driver::Run => {
-                real.consumer(config).map(|consumer| self.spawn_member(group, id, spec, consumer))
-            }
+            Driver::RecvAsync | Driver::Stream | Driver::Run => real
+                .consumer(config)
+                .map(|consumer| self.spawn_member(group, id, spec, consumer)),
         };
         let actual = joined.map(|handle| self.members.push(Member { group, id, handle }));
         assert_eq!(actual.map_err(refusal), self.model.join(group, id, spec));
@@ -797,14 +940,23 @@ impl Harness {
     /// Calls `try_recv` on an idle consumer. Returns `None` if there is no batch.
     fn receive(&mut self, member: usize, max: usize) -> Option<()> {
         let Member { group, id, handle } = self.members.remove(member);
-        let Handle::Idle(consumer) = handle else { unreachable!() };
+        let Handle::Idle(consumer) = handle else {
+            unreachable!()
+        };
         let borrowed = Borrowed::new(MutBorrow::new(consumer), |c| c.borrow_mut().try_recv(max));
         let actual = borrowed.with_dependent(|_, batch| batch.as_ref().map_or(0, Batch::len));
         let expected = self.receive_in_model(group, id, BatchSize { max, actual });
         borrowed.with_dependent(|_, received| {
-            let gap = expected.ok().map(|delivery| self.model.deliveries[delivery].gap);
-            let actual = received.as_ref().map(|batch| batch.iter().map(Seen::new).collect());
-            assert_eq!(actual.map_err(|&error| refusal(error)), expected.map(|d| self.records(d)));
+            let gap = expected
+                .ok()
+                .map(|delivery| self.model.deliveries[delivery].gap);
+            let actual = received
+                .as_ref()
+                .map(|batch| batch.iter().map(Seen::new).collect());
+            assert_eq!(
+                actual.map_err(|&error| refusal(error)),
+                expected.map(|d| self.records(d))
+            );
             assert_eq!(received.as_ref().ok().map(Batch::gap), gap);
         });
         let handle = match expected {
@@ -831,30 +983,51 @@ impl Harness {
 
     /// Returns the records that iterating over a delivery's batch must yield.
     fn records(&self, delivery: usize) -> Vec<Seen> {
-        let model::Delivery { partition, offsets, gap, attempts, first_nack, .. } =
-            &self.model.deliveries[delivery];
+        let model::Delivery {
+            partition,
+            offsets,
+            gap,
+            attempts,
+            first_nack,
+            ..
+        } = &self.model.deliveries[delivery];
         let seen = |(offset, &attempt)| {
             let Stored { payload, time, .. } = self.model.logs[*partition].records[offset as usize];
             let gap = if offset == offsets.start { *gap } else { 0 };
-            Seen { partition: *partition, offset, attempt, gap, payload, time: Some(time) }
+            Seen {
+                partition: *partition,
+                offset,
+                attempt,
+                gap,
+                payload,
+                time: Some(time),
+            }
         };
-        let kept = offsets.clone().filter(|&offset| first_nack.is_none_or(|nack| offset <= nack));
+        let kept = offsets
+            .clone()
+            .filter(|&offset| first_nack.is_none_or(|nack| offset <= nack));
         kept.zip(attempts).map(seen).collect()
     }
 
     fn settle_batch(&mut self, member: usize, call: Settle) {
         let Member { group, id, handle } = self.members.remove(member);
-        let Handle::Busy(mut borrowed, delivery) = handle else { unreachable!() };
+        let Handle::Busy(mut borrowed, delivery) = handle else {
+            unreachable!()
+        };
         let (actual, is_busy) = borrowed.with_dependent_mut(|_, slot| {
             // The records must be intact, whatever has happened since they were received.
             let records: Vec<_> = slot.as_ref().unwrap().iter().map(Seen::new).collect();
             assert_eq!(records, self.records(delivery));
             let take = |slot: &mut _| mem::replace(slot, Err(RecvError::Empty));
             if matches!(call, Settle::Detach) {
-                self.receipts.push((take(slot).map(Batch::detach).unwrap(), delivery));
+                self.receipts
+                    .push((take(slot).map(Batch::detach).unwrap(), delivery));
                 return (Ok(()), false);
             }
-            (settle!(slot.as_ref().unwrap(), take(slot).unwrap(), call), slot.is_ok())
+            (
+                settle!(slot.as_ref().unwrap(), take(slot).unwrap(), call),
+                slot.is_ok(),
+            )
         });
         assert_settled(actual, self.settle_in_model(delivery, call));
         self.model.deliveries[delivery].is_borrowed = is_busy;
@@ -877,9 +1050,9 @@ impl Harness {
             Settle::Ack => model.settle_rest(id, Verdict::Ack),
             Settle::Nack(fault) => model.settle_rest(id, verdict(Some(fault))),
             Settle::Release => model.settle_rest(id, Verdict::Release),
-            Settle::Drop => {
-                model.settle_rest(id, Verdict::Fail(Fault::Retry, "Unsettled")).or(Ok(()))
-            }
+            Settle::Drop => model
+                .settle_rest(id, Verdict::Fail(Fault::Retry, "Unsettled"))
+                .or(Ok(())),
             Settle::Extend(by) => model.settle_rest(id, Verdict::Extend(by)),
             Settle::AckThrough(index) => model.settle(id, first, first + index, Verdict::Ack),
             Settle::One(index, fault) => {
@@ -935,32 +1108,60 @@ impl Harness {
                 Call::LogBounds(bounds) => self.replay_job(&bounds),
                 Call::Encode { payload } => self.model.store(payload),
                 Call::Filter { group, payload } => self.replay_filter(group, payload),
-                Call::UpstreamLimit { group, partition, end } => {
-                    self.catch_up(group, partition, end)
-                }
+                Call::UpstreamLimit {
+                    group,
+                    partition,
+                    end,
+                } => self.catch_up(group, partition, end),
                 Call::Push(call) => self.replay_push(call),
-                Call::Async { group, member, report } => self.replay_async(group, member, report),
+                Call::Async {
+                    group,
+                    member,
+                    report,
+                } => self.replay_async(group, member, report),
             }
         }
     }
 
-    fn replay_push(&mut self, PushCall { group, member, records, in_flight, returned }: PushCall) {
-        let (partition, first, end) =
-            (records[0].partition, records[0].offset, records[records.len() - 1].offset + 1);
+    fn replay_push(
+        &mut self,
+        PushCall {
+            group,
+            member,
+            records,
+            in_flight,
+            returned,
+        }: PushCall,
+    ) {
+        let (partition, first, end) = (
+            records[0].partition,
+            records[0].offset,
+            records[records.len() - 1].offset + 1,
+        );
         let (id, next) = self.take_running(member).unwrap_or_else(|| {
             self.model.groups[group].member(member).stalled = false;
             self.check_priority(group, member, partition);
-            let others = self.model.groups[group].partitions[partition].in_flight().len();
+            let others = self.model.groups[group].partitions[partition]
+                .in_flight()
+                .len();
             let actual = in_flight.map_or(records.len(), |all| all - others);
             let max = self.model.prefetch(group, member);
             let max = self.batch_limit(group, max, actual);
-            let id = self.model.acquire(group, member, partition, BatchSize { max, actual });
+            let id = self
+                .model
+                .acquire(group, member, partition, BatchSize { max, actual });
             let id = id.unwrap_or_else(|| panic!("{member} must not receive {records:?}"));
             (id, self.model.deliveries[id].offsets.start)
         });
         let is_batch = self.model.groups[group].member(member).spec.driver == Driver::PushBatches;
-        let expected = self.records(id).into_iter().filter(|record| record.offset >= next);
-        assert_eq!(records, Vec::from_iter(expected.take(if is_batch { usize::MAX } else { 1 })));
+        let expected = self
+            .records(id)
+            .into_iter()
+            .filter(|record| record.offset >= next);
+        assert_eq!(
+            records,
+            Vec::from_iter(expected.take(if is_batch { usize::MAX } else { 1 }))
+        );
         let Some(verdict) = returned else {
             self.running.push((id, next));
             return;
@@ -996,9 +1197,14 @@ impl Harness {
             }
             for partition in self.model.groups[group].partitions_of(id) {
                 let size = BatchSize { max: 1, actual: 0 };
-                let missed =
-                    self.model.acquire(group, id, partition, size).map(|d| self.records(d));
-                assert_eq!(missed, None, "push member {id} is idle although it has records");
+                let missed = self
+                    .model
+                    .acquire(group, id, partition, size)
+                    .map(|d| self.records(d));
+                assert_eq!(
+                    missed, None,
+                    "push member {id} is idle although it has records"
+                );
             }
         }
     }
@@ -1006,13 +1212,17 @@ impl Harness {
     fn check_group(&self, index: usize) {
         let (stats, group) = (self.groups[index].stats(), &self.model.groups[index]);
         assert!(stats.is_consistent(), "{stats:?}");
-        assert_eq!((stats.paused, stats.dead_letters_evicted), (group.paused, group.evicted));
+        assert_eq!(
+            (stats.paused, stats.dead_letters_evicted),
+            (group.paused, group.evicted)
+        );
         let mut queued = 0;
         for (actual, progress) in stats.partitions.iter().zip(&group.partitions) {
             let (committed, end, in_flight) =
                 (progress.committed(), progress.end, progress.in_flight());
-            let age =
-                in_flight.iter().map(|&(_, id)| self.model.now - self.model.deliveries[id].since);
+            let age = in_flight
+                .iter()
+                .map(|&(_, id)| self.model.now - self.model.deliveries[id].since);
             assert_eq!(actual.counters, progress.counters);
             assert_eq!((actual.start, actual.end), (progress.start, end));
             assert_eq!((actual.committed, actual.lag), (committed, end - committed));
@@ -1021,7 +1231,10 @@ impl Harness {
                 (actual.unacked, actual.in_flight),
                 (progress.unacked(), in_flight.len() as u64)
             );
-            assert_eq!(actual.oldest_unacked_age, group.spec.lease.and(age.max()).map(ms));
+            assert_eq!(
+                actual.oldest_unacked_age,
+                group.spec.lease.and(age.max()).map(ms)
+            );
             queued += progress.unacked() - in_flight.len() as u64;
         }
         assert_eq!(stats.queued, queued);
@@ -1034,7 +1247,10 @@ impl Harness {
         assert_eq!(stats.members.len(), group.members.len());
         for (actual, member) in stats.members.iter().zip(&group.members) {
             let partitions: Vec<_> = actual.partitions.iter().map(|&p| p as usize).collect();
-            assert_eq!((&actual.name, actual.stalled), (&member.id.to_string(), member.stalled));
+            assert_eq!(
+                (&actual.name, actual.stalled),
+                (&member.id.to_string(), member.stalled)
+            );
             assert_eq!(partitions, group.partitions_of(member.id));
         }
 
@@ -1042,7 +1258,10 @@ impl Harness {
         let mut expected = Vec::from_iter(&group.dead_letters);
         actual.sort_by_key(|dead_letter| dead_letter.position().partition);
         expected.sort_by_key(|dead_letter| dead_letter.partition);
-        assert_eq!((actual.len(), stats.dead_letters), (expected.len(), expected.len() as u64));
+        assert_eq!(
+            (actual.len(), stats.dead_letters),
+            (expected.len(), expected.len() as u64)
+        );
         for (actual, expected) in actual.iter().zip(expected) {
             let Position { partition, offset } = actual.position();
             let described = model::DeadLetter {
@@ -1068,14 +1287,27 @@ impl Harness {
         assert_eq!(stats.backlog, self.model.backlog(partition));
         assert_eq!(stats.expired, log.expired);
         assert_eq!((stats.rejected, stats.blocked), (log.rejected, log.blocked));
-        let max_backlog = if self.model.spec.is_durable { log.end() } else { stats.capacity };
-        assert!((stats.backlog..=max_backlog).contains(&stats.peak_backlog), "{stats:?}");
+        let max_backlog = if self.model.spec.is_durable {
+            log.end()
+        } else {
+            stats.capacity
+        };
+        assert!(
+            (stats.backlog..=max_backlog).contains(&stats.peak_backlog),
+            "{stats:?}"
+        );
         let dropped = log.min_dropped..=log.max_dropped;
-        assert!(dropped.contains(&stats.dropped), "expected {dropped:?} dropped: {stats:?}");
+        assert!(
+            dropped.contains(&stats.dropped),
+            "expected {dropped:?} dropped: {stats:?}"
+        );
 
         // B-10: a removed payload is dropped at once, unless a batch borrows from the partition.
-        let is_borrowed =
-            self.model.deliveries.iter().any(|d| d.is_borrowed && d.partition == partition);
+        let is_borrowed = self
+            .model
+            .deliveries
+            .iter()
+            .any(|d| d.is_borrowed && d.partition == partition);
         let has_limit = self.model.spec.max_bytes.is_some();
         assert_eq!(stats.bytes, if has_limit { log.bytes() } else { 0 });
         let is_eager =
@@ -1084,7 +1316,10 @@ impl Harness {
         for (offset, record) in (0..).zip(&log.records) {
             if offset >= log.memory_start() || is_eager {
                 let expected = u32::from(offset < log.memory_start());
-                assert_eq!(drops[record.payload], expected, "drops of {partition}@{offset}");
+                assert_eq!(
+                    drops[record.payload], expected,
+                    "drops of {partition}@{offset}"
+                );
             }
         }
     }

@@ -45,10 +45,13 @@ const SHORT_LEASE: Condition =
     |scenario| scenario.topic.partitions == 1 && groups(scenario).any(|g| g.lease == Some(1));
 
 fn groups(scenario: &Scenario) -> impl Iterator<Item = GroupSpec> {
-    scenario.steps.iter().filter_map(|step| match step.operation {
-        Operation::CreateGroup(spec) => Some(spec),
-        _ => None,
-    })
+    scenario
+        .steps
+        .iter()
+        .filter_map(|step| match step.operation {
+            Operation::CreateGroup(spec) => Some(spec),
+            _ => None,
+        })
 }
 
 /// Returns the valid combinations that `select` accepts.
@@ -66,7 +69,9 @@ fn scenarios(
     conditions: &[Condition],
 ) -> impl Strategy<Value = Scenario> {
     let chunk = || any::<u128>().prop_map(u128::to_le_bytes).no_shrink();
-    let combination = (0..combinations.len()).prop_map(|index| combinations[index]).no_shrink();
+    let combination = (0..combinations.len())
+        .prop_map(|index| combinations[index])
+        .no_shrink();
 
     let meets_conditions = |(combination, setup): &(Combination, Setup)| {
         let beginning = Scenario::decode(*combination, setup, &[]);
@@ -99,13 +104,22 @@ impl Runner {
 
     /// Returns a runner whose scenarios do not depend on the environment.
     fn fixed() -> Self {
-        Self { runner: TestRunner::new(Self::config(1)), count: 0 }
+        Self {
+            runner: TestRunner::new(Self::config(1)),
+            count: 0,
+        }
     }
 
     /// Returns a runner whose seed and number of cases the environment can replace.
     fn from_environment() -> Self {
-        let config = contextualize_config(ProptestConfig { cases: 200, ..Self::config(0) });
-        Self { runner: TestRunner::new(config), count: 0 }
+        let config = contextualize_config(ProptestConfig {
+            cases: 200,
+            ..Self::config(0)
+        });
+        Self {
+            runner: TestRunner::new(config),
+            count: 0,
+        }
     }
 
     /// Runs one scenario and returns its events. If it fails, this panics with a shorter one.
@@ -114,7 +128,9 @@ impl Runner {
         self.count += 1;
 
         let events = RefCell::default();
-        let case = scenarios(combinations, conditions).new_tree(&mut self.runner).unwrap();
+        let case = scenarios(combinations, conditions)
+            .new_tree(&mut self.runner)
+            .unwrap();
         let result = self.runner.run_one(case, |scenario| {
             events.replace(harness::run(&scenario, executor));
             Ok(())
@@ -142,20 +158,34 @@ impl Runner {
                 return reached;
             }
         }
-        panic!("{missing:?} never occurred with combinations such as {:?}", combinations[0]);
+        panic!(
+            "{missing:?} never occurred with combinations such as {:?}",
+            combinations[0]
+        );
     }
 }
 
 /// Returns the events that the scenarios of each valid combination must reach.
 fn required_events(combination: Combination) -> impl Iterator<Item = Event> {
-    let Combination { order, policy, driver, capacity, .. } = combination;
+    let Combination {
+        order,
+        policy,
+        driver,
+        capacity,
+        ..
+    } = combination;
     let events = [
         (Event::Delivered(driver), true),
         (Event::Redelivered, true),
-        (Event::WaitedForKey, order == Order::Key && capacity != Some(1)),
+        (
+            Event::WaitedForKey,
+            order == Order::Key && capacity != Some(1),
+        ),
         (Event::Overflowed, policy.is_some()),
     ];
-    events.into_iter().filter_map(|(event, applies)| applies.then_some(event))
+    events
+        .into_iter()
+        .filter_map(|(event, applies)| applies.then_some(event))
 }
 
 /// Returns the rarer events, which each pair of an order and an overflow policy must reach.
@@ -165,14 +195,23 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
         (Event::SharedPartition, order != Order::Partition),
         (Event::GapReported, true),
         (Event::Lapped, policy != Some(Policy::Block)),
-        (Event::OverwrittenInWindow, policy == Some(Policy::DropOldest)),
+        (
+            Event::OverwrittenInWindow,
+            policy == Some(Policy::DropOldest),
+        ),
         (Event::ExpiredByAge, true),
         (Event::Overlapped, order != Order::Partition),
         (Event::Ended, true),
         (Event::RemovedForBytes, policy != Some(Policy::DropNewest)),
-        (Event::OutOfBytes, matches!(policy, None | Some(Policy::Block))),
+        (
+            Event::OutOfBytes,
+            matches!(policy, None | Some(Policy::Block)),
+        ),
         (Event::Due, true),
-        (Event::DueWhileFull, matches!(policy, None | Some(Policy::Block))),
+        (
+            Event::DueWhileFull,
+            matches!(policy, None | Some(Policy::Block)),
+        ),
         (Event::LevelOvertaken, true),
         (Event::MatchedPattern, true),
         (Event::Filtered, true),
@@ -182,7 +221,9 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
         (Event::ConsumerWoken, true),
         (Event::Sought, policy != Some(Policy::DropNewest)),
     ];
-    events.into_iter().filter_map(|(event, applies)| applies.then_some(event))
+    events
+        .into_iter()
+        .filter_map(|(event, applies)| applies.then_some(event))
 }
 
 /// Runs each valid combination with this order until it has reached its required events, and each
@@ -209,7 +250,11 @@ fn check_combinations(order: Order) {
             reached.extend(events);
         }
 
-        runner.reach(&all, &[], rare_events(all[0]).filter(|event| !reached.contains(event)));
+        runner.reach(
+            &all,
+            &[],
+            rare_events(all[0]).filter(|event| !reached.contains(event)),
+        );
     }
 }
 
@@ -238,7 +283,11 @@ fn stage_graphs_match_model() {
     for order in scenario::ORDERS {
         for driver in scenario::DRIVERS {
             let all = combinations(|other| other.order == order && other.driver == driver);
-            runner.reach(&all, &[STAGES], [Event::DeliveredToStage(driver), Event::Withheld]);
+            runner.reach(
+                &all,
+                &[STAGES],
+                [Event::DeliveredToStage(driver), Event::Withheld],
+            );
         }
     }
 
@@ -255,16 +304,32 @@ fn exclusions_with_delays_and_byte_limits_match_model() {
     for (condition, events) in [(DELAYS, delays), (BYTE_LIMIT, bytes)] {
         for order in scenario::ORDERS {
             let all = combinations(|combination| combination.order == order);
-            let selections = [Event::Filtered, Event::Conflated, Event::ExaminedByPublisher];
-            runner.reach(&all, &[FILTERS, condition], events.into_iter().chain(selections));
+            let selections = [
+                Event::Filtered,
+                Event::Conflated,
+                Event::ExaminedByPublisher,
+            ];
+            runner.reach(
+                &all,
+                &[FILTERS, condition],
+                events.into_iter().chain(selections),
+            );
         }
 
         let all = combinations(|combination| combination.policy.is_none());
-        runner.reach(&all, &[STAGES, FILTERS, condition], events.into_iter().chain(EXCLUSIONS));
+        runner.reach(
+            &all,
+            &[STAGES, FILTERS, condition],
+            events.into_iter().chain(EXCLUSIONS),
+        );
     }
 
     let all = combinations(|combination| combination.policy.is_none());
-    runner.reach(&all, &[STAGES, DELAYS, BYTE_LIMIT], [Event::Withheld, Event::DueOutOfBytes]);
+    runner.reach(
+        &all,
+        &[STAGES, DELAYS, BYTE_LIMIT],
+        [Event::Withheld, Event::DueOutOfBytes],
+    );
 }
 
 #[test]
@@ -286,7 +351,11 @@ fn waiting_publishers_are_woken() {
 #[test]
 fn durable_topics_match_model() {
     let mut runner = Runner::fixed();
-    let events = [Event::ReadFromDisk, Event::Resumed, Event::DeadLetterRestored];
+    let events = [
+        Event::ReadFromDisk,
+        Event::Resumed,
+        Event::DeadLetterRestored,
+    ];
 
     for order in scenario::ORDERS {
         for policy in scenario::POLICIES {
@@ -297,12 +366,24 @@ fn durable_topics_match_model() {
 
     for driver in scenario::DRIVERS {
         let all = combinations(|combination| combination.driver == driver);
-        runner.reach(&all, &[DURABLE], events.into_iter().chain([Event::Delivered(driver)]));
+        runner.reach(
+            &all,
+            &[DURABLE],
+            events.into_iter().chain([Event::Delivered(driver)]),
+        );
     }
 
     let all = combinations(|_| true);
-    runner.reach(&all, &[DURABLE, STAGES, FILTERS], events.into_iter().chain(EXCLUSIONS));
-    runner.reach(&all, &[DURABLE, BYTE_LIMIT], [Event::RemovedForBytes, Event::WaitedForStorage]);
+    runner.reach(
+        &all,
+        &[DURABLE, STAGES, FILTERS],
+        events.into_iter().chain(EXCLUSIONS),
+    );
+    runner.reach(
+        &all,
+        &[DURABLE, BYTE_LIMIT],
+        [Event::RemovedForBytes, Event::WaitedForStorage],
+    );
 }
 
 #[test]
@@ -333,34 +414,132 @@ fn random_scenarios_match_model() {
 #[test]
 fn invalid_combinations_are_refused() {
     let mut problems = HashSet::new();
-    for combination in Combination::all().into_iter().filter(|c| c.driver == Driver::Pull) {
-        let Scenario { seed, is_async, topic, steps } =
-            Scenario::decode(combination, &Setup::default(), &[]);
-        let Operation::CreateGroup(group) = steps[0].operation else { unreachable!() };
+    for combination in Combination::all()
+        .into_iter()
+        .filter(|c| c.driver == Driver::Pull)
+    {
+        let Scenario {
+            seed,
+            is_async,
+            topic,
+            steps,
+        } = Scenario::decode(combination, &Setup::default(), &[]);
+        let Operation::CreateGroup(group) = steps[0].operation else {
+            unreachable!()
+        };
         let variants = [
             (topic, group),
-            (TopicSpec { has_keys: false, ..topic }, group),
-            (TopicSpec { drop_oldest: true, ..topic }, group),
-            (TopicSpec { max_bytes: Some(1), ..topic }, group),
-            (topic, GroupSpec { capacity: 0, ..group }),
-            (topic, GroupSpec { capacity: topic.capacity as usize, ..group }),
-            (topic, GroupSpec { start: StartAt::Earliest, ..group }),
-            (topic, GroupSpec { custom_copy: true, ..group }),
-            (topic, GroupSpec { custom_copy: true, filter: Some(1), ..group }),
-            (TopicSpec { has_keys: false, ..topic }, GroupSpec { conflates: true, ..group }),
-            (TopicSpec { has_keys: true, ..topic }, GroupSpec { conflates: true, ..group }),
+            (
+                TopicSpec {
+                    has_keys: false,
+                    ..topic
+                },
+                group,
+            ),
+            (
+                TopicSpec {
+                    drop_oldest: true,
+                    ..topic
+                },
+                group,
+            ),
+            (
+                TopicSpec {
+                    max_bytes: Some(1),
+                    ..topic
+                },
+                group,
+            ),
+            (
+                topic,
+                GroupSpec {
+                    capacity: 0,
+                    ..group
+                },
+            ),
+            (
+                topic,
+                GroupSpec {
+                    capacity: topic.capacity as usize,
+                    ..group
+                },
+            ),
+            (
+                topic,
+                GroupSpec {
+                    start: StartAt::Earliest,
+                    ..group
+                },
+            ),
+            (
+                topic,
+                GroupSpec {
+                    custom_copy: true,
+                    ..group
+                },
+            ),
+            (
+                topic,
+                GroupSpec {
+                    custom_copy: true,
+                    filter: Some(1),
+                    ..group
+                },
+            ),
+            (
+                TopicSpec {
+                    has_keys: false,
+                    ..topic
+                },
+                GroupSpec {
+                    conflates: true,
+                    ..group
+                },
+            ),
+            (
+                TopicSpec {
+                    has_keys: true,
+                    ..topic
+                },
+                GroupSpec {
+                    conflates: true,
+                    ..group
+                },
+            ),
             (topic, GroupSpec { after: 1, ..group }),
             (
-                TopicSpec { drop_oldest: true, ..topic },
-                GroupSpec { after: 1, filter: Some(1), ..group },
+                TopicSpec {
+                    drop_oldest: true,
+                    ..topic
+                },
+                GroupSpec {
+                    after: 1,
+                    filter: Some(1),
+                    ..group
+                },
             ),
         ];
         for (topic, group) in variants {
-            let upstream = GroupSpec { after: 0, policy: None, ..group };
-            let groups = (group.after != 0).then_some(upstream).into_iter().chain([group]);
+            let upstream = GroupSpec {
+                after: 0,
+                policy: None,
+                ..group
+            };
+            let groups = (group.after != 0)
+                .then_some(upstream)
+                .into_iter()
+                .chain([group]);
             let step = |spec| Step::new(Operation::CreateGroup(spec));
             let steps = groups.map(step).collect();
-            harness::run(&Scenario { seed, is_async, topic, steps }, LOCAL_POOL);
+            harness::run(
+                &Scenario {
+                    seed,
+                    is_async,
+                    topic,
+                    steps,
+                },
+                LOCAL_POOL,
+            );
             problems.extend(group.problem(&topic));
         }
     }

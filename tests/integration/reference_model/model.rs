@@ -313,8 +313,14 @@ impl Progress {
     /// Returns the records that wait for a delivery or a redelivery.
     pub(super) fn waiting(&self) -> impl Iterator<Item = u64> {
         let is_waiting = |state| matches!(state, State::Ready | State::Backoff { .. });
-        let entered = self.window.iter().filter(move |(_, entry)| is_waiting(entry.state));
-        entered.map(|(offset, _)| offset).chain(&self.queue).copied()
+        let entered = self
+            .window
+            .iter()
+            .filter(move |(_, entry)| is_waiting(entry.state));
+        entered
+            .map(|(offset, _)| offset)
+            .chain(&self.queue)
+            .copied()
     }
 
     pub(super) fn unacked(&self) -> u64 {
@@ -335,7 +341,9 @@ impl Progress {
     }
 
     fn entry(&mut self, offset: u64) -> &mut Entry {
-        self.window.get_mut(&offset).expect("the record is in the window")
+        self.window
+            .get_mut(&offset)
+            .expect("the record is in the window")
     }
 
     /// Moves a record to the window, if it is the first in the queue.
@@ -357,7 +365,11 @@ impl Progress {
 
     fn remove(&mut self, offset: u64) {
         if self.window.remove(&offset).is_none() {
-            self.queue.remove(self.queue.binary_search(&offset).expect("the record is queued"));
+            self.queue.remove(
+                self.queue
+                    .binary_search(&offset)
+                    .expect("the record is queued"),
+            );
         }
     }
 
@@ -371,10 +383,22 @@ impl Progress {
     fn restart(&mut self, target: u64) -> u64 {
         let passed = self.unsettled().filter(|&offset| offset < target).count() as u64;
         self.counters.replayed += (self.end - target) - (self.unacked() - passed);
-        let Self { start, end, counters, .. } = *self;
+        let Self {
+            start,
+            end,
+            counters,
+            ..
+        } = *self;
         let withheld = self.withheld.range(..target).copied().collect();
         let queue = (target..end).collect();
-        *self = Self { start, end, counters, queue, withheld, ..Self::default() };
+        *self = Self {
+            start,
+            end,
+            counters,
+            queue,
+            withheld,
+            ..Self::default()
+        };
         passed
     }
 }
@@ -408,14 +432,19 @@ impl GroupSpec {
 impl Group {
     /// Returns the members that can be given a partition.
     pub(super) fn readers(&self, partition: usize) -> impl Iterator<Item = &Member> {
-        self.members.iter().filter(move |m| m.spec.fixed_partition.is_none_or(|p| p == partition))
+        self.members
+            .iter()
+            .filter(move |m| m.spec.fixed_partition.is_none_or(|p| p == partition))
     }
 
     /// Returns what the oldest unsettled record is waiting for, and its failed attempts.
     pub(super) fn status(&self, partition: usize, upstream_limit: u64) -> (PartitionStatus, u32) {
         let progress = &self.partitions[partition];
         let oldest = progress.window.values().next().copied().unwrap_or_default();
-        let has_member = self.members.iter().any(|member| self.reads(member.id, partition));
+        let has_member = self
+            .members
+            .iter()
+            .any(|member| self.reads(member.id, partition));
         let status = match oldest.state {
             _ if progress.unacked() == 0 => PartitionStatus::CaughtUp,
             State::InFlight { .. } => PartitionStatus::InFlight,
@@ -446,17 +475,31 @@ impl Group {
     fn remove_member(&mut self, id: usize) {
         self.members.retain(|member| member.id != id);
         self.final_owners = self.final_owners.take().map(|owners| {
-            let replace =
-                |(p, owner)| if owner == Some(id) { self.planned_owner(p) } else { owner };
+            let replace = |(p, owner)| {
+                if owner == Some(id) {
+                    self.planned_owner(p)
+                } else {
+                    owner
+                }
+            };
             owners.into_iter().enumerate().map(replace).collect()
         });
     }
 
     fn planned_owner(&self, partition: usize) -> Option<usize> {
-        let fixed = |p| self.members.iter().find(|m| m.spec.fixed_partition == Some(p));
-        let dynamic: Vec<_> =
-            self.members.iter().filter(|m| m.spec.fixed_partition.is_none()).collect();
-        let free: Vec<_> = (0..self.partitions.len()).filter(|&p| fixed(p).is_none()).collect();
+        let fixed = |p| {
+            self.members
+                .iter()
+                .find(|m| m.spec.fixed_partition == Some(p))
+        };
+        let dynamic: Vec<_> = self
+            .members
+            .iter()
+            .filter(|m| m.spec.fixed_partition.is_none())
+            .collect();
+        let free: Vec<_> = (0..self.partitions.len())
+            .filter(|&p| fixed(p).is_none())
+            .collect();
         // The first candidate is the regular owner. The others stand in while it is stalled.
         let mut candidates = dynamic.clone();
         match free.iter().position(|&p| p == partition) {
@@ -467,11 +510,19 @@ impl Group {
                 _ => index % dynamic.len(),
             }),
         }
-        Some(candidates.iter().find(|member| !member.stalled).unwrap_or(&candidates[0]).id)
+        Some(
+            candidates
+                .iter()
+                .find(|member| !member.stalled)
+                .unwrap_or(&candidates[0])
+                .id,
+        )
     }
 
     pub(super) fn partitions_of(&self, member: usize) -> Vec<usize> {
-        (0..self.partitions.len()).filter(|&p| self.reads(member, p)).collect()
+        (0..self.partitions.len())
+            .filter(|&p| self.reads(member, p))
+            .collect()
     }
 
     pub(super) fn renew_poll_deadline(&mut self, id: usize, now: u64) {
@@ -481,20 +532,33 @@ impl Group {
     }
 
     pub(super) fn member(&mut self, id: usize) -> &mut Member {
-        self.members.iter_mut().find(|member| member.id == id).expect("the member has joined")
+        self.members
+            .iter_mut()
+            .find(|member| member.id == id)
+            .expect("the member has joined")
     }
 }
 
 impl Model {
     pub(super) fn new(spec: TopicSpec) -> Self {
         let logs = (0..spec.partitions).map(|_| Log::default()).collect();
-        Self { spec, now: 0, closed: false, logs, groups: Vec::new(), deliveries: Vec::new() }
+        Self {
+            spec,
+            now: 0,
+            closed: false,
+            logs,
+            groups: Vec::new(),
+            deliveries: Vec::new(),
+        }
     }
 
     /// Returns the partition and the offset of a payload, if it has been published.
     pub(super) fn position_of(&self, payload: usize) -> Option<(usize, u64)> {
         self.logs.iter().enumerate().find_map(|(partition, log)| {
-            let offset = log.records.iter().rposition(|record| record.payload == payload)?;
+            let offset = log
+                .records
+                .iter()
+                .rposition(|record| record.payload == payload)?;
             Some((partition, offset as u64))
         })
     }
@@ -504,13 +568,20 @@ impl Model {
     }
 
     fn live_indices(&self) -> Vec<usize> {
-        (0..self.groups.len()).filter(|&group| !self.groups[group].deleted).collect()
+        (0..self.groups.len())
+            .filter(|&group| !self.groups[group].deleted)
+            .collect()
     }
 
     /// Drops queued records until a group's queue is within its capacity.
     fn apply_overflow(&mut self, group: usize, partition: usize) {
         let end = self.visible_end(group, partition);
-        let Group { spec, partitions, events, .. } = &mut self.groups[group];
+        let Group {
+            spec,
+            partitions,
+            events,
+            ..
+        } = &mut self.groups[group];
         let progress = &mut partitions[partition];
         while spec.drops() && progress.queued_below(end) > spec.capacity {
             let is_oldest = spec.policy == Some(Policy::DropOldest);
@@ -521,7 +592,9 @@ impl Model {
     }
 
     pub(super) fn min_committed(&self, partition: usize) -> Option<u64> {
-        self.live_groups().map(|group| group.partitions[partition].committed()).min()
+        self.live_groups()
+            .map(|group| group.partitions[partition].committed())
+            .min()
     }
 
     /// Returns the number of retained records that are kept for a present or a future group.
@@ -529,13 +602,25 @@ impl Model {
         let log = &self.logs[partition];
         let keeps_backlog =
             self.spec.retention == RetentionPolicy::Backlog && !self.spec.is_durable;
-        let without_groups = if keeps_backlog { log.consumed_end } else { log.end() };
-        log.end() - self.min_committed(partition).unwrap_or(without_groups).max(log.start)
+        let without_groups = if keeps_backlog {
+            log.consumed_end
+        } else {
+            log.end()
+        };
+        log.end()
+            - self
+                .min_committed(partition)
+                .unwrap_or(without_groups)
+                .max(log.start)
     }
 
     /// Returns each capacity that is used up and so makes a publish fail, with its group.
     pub(super) fn full_capacities(&self, partition: usize) -> Vec<(Option<usize>, u64)> {
-        let TopicSpec { capacity, drop_oldest, .. } = self.spec;
+        let TopicSpec {
+            capacity,
+            drop_oldest,
+            ..
+        } = self.spec;
         if self.spec.is_durable {
             return self.full_durable_capacities(partition);
         }
@@ -544,7 +629,16 @@ impl Model {
             return Vec::from_iter(is_full.then_some((None, capacity)));
         }
         let mut full = Vec::new();
-        for (index, Group { spec, partitions, deleted, .. }) in self.groups.iter().enumerate() {
+        for (
+            index,
+            Group {
+                spec,
+                partitions,
+                deleted,
+                ..
+            },
+        ) in self.groups.iter().enumerate()
+        {
             let (progress, start) = (&partitions[partition], self.logs[partition].start);
             if *deleted || spec.drops() {
                 continue;
@@ -594,7 +688,9 @@ impl Model {
         full.retain(|&(group, capacity)| !self.exempt(group, capacity, record.payload));
         if !full.is_empty() {
             for (group, _) in full.into_iter().filter(|full| full.1 < self.spec.capacity) {
-                self.groups[group.expect("a group's capacity")].events.insert(Event::Overflowed);
+                self.groups[group.expect("a group's capacity")]
+                    .events
+                    .insert(Event::Overflowed);
             }
             if self.is_full_of_unstored(partition) {
                 self.note(Event::WaitedForStorage);
@@ -608,7 +704,9 @@ impl Model {
         }
         self.logs[partition].records.push(record);
         for group in self.live_indices() {
-            self.groups[group].partitions[partition].queue.push_back(offset);
+            self.groups[group].partitions[partition]
+                .queue
+                .push_back(offset);
             self.groups[group].partitions[partition].end += 1;
             self.apply_overflow(group, partition);
         }
@@ -626,7 +724,12 @@ impl Model {
 
         let start = self.logs[partition].start;
         let retains = |&index: &usize| {
-            let Group { spec, partitions, deleted, .. } = &self.groups[index];
+            let Group {
+                spec,
+                partitions,
+                deleted,
+                ..
+            } = &self.groups[index];
             !deleted && !spec.drops() && partitions[partition].committed() <= start
         };
         match self.live_groups().next() {
@@ -639,7 +742,9 @@ impl Model {
 
     /// Returns whether a record of this weight would exceed the byte limit.
     pub(super) fn lacks_bytes(&self, partition: usize, weight: u64) -> bool {
-        self.spec.max_bytes.is_some_and(|max| self.logs[partition].bytes() + weight > max)
+        self.spec
+            .max_bytes
+            .is_some_and(|max| self.logs[partition].bytes() + weight > max)
     }
 
     /// Removes the oldest records until a record of this weight fits.
@@ -670,7 +775,11 @@ impl Model {
             return;
         }
 
-        let Log { start: offset, consumed_end, .. } = self.logs[partition];
+        let Log {
+            start: offset,
+            consumed_end,
+            ..
+        } = self.logs[partition];
         let is_waiting = |group: &Group| {
             !group.spec.drops() && group.partitions[partition].waiting().next() == Some(offset)
         };
@@ -696,8 +805,11 @@ impl Model {
     fn apply_retention(&mut self) {
         for partition in 0..self.spec.partitions {
             let log = &mut self.logs[partition];
-            let is_old =
-                |record: &Stored| self.spec.max_age.is_some_and(|age| self.now - record.time > age);
+            let is_old = |record: &Stored| {
+                self.spec
+                    .max_age
+                    .is_some_and(|age| self.now - record.time > age)
+            };
             while log.records.get(log.start as usize).is_some_and(is_old) {
                 log.start += 1;
                 log.expired += 1;
@@ -724,9 +836,13 @@ impl Model {
                 }
             }
             // An upstream group's commit can make the queue of a stage overflow.
-            self.live_indices().into_iter().for_each(|group| self.apply_overflow(group, partition));
+            self.live_indices()
+                .into_iter()
+                .for_each(|group| self.apply_overflow(group, partition));
             if self.spec.retention == RetentionPolicy::Unacked {
-                let committed = self.min_committed(partition).unwrap_or(self.logs[partition].end());
+                let committed = self
+                    .min_committed(partition)
+                    .unwrap_or(self.logs[partition].end());
                 while self.logs[partition].start < committed {
                     self.remove_oldest(partition);
                 }
@@ -760,9 +876,18 @@ impl Model {
             return Err(Refusal::Closed);
         }
         let progress = |partition: usize| {
-            let (start, end) = (self.resolve(partition, spec.start), self.logs[partition].end());
+            let (start, end) = (
+                self.resolve(partition, spec.start),
+                self.logs[partition].end(),
+            );
             let (queue, withheld) = ((start..end).collect(), (0..start).collect());
-            let mut progress = Progress { start, end, queue, withheld, ..Progress::default() };
+            let mut progress = Progress {
+                start,
+                end,
+                queue,
+                withheld,
+                ..Progress::default()
+            };
 
             // The records from a requested offset to the start of the log count as lost.
             if let StartAt::Offset(wanted) = spec.start {
@@ -800,7 +925,11 @@ impl Model {
             return;
         }
         for stage in self.live_indices() {
-            if self.groups[stage].spec.upstream().any(|upstream| upstream == group) {
+            if self.groups[stage]
+                .spec
+                .upstream()
+                .any(|upstream| upstream == group)
+            {
                 self.delete_group(stage);
                 self.note(Event::DeletedWithUpstream);
             }
@@ -813,7 +942,10 @@ impl Model {
         let group = &mut self.groups[group];
         group.deleted = true;
         group.members.retain(|member| !member.spec.driver.is_push());
-        let entries = group.partitions.iter_mut().flat_map(|p| p.window.values_mut());
+        let entries = group
+            .partitions
+            .iter_mut()
+            .flat_map(|p| p.window.values_mut());
         entries.for_each(|entry| entry.state = State::Ready);
         self.apply_retention();
     }
@@ -826,8 +958,11 @@ impl Model {
     ) -> Result<(), Refusal> {
         let group = &mut self.groups[group];
         let fixed = spec.fixed_partition;
-        let is_taken =
-            fixed.is_some() && group.members.iter().any(|m| m.spec.fixed_partition == fixed);
+        let is_taken = fixed.is_some()
+            && group
+                .members
+                .iter()
+                .any(|m| m.spec.fixed_partition == fixed);
         let prefetch = spec.prefetch.filter(|_| spec.driver.is_push()).unwrap_or(1);
         let exceeds_capacity = group.spec.policy.is_some()
             && (group.spec.capacity + prefetch) as u64 > self.spec.capacity;
@@ -856,7 +991,11 @@ impl Model {
                 has_unknown_levels: false,
             });
             // The deadline of a member that was alone starts now too.
-            let first = if group.members.len() == 2 { 0 } else { group.members.len() - 1 };
+            let first = if group.members.len() == 2 {
+                0
+            } else {
+                group.members.len() - 1
+            };
             for id in Vec::from_iter(group.members[first..].iter().map(|member| member.id)) {
                 group.renew_poll_deadline(id, self.now);
             }
@@ -896,7 +1035,11 @@ impl Model {
     fn start_handler_deadlines(&mut self, index: usize) {
         let group = &mut self.groups[index];
 
-        for delivery in self.deliveries.iter().filter(|d| d.group == index && d.is_borrowed) {
+        for delivery in self
+            .deliveries
+            .iter()
+            .filter(|d| d.group == index && d.is_borrowed)
+        {
             let member = group.member(delivery.member);
             if member.spec.driver.is_push() {
                 member.outlasts_seek = true;
@@ -914,7 +1057,9 @@ impl Model {
         self.check_movable(group, partition)?;
         let target = self.resolve(partition, to);
         let progress = &mut self.groups[group].partitions[partition];
-        progress.withheld.extend(Vec::from_iter(progress.unsettled().filter(|&at| at < target)));
+        progress.withheld.extend(Vec::from_iter(
+            progress.unsettled().filter(|&at| at < target),
+        ));
         progress.counters.skipped += progress.restart(target);
         self.groups[group].events.insert(Event::Sought);
         self.start_handler_deadlines(group);
@@ -933,8 +1078,10 @@ impl Model {
             return Err(Refusal::Invalid);
         }
         self.check_movable(group, partition)?;
-        let (log, progress) =
-            (&self.logs[partition], &mut self.groups[group].partitions[partition]);
+        let (log, progress) = (
+            &self.logs[partition],
+            &mut self.groups[group].partitions[partition],
+        );
         if progress.committed() != expected {
             return Ok(false);
         }
@@ -972,8 +1119,16 @@ impl Model {
         if !self.is_finished(group, member) {
             return Err(Refusal::Empty);
         }
-        let Group { deleted, partitions: progress, .. } = &self.groups[group];
-        if !deleted && partitions.iter().any(|&partition| progress[partition].unacked() > 0) {
+        let Group {
+            deleted,
+            partitions: progress,
+            ..
+        } = &self.groups[group];
+        if !deleted
+            && partitions
+                .iter()
+                .any(|&partition| progress[partition].unacked() > 0)
+        {
             self.note(Event::CutOff);
         }
         Err(Refusal::Closed)
@@ -983,24 +1138,38 @@ impl Model {
     pub(super) fn levels_in_order(&mut self, group: usize, member: usize) -> Option<Vec<usize>> {
         self.spec.weights?;
         let mut levels = self.groups[group].partitions_of(member);
-        let Member { virtual_time, level_ends, .. } = *self.groups[group].member(member);
+        let Member {
+            virtual_time,
+            level_ends,
+            ..
+        } = *self.groups[group].member(member);
         levels.sort_by_key(|&level| level_ends[level].max(virtual_time));
         Some(levels)
     }
 
     /// With priorities, advances a member's virtual time for a batch of `len` records.
     fn charge_level(&mut self, group: usize, member: usize, level: usize, len: u64) {
-        let Some(weights) = self.spec.weights else { return };
+        let Some(weights) = self.spec.weights else {
+            return;
+        };
         let group = &mut self.groups[group];
         if group.partitions_of(member).len() == 1 {
             return;
         }
-        let Member { virtual_time, level_ends, .. } = group.member(member);
+        let Member {
+            virtual_time,
+            level_ends,
+            ..
+        } = group.member(member);
         *virtual_time = level_ends[level].max(*virtual_time);
         let record_time = weights.iter().product::<u32>() / weights[level];
         level_ends[level] = *virtual_time + len * u64::from(record_time);
-        let overtakes = group.partitions[..level].iter().any(|p| p.waiting().next().is_some());
-        group.events.extend(overtakes.then_some(Event::LevelOvertaken));
+        let overtakes = group.partitions[..level]
+            .iter()
+            .any(|p| p.waiting().next().is_some());
+        group
+            .events
+            .extend(overtakes.then_some(Event::LevelOvertaken));
     }
 
     /// Returns whether a consumer will receive no more records.
@@ -1019,7 +1188,10 @@ impl Model {
     /// Returns whether a consumer has records in flight that it may settle only once it is closed.
     fn collects_records(&self, group: usize, member: usize) -> bool {
         let group = &self.groups[group];
-        let is_run = group.members.iter().any(|m| m.id == member && m.spec.driver == Driver::Run);
+        let is_run = group
+            .members
+            .iter()
+            .any(|m| m.id == member && m.spec.driver == Driver::Run);
         let mut in_flight = group.partitions.iter().flat_map(Progress::in_flight);
 
         !is_run && in_flight.any(|(_, delivery)| self.deliveries[delivery].member == member)
@@ -1030,7 +1202,9 @@ impl Model {
         let progress = &self.groups[group].partitions[partition];
         let in_flight = progress.in_flight();
         let is_undelivered = |offset: &u64| in_flight.iter().all(|(other, _)| other != offset);
-        let Some(first) = progress.unsettled().find(is_undelivered) else { return true };
+        let Some(first) = progress.unsettled().find(is_undelivered) else {
+            return true;
+        };
 
         self.groups[group].spec.upstream().any(|upstream| {
             let has_stopped = self.groups[upstream].readers(partition).next().is_none()
@@ -1043,8 +1217,15 @@ impl Model {
     pub(super) fn prefetch(&mut self, group: usize, member: usize) -> usize {
         let is_lossy = self.spec.drop_oldest || self.spec.max_age.is_some() || self.spec.is_durable;
         let group = &mut self.groups[group];
-        let GroupSpec { order, policy, lease, .. } = group.spec;
-        let MemberSpec { driver, prefetch, .. } = group.member(member).spec;
+        let GroupSpec {
+            order,
+            policy,
+            lease,
+            ..
+        } = group.spec;
+        let MemberSpec {
+            driver, prefetch, ..
+        } = group.member(member).spec;
         prefetch.unwrap_or(match driver {
             Driver::PushBatches => usize::MAX,
             _ if is_lossy && self.spec.max_bytes.is_some() => 1,
@@ -1070,7 +1251,9 @@ impl Model {
     /// Returns whether another member has records of a partition in flight.
     fn is_shared(&self, group: usize, member: usize, partition: usize) -> bool {
         let in_flight = self.groups[group].partitions[partition].in_flight();
-        in_flight.iter().any(|&(_, delivery)| self.deliveries[delivery].member != member)
+        in_flight
+            .iter()
+            .any(|&(_, delivery)| self.deliveries[delivery].member != member)
     }
 
     /// Does what a receive does before it delivers, but examines only the records below `end`.
@@ -1086,13 +1269,19 @@ impl Model {
         if self.groups[group].reads(member, partition) {
             self.examine_as_member(group, partition, end);
         }
-        let (spec, progress) = (self.groups[group].spec, &self.groups[group].partitions[partition]);
+        let (spec, progress) = (
+            self.groups[group].spec,
+            &self.groups[group].partitions[partition],
+        );
         let is_handing_over =
             spec.order == Order::Partition && self.is_shared(group, member, partition);
         if is_handing_over || !self.may_deliver(group, member, partition) {
             return None;
         }
-        let exhausted = progress.window.iter().filter(|(_, entry)| entry.state == State::Exhausted);
+        let exhausted = progress
+            .window
+            .iter()
+            .filter(|(_, entry)| entry.state == State::Exhausted);
         for offset in Vec::from_iter(exhausted.map(|(&offset, _)| offset)) {
             self.dead_letter(group, partition, offset, "LeaseExpired", false);
         }
@@ -1129,15 +1318,22 @@ impl Model {
         size: BatchSize,
     ) -> Option<usize> {
         let batch = self.prepare(group, member, partition, size, u64::MAX)?;
-        let (spec, is_shared) = (self.groups[group].spec, self.is_shared(group, member, partition));
+        let (spec, is_shared) = (
+            self.groups[group].spec,
+            self.is_shared(group, member, partition),
+        );
         let offsets = *batch.first()?..batch.last()? + 1;
         self.charge_level(group, member, partition, offsets.end - offsets.start);
-        let (delivery, driver) =
-            (self.deliveries.len(), self.groups[group].member(member).spec.driver);
+        let (delivery, driver) = (
+            self.deliveries.len(),
+            self.groups[group].member(member).spec.driver,
+        );
         if spec.after != 0 {
             self.note(Event::DeliveredToStage(driver));
         }
-        let Group { partitions, events, .. } = &mut self.groups[group];
+        let Group {
+            partitions, events, ..
+        } = &mut self.groups[group];
         let progress = &mut partitions[partition];
         let first_queued = progress.queue.front().copied();
         let attempts = Vec::from_iter(batch.into_iter().map(|offset| {
@@ -1176,7 +1372,10 @@ impl Model {
             covered: Vec::new(),
             is_finished: false,
         });
-        self.extend(delivery, spec.lease.map_or(u64::MAX, |lease| self.now + lease));
+        self.extend(
+            delivery,
+            spec.lease.map_or(u64::MAX, |lease| self.now + lease),
+        );
         Some(delivery)
     }
 
@@ -1190,12 +1389,18 @@ impl Model {
         first_retry: u64,
     ) -> Vec<u64> {
         let end = self.visible_end(group, partition);
-        let Group { spec, ref partitions, .. } = self.groups[group];
+        let Group {
+            spec,
+            ref partitions,
+            ..
+        } = self.groups[group];
         let offsets = partitions[partition].unsettled().take(spec.max_in_flight);
         let offsets = offsets.take_while(|&offset| offset < end);
         let offsets =
             Vec::from_iter(offsets.map(|at| (at, self.is_withheld(group, partition, at))));
-        let Group { partitions, events, .. } = &mut self.groups[group];
+        let Group {
+            partitions, events, ..
+        } = &mut self.groups[group];
         let (progress, log) = (&mut partitions[partition], &self.logs[partition]);
         let max_page_len = if self.spec.single_producer { 1024 } else { 256 };
         let page_len = self.spec.capacity.next_power_of_two().min(max_page_len);
@@ -1203,7 +1408,9 @@ impl Model {
         for (offset, is_withheld) in offsets {
             let Entry { state, failures } =
                 progress.window.get(&offset).copied().unwrap_or_default();
-            let key = log.records[offset as usize].key.filter(|_| spec.order == Order::Key);
+            let key = log.records[offset as usize]
+                .key
+                .filter(|_| spec.order == Order::Key);
             let is_key_busy = key.is_some_and(|key| busy_keys.contains(&key));
             busy_keys.extend(key.filter(|_| !is_key_busy));
             events.extend(is_key_busy.then_some(Event::WaitedForKey));
@@ -1214,7 +1421,10 @@ impl Model {
             };
             let is_alone = failures > 0 && spec.max_attempts.is_some();
             let is_eligible = is_ready && !is_key_busy;
-            if batch.last().is_some_and(|last| last + 1 != offset || !is_eligible || is_alone) {
+            if batch
+                .last()
+                .is_some_and(|last| last + 1 != offset || !is_eligible || is_alone)
+            {
                 break;
             }
             if is_withheld && (is_eligible || !progress.window.contains_key(&offset)) {
@@ -1242,13 +1452,21 @@ impl Model {
     /// Moves a delivery's deadline to at least `deadline`. In partition order, all records in
     /// flight share the latest deadline (B-8).
     fn extend(&mut self, id: usize, deadline: u64) {
-        let Delivery { group, partition, .. } = self.deliveries[id];
-        let Group { spec, partitions, .. } = &self.groups[group];
+        let Delivery {
+            group, partition, ..
+        } = self.deliveries[id];
+        let Group {
+            spec, partitions, ..
+        } = &self.groups[group];
         let mut affected = partitions[partition].in_flight();
         affected.retain(|&(_, other)| other == id || spec.order == Order::Partition);
-        let deadlines = affected.iter().map(|&(_, other)| self.deliveries[other].deadline);
+        let deadlines = affected
+            .iter()
+            .map(|&(_, other)| self.deliveries[other].deadline);
         let deadline = deadlines.fold(deadline, u64::max);
-        affected.into_iter().for_each(|(_, other)| self.deliveries[other].deadline = deadline);
+        affected
+            .into_iter()
+            .for_each(|(_, other)| self.deliveries[other].deadline = deadline);
     }
 
     fn dead_letter(
@@ -1261,7 +1479,10 @@ impl Model {
     ) {
         let group = &mut self.groups[group];
         let progress = &mut group.partitions[partition];
-        let entry = progress.window.remove(&offset).expect("the record is in the window");
+        let entry = progress
+            .window
+            .remove(&offset)
+            .expect("the record is in the window");
         let age = self.now - self.logs[partition].records[offset as usize].time;
         let is_kept = group.spec.keeps_copies() && self.spec.max_age.is_none_or(|max| age <= max);
         group.events.insert(Event::DeadLettered);
@@ -1283,17 +1504,31 @@ impl Model {
 
     /// Returns the offsets that are still in flight with a delivery.
     pub(super) fn live(&self, id: usize) -> Vec<u64> {
-        let Delivery { group, partition, .. } = self.deliveries[id];
-        let in_flight = self.groups[group].partitions[partition].in_flight().into_iter();
-        in_flight.filter(|&(_, delivery)| delivery == id).map(|(offset, _)| offset).collect()
+        let Delivery {
+            group, partition, ..
+        } = self.deliveries[id];
+        let in_flight = self.groups[group].partitions[partition]
+            .in_flight()
+            .into_iter();
+        in_flight
+            .filter(|&(_, delivery)| delivery == id)
+            .map(|(offset, _)| offset)
+            .collect()
     }
 
     /// Changes the entries of `offsets`, which are in flight with one delivery.
     fn apply(&mut self, id: usize, offsets: &[u64], verdict: Verdict) {
-        let Delivery { group, partition, is_borrowed, .. } = self.deliveries[id];
+        let Delivery {
+            group,
+            partition,
+            is_borrowed,
+            ..
+        } = self.deliveries[id];
         let spec = self.groups[group].spec;
         for &offset in offsets {
-            let Group { partitions, events, .. } = &mut self.groups[group];
+            let Group {
+                partitions, events, ..
+            } = &mut self.groups[group];
             let progress = &mut partitions[partition];
             if offset > progress.committed() || !progress.unreported.is_empty() {
                 progress.settled_early.insert(offset);
@@ -1317,7 +1552,9 @@ impl Model {
                             Fault::RetryAfter(delay) => delay,
                             _ => spec.backoff * u64::from(entry.failures),
                         };
-                        entry.state = State::Backoff { due: self.now + delay };
+                        entry.state = State::Backoff {
+                            due: self.now + delay,
+                        };
                         progress.counters.retried += 1;
                     } else if kind == "LeaseExpired" {
                         entry.state = State::Exhausted;
@@ -1356,7 +1593,10 @@ impl Model {
             return Err(Unsettled::Fenced);
         }
         let Delivery { group, member, .. } = self.deliveries[id];
-        let member = self.groups[group].members.iter_mut().find(|other| other.id == member);
+        let member = self.groups[group]
+            .members
+            .iter_mut()
+            .find(|other| other.id == member);
         if let (Verdict::Extend(by), Some(member)) = (verdict, member) {
             member.poll_deadline = member.poll_deadline.max(self.now + by);
         }
@@ -1375,20 +1615,26 @@ impl Model {
         if !delivery.offsets.contains(&last) {
             return Err(Unsettled::NotInFlight);
         }
-        let chosen: Vec<_> = live.iter().copied().filter(|&at| first <= at && at <= last).collect();
+        let chosen: Vec<_> = live
+            .iter()
+            .copied()
+            .filter(|&at| first <= at && at <= last)
+            .collect();
         if !chosen.is_empty() {
             self.settle_live(id, &chosen, verdict);
             return Ok(());
         }
         let is_fenced = live.is_empty() && !delivery.is_finished;
         let is_after_nack = delivery.first_nack.is_some_and(|nack| nack < last);
-        Err(if !delivery.settled.contains(&last) && !delivery.covered.contains(&last) {
-            Unsettled::Fenced
-        } else if is_fenced || is_after_nack {
-            Unsettled::Either
-        } else {
-            Unsettled::NotInFlight
-        })
+        Err(
+            if !delivery.settled.contains(&last) && !delivery.covered.contains(&last) {
+                Unsettled::Fenced
+            } else if is_fenced || is_after_nack {
+                Unsettled::Either
+            } else {
+                Unsettled::NotInFlight
+            },
+        )
     }
 
     /// Does what `Consumer::ack_through` does.
@@ -1436,7 +1682,11 @@ impl Model {
         let mut assignments = Vec::new();
 
         for (index, group) in self.groups.iter().enumerate() {
-            for member in group.members.iter().filter(|member| member.spec.driver.is_push()) {
+            for member in group
+                .members
+                .iter()
+                .filter(|member| member.spec.driver.is_push())
+            {
                 assignments.push((index, member.id, group.partitions_of(member.id)));
             }
         }
@@ -1445,7 +1695,11 @@ impl Model {
 
     /// Stalls the members that have missed their poll deadlines, and expires the leases.
     fn apply_deadlines(&mut self) {
-        for group in self.groups.iter_mut().filter(|group| !group.deleted && !self.closed) {
+        for group in self
+            .groups
+            .iter_mut()
+            .filter(|group| !group.deleted && !self.closed)
+        {
             if group.spec.order == Order::Partition && group.members.len() > 1 {
                 for member in &mut group.members {
                     let has_deadline = !member.spec.driver.is_push() || member.outlasts_seek;
@@ -1456,8 +1710,12 @@ impl Model {
         for group in 0..self.groups.len() {
             for partition in 0..self.spec.partitions {
                 for (_, id) in self.groups[group].partitions[partition].in_flight() {
-                    let (live, Delivery { member, deadline, .. }) =
-                        (self.live(id), &self.deliveries[id]);
+                    let (
+                        live,
+                        Delivery {
+                            member, deadline, ..
+                        },
+                    ) = (self.live(id), &self.deliveries[id]);
                     if *deadline <= self.now && !live.is_empty() {
                         let group = &mut self.groups[group];
                         group.member(*member).stalled = group.spec.order == Order::Partition;

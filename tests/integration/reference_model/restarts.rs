@@ -25,9 +25,16 @@ pub(super) struct Storage {
 
 impl Storage {
     pub(super) fn new(seed: u64, calls: &Calls, drops: &Drops) -> Self {
-        let codec =
-            PayloadCodec { calls: calls.clone(), drops: drops.clone(), scripts: Arc::default() };
-        Self { seed, disk: SimulatedDisk::new(seed), codec }
+        let codec = PayloadCodec {
+            calls: calls.clone(),
+            drops: drops.clone(),
+            scripts: Arc::default(),
+        };
+        Self {
+            seed,
+            disk: SimulatedDisk::new(seed),
+            codec,
+        }
     }
 
     pub(super) fn open(&self) -> Simulator {
@@ -51,7 +58,9 @@ pub(super) struct PayloadCodec {
 
 impl Codec<Payload> for PayloadCodec {
     fn encode(&self, value: &Payload, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
-        self.calls.push(Call::Encode { payload: value.id() });
+        self.calls.push(Call::Encode {
+            payload: value.id(),
+        });
         self.scripts.lock().unwrap().insert(value.id, value.script);
 
         buffer.extend(value.id.to_le_bytes());
@@ -73,7 +82,11 @@ impl Harness {
     pub(super) fn check_idle_writer(&self) {
         if self.model.spec.is_durable {
             for log in &self.model.logs {
-                assert_eq!(log.stored_end, log.end(), "the writer is idle although it has records");
+                assert_eq!(
+                    log.stored_end,
+                    log.end(),
+                    "the writer is idle although it has records"
+                );
             }
         }
     }
@@ -90,7 +103,10 @@ impl Harness {
 
         // Cutting the power shows whether the close or the flush has synced everything. It also
         // keeps the destructors below from storing the records that they nack.
-        let storage = self.storage.as_mut().expect("only a durable topic restarts");
+        let storage = self
+            .storage
+            .as_mut()
+            .expect("only a durable topic restarts");
         storage.disk = storage.disk.restart();
 
         self.members.clear();

@@ -25,13 +25,17 @@ impl Wildcard {
         let (sender, groups) = channel();
         let on_group = move |group| sender.send(group).map_err(|_| Error::Closed);
         let subscription = broker.group_matching(MATCHING[choice], &name, config, on_group)?;
-        broker.subscribe_matching::<Payload>(NOT_MATCHING[choice], |_| Ok(())).unwrap();
+        broker
+            .subscribe_matching::<Payload>(NOT_MATCHING[choice], |_| Ok(()))
+            .unwrap();
         Ok(Self(subscription, groups))
     }
 
     /// Subscribes for the scenario's first group before the topic exists, if the scenario says so.
     pub(super) fn before_topic(broker: &Broker, scenario: &Scenario) -> Option<Self> {
-        let Operation::CreateGroup(spec) = scenario.steps.first()?.operation else { return None };
+        let Operation::CreateGroup(spec) = scenario.steps.first()?.operation else {
+            return None;
+        };
         let is_plain = !spec.selects() && spec.after == 0;
         let applies = scenario.topic.wildcards & 3 == 3
             && is_plain
@@ -61,7 +65,10 @@ impl Harness {
             return self.topic.group(&format!("g{index}"), config);
         }
         if !self.wildcards.contains_key(&index) {
-            self.wildcards.insert(index, Wildcard::new(self.simulator.broker(), index, config)?);
+            self.wildcards.insert(
+                index,
+                Wildcard::new(self.simulator.broker(), index, config)?,
+            );
         }
         let mut groups = Vec::from_iter(self.wildcards[&index].1.try_iter());
         assert_eq!(groups.len(), 1, "the callback must run once for the topic");
@@ -70,7 +77,9 @@ impl Harness {
 
     /// Stops the wildcard of a group, if it has one. That must delete the group.
     pub(super) fn stop_wildcard(&mut self, group: usize) -> bool {
-        let Some(Wildcard(subscription, _)) = self.wildcards.get(&group) else { return false };
+        let Some(Wildcard(subscription, _)) = self.wildcards.get(&group) else {
+            return false;
+        };
         let groups = subscription.stats().len();
         subscription.stop().unwrap();
         assert_eq!(subscription.stats().len(), groups);
@@ -78,8 +87,14 @@ impl Harness {
     }
 
     pub(super) fn check_wildcards(&mut self) {
-        let Some(first) = self.model.groups.first_mut() else { return };
-        first.events.extend(self.wildcards.contains_key(&0).then_some(Event::MatchedPattern));
+        let Some(first) = self.model.groups.first_mut() else {
+            return;
+        };
+        first.events.extend(
+            self.wildcards
+                .contains_key(&0)
+                .then_some(Event::MatchedPattern),
+        );
         for (&index, Wildcard(subscription, _)) in &self.wildcards {
             // A subscription that has stopped keeps the stats that it had then.
             if !self.model.groups[index].deleted {
@@ -97,14 +112,20 @@ impl Harness {
 
         // A member can be woken at the same time as the timer that gives it another level. Either
         // may run first, and only a member with several levels is charged for a batch.
-        if state.former_partitions.take().is_some_and(|former| former.contains(&partition)) {
+        if state
+            .former_partitions
+            .take()
+            .is_some_and(|former| former.contains(&partition))
+        {
             state.has_unknown_levels = true;
         }
         if state.has_unknown_levels {
             return;
         }
 
-        let Some(levels) = self.model.levels_in_order(group, member) else { return };
+        let Some(levels) = self.model.levels_in_order(group, member) else {
+            return;
+        };
         for level in levels.into_iter().take_while(|&level| level != partition) {
             let competes = match driver {
                 Driver::PushPerPartition => false,
@@ -112,8 +133,12 @@ impl Harness {
             };
             if competes {
                 let missed =
-                    self.model.acquire(group, member, level, BatchSize { max: 1, actual: 0 });
-                assert_eq!(missed, None, "{member} must read level {level} before {partition}");
+                    self.model
+                        .acquire(group, member, level, BatchSize { max: 1, actual: 0 });
+                assert_eq!(
+                    missed, None,
+                    "{member} must read level {level} before {partition}"
+                );
             }
         }
     }

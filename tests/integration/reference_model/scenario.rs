@@ -18,8 +18,12 @@ const HOUR: u64 = 3_600_000;
 
 pub(super) const ORDERS: [Order; 3] = [Order::Partition, Order::Shared, Order::Key];
 const WEIGHTS: [[u32; 3]; 4] = [[1, 1, 1], [3, 2, 1], [1, 4, 2], [9, 1, 3]];
-pub(super) const POLICIES: [Option<Policy>; 4] =
-    [None, Some(Policy::Block), Some(Policy::DropOldest), Some(Policy::DropNewest)];
+pub(super) const POLICIES: [Option<Policy>; 4] = [
+    None,
+    Some(Policy::Block),
+    Some(Policy::DropOldest),
+    Some(Policy::DropNewest),
+];
 pub(super) const DRIVERS: [Driver; 7] = [
     Driver::Pull,
     Driver::PushRecords,
@@ -49,7 +53,13 @@ impl Combination {
                 for has_lease in [false, true] {
                     for driver in DRIVERS {
                         for capacity in [Some(1), Some(2), Some(3), None] {
-                            all.push(Self { order, policy, has_lease, driver, capacity });
+                            all.push(Self {
+                                order,
+                                policy,
+                                has_lease,
+                                driver,
+                                capacity,
+                            });
                         }
                     }
                 }
@@ -197,7 +207,10 @@ pub(super) enum Driver {
 
 impl Driver {
     pub(super) fn is_push(self) -> bool {
-        matches!(self, Self::PushRecords | Self::PushBatches | Self::PushPerPartition)
+        matches!(
+            self,
+            Self::PushRecords | Self::PushBatches | Self::PushPerPartition
+        )
     }
 
     pub(super) fn is_async(self) -> bool {
@@ -208,12 +221,20 @@ impl Driver {
 impl MemberSpec {
     /// Returns the number of handlers that an async member runs at once.
     pub(super) fn concurrency(&self) -> usize {
-        if self.driver == Driver::Run { self.prefetch.unwrap_or(8) } else { 1 }
+        if self.driver == Driver::Run {
+            self.prefetch.unwrap_or(8)
+        } else {
+            1
+        }
     }
 
     /// Returns the number of records that an async member acquires at once.
     pub(super) fn max_batch(&self) -> usize {
-        if self.driver == Driver::RecvAsync { self.prefetch.unwrap_or(usize::MAX) } else { 1 }
+        if self.driver == Driver::RecvAsync {
+            self.prefetch.unwrap_or(usize::MAX)
+        } else {
+            1
+        }
     }
 }
 
@@ -260,7 +281,11 @@ pub(super) struct Step {
 impl Step {
     /// Returns a step that skips nothing.
     pub(super) fn new(operation: Operation) -> Self {
-        Self { operation, skips_stats: false, skips_polls: false }
+        Self {
+            operation,
+            skips_stats: false,
+            skips_polls: false,
+        }
     }
 }
 
@@ -355,7 +380,9 @@ impl Scenario {
         let partitions = *u.choose(&[1, 1, 1, 2, 3])?;
         let mut topic = TopicSpec {
             partitions,
-            capacity: combination.capacity.unwrap_or(*u.choose(&[4, 7, 8, 8, 20, 20, 300])?),
+            capacity: combination
+                .capacity
+                .unwrap_or(*u.choose(&[4, 7, 8, 8, 20, 20, 300])?),
             drop_oldest: chance(u, 3)? && combination.policy != Some(Policy::Block),
             retention: *u.choose(&[Recent, Backlog, Unacked])?,
             max_age: *u.choose(&[None, None, None, None, Some(2), Some(9)])?,
@@ -364,7 +391,10 @@ impl Scenario {
             has_keys: !chance(u, 2)? || partitions > 1 || combination.order == Order::Key,
             max_bytes: None,
             delay_capacity: None,
-            weights: WEIGHTS.get(usize::from(setup[1][14] % 8)).copied().filter(|_| partitions > 1),
+            weights: WEIGHTS
+                .get(usize::from(setup[1][14] % 8))
+                .copied()
+                .filter(|_| partitions > 1),
             wildcards: setup[1][13],
             has_exclusions: false,
             max_wait: None,
@@ -390,7 +420,13 @@ impl Scenario {
 
         let mut steps = Vec::new();
         if !chance(u, 16)? {
-            let Combination { order, policy, has_lease, driver, .. } = combination;
+            let Combination {
+                order,
+                policy,
+                has_lease,
+                driver,
+                ..
+            } = combination;
             let group = with_selection(more, &topic, group(u, &topic, order, policy, has_lease)?)?;
             let mut first = vec![Operation::CreateGroup(group), join(u, 0, driver, None)?];
             if chance(u, 2)? {
@@ -404,7 +440,11 @@ impl Scenario {
         for chunk in bytes.chunks(size_of::<Chunk>()) {
             let u = &mut Unstructured::new(chunk);
             let operation = operation(u, &topic, combination.driver)?;
-            steps.push(Step { operation, skips_stats: !chance(u, 3)?, skips_polls: chance(u, 4)? });
+            steps.push(Step {
+                operation,
+                skips_stats: !chance(u, 3)?,
+                skips_polls: chance(u, 4)?,
+            });
         }
         Ok(Self {
             seed: setup[1][15].into(),
@@ -426,20 +466,32 @@ fn index(u: &mut Unstructured<'_>) -> Result<usize> {
 
 /// Returns a partition, which occasionally does not exist.
 fn partition(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<usize> {
-    Ok(if chance(u, 32)? { topic.partitions } else { index(u)? % topic.partitions })
+    Ok(if chance(u, 32)? {
+        topic.partitions
+    } else {
+        index(u)? % topic.partitions
+    })
 }
 
 fn start(u: &mut Unstructured<'_>) -> Result<StartAt> {
     let n: u64 = u.int_in_range(0..=39)?;
     let time = StartAt::Time(Timestamp::from_nanos(n * 1_000_000));
     let (earliest, latest) = (StartAt::Earliest, StartAt::Latest);
-    u.choose(&[earliest, earliest, latest, StartAt::Offset(n), StartAt::LastN(n % 5), time])
-        .copied()
+    u.choose(&[
+        earliest,
+        earliest,
+        latest,
+        StartAt::Offset(n),
+        StartAt::LastN(n % 5),
+        time,
+    ])
+    .copied()
 }
 
 fn fault(u: &mut Unstructured<'_>) -> Result<Fault> {
     use Fault::{Reject, Retry, RetryAfter};
-    u.choose(&[Retry, Retry, Retry, RetryAfter(0), RetryAfter(3), Reject]).copied()
+    u.choose(&[Retry, Retry, Retry, RetryAfter(0), RetryAfter(3), Reject])
+        .copied()
 }
 
 fn script(u: &mut Unstructured<'_>) -> Result<Script> {
@@ -461,7 +513,11 @@ fn group(
 ) -> Result<GroupSpec> {
     let largest = (topic.capacity as usize - 1).max(1);
     Ok(GroupSpec {
-        start: if policy == Some(Policy::DropNewest) { StartAt::Latest } else { start(u)? },
+        start: if policy == Some(Policy::DropNewest) {
+            StartAt::Latest
+        } else {
+            start(u)?
+        },
         order,
         policy,
         capacity: largest.min(*u.choose(&[1, 2, 3, 5, largest, largest])?),
@@ -495,7 +551,16 @@ fn with_selection(
     }
 
     let choice: u8 = u.arbitrary()?;
-    let filters = [None, None, None, Some(0), Some(0x10), Some(0x55), Some(0xb7), Some(0xff)];
+    let filters = [
+        None,
+        None,
+        None,
+        Some(0),
+        Some(0x10),
+        Some(0x55),
+        Some(0xb7),
+        Some(0xff),
+    ];
 
     // A record in flight cannot be replaced. If its lease expires just when a delayed record is
     // due, the model cannot tell which of the two has happened first.
@@ -517,7 +582,11 @@ fn with_selection(
         filter = filter.or(Some(0xff));
     }
 
-    Ok(GroupSpec { filter, conflates, ..spec })
+    Ok(GroupSpec {
+        filter,
+        conflates,
+        ..spec
+    })
 }
 
 /// Returns the operations that create up to two stages after the first group, each with a member.
@@ -525,7 +594,14 @@ fn stages(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Result
     let mut operations = Vec::new();
     let graph = *u.choose(&[&[][..], &[1], &[1], &[1, 2], &[1, 2], &[1, 3], &[0, 3]])?;
     for (index, &after) in (1..).zip(graph) {
-        let policies = [None, None, None, None, Some(Policy::Block), Some(Policy::DropOldest)];
+        let policies = [
+            None,
+            None,
+            None,
+            None,
+            Some(Policy::Block),
+            Some(Policy::DropOldest),
+        ];
         let (order, policy, has_lease) =
             (*u.choose(&ORDERS)?, *u.choose(&policies)?, chance(u, 2)?);
         let spec = group(u, topic, order, policy, has_lease)?;
@@ -546,10 +622,22 @@ fn any_group(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<GroupSpec> {
     }
     Ok(match u.int_in_range(0..=7)? {
         0..=3 => spec,
-        4 => GroupSpec { capacity: 0, ..spec },
-        5 => GroupSpec { capacity: topic.capacity as usize, ..spec },
-        6 => GroupSpec { start: start(u)?, ..spec },
-        _ => GroupSpec { custom_copy: true, ..spec },
+        4 => GroupSpec {
+            capacity: 0,
+            ..spec
+        },
+        5 => GroupSpec {
+            capacity: topic.capacity as usize,
+            ..spec
+        },
+        6 => GroupSpec {
+            start: start(u)?,
+            ..spec
+        },
+        _ => GroupSpec {
+            custom_copy: true,
+            ..spec
+        },
     })
 }
 
@@ -560,7 +648,14 @@ fn join(
     fixed_partition: Option<usize>,
 ) -> Result<Operation> {
     let prefetch = *u.choose(&[None, None, None, Some(1), Some(2), Some(3)])?;
-    Ok(Operation::Join { group, spec: MemberSpec { driver, fixed_partition, prefetch } })
+    Ok(Operation::Join {
+        group,
+        spec: MemberSpec {
+            driver,
+            fixed_partition,
+            prefetch,
+        },
+    })
 }
 
 fn settle(u: &mut Unstructured<'_>) -> Result<Settle> {
@@ -584,17 +679,33 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         1..=20 | 35..=45 if topic.delay_capacity.is_some() => {
             // The model can tell the partition only of a record that has a key.
             let script = script(u)?;
-            let script = Script { key: script.key.or(Some(3)), ..script };
-            Operation::PublishDelayed { delay: *u.choose(&[-2, 0, 1, 1, 2, 3, 7])?, script }
+            let script = Script {
+                key: script.key.or(Some(3)),
+                ..script
+            };
+            Operation::PublishDelayed {
+                delay: *u.choose(&[-2, 0, 1, 1, 2, 3, 7])?,
+                script,
+            }
         }
-        0..=34 => Operation::Publish { partition: partition(u, topic)?, script: script(u)? },
+        0..=34 => Operation::Publish {
+            partition: partition(u, topic)?,
+            script: script(u)?,
+        },
         35..=59 => {
             // The longest batch laps the ring several times, if no group applies backpressure.
             let (long, laps) = (topic.capacity / 2 + 7, topic.capacity.min(130) * 9);
             let len = *u.choose(&[0, 2, 2, 2, 3, 3, 3, 5, 5, 8, long, laps])?;
-            Operation::PublishBatch { len, keys: *u.choose(&[1, 2, 3, 7])?, script: script(u)? }
+            Operation::PublishBatch {
+                len,
+                keys: *u.choose(&[1, 2, 3, 7])?,
+                script: script(u)?,
+            }
         }
-        60..=67 => Operation::Wait { member: index(u)?, max: *u.choose(&[1, 2, 4, usize::MAX])? },
+        60..=67 => Operation::Wait {
+            member: index(u)?,
+            max: *u.choose(&[1, 2, 4, usize::MAX])?,
+        },
         68..=69 => Operation::Cancel { waiter: index(u)? },
         70..=129 => Operation::Receive {
             member: index(u)?,
@@ -606,8 +717,13 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
                 _ => Some(settle(u)?),
             },
         },
-        130..=133 if topic.is_durable => Operation::Restart { closes: !chance(u, 3)? },
-        130..=199 => Operation::Settle { delivery: index(u)?, call: settle(u)? },
+        130..=133 if topic.is_durable => Operation::Restart {
+            closes: !chance(u, 3)?,
+        },
+        130..=199 => Operation::Settle {
+            delivery: index(u)?,
+            call: settle(u)?,
+        },
         200..=219 => Operation::Advance(*u.choose(&[1, 1, 2, 4])?),
         220..=225 => Operation::AckThrough {
             member: index(u)?,
@@ -616,21 +732,30 @@ fn operation(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Res
         },
         226..=232 => {
             let drivers = [Driver::Pull, Driver::Pull, driver, *u.choose(&DRIVERS)?];
-            let fixed = if chance(u, 5)? { Some(partition(u, topic)?) } else { None };
+            let fixed = if chance(u, 5)? {
+                Some(partition(u, topic)?)
+            } else {
+                None
+            };
             let (group, driver) = (index(u)?, *u.choose(&drivers)?);
             join(u, group, driver, fixed)?
         }
         233..=236 => Operation::Leave { member: index(u)? },
-        237..=241 => {
-            Operation::Seek { group: index(u)?, partition: partition(u, topic)?, to: start(u)? }
-        }
+        237..=241 => Operation::Seek {
+            group: index(u)?,
+            partition: partition(u, topic)?,
+            to: start(u)?,
+        },
         242..=244 => Operation::Commit {
             group: index(u)?,
             partition: partition(u, topic)?,
             is_stale: chance(u, 4)?,
             back: u.int_in_range(0..=5)?,
         },
-        245..=250 => Operation::SetPaused { group: index(u)?, paused: chance(u, 4)? },
+        245..=250 => Operation::SetPaused {
+            group: index(u)?,
+            paused: chance(u, 4)?,
+        },
         251..=253 => Operation::CreateGroup(any_group(u, topic)?),
         // A closed broker cannot read from the disk, so a durable topic closes only to restart.
         254..=255 if !topic.is_durable && chance(u, 4)? => Operation::Close,

@@ -14,11 +14,21 @@ use super::{Call, Calls, Harness, Payload};
 
 impl Calls {
     pub(super) fn push_upstream_limits(&self) {
-        let Some((group, ref upstream)) = self.stage else { return };
+        let Some((group, ref upstream)) = self.stage else {
+            return;
+        };
         let stats = Vec::from_iter(upstream.iter().map(|group| group.stats().partitions));
         for partition in 0..stats[0].len() {
-            let end = stats.iter().map(|stats| stats[partition].committed).min().unwrap();
-            self.list.lock().unwrap().push(Call::UpstreamLimit { group, partition, end });
+            let end = stats
+                .iter()
+                .map(|stats| stats[partition].committed)
+                .min()
+                .unwrap();
+            self.list.lock().unwrap().push(Call::UpstreamLimit {
+                group,
+                partition,
+                end,
+            });
         }
     }
 }
@@ -27,8 +37,14 @@ impl Harness {
     /// Returns the list of calls for a member of a group.
     pub(super) fn calls_of(&self, group: usize) -> Calls {
         let spec = self.model.groups[group].spec;
-        let upstream = spec.upstream().map(|index| self.groups[index].clone()).collect();
-        Calls { stage: (spec.after != 0).then_some((group, upstream)), ..self.calls.clone() }
+        let upstream = spec
+            .upstream()
+            .map(|index| self.groups[index].clone())
+            .collect();
+        Calls {
+            stage: (spec.after != 0).then_some((group, upstream)),
+            ..self.calls.clone()
+        }
     }
 
     /// Adds the upstream groups, the filter and conflation to the settings of the next group.
@@ -41,17 +57,26 @@ impl Harness {
         if spec.filter.is_some() {
             let (group, calls) = (self.groups.len(), self.calls.clone());
             config = config.filter(move |payload| {
-                calls.push(Call::Filter { group, payload: payload.id() });
+                calls.push(Call::Filter {
+                    group,
+                    payload: payload.id(),
+                });
                 spec.accepts(payload.id)
             });
         }
-        if spec.conflates { config.conflate() } else { config }
+        if spec.conflates {
+            config.conflate()
+        } else {
+            config
+        }
     }
 
     pub(super) fn replay_filter(&mut self, group: usize, payload: usize) {
         // A publisher calls the filter to exempt its own record, which examines nothing. The model
         // may or may not have appended that record by now.
-        let Some((partition, offset)) = self.model.position_of(payload) else { return };
+        let Some((partition, offset)) = self.model.position_of(payload) else {
+            return;
+        };
         if self.model.groups[group].exempted.remove(&payload) {
             return;
         }
@@ -86,16 +111,28 @@ impl Harness {
 
     /// Returns whether a push or async member is free to ask for records of a partition.
     fn is_asking(&mut self, group: usize, member: usize, partition: usize) -> bool {
-        match self.model.groups[group].member(member).spec.driver.is_async() {
+        match self.model.groups[group]
+            .member(member)
+            .spec
+            .driver
+            .is_async()
+        {
             true => self.may_start(group, member, partition),
-            false => self.running.iter().all(|&(id, _)| self.model.deliveries[id].member != member),
+            false => self
+                .running
+                .iter()
+                .all(|&(id, _)| self.model.deliveries[id].member != member),
         }
     }
 
     /// Returns the most records in a batch that a push or async member has reported. A stage's
     /// batch can be shorter than in the model, if the model has caught up further than the broker.
     pub(super) fn batch_limit(&self, group: usize, max: usize, actual: usize) -> usize {
-        if self.model.groups[group].spec.after == 0 { max } else { max.min(actual) }
+        if self.model.groups[group].spec.after == 0 {
+            max
+        } else {
+            max.min(actual)
+        }
     }
 
     /// Repeats all empty receives that a stage can have waited for.

@@ -15,14 +15,23 @@ impl Group {
         let progress = &self.partitions[partition];
         let committed = progress.committed();
 
-        let first_lost = progress.unreported.iter().copied().min().unwrap_or(committed);
+        let first_lost = progress
+            .unreported
+            .iter()
+            .copied()
+            .min()
+            .unwrap_or(committed);
         if self.spec.policy != Some(Policy::DropOldest) || first_lost >= committed {
             return committed..=committed;
         }
 
         // A drop-oldest group resumes before a gap that it has not reported, so that it finds the
         // gap again. The offset is exact only if the gap is directly before the committed offset.
-        let is_adjacent = progress.unreported.iter().copied().eq(first_lost..committed);
+        let is_adjacent = progress
+            .unreported
+            .iter()
+            .copied()
+            .eq(first_lost..committed);
         first_lost..=if is_adjacent { first_lost } else { committed }
     }
 }
@@ -50,7 +59,9 @@ impl Model {
         }
 
         for index in self.live_indices() {
-            let Group { spec, partitions, .. } = &self.groups[index];
+            let Group {
+                spec, partitions, ..
+            } = &self.groups[index];
             let queued = partitions[partition].queue.len();
             if spec.policy == Some(Policy::Block) && queued >= spec.capacity {
                 full.push((Some(index), spec.capacity as u64));
@@ -67,7 +78,11 @@ impl Model {
             evicted_end: log.end(),
             ..Log::default()
         };
-        Self { now: self.now, logs: self.logs.iter().map(reopen).collect(), ..Self::new(self.spec) }
+        Self {
+            now: self.now,
+            logs: self.logs.iter().map(reopen).collect(),
+            ..Self::new(self.spec)
+        }
     }
 
     /// Gives a group that has just been declared the stored state of `old`. `offsets` are those at
@@ -82,13 +97,25 @@ impl Model {
 
         for (partition, &start) in offsets.iter().enumerate() {
             let allowed = old.resume_offsets(partition);
-            assert!(allowed.contains(&start), "group {index} resumes at {start}, not {allowed:?}");
+            assert!(
+                allowed.contains(&start),
+                "group {index} resumes at {start}, not {allowed:?}"
+            );
 
             let end = self.logs[partition].end();
             let queue = (start..end).collect();
-            let withheld = old.partitions[partition].withheld.range(..start).copied().collect();
-            group.partitions[partition] =
-                Progress { start, end, queue, withheld, ..Progress::default() };
+            let withheld = old.partitions[partition]
+                .withheld
+                .range(..start)
+                .copied()
+                .collect();
+            group.partitions[partition] = Progress {
+                start,
+                end,
+                queue,
+                withheld,
+                ..Progress::default()
+            };
 
             if 0 < start && start < end {
                 group.events.insert(Event::Resumed);

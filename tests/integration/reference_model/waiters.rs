@@ -101,10 +101,18 @@ pub(super) struct WaitingConsumer {
 impl Harness {
     /// Begins a publish that may wait. Returns `true` if it has succeeded at once.
     pub(super) fn start_publish(&mut self, partition: usize, payload: Payload) -> bool {
-        let record = Stored { payload: payload.id, time: self.model.now, key: payload.script.key };
+        let record = Stored {
+            payload: payload.id,
+            time: self.model.now,
+            key: payload.script.key,
+        };
 
         let spec = self.model.spec;
-        let max_publishers = if spec.single_producer { 1 } else { MAX_PUBLISHERS };
+        let max_publishers = if spec.single_producer {
+            1
+        } else {
+            MAX_PUBLISHERS
+        };
         if self.publishers.len() == max_publishers {
             self.cancel_publisher(0);
         }
@@ -138,7 +146,13 @@ impl Harness {
 
     /// Polls a publisher, and keeps it if it is pending. Returns `true` if it has succeeded.
     fn poll_publisher(&mut self, mut publisher: WaitingPublisher) -> bool {
-        let WaitingPublisher { partition, record, deadline, has_waited, .. } = publisher;
+        let WaitingPublisher {
+            partition,
+            record,
+            deadline,
+            has_waited,
+            ..
+        } = publisher;
         let expected = if self.model.now >= deadline {
             Poll::Ready(self.model.publish(partition, record))
         } else {
@@ -158,17 +172,24 @@ impl Harness {
             // and a poll inside a push handler can report that this handler would deadlock.
             thread::scope(|scope| scope.spawn(|| poll(future, woken)).join().unwrap())
         });
-        assert_eq!(actual.map_ok(|position| position.offset).map_err(refusal), expected);
+        assert_eq!(
+            actual.map_ok(|position| position.offset).map_err(refusal),
+            expected
+        );
 
         let Poll::Ready(result) = expected else {
             self.model.logs[partition].blocked += u64::from(!has_waited);
-            self.publishers.push(WaitingPublisher { has_waited: true, ..publisher });
+            self.publishers.push(WaitingPublisher {
+                has_waited: true,
+                ..publisher
+            });
             return false;
         };
 
         self.producer = publisher.into_producer();
         if has_waited {
-            self.model.note(result.map_or_else(Event::PublisherFailed, |_| Event::PublisherWoken));
+            self.model
+                .note(result.map_or_else(Event::PublisherFailed, |_| Event::PublisherWoken));
         }
         result.is_ok()
     }
@@ -179,7 +200,9 @@ impl Harness {
 
     /// Polls a publisher that has been woken, unless the model cannot predict the effect.
     fn resume_publisher(&mut self, index: usize) {
-        let WaitingPublisher { partition, record, .. } = self.publishers[index];
+        let WaitingPublisher {
+            partition, record, ..
+        } = self.publishers[index];
 
         // A record has the time at which its publish began. The model does not know when the broker
         // notices the age of one that is too old already, or is older than the one before it.
@@ -207,12 +230,19 @@ impl Harness {
         }
 
         let Member { group, id, handle } = self.members.remove(member);
-        let Handle::Idle(consumer) = handle else { unreachable!() };
+        let Handle::Idle(consumer) = handle else {
+            unreachable!()
+        };
 
         let future = PendingReceive::new(MutBorrow::new(consumer), |consumer| {
             consumer.borrow_mut().recv_async(max).boxed()
         });
-        let waiting = WaitingConsumer { future, woken: Arc::default(), max, has_waited: false };
+        let waiting = WaitingConsumer {
+            future,
+            woken: Arc::default(),
+            max,
+            has_waited: false,
+        };
         let handle = self.poll_consumer(group, id, waiting);
 
         self.members.insert(member, Member { group, id, handle });
@@ -231,12 +261,18 @@ impl Harness {
             Poll::Ready(Err(error)) => (Err(refusal(error)), None),
             Poll::Pending => (Err(Refusal::Empty), None),
         };
-        let size = BatchSize { max: consumer.max, actual: actual.as_ref().map_or(0, Vec::len) };
+        let size = BatchSize {
+            max: consumer.max,
+            actual: actual.as_ref().map_or(0, Vec::len),
+        };
         let expected = self.receive_in_model(group, id, size);
         assert_eq!(actual, expected.map(|delivery| self.records(delivery)));
 
         if expected == Err(Refusal::Empty) {
-            return Handle::Waiting(WaitingConsumer { has_waited: true, ..consumer });
+            return Handle::Waiting(WaitingConsumer {
+                has_waited: true,
+                ..consumer
+            });
         }
 
         if let Some((receipt, delivery)) = receipt.zip(expected.ok()) {
@@ -252,7 +288,9 @@ impl Harness {
     /// Polls or cancels the waiting consumer that has this index among the members.
     fn resume_consumer(&mut self, member: usize, cancels: bool) {
         let Member { group, id, handle } = self.members.remove(member);
-        let Handle::Waiting(consumer) = handle else { unreachable!() };
+        let Handle::Waiting(consumer) = handle else {
+            unreachable!()
+        };
 
         let handle = if cancels {
             Handle::Idle(consumer.future.into_owner().into_inner())
@@ -295,16 +333,33 @@ impl Harness {
 
     /// Checks that each future that could complete has been woken.
     pub(super) fn check_waiters(&self) {
-        for publisher in self.publishers.iter().filter(|publisher| !publisher.woken.is_set()) {
-            let WaitingPublisher { partition, record, deadline, .. } = *publisher;
-            assert!(self.model.now < deadline, "the publisher of {record:?} misses its timeout");
+        for publisher in self
+            .publishers
+            .iter()
+            .filter(|publisher| !publisher.woken.is_set())
+        {
+            let WaitingPublisher {
+                partition,
+                record,
+                deadline,
+                ..
+            } = *publisher;
+            assert!(
+                self.model.now < deadline,
+                "the publisher of {record:?} misses its timeout"
+            );
 
             let has_room = self.model.has_room(partition, record);
-            assert!(!has_room, "the publisher of {record:?} can proceed, but was not woken");
+            assert!(
+                !has_room,
+                "the publisher of {record:?} can proceed, but was not woken"
+            );
         }
 
         for Member { group, id, handle } in &self.members {
-            let Handle::Waiting(consumer) = handle else { continue };
+            let Handle::Waiting(consumer) = handle else {
+                continue;
+            };
             if !consumer.woken.is_set() {
                 let size = BatchSize { max: 1, actual: 0 };
                 let received = self.model.clone().try_recv(*group, *id, size);

@@ -16,7 +16,10 @@ fn recorder(history: &History) -> impl FnMut(Record<'_, Tracked>) -> Result<(), 
         if record.offset() % 32 == 0 {
             thread::yield_now();
         }
-        history.lock().unwrap().push((record.offset(), record.id(), record.gap()));
+        history
+            .lock()
+            .unwrap()
+            .push((record.offset(), record.id(), record.gap()));
         Ok(())
     }
 }
@@ -34,7 +37,11 @@ fn pull_into(group: &Group<Tracked>, history: &History) -> impl FnOnce() + use<>
 
 fn inspect_overflow(broker: &Broker, topic: &Topic<Tracked>, n: usize) {
     inspect(broker, topic);
-    for group in topic.group_names().iter().flat_map(|name| topic.find_group(name)) {
+    for group in topic
+        .group_names()
+        .iter()
+        .flat_map(|name| topic.find_group(name))
+    {
         let _ = group.diagnose(0).unwrap().to_string();
         // One publish call that races with a join may use the capacity that was free before.
         let (stats, is_visitor) = (group.stats(), group.name().starts_with('s'));
@@ -46,14 +53,19 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
     let total = records_per_producer() * if producers == Producers::Multi { 3 } else { 1 };
     let (counts, threads) = (LiveCounts::new(total), JoinableThreads::default());
     let broker = Broker::with_config(
-        BrokerConfig::new().wait_strategy(WaitStrategy::Park).executor(threads.clone()),
+        BrokerConfig::new()
+            .wait_strategy(WaitStrategy::Park)
+            .executor(threads.clone()),
     );
-    let config = TopicConfig::new().capacity(n + 2).retention(retention).block(Duration::MAX);
+    let config = TopicConfig::new()
+        .capacity(n + 2)
+        .retention(retention)
+        .block(Duration::MAX);
     let (topic, producer) = match producers {
         Producers::Multi => (broker.create_topic("t", config)?, None),
-        Producers::Single => {
-            broker.create_single_producer("t", config).map(|(topic, one)| (topic, Some(one)))?
-        }
+        Producers::Single => broker
+            .create_single_producer("t", config)
+            .map(|(topic, one)| (topic, Some(one)))?,
     };
     let policies = &[Block(n), DropOldest(n), DropNewest(n)][usize::from(!blocks)..];
     let (mut groups, mut consumers, mut visitors) = (Vec::new(), Vec::new(), Vec::new());
@@ -73,7 +85,9 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
     let ticks = AtomicUsize::new(0);
     let publishes = thread::scope(|scope| {
         let (counts, ticks, topic) = (&counts, &ticks, &topic);
-        consumers.into_iter().for_each(|consumer| _ = scope.spawn(consumer));
+        consumers
+            .into_iter()
+            .for_each(|consumer| _ = scope.spawn(consumer));
         let publishers = spawn_publishers(scope, topic, producer, counts, ticks);
         let (mut visitor, mut next_round) = (None::<Subscription>, 0);
         while !publishers.iter().all(|publisher| publisher.is_finished()) {
@@ -82,8 +96,13 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
                 thread::yield_now();
                 continue;
             }
-            visitor.iter().try_for_each(|visitor| visitor.unsubscribe(Duration::MAX))?;
-            let (policy, history) = (policies[visitors.len() % policies.len()], History::default());
+            visitor
+                .iter()
+                .try_for_each(|visitor| visitor.unsubscribe(Duration::MAX))?;
+            let (policy, history) = (
+                policies[visitors.len() % policies.len()],
+                History::default(),
+            );
             let config = GroupConfig::latest().overflow(policy);
             let subscription = topic.subscribe_with_config(config, recorder(&history))?;
             visitors.push((policy, subscription.clone(), history));
@@ -96,15 +115,29 @@ fn run(producers: Producers, retention: RetentionPolicy, n: usize, blocks: bool)
     threads.join();
 
     assert_eq!(topic.stats().partitions[0].end, total as u64);
-    let groups = groups.into_iter().map(|(p, order, g, history)| (p, order, g.stats(), history));
-    let visitors = visitors.into_iter().map(|(p, s, h)| (p, Order::Partition, s.stats(), h));
+    let groups = groups
+        .into_iter()
+        .map(|(p, order, g, history)| (p, order, g.stats(), history));
+    let visitors = visitors
+        .into_iter()
+        .map(|(p, s, h)| (p, Order::Partition, s.stats(), h));
     let mut deliveries = Vec::new();
     for (policy, order, stats, history) in groups.chain(visitors) {
         let history = history.lock().unwrap();
         check_history(policy, order, &stats, &history);
         deliveries.extend(history.iter().map(|&(offset, id, _)| {
-            let position = Position { partition: 0, offset };
-            Delivery { tick: 0, held_until: 0, id, position, attempt: 1, outcome: Outcome::Ack }
+            let position = Position {
+                partition: 0,
+                offset,
+            };
+            Delivery {
+                tick: 0,
+                held_until: 0,
+                id,
+                position,
+                attempt: 1,
+                outcome: Outcome::Ack,
+            }
         }));
     }
     check_log(&[total as u64], &publishes, deliveries.iter());
@@ -120,11 +153,17 @@ fn check_history(
     stats: &ringlog::stats::GroupStats,
     history: &[(u64, usize, u64)],
 ) {
-    let (start, end, counters) =
-        (stats.partitions[0].start, stats.partitions[0].end, stats.counters);
+    let (start, end, counters) = (
+        stats.partitions[0].start,
+        stats.partitions[0].end,
+        stats.counters,
+    );
     assert_eq!(counters.acked, history.len() as u64, "{stats:?}");
     assert_eq!(counters.acked + counters.dropped, end - start, "{stats:?}");
-    assert!(counters.dropped == 0 || !matches!(policy, Block(_)), "{stats:?}");
+    assert!(
+        counters.dropped == 0 || !matches!(policy, Block(_)),
+        "{stats:?}"
+    );
 
     let mut history = history.to_vec();
     if order == Order::Shared {
