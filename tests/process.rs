@@ -877,10 +877,8 @@ mod suspension {
             let before = calls.load(SeqCst);
             wait_until(|_| calls.load(SeqCst) > before);
             // SAFETY: The thread has not been joined.
-            assert_eq!(
-                unsafe { libc::pthread_kill(worker.as_pthread_t() as _, libc::SIGUSR1) },
-                0
-            );
+            let status = unsafe { libc::pthread_kill(worker.as_pthread_t() as _, libc::SIGUSR1) };
+            assert_eq!(status, 0);
             wait_until(|state| state != RUNNING);
             if STATE.load(SeqCst) == SUSPENDED {
                 probe();
