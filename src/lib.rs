@@ -131,8 +131,8 @@
 mod broker;
 #[cfg(feature = "durable")]
 mod codec;
-mod cursor;
 pub mod dedup;
+mod delivery;
 mod driver;
 #[cfg(feature = "durable")]
 pub mod durable;
@@ -152,7 +152,6 @@ pub mod time;
 mod trace;
 mod types;
 mod wait;
-mod window;
 
 pub use broker::Broker;
 pub use broker::config::{GroupConfig, TopicConfig};

@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
 #[cfg(feature = "durable")]
 use crate::codec::{self, AnyCodec, Codec, Postcard};
+use crate::delivery::window::{Verdict, WindowConfig};
 use crate::executor::{Executor, Threads};
 use crate::group::{
     AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, Group, GroupSettings,
@@ -26,7 +27,6 @@ use crate::types::policy::{Assignor, Order, Overflow, RetentionPolicy, StartAt, 
 use crate::types::retry::RetryPolicy;
 use crate::types::store::OffsetStore;
 use crate::wait::WaitStrategy;
-use crate::window::{Verdict, WindowConfig};
 
 /// Checks a topic, group or member name. Names become thread names and appear in messages.
 pub(super) fn validate_name(field: &'static str, name: &str) -> Result<(), Error> {

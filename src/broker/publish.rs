@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::context::{Context, OutputStage};
 use super::topic_state::TopicState;
-use crate::cursor::KeyHashes;
+use crate::delivery::cursor::KeyHashes;
 use crate::driver::caller;
 use crate::driver::push::{current_member, current_worker, running_worker};
 use crate::executor::Runtime;

@@ -63,6 +63,9 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use rustc_hash::FxHashSet;
 
+use crate::delivery::window::{
+    Acquired, Available, DeliveryId, ExpiredLease, FailedAttempts, Moment, Window, WindowConfig,
+};
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, SettledRecords, UNLIMITED};
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
@@ -72,9 +75,6 @@ use crate::trace;
 use crate::types::policy::Overflow;
 use crate::types::stats::PartitionStatus;
 use crate::types::{LogStart, MemberId};
-use crate::window::{
-    Acquired, Available, DeliveryId, ExpiredLease, FailedAttempts, Moment, Window, WindowConfig,
-};
 
 const FAST: u64 = 1;
 const BUSY: u64 = 2;

@@ -10,7 +10,7 @@ use super::fetch::PartitionReader;
 use super::in_flight::InFlightBatch;
 use super::presence::Presence;
 use super::record::Record;
-use crate::cursor::{Cursor, FastBatch};
+use crate::delivery::cursor::{Cursor, FastBatch};
 use crate::group::{Action, Group};
 use crate::log::Log;
 use crate::ring::Records;

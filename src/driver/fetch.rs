@@ -16,7 +16,8 @@ use super::caller;
 use super::in_flight::InFlightBatch;
 use super::presence::Presence;
 use super::priorities::FairQueue;
-use crate::cursor::{Cursor, MemberState, UpstreamState};
+use crate::delivery::cursor::{Cursor, MemberState, UpstreamState};
+use crate::delivery::window::{Acquired, Check};
 use crate::executor::{Scheduler, Waiter};
 use crate::group::{Action, Group, GroupWorker, Member, MemberKind, Worker};
 use crate::log::Log;
@@ -30,7 +31,6 @@ use crate::types::failure::Failure;
 use crate::types::storage::StorageErrorKind;
 use crate::types::{LogStart, Position};
 use crate::wait::{Registration, Sleep};
-use crate::window::{Acquired, Check};
 
 /// The default prefetch of a per-record handler that has several partitions. It bounds the number
 /// of calls for which one partition waits behind another.

@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use portable_atomic::{AtomicBool, AtomicU64};
 
 use super::caller;
+use crate::delivery::window::{DeliveryId, SettleErrorKind};
 use crate::group::{Action, Group};
 use crate::ring::Reader;
 use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::error::SettleError;
 use crate::types::failure::{Disposition, Failure};
-use crate::window::{DeliveryId, SettleErrorKind};
 
 /// Consecutive records that a member has acquired.
 pub(super) struct InFlightBatch {

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::record::Record;
-use crate::cursor::UpstreamState;
+use crate::delivery::cursor::UpstreamState;
+use crate::delivery::window::{Verdict, Window};
 use crate::group::Group;
 use crate::ring::Reader;
 use crate::types::Position;
 use crate::types::storage::StorageError;
-use crate::window::{Verdict, Window};
 
 /// Calls `visit` for each unsettled record of a partition. If some cannot be read from storage, it
 /// continues with those in memory, and then returns the error.

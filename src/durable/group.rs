@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use super::format::{DeadLetterRow, GroupField, Key, corrupt, parse};
 use super::store::{Change, Store};
 use crate::codec::AnyCodec;
+use crate::delivery::window::{Checkpoint, Withheld};
 use crate::group::{DeadLetterIds, Group, RestoredGroup, TopicLogs};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, Details};
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::window::{Checkpoint, Withheld};
 
 /// The withheld ranges that a group keeps for a future stage if it has never had one. Otherwise its
 /// memory would grow with the number of its dead letters.

@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Action, Group, Member, Worker};
+use crate::delivery::window::{DeliveryId, Outcome, Resume, Suspension, Window};
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Closed, Refusal};
 use crate::types::{MemberId, Position};
-use crate::window::{DeliveryId, Outcome, Resume, Suspension, Window};
 
 /// The delay of a deferred record whose failure has none.
 const DEFAULT_DELAY: Duration = Duration::from_millis(100);

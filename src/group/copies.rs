@@ -25,7 +25,7 @@ use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use super::selector::{Selector, limit_nesting};
-use crate::cursor::Cursor;
+use crate::delivery::cursor::Cursor;
 use crate::ring::{
     Advance, AdvanceSequence, CopiedRecords, GatingRole, GatingSequence, Reader, Ring, UNLIMITED,
 };

@@ -45,6 +45,7 @@ use loom::thread_local;
 
 use super::membership::{Member, MemberKind, Worker};
 use super::{Group, GroupWorker, TopicLogs};
+use crate::delivery::window::{DeliveryId, Window};
 use crate::log::{Deadlock, QueueId};
 use crate::sync::Mutex;
 use crate::types::error::Error;
@@ -52,7 +53,6 @@ use crate::types::refusal::Backpressure;
 use crate::types::stats::PartitionStatus;
 use crate::types::{MemberId, Position};
 use crate::wait::{Parker, Sleep, Wait};
-use crate::window::{DeliveryId, Window};
 
 /// A cycle is not reported if a `max_age` of at most this length will end it. This is as long as a
 /// publish waits by default. A longer `max_age` would end the cycle too late to be of use.

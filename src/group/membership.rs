@@ -22,7 +22,8 @@ use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::poll_deadline::PollDeadline;
-use crate::cursor::{Cursor, Effects};
+use crate::delivery::cursor::{Cursor, Effects};
+use crate::delivery::window::{ExpiredLease, Moment};
 use crate::executor::{AlarmSet, Runtime};
 use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 use crate::sync::atomic::{AtomicBool, fence};
@@ -34,7 +35,6 @@ use crate::types::error::Error;
 use crate::types::policy::Assignor;
 use crate::types::stats::MemberStats;
 use crate::wait::{CancellationToken, WaitList};
-use crate::window::{ExpiredLease, Moment};
 
 /// How a member receives records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,7 +28,11 @@ pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, Frozen};
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use selector::{AnyFilter, ComputeVerdicts};
 
-use crate::cursor::{Cursor, Effects, KeyHashes, LogLimits, UpstreamState};
+use crate::delivery::cursor::{Cursor, Effects, KeyHashes, LogLimits, UpstreamState};
+use crate::delivery::window::{
+    Check, DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Verdict, Window, WindowConfig,
+    Withheld,
+};
 use crate::executor::Runtime;
 use crate::log::{Log, expiry};
 use crate::ring::{Reader, UNLIMITED};
@@ -50,10 +54,6 @@ use crate::types::storage::StorageError;
 use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
 use crate::wait::{CancellationToken, Sleep};
-use crate::window::{
-    Check, DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Verdict, Window, WindowConfig,
-    Withheld,
-};
 use backpressure::AwaitedTopic;
 use copies::Copies;
 use dead_letters::DeadLetterQueue;

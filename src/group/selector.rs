@@ -22,11 +22,11 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use super::history::{History, Loaded};
 use super::membership::Membership;
-use crate::cursor::{Cursor, Effects, UpstreamState};
+use crate::delivery::cursor::{Cursor, Effects, UpstreamState};
+use crate::delivery::window::{Verdict, Window};
 use crate::log::Log;
 use crate::ring::{Advance, AdvanceSequence, Reader};
 use crate::sync::unwind;
-use crate::window::{Verdict, Window};
 
 /// Applies a group's filters to a value of the topic's payload type. It can panic.
 pub(crate) type AnyFilter = dyn Fn(&dyn Any) -> bool + Send + Sync;

@@ -15,24 +15,18 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("ring", &[]),
     ("wait", &[]),
     ("log", &["ring", "wait"]),
-    ("window", &[]),
-    ("cursor", &["ring", "window"]),
+    ("delivery", &["ring"]),
     ("executor", &["wait"]),
-    (
-        "group",
-        &["ring", "wait", "log", "window", "cursor", "executor"],
-    ),
+    ("group", &["ring", "wait", "log", "delivery", "executor"]),
     (
         "driver",
-        &[
-            "ring", "wait", "log", "window", "cursor", "executor", "group",
-        ],
+        &["ring", "wait", "log", "delivery", "executor", "group"],
     ),
     ("codec", &["ring"]),
     (
         "durable",
         &[
-            "ring", "wait", "log", "window", "executor", "group", "codec",
+            "ring", "wait", "log", "delivery", "executor", "group", "codec",
         ],
     ),
     (
@@ -42,7 +36,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "broker",
         &[
-            "ring", "wait", "log", "cursor", "executor", "group", "driver", "codec", "durable",
+            "ring", "wait", "log", "delivery", "executor", "group", "driver", "codec", "durable",
             "nats",
         ],
     ),
@@ -51,9 +45,6 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("dedup", &[]),
     ("testing", &[]),
 ];
-
-/// The items of `window` that `broker` may name.
-const WINDOW_CONFIG: [&str; 2] = ["Verdict", "WindowConfig"];
 
 struct Source {
     /// The path of the module, which is empty for the crate root.
@@ -128,12 +119,7 @@ fn modules_import_only_their_lower_layers() {
                 .split(|c: char| !c.is_alphanumeric())
                 .next()
                 .unwrap();
-            let is_listed = BASE.contains(&target)
-                || LAYERS[own_rank].1.contains(&target)
-                || ((name.as_str(), target) == ("broker", "window")
-                    && words(statement)
-                        .skip(1)
-                        .all(|item| WINDOW_CONFIG.contains(&item)));
+            let is_listed = BASE.contains(&target) || LAYERS[own_rank].1.contains(&target);
             imports += 1;
             if target != name && !(is_listed && rank(target) < Some(own_rank)) {
                 violations.push(format!("{} imports {statement}", module.join("::")));
