@@ -21,7 +21,7 @@ use crate::driver::push::{current_member, running_worker};
 use crate::executor::TaskWait;
 use crate::executor::{Job, Runtime, Step};
 use crate::group::deadlock::{self, Blocked, Hold};
-use crate::group::{Group, Member, MemberKind};
+use crate::group::{GroupState, Member, MemberKind};
 use crate::sync::Mutex;
 use crate::types::Extent;
 use crate::types::error::Error;
@@ -189,7 +189,7 @@ pub(super) async fn drain(
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
     extent: Extent,
-    skip: impl Fn(&Group, u32) -> bool,
+    skip: impl Fn(&GroupState, u32) -> bool,
 ) -> bool {
     let published = || topics.iter().map(|topic| topic.published()).sum::<u64>();
     #[cfg(feature = "jetstream")]
@@ -250,7 +250,7 @@ async fn drain_for_close(
     context: &Context,
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
-    is_stuck: impl Fn(&Group, u32) -> bool,
+    is_stuck: impl Fn(&GroupState, u32) -> bool,
 ) -> bool {
     for group in topics.iter().flat_map(|topic| topic.groups()) {
         group.membership.begin_close();
@@ -259,12 +259,12 @@ async fn drain_for_close(
     loop {
         // This is atomic only so that the future is `Send`.
         let has_skipped = AtomicBool::new(false);
-        let cannot_advance = |group: &Group, partition| {
+        let cannot_advance = |group: &GroupState, partition| {
             let waits_for_seal = group.waits_for_seal(partition);
             has_skipped.fetch_or(waits_for_seal, Relaxed);
             waits_for_seal || is_stuck(group, partition)
         };
-        let skip = |group: &Group, partition| {
+        let skip = |group: &GroupState, partition| {
             cannot_advance(group, partition)
                 || group.is_stalled_by_upstream(partition, &|up| cannot_advance(up, partition))
         };
@@ -292,7 +292,7 @@ async fn drain_and_stop_stalled(
     context: &Context,
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
-    is_stuck: impl Fn(&Group, u32) -> bool + Copy,
+    is_stuck: impl Fn(&GroupState, u32) -> bool + Copy,
 ) -> bool {
     if waits.timeout.is_zero() || waits.timeout == Duration::MAX {
         return drain_for_close(context, topics, waits, is_stuck).await;
@@ -403,14 +403,14 @@ pub(super) async fn close(
         rechecks: !waits.holds_of_caller().is_empty(),
         ..waits
     };
-    let waits_for_caller = |group: &Group, partition| {
+    let waits_for_caller = |group: &GroupState, partition| {
         Blocked::commit_waits_for(waits.holds_of_caller(), group, partition)
     };
     // A consumer that has ended reads no partition, but its receipts can still be settled.
     let is_settling = |member: &Arc<Member>| {
         member.kind == MemberKind::Pull && member.stopping.is_cancelled() && !is_caller(member)
     };
-    let is_stuck = |group: &Group, partition| {
+    let is_stuck = |group: &GroupState, partition| {
         let readers = group.membership.readers(partition);
         let is_in_hook = deadlock::partitions_in_hook(group).contains(&partition);
         if is_in_hook || group.storage_error(partition).is_some() {
@@ -428,7 +428,7 @@ pub(super) async fn close(
                 .all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
             || waits_for_caller(group, partition)
     };
-    let skip = |group: &Group, partition| {
+    let skip = |group: &GroupState, partition| {
         is_stuck(group, partition)
             || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
     };
@@ -530,7 +530,7 @@ pub(super) async fn close(
 }
 
 /// Returns the distinct failures of storage that keep any of the groups from advancing.
-pub(super) fn storage_errors(groups: &[Arc<Group>]) -> Vec<StorageError> {
+pub(super) fn storage_errors(groups: &[Arc<GroupState>]) -> Vec<StorageError> {
     let mut errors = Vec::new();
     for group in groups {
         for error in group
@@ -544,7 +544,7 @@ pub(super) fn storage_errors(groups: &[Arc<Group>]) -> Vec<StorageError> {
 }
 
 /// Saves offsets in a task, so that a store that blocks cannot keep `close` from returning.
-async fn save_offsets(groups: &[Arc<Group>], waits: Waits<'_>) -> Vec<Error> {
+async fn save_offsets(groups: &[Arc<GroupState>], waits: Waits<'_>) -> Vec<Error> {
     let groups: Vec<_> = groups
         .iter()
         .filter(|g| g.settings.store.is_some())
@@ -582,7 +582,7 @@ pub(super) fn is_saving_offsets() -> bool {
 }
 
 struct SaveOffsets {
-    groups: Vec<Arc<Group>>,
+    groups: Vec<Arc<GroupState>>,
     errors: Arc<Mutex<Vec<Error>>>,
     done: CancellationToken,
 }

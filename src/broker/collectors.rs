@@ -14,14 +14,14 @@ use std::sync::Arc;
 
 use super::context::Context;
 use super::topic_state::TopicState;
-use crate::group::{Collected, Group, Member};
+use crate::group::{Collected, GroupState, Member};
 
 /// The state of every consumer that may collect records, at one time.
 pub(super) struct Snapshot(Vec<ConsumerState>);
 
 struct ConsumerState {
     topic: Arc<TopicState>,
-    group: Arc<Group>,
+    group: Arc<GroupState>,
     member: Arc<Member>,
     /// The number of records that have been published to the topic.
     published: u64,

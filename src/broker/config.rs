@@ -13,7 +13,7 @@ use crate::codec::{self, AnyCodec, Codec, Postcard};
 use crate::delivery::window::{Verdict, WindowConfig};
 use crate::executor::{Executor, Threads};
 use crate::group::{
-    AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, Group, GroupSettings,
+    AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, GroupSettings, GroupState,
 };
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
@@ -1479,7 +1479,7 @@ impl MemberConfig {
     /// Checks that a push member of `group` can apply the settings when it runs on `executor`.
     pub(super) fn validate_for_push(
         &self,
-        group: &Group,
+        group: &GroupState,
         executor: &dyn Executor,
     ) -> Result<(), Error> {
         let window = &group.settings.window;

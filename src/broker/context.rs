@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 
 use crate::driver::caller::Consumers;
 use crate::executor::Runtime;
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::types::error::Error;
 use crate::types::message::IdGenerator;
@@ -41,7 +41,7 @@ pub(super) struct OutputStage {
     pub(super) to: u64,
     /// Whether the second topic makes publishers wait when it is full.
     pub(super) blocks: bool,
-    pub(super) group: Weak<Group>,
+    pub(super) group: Weak<GroupState>,
     pub(super) group_deleted: CancellationToken,
 }
 

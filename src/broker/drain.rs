@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::Broker;
 use super::close::{self, Mode, Waits};
 use super::topic_state::TopicState;
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::types::Extent;
 use crate::types::error::Error;
 
@@ -24,7 +24,7 @@ impl Broker {
             timeout
         };
         let waits = Waits::new(runtime, mode, timeout);
-        let is_stuck = |group: &Group, partition| self.is_stuck(group, partition);
+        let is_stuck = |group: &GroupState, partition| self.is_stuck(group, partition);
 
         let mut seen = Seen::default();
         seen.add(&self.0.topics());
@@ -58,18 +58,18 @@ impl Broker {
     }
 
     /// Returns `true` if a group can no longer advance in a partition.
-    fn is_stuck(&self, group: &Group, partition: u32) -> bool {
+    fn is_stuck(&self, group: &GroupState, partition: u32) -> bool {
         group.blocking_storage_error(partition).is_some() || self.is_abandoned(group, partition)
     }
 
     /// Returns `true` if a deletion or a close has ended delivery in a partition of a group.
-    fn is_abandoned(&self, group: &Group, partition: u32) -> bool {
+    fn is_abandoned(&self, group: &GroupState, partition: u32) -> bool {
         let is_closing = self.0.context.closing.is_cancelled();
         group.deleted.is_cancelled() || (is_closing && group.is_abandoned(partition))
     }
 
     /// Returns `true` if a group of a local topic has records that it can still settle.
-    fn is_behind(&self, group: &Group) -> bool {
+    fn is_behind(&self, group: &GroupState) -> bool {
         group.partitions().any(|partition| {
             let log = group.log(partition);
             let has_records = !log.is_remote() && group.committed(partition) < log.ring().end();
@@ -79,7 +79,7 @@ impl Broker {
 
     /// Returns the number of records that the drain has stopped waiting for. `listed` has the groups
     /// that still belong to their topics.
-    fn count_left_over(&self, seen: &Seen, listed: &[Arc<Group>]) -> u64 {
+    fn count_left_over(&self, seen: &Seen, listed: &[Arc<GroupState>]) -> u64 {
         let listed: HashSet<_> = listed.iter().map(Arc::as_ptr).collect();
 
         let mut count = 0;
@@ -123,7 +123,7 @@ impl Broker {
 #[derive(Default)]
 struct Seen {
     topics: Vec<Arc<TopicState>>,
-    groups: Vec<Arc<Group>>,
+    groups: Vec<Arc<GroupState>>,
     /// The addresses of both, which are not reused while the lists keep them alive.
     addresses: HashSet<usize>,
 }

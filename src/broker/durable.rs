@@ -13,7 +13,7 @@ use super::topic_state::TopicState;
 use crate::durable::{
     Storage, StorageConfig, StoredTopic, StoredTopicConfig, Ticket, TopicHost, is_writer_thread,
 };
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::log::ExternalLog;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
@@ -226,7 +226,7 @@ impl Context {
 }
 
 impl TopicHost for TopicState {
-    fn groups(&self) -> Vec<Arc<Group>> {
+    fn groups(&self) -> Vec<Arc<GroupState>> {
         self.groups()
     }
 
@@ -303,7 +303,7 @@ impl TopicState {
     }
 
     /// Blocks until the state of a group is on disk, if the topic stores it.
-    pub(super) fn save_group(&self, group: &Group) -> Result<(), Error> {
+    pub(super) fn save_group(&self, group: &GroupState) -> Result<(), Error> {
         if self.stored.is_none() || !group.settings.is_stored() {
             return Ok(());
         }
@@ -316,7 +316,7 @@ impl TopicState {
     }
 
     /// Erases the offsets and the dead letters of deleted groups, and blocks until that is done.
-    pub(super) fn erase_stored_groups(&self, groups: &[Arc<Group>]) -> Result<(), Error> {
+    pub(super) fn erase_stored_groups(&self, groups: &[Arc<GroupState>]) -> Result<(), Error> {
         let Some(StoredTopic { storage, .. }) = &self.stored else {
             return Ok(());
         };

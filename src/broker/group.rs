@@ -237,7 +237,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
         Ok(settings)
     }
 
-    fn find_upstream(&self, name: &str) -> Result<Arc<group::Group>, Error> {
+    fn find_upstream(&self, name: &str) -> Result<Arc<group::GroupState>, Error> {
         let group = self
             .state()
             .find_group(name)
@@ -254,7 +254,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
         Err(Error::invalid("after", format!("group `{name}` {reason}")))
     }
 
-    pub(super) fn handle(&self, inner: Arc<group::Group>) -> Group<T> {
+    pub(super) fn handle(&self, inner: Arc<group::GroupState>) -> Group<T> {
         Group {
             topic: self.state().clone(),
             inner,
@@ -291,7 +291,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
 /// ```
 pub struct Group<T> {
     topic: Arc<TopicState>,
-    pub(super) inner: Arc<group::Group>,
+    pub(super) inner: Arc<group::GroupState>,
     payload: PhantomData<fn() -> T>,
 }
 
@@ -1068,7 +1068,7 @@ impl<T> fmt::Debug for Group<T> {
 /// ```
 #[derive(Clone)]
 pub struct Subscription {
-    group: Arc<group::Group>,
+    group: Arc<group::GroupState>,
     member: Arc<Member>,
     /// Present if the topic is remote.
     #[cfg(feature = "jetstream")]

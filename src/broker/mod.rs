@@ -37,7 +37,7 @@ use rpds::RedBlackTreeMapSync;
 use crate::driver::push::current_member;
 use crate::executor::Runtime;
 use crate::group::deadlock;
-use crate::group::{Group, TopicLogs};
+use crate::group::{GroupState, TopicLogs};
 use crate::log::{Log, LogConfig, check_memory};
 use crate::ring::SlotLayout;
 use crate::sync::{ArcCell, AsymmetricBarrier, Mutex};
@@ -566,7 +566,7 @@ impl Broker {
 
     /// Returns `true` if this thread is running a handler or a dead-letter hook of this broker.
     fn is_called_for_a_record(&self) -> bool {
-        let is_in_hook = |group: Arc<Group>| !deadlock::partitions_in_hook(&group).is_empty();
+        let is_in_hook = |group: Arc<GroupState>| !deadlock::partitions_in_hook(&group).is_empty();
 
         current_member(&self.0.context.runtime).is_some()
             || self

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 
 use super::topic_state::TopicState;
 use super::{Broker, Registry};
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::sync::ArcCell;
 use crate::time::Timestamp;
 use crate::types::stats::{GroupStats, PartitionStats};
@@ -63,12 +63,12 @@ fn read_topic(state: Arc<TopicState>) -> TopicSnapshot {
     }
 }
 
-fn read_group(group: &Arc<Group>) -> GroupSnapshot {
+fn read_group(group: &Arc<GroupState>) -> GroupSnapshot {
     let stats = group.stats();
     let timestamps = (0..)
         .zip(&stats.partitions)
         .map(|(i, p)| group.timestamp(i, p.committed));
-    let identity = Arc::<Group>::downgrade(group);
+    let identity = Arc::<GroupState>::downgrade(group);
     let has_generated_name = group.settings.has_generated_name;
     GroupSnapshot {
         identity,

@@ -10,7 +10,7 @@ use super::delay::DelayQueue;
 use super::publish::PublishErrorKind;
 #[cfg(feature = "durable")]
 pub(super) use crate::durable::StoredTopic;
-use crate::group::{Group, GroupList, GroupSettings, RestoredGroup, TopicLogs};
+use crate::group::{GroupList, GroupSettings, GroupState, RestoredGroup, TopicLogs};
 use crate::sync::Mutex;
 use crate::types::error::Error;
 use crate::types::refusal::Backpressure;
@@ -35,28 +35,28 @@ pub(super) struct TopicState {
 
 #[derive(Default)]
 struct Groups {
-    by_name: BTreeMap<Arc<str>, Arc<Group>>,
+    by_name: BTreeMap<Arc<str>, Arc<GroupState>>,
     /// The groups that have upstream groups.
-    stages: Vec<Arc<Group>>,
+    stages: Vec<Arc<GroupState>>,
     /// The removed groups whose deletion has not finished, each before its upstream groups.
-    deleting: Vec<Arc<Group>>,
+    deleting: Vec<Arc<GroupState>>,
     /// The deleted groups whose state may still be on disk. A new group must not resume from it.
     #[cfg(feature = "durable")]
-    erasing: Vec<Arc<Group>>,
+    erasing: Vec<Arc<GroupState>>,
     /// The deleted groups whose state stays on disk, until a later group resumes from it.
-    saved: BTreeMap<Arc<str>, Weak<Group>>,
+    saved: BTreeMap<Arc<str>, Weak<GroupState>>,
     sealed: bool,
 }
 
 impl Groups {
-    fn contains(&self, group: &Arc<Group>) -> bool {
+    fn contains(&self, group: &Arc<GroupState>) -> bool {
         self.by_name
             .get(&group.name)
             .is_some_and(|found| Arc::ptr_eq(found, group))
     }
 
     /// Adds a group and returns it, or returns the group that already has its name.
-    fn insert(&mut self, new: &Arc<Group>) -> Result<Arc<Group>, Error> {
+    fn insert(&mut self, new: &Arc<GroupState>) -> Result<Arc<GroupState>, Error> {
         if self.sealed {
             return Err(Error::Closed);
         }
@@ -82,7 +82,7 @@ impl Groups {
     }
 
     /// Remembers removed groups whose state stays on disk, so that their handles can still erase it.
-    fn remember_saved(&mut self, removed: &[Arc<Group>]) {
+    fn remember_saved(&mut self, removed: &[Arc<GroupState>]) {
         self.saved.retain(|_, group| group.strong_count() > 0);
 
         for group in removed.iter().filter(|group| group.settings.is_stored()) {
@@ -92,7 +92,7 @@ impl Groups {
 
     /// Removes a group and everything downstream of it, and returns them. The caller must pass them
     /// to [`TopicState::finish_deletions`].
-    fn remove(&mut self, group: &Arc<Group>) -> Vec<Arc<Group>> {
+    fn remove(&mut self, group: &Arc<GroupState>) -> Vec<Arc<GroupState>> {
         if !self.contains(group) {
             return Vec::new();
         }
@@ -112,7 +112,7 @@ impl Groups {
 
     /// Returns those of `group` and the groups downstream of it that must still be erased.
     #[cfg(feature = "durable")]
-    fn erasing_from(&self, group: &Arc<Group>) -> Vec<Arc<Group>> {
+    fn erasing_from(&self, group: &Arc<GroupState>) -> Vec<Arc<GroupState>> {
         let mut found = Vec::new();
         // A stage is added after its upstream groups, so one pass finds all of them.
         for other in &self.erasing {
@@ -129,7 +129,7 @@ impl Groups {
     }
 }
 
-fn includes(groups: &[Arc<Group>], group: &Arc<Group>) -> bool {
+fn includes(groups: &[Arc<GroupState>], group: &Arc<GroupState>) -> bool {
     groups.iter().any(|other| Arc::ptr_eq(other, group))
 }
 
@@ -197,12 +197,12 @@ impl TopicState {
         self.delay_queue().map_or(0, DelayQueue::len)
     }
 
-    pub(super) fn find_group(&self, name: &str) -> Option<Arc<Group>> {
+    pub(super) fn find_group(&self, name: &str) -> Option<Arc<GroupState>> {
         self.groups.lock().by_name.get(name).cloned()
     }
 
     /// Returns the groups in name order.
-    pub(super) fn groups(&self) -> Vec<Arc<Group>> {
+    pub(super) fn groups(&self) -> Vec<Arc<GroupState>> {
         self.groups.lock().by_name.values().cloned().collect()
     }
 
@@ -211,7 +211,7 @@ impl TopicState {
         self: &Arc<Self>,
         name: &str,
         settings: GroupSettings,
-    ) -> Result<(Arc<Group>, bool), Error> {
+    ) -> Result<(Arc<GroupState>, bool), Error> {
         self.context.check_running()?;
 
         if let Some(existing) = self.find_group(name) {
@@ -234,7 +234,7 @@ impl TopicState {
             }
             _ => restored,
         };
-        let new = Group::new(name, topic, settings, runtime, list, restored)?;
+        let new = GroupState::new(name, topic, settings, runtime, list, restored)?;
         let winner = self.groups.lock().insert(&new);
         let created = winner
             .as_ref()
@@ -257,7 +257,7 @@ impl TopicState {
 
     /// Deletes a group and everything downstream of it. On a durable topic, this blocks until they
     /// are erased from disk.
-    pub(super) fn erase_group(&self, group: &Arc<Group>) -> Result<(), Error> {
+    pub(super) fn erase_group(&self, group: &Arc<GroupState>) -> Result<(), Error> {
         let mut groups = self.groups.lock();
         let removed = groups.remove(group);
         // If another call has removed the group, this one must wait for the disk all the same.
@@ -296,7 +296,7 @@ impl TopicState {
 
     /// Deletes the groups that the caller has `removed`, and those that other calls are deleting.
     /// None of them delivers records or applies backpressure afterwards.
-    fn finish_deletions(&self, removed: &[Arc<Group>]) {
+    fn finish_deletions(&self, removed: &[Arc<GroupState>]) {
         removed.iter().rev().for_each(|group| group.delete());
 
         let deleting = self.groups.lock().deleting.clone();
@@ -309,7 +309,7 @@ impl TopicState {
 
     /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
     /// their state is on disk, from which later groups with their names resume.
-    pub(super) fn save_and_delete_group(&self, group: &Arc<Group>) -> Result<(), Error> {
+    pub(super) fn save_and_delete_group(&self, group: &Arc<GroupState>) -> Result<(), Error> {
         // A later group would restore a dead letter that is removed after the save.
         if self.stored.is_some() && !group.deleted.is_cancelled() {
             let downstream = self.downstream_of(group);
@@ -431,13 +431,13 @@ impl TopicState {
 }
 
 impl GroupList for TopicState {
-    fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<Group>> {
+    fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<GroupState>> {
         topic
             .topic::<Self>()
             .map_or_else(Vec::new, |state| state.groups())
     }
 
-    fn downstream_of(&self, group: &Group) -> Vec<Arc<Group>> {
+    fn downstream_of(&self, group: &GroupState) -> Vec<Arc<GroupState>> {
         let mut stages = self.groups.lock().stages.clone();
         let mut names = BTreeSet::from([group.name.clone()]);
         // A stage is added after its upstream groups, so one pass finds all of them.
@@ -452,7 +452,7 @@ impl GroupList for TopicState {
         stages
     }
 
-    fn delete_group(&self, group: &Arc<Group>) {
+    fn delete_group(&self, group: &Arc<GroupState>) {
         let removed = self.groups.lock().remove(group);
         self.finish_deletions(&removed);
     }

@@ -218,7 +218,7 @@ fn overlaps(pattern: &str, other: &str, other_is_pattern: bool) -> bool {
 /// The operations of a wildcard that need its payload type or run user code.
 trait GroupFactory: Send + Sync {
     fn settings(&self, entry: &Entry) -> Result<GroupSettings, Error>;
-    fn on_group(&self, entry: &Entry, group: Arc<group::Group>) -> Result<(), Error>;
+    fn on_group(&self, entry: &Entry, group: Arc<group::GroupState>) -> Result<(), Error>;
 }
 
 impl<T: Send + Sync + 'static, F> GroupFactory for (GroupConfig<T>, F)
@@ -229,7 +229,7 @@ where
         downcast(entry).settings_for(self.0.clone())
     }
 
-    fn on_group(&self, entry: &Entry, group: Arc<group::Group>) -> Result<(), Error> {
+    fn on_group(&self, entry: &Entry, group: Arc<group::GroupState>) -> Result<(), Error> {
         let reason = "a callback keeps creating or looking up topics that cause further callbacks";
         Error::require(DEPTH.get() < MAX_DEPTH, "on_group", reason)?;
         DEPTH.set(DEPTH.get() + 1);
@@ -281,8 +281,8 @@ struct Outcome {
     storage_error: Option<StorageError>,
 }
 
-type WeakGroup = (Weak<TopicState>, Weak<group::Group>);
-type TopicGroup = (Arc<TopicState>, Arc<group::Group>);
+type WeakGroup = (Weak<TopicState>, Weak<group::GroupState>);
+type TopicGroup = (Arc<TopicState>, Arc<group::GroupState>);
 
 impl Shared {
     fn is_running(&self) -> bool {
@@ -304,7 +304,7 @@ impl Wildcard {
     }
 
     /// Returns `None` if the topic has been deleted or the subscription has stopped.
-    fn create_group(&self, entry: &Entry) -> Result<Option<Arc<group::Group>>, Error> {
+    fn create_group(&self, entry: &Entry) -> Result<Option<Arc<group::GroupState>>, Error> {
         let (topic, settings) = (&entry.state, self.factory.settings(entry)?);
         let (group, is_new) = match topic.find_or_create_group(&self.shared.name, settings) {
             Err(Error::Closed) => return topic.context.check_running().map(|()| None),

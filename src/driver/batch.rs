@@ -11,7 +11,7 @@ use super::in_flight::InFlightBatch;
 use super::presence::Presence;
 use super::record::Record;
 use crate::delivery::cursor::{Cursor, FastBatch};
-use crate::group::{Action, Group};
+use crate::group::{Action, GroupState};
 use crate::log::Log;
 use crate::ring::Records;
 use crate::sync::atomic::Ordering::Relaxed;
@@ -635,7 +635,7 @@ pub struct Receipt {
 }
 
 impl Receipt {
-    pub(super) fn group(&self) -> &Group {
+    pub(super) fn group(&self) -> &GroupState {
         &self.presence.group
     }
 

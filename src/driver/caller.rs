@@ -20,7 +20,7 @@ use loom::thread_local;
 use crate::executor::Runtime;
 use crate::group::deadlock::HeldRecord;
 use crate::group::{
-    Group, GroupWorker, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock,
+    GroupState, GroupWorker, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock,
 };
 use crate::sync::ArcCell;
 use crate::types::error::PublishError;
@@ -134,12 +134,12 @@ pub(super) fn was_refused(runtime: &Arc<Runtime>) -> bool {
 /// A pull consumer, which may have been dropped.
 #[derive(Clone)]
 struct WeakConsumer {
-    group: Weak<Group>,
+    group: Weak<GroupState>,
     worker: Weak<Worker>,
 }
 
 impl WeakConsumer {
-    fn new(group: &Arc<Group>, worker: &Arc<Worker>) -> Self {
+    fn new(group: &Arc<GroupState>, worker: &Arc<Worker>) -> Self {
         Self {
             group: Arc::downgrade(group),
             worker: Arc::downgrade(worker),
@@ -158,7 +158,7 @@ pub(crate) struct Consumers {
 
 impl Consumers {
     /// Adds those of `workers` that are pull consumers.
-    pub(crate) fn add(&self, group: &Arc<Group>, workers: &[Arc<Worker>]) {
+    pub(crate) fn add(&self, group: &Arc<GroupState>, workers: &[Arc<Worker>]) {
         let consumers = workers
             .iter()
             .filter(|worker| worker.member.kind == MemberKind::Pull);
@@ -184,7 +184,7 @@ impl Consumers {
 
     /// Lets publishes recognize the consumers of `groups`, and find out without a lock whether
     /// those have records in flight.
-    pub(crate) fn begin_close(&self, groups: impl Iterator<Item = Arc<Group>>) {
+    pub(crate) fn begin_close(&self, groups: impl Iterator<Item = Arc<GroupState>>) {
         // Either the loop finds a consumer that is joining, or that consumer finds this flag.
         self.is_closing.store(true, Relaxed);
 
@@ -267,7 +267,7 @@ impl Consumers {
         &self,
         handler: Option<GroupWorker>,
         waker: Option<&Waker>,
-        output: Option<Arc<Group>>,
+        output: Option<Arc<GroupState>>,
         topic: &Backpressure,
     ) -> SuspendedLeases {
         // A blocking wait stops every call of a task, and an async one stops only its own.

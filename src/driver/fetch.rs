@@ -19,7 +19,7 @@ use super::priorities::FairQueue;
 use crate::delivery::cursor::{Cursor, MemberState, UpstreamState};
 use crate::delivery::window::{Acquired, Check};
 use crate::executor::{Scheduler, Waiter};
-use crate::group::{Action, Group, GroupWorker, Member, MemberKind, Worker};
+use crate::group::{Action, GroupState, GroupWorker, Member, MemberKind, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::time::{Clock, Timestamp};
@@ -95,11 +95,11 @@ pub(crate) struct Fetcher {
     /// The pool that runs the worker, if any.
     pub(super) scheduler: Option<Arc<Scheduler>>,
     worker: Arc<Worker>,
-    pub(super) group: Arc<Group>,
+    pub(super) group: Arc<GroupState>,
 }
 
 impl Fetcher {
-    pub(crate) fn new(group: Arc<Group>, worker: Arc<Worker>) -> Self {
+    pub(crate) fn new(group: Arc<GroupState>, worker: Arc<Worker>) -> Self {
         let (partitions, prefetch) = (Vec::new(), Some(u64::MAX));
         Self {
             partitions,
@@ -574,7 +574,7 @@ pub(super) struct PartitionReader {
     pub(super) member: MemberState,
     pub(super) cursor: Arc<Cursor>,
     pub(super) log: Arc<Log>,
-    pub(super) group: Arc<Group>,
+    pub(super) group: Arc<GroupState>,
     pub(super) worker: Arc<Worker>,
     pub(super) presence: Arc<Presence>,
     pub(super) partition: u32,

@@ -9,7 +9,7 @@ use portable_atomic::{AtomicBool, AtomicU64};
 
 use super::caller;
 use crate::delivery::window::{DeliveryId, SettleErrorKind};
-use crate::group::{Action, Group};
+use crate::group::{Action, GroupState};
 use crate::ring::Reader;
 use crate::sync::unwind;
 use crate::types::Position;
@@ -62,7 +62,7 @@ impl InFlightBatch {
     #[inline(never)]
     pub(super) fn settle(
         &self,
-        group: &Group,
+        group: &GroupState,
         reader: Option<&Reader>,
         offsets: Range<u64>,
         action: Action,
@@ -90,7 +90,7 @@ impl InFlightBatch {
     #[inline(always)]
     pub(super) fn settle_rest(
         &self,
-        group: &Group,
+        group: &GroupState,
         reader: Option<&Reader>,
         action: Action,
     ) -> Result<(), SettleError> {
@@ -108,7 +108,7 @@ impl InFlightBatch {
 
     /// Returns `offset + 1` if `offset` is part of the delivery.
     #[inline(always)]
-    pub(super) fn end_after(&self, group: &Group, offset: u64) -> Result<u64, SettleError> {
+    pub(super) fn end_after(&self, group: &GroupState, offset: u64) -> Result<u64, SettleError> {
         match self.offsets.contains(&offset) {
             true => Ok(offset + 1),
             false => Err(group.not_in_flight(Position {
@@ -120,14 +120,14 @@ impl InFlightBatch {
 
     /// Nacks the records that are not settled, because their batch or receipt is being dropped.
     #[inline(always)]
-    pub(super) fn abandon(&self, group: &Group, reader: Option<&Reader>) {
+    pub(super) fn abandon(&self, group: &GroupState, reader: Option<&Reader>) {
         if self.is_open.load(Relaxed) {
             self.nack_unsettled(group, reader);
         }
     }
 
     #[cold]
-    fn nack_unsettled(&self, group: &Group, reader: Option<&Reader>) {
+    fn nack_unsettled(&self, group: &GroupState, reader: Option<&Reader>) {
         // A consumer that returns the error of a publish with `?` drops its records.
         let action = if caller::was_refused(group.runtime()) {
             let first = Position {

@@ -7,18 +7,18 @@ use std::time::Duration;
 // This atomic only chooses which caller leaves. It synchronizes nothing, so loom need not see it.
 use portable_atomic::AtomicBool;
 
-use crate::group::{Group, Worker};
+use crate::group::{GroupState, Worker};
 
 /// Makes a worker leave its group when it is dropped. A fetcher shares it with its receipts,
 /// because leaving fences them.
 pub(super) struct Presence {
-    pub(super) group: Arc<Group>,
+    pub(super) group: Arc<GroupState>,
     pub(super) worker: Arc<Worker>,
     has_left: AtomicBool,
 }
 
 impl Presence {
-    pub(super) fn new(group: Arc<Group>, worker: Arc<Worker>) -> Arc<Self> {
+    pub(super) fn new(group: Arc<GroupState>, worker: Arc<Worker>) -> Arc<Self> {
         Arc::new(Self {
             group,
             worker,

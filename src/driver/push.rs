@@ -11,7 +11,7 @@ use super::batch::Batch;
 use super::fetch::{Fetcher, NoRecords};
 use super::record::Record;
 use crate::executor::{Job, Runtime, Scheduler, Step, Turn};
-use crate::group::{Action, Group, GroupWorker, Member, Worker};
+use crate::group::{Action, GroupState, GroupWorker, Member, Worker};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::trace::{self, Origin};
@@ -222,7 +222,7 @@ where
 /// Nacks a failure, unless the handler failed because its member or the broker is stopping. Then
 /// the record is not to blame, so it is released and the member stops.
 #[cold]
-pub(super) fn action_for(failure: Failure, group: &Group, member: &Member) -> Action {
+pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) -> Action {
     if !member.interrupted.load(Relaxed) {
         return Action::Fail(failure);
     }
@@ -246,7 +246,7 @@ pub(crate) struct PushJob<T, H> {
     /// `None` only while the job is being dropped.
     handler: Option<H>,
     fetcher: Fetcher,
-    group: Arc<Group>,
+    group: Arc<GroupState>,
     member: Arc<Member>,
     /// The worker, to be swapped with the current one without changing a reference count.
     scope: Option<Arc<GroupWorker>>,

@@ -1,7 +1,7 @@
 //! Passing dead letters to a handler again.
 
 use super::record::Record;
-use crate::group::{Frozen, Group};
+use crate::group::{Frozen, GroupState};
 use crate::types::dead_letter::{AnyDeadLetter, Details};
 use crate::types::failure::Failure;
 
@@ -41,7 +41,7 @@ pub(crate) async fn call_async(
 
 /// A dead letter that has been taken from its group's queue. Dropping this queues it again.
 pub(crate) struct Redrive<'a> {
-    group: &'a Group,
+    group: &'a GroupState,
     id: u64,
     /// `None` once the redrive has finished.
     dead_letter: Option<AnyDeadLetter>,
@@ -49,7 +49,7 @@ pub(crate) struct Redrive<'a> {
 
 impl<'a> Redrive<'a> {
     /// Takes the oldest dead letter, if there is one.
-    pub(crate) fn begin(group: &'a Group) -> Result<Option<Self>, Frozen> {
+    pub(crate) fn begin(group: &'a GroupState) -> Result<Option<Self>, Frozen> {
         let Some((id, dead_letter)) = group.dead_letters.begin_redrive()? else {
             return Ok(None);
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::record::Record;
 use crate::delivery::cursor::UpstreamState;
 use crate::delivery::window::{Verdict, Window};
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::ring::Reader;
 use crate::types::Position;
 use crate::types::storage::StorageError;
@@ -13,7 +13,7 @@ use crate::types::storage::StorageError;
 /// Calls `visit` for each unsettled record of a partition. If some cannot be read from storage, it
 /// continues with those in memory, and then returns the error.
 pub(crate) fn visit_partition<T: 'static>(
-    group: &Group,
+    group: &GroupState,
     partition: u32,
     visit: &mut impl FnMut(Record<'_, T>),
 ) -> Result<(), StorageError> {
@@ -70,7 +70,7 @@ pub(crate) fn visit_partition<T: 'static>(
 
 /// A reader that borrows one record at a time.
 struct Borrow<'a> {
-    group: &'a Group,
+    group: &'a GroupState,
     partition: u32,
     reader: Reader,
 }

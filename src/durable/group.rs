@@ -10,7 +10,7 @@ use super::format::{DeadLetterRow, GroupField, Key, corrupt, parse};
 use super::store::{Change, Store};
 use crate::codec::AnyCodec;
 use crate::delivery::window::{Checkpoint, Withheld};
-use crate::group::{DeadLetterIds, Group, RestoredGroup, TopicLogs};
+use crate::group::{DeadLetterIds, GroupState, RestoredGroup, TopicLogs};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
@@ -214,7 +214,7 @@ pub(super) struct Snapshot {
 
 /// The writer's state for one group: what the store has, or will have after the next commit.
 pub(super) struct GroupWriter {
-    group: Weak<Group>,
+    group: Weak<GroupState>,
     key: Key,
     /// Empty until the group is first saved.
     partitions: Vec<Checkpoint>,
@@ -225,7 +225,7 @@ pub(super) struct GroupWriter {
 }
 
 impl GroupWriter {
-    pub(super) fn new(store: &dyn Store, group: &Arc<Group>) -> Result<Self, StorageError> {
+    pub(super) fn new(store: &dyn Store, group: &Arc<GroupState>) -> Result<Self, StorageError> {
         let key = Key::group(&group.topic.name, &group.name);
         Ok(Self {
             group: Arc::downgrade(group),
@@ -237,7 +237,7 @@ impl GroupWriter {
         })
     }
 
-    pub(super) fn is_for(&self, group: &Arc<Group>) -> bool {
+    pub(super) fn is_for(&self, group: &Arc<GroupState>) -> bool {
         self.group.as_ptr() == Arc::as_ptr(group)
     }
 
@@ -253,7 +253,7 @@ impl GroupWriter {
 
     /// Returns `true` if the group differs from what is stored. This synchronizes with the group's
     /// gating sequences.
-    pub(super) fn has_changed(&self, group: &Group) -> bool {
+    pub(super) fn has_changed(&self, group: &GroupState) -> bool {
         let offsets = group
             .partitions()
             .map(|p| group.cursor(p).sequence().synchronize());
@@ -262,7 +262,7 @@ impl GroupWriter {
     }
 
     /// Reads the group's state, and makes it forget the withheld ranges that no stage needs.
-    pub(super) fn snapshot(&self, group: &Group) -> Snapshot {
+    pub(super) fn snapshot(&self, group: &GroupState) -> Snapshot {
         let read = |partition| {
             let checkpoint = group
                 .cursor(partition)

@@ -15,7 +15,7 @@ use super::store::Store;
 use super::writer::{TopicWriter, Writer};
 use super::{StorageConfig, StoredTopicConfig};
 use crate::executor::Runtime;
-use crate::group::{Group, RestoredGroup, TopicLogs};
+use crate::group::{GroupState, RestoredGroup, TopicLogs};
 use crate::log::ExternalLog;
 use crate::sync::Mutex;
 use crate::time::{Clock, Timestamp};
@@ -27,7 +27,7 @@ use crate::wait::{CancellationToken, Registration, Sleep, WaitList};
 
 /// The broker's side of a durable topic.
 pub(crate) trait TopicHost: Send + Sync {
-    fn groups(&self) -> Vec<Arc<Group>>;
+    fn groups(&self) -> Vec<Arc<GroupState>>;
 
     /// Makes all later publishes fail, and wakes the members.
     fn seal(&self);
@@ -40,7 +40,7 @@ pub(super) enum Request {
         name: String,
         erase: bool,
     },
-    EraseGroup(Arc<Group>),
+    EraseGroup(Arc<GroupState>),
     Flush,
     Stop,
 }
@@ -168,7 +168,7 @@ impl Storage {
     }
 
     /// Requests that the state of a deleted group is erased.
-    pub(crate) fn erase_group(&self, group: Arc<Group>) -> Ticket {
+    pub(crate) fn erase_group(&self, group: Arc<GroupState>) -> Ticket {
         self.request(Request::EraseGroup(group))
     }
 

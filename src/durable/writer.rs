@@ -38,7 +38,7 @@ use super::storage::{Request, Storage, TopicHost};
 use super::store::Change;
 use crate::codec::AnyCodec;
 use crate::executor::{Job, Step};
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -66,7 +66,7 @@ pub(crate) fn is_writer_thread() -> bool {
 }
 
 struct GroupSnapshot {
-    group: Arc<Group>,
+    group: Arc<GroupState>,
     snapshot: Snapshot,
     /// Whether it was taken in step 4.
     is_late: bool,
@@ -128,7 +128,7 @@ impl TopicWriter {
         }
         // Read a stage before its upstream groups (invariant 4).
         selected.sort_by_key(|group| Reverse(group.cursor(0).depth()));
-        let snapshot = |group: &Arc<Group>| GroupSnapshot {
+        let snapshot = |group: &Arc<GroupState>| GroupSnapshot {
             snapshot: self.groups[&group.name].snapshot(group),
             group: group.clone(),
             is_late: only_new,
@@ -333,7 +333,7 @@ impl Writer {
         }
     }
 
-    fn erase_group(&mut self, group: &Group, changes: &mut Vec<Change>) {
+    fn erase_group(&mut self, group: &GroupState, changes: &mut Vec<Change>) {
         if let Some(topic) = self
             .topics
             .iter_mut()

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Action, Group, Member, Worker};
+use super::{Action, GroupState, Member, Worker};
 use crate::delivery::window::{DeliveryId, Outcome, Resume, Suspension, Window};
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Closed, Refusal};
@@ -32,7 +32,7 @@ pub(super) struct AwaitedTopic {
     record: Option<Position>,
 }
 
-impl Group {
+impl GroupState {
     /// Decides what a failure does to a delivery whose last record is at `last`. Also returns the
     /// delivery's member if that must stop.
     pub(super) fn outcome_of(
@@ -224,7 +224,7 @@ impl WaitingDeliveries<'_> {
     }
 
     /// Returns those in flight in a partition of `group`, as [`Window::deliveries`] does.
-    fn find(self, group: &Group, partition: u32) -> Vec<(DeliveryId, MemberId, u64)> {
+    fn find(self, group: &GroupState, partition: u32) -> Vec<(DeliveryId, MemberId, u64)> {
         let is_covered = match self {
             Self::One(own, _) => own == partition,
             Self::Of(worker) => worker.covers(partition),
@@ -253,7 +253,7 @@ impl WaitingDeliveries<'_> {
 pub(crate) struct SuspendedLeases(Vec<SuspendedPartition>);
 
 struct SuspendedPartition {
-    group: Arc<Group>,
+    group: Arc<GroupState>,
     partition: u32,
     suspensions: Vec<Suspension>,
     /// The holders of the deliveries, whose poll deadlines are suspended too.
@@ -264,7 +264,7 @@ impl SuspendedLeases {
     /// Suspends the leases of deliveries that wait for capacity in `topic`.
     pub(crate) fn add(
         &mut self,
-        group: &Arc<Group>,
+        group: &Arc<GroupState>,
         deliveries: WaitingDeliveries<'_>,
         topic: &Backpressure,
     ) {
@@ -281,7 +281,7 @@ impl SuspendedLeases {
             // In a cycle, an expiry may be the only way to free the capacity. A cycle of blocked
             // publishes needs none, because one of them fails.
             group.await_topic(topic, Some(Position { partition, offset }));
-            if group.is_awaited_by(topic, Group::listed_topics) {
+            if group.is_awaited_by(topic, GroupState::listed_topics) {
                 return;
             }
 

@@ -44,7 +44,7 @@ use std::time::Duration;
 use loom::thread_local;
 
 use super::membership::{Member, MemberKind, Worker};
-use super::{Group, GroupWorker, TopicLogs};
+use super::{GroupState, GroupWorker, TopicLogs};
 use crate::delivery::window::{DeliveryId, Window};
 use crate::log::{Deadlock, QueueId};
 use crate::sync::Mutex;
@@ -71,7 +71,7 @@ pub(crate) struct HeldRecord {
 /// The part of a group that cannot continue until a call returns.
 #[derive(Clone)]
 pub(crate) struct Hold {
-    pub(crate) group: Arc<Group>,
+    pub(crate) group: Arc<GroupState>,
     kind: HoldKind,
 }
 
@@ -140,7 +140,7 @@ fn dead_letter_holds() -> Vec<Hold> {
 /// Runs `build`, which builds the dead letter of `record` and must not unwind. `receiver` is the
 /// member that the calling thread has borrowed, in a receive or through a batch.
 pub(super) fn while_building<R>(
-    group: &Group,
+    group: &GroupState,
     record: HeldRecord,
     receiver: Option<MemberId>,
     build: impl FnOnce() -> R,
@@ -160,7 +160,7 @@ pub(crate) fn is_building_dead_letter() -> bool {
 }
 
 /// Returns the partitions of `group` for which this thread is building a dead letter.
-pub(crate) fn partitions_in_hook(group: &Group) -> Vec<u32> {
+pub(crate) fn partitions_in_hook(group: &GroupState) -> Vec<u32> {
     let partition_of = |hold: Hold| match hold.kind {
         HoldKind::DeadLetter { record, .. } if std::ptr::eq(&*hold.group, group) => {
             Some(record.position.partition)
@@ -318,7 +318,7 @@ pub(crate) enum Awaited {
 }
 
 impl Awaited {
-    pub(crate) fn commit(group: &Arc<Group>, end: u64) -> Self {
+    pub(crate) fn commit(group: &Arc<GroupState>, end: u64) -> Self {
         Self::Commit {
             group: address(group),
             end,
@@ -353,7 +353,12 @@ pub(crate) struct BlockedCall {
 impl BlockedCall {
     /// Returns what `group` must do before this call can proceed. The caller has locked its
     /// `window`, so that the gating sequences agree with that.
-    fn needs_from(&self, group: &Arc<Group>, window: &Window, downstream: &[Arc<Group>]) -> Needed {
+    fn needs_from(
+        &self,
+        group: &Arc<GroupState>,
+        window: &Window,
+        downstream: &[Arc<GroupState>],
+    ) -> Needed {
         match self.awaited {
             Awaited::Capacity { weight, queue } => {
                 let own_sequence = group.cursor(self.partition).queue_sequence();
@@ -386,9 +391,9 @@ impl BlockedCall {
     fn needs_for_capacity(
         &self,
         weight: Option<u64>,
-        group: &Group,
+        group: &GroupState,
         window: &Window,
-        downstream: &[Arc<Group>],
+        downstream: &[Arc<GroupState>],
     ) -> Needed {
         let log = group.log(self.partition);
         let cursor = group.cursor(self.partition);
@@ -415,7 +420,7 @@ impl BlockedCall {
 
     /// Returns the indices of the calls that keep `group` from letting this call proceed. `holds`
     /// has what the blocked calls hold of that group, with the index of each call.
-    fn blockers_in(&self, group: &Arc<Group>, holds: &[(usize, &Hold)]) -> Vec<usize> {
+    fn blockers_in(&self, group: &Arc<GroupState>, holds: &[(usize, &Hold)]) -> Vec<usize> {
         let downstream = group.list.upgrade().map(|list| list.downstream_of(group));
 
         // The end of a lease moves the partition to any member that can take it.
@@ -545,7 +550,7 @@ impl BlockedCalls {
     }
 
     /// Returns the topic of each blocked publish that holds up `group`.
-    pub(super) fn full_topics_of(&self, group: &Group) -> Vec<Backpressure> {
+    pub(super) fn full_topics_of(&self, group: &GroupState) -> Vec<Backpressure> {
         let is_of_group = |hold: &Hold| std::ptr::eq(&*hold.group, group);
         let calls = self.0.lock();
 
@@ -604,7 +609,7 @@ impl Blocked {
 
     /// Returns `true` if `group` cannot commit all of a partition until a caller that has `holds`
     /// returns. This fails no other call, because a call without any time to wait counts for none.
-    pub(crate) fn commit_waits_for(holds: Vec<Hold>, group: &Group, partition: u32) -> bool {
+    pub(crate) fn commit_waits_for(holds: Vec<Hold>, group: &GroupState, partition: u32) -> bool {
         if holds.is_empty() {
             return false;
         }

@@ -68,13 +68,13 @@ pub(crate) type HashKeys = dyn Fn(&Reader, &mut KeyHashes) + Send + Sync;
 /// The topic's list of groups, from which an ephemeral group removes itself.
 pub(crate) trait GroupList: Send + Sync {
     /// Deletes a group. It is gone when this returns, even if another call began to delete it.
-    fn delete_group(&self, group: &Arc<Group>);
+    fn delete_group(&self, group: &Arc<GroupState>);
 
     /// Returns the groups of any topic that has applied backpressure, if that topic is local.
-    fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<Group>>;
+    fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<GroupState>>;
 
     /// Returns the groups that run after `group`, directly or not.
-    fn downstream_of(&self, group: &Group) -> Vec<Arc<Group>>;
+    fn downstream_of(&self, group: &GroupState) -> Vec<Arc<GroupState>>;
 }
 
 /// The state with which a group of a durable topic resumes.
@@ -108,7 +108,7 @@ pub(crate) struct GroupSettings {
     /// Present if the group filters or conflates.
     pub(crate) select: Option<Arc<ComputeVerdicts>>,
     /// The groups that must commit a record before this group receives it.
-    pub(crate) upstream: Box<[Arc<Group>]>,
+    pub(crate) upstream: Box<[Arc<GroupState>]>,
 }
 
 impl GroupSettings {
@@ -345,11 +345,11 @@ pub(crate) struct Collected {
 /// A worker and its group. The worker itself does not refer to the group, which contains it.
 #[derive(Clone)]
 pub(crate) struct GroupWorker {
-    pub(crate) group: Weak<Group>,
+    pub(crate) group: Weak<GroupState>,
     pub(crate) worker: Arc<Worker>,
 }
 
-pub(crate) struct Group {
+pub(crate) struct GroupState {
     pub(crate) name: Arc<str>,
     pub(crate) topic: Arc<TopicLogs>,
     pub(crate) settings: GroupSettings,
@@ -371,7 +371,7 @@ pub(crate) struct Group {
     dropped_after_refusal: Mutex<BTreeSet<Position>>,
 }
 
-impl Group {
+impl GroupState {
     /// Creates a group, which applies backpressure until it is deleted.
     pub(crate) fn new(
         name: Arc<str>,

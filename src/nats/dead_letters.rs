@@ -13,7 +13,7 @@ use super::run_in_task;
 use super::streams::{Streams, optional_message, request_failed};
 use crate::codec::AnyCodec;
 use crate::durable::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::types::dead_letter::AnyDeadLetter;
@@ -34,7 +34,7 @@ const MAX_ERROR_CHARS: usize = 1024;
 const FIXED_HEADER_LEN: usize = 512;
 
 pub(crate) struct DeadLetterStream {
-    group: Arc<Group>,
+    group: Arc<GroupState>,
     streams: Arc<Streams>,
     codec: ContainedArc<dyn AnyCodec>,
     runtime: Handle,
@@ -49,7 +49,7 @@ pub(crate) struct DeadLetterStream {
 
 impl DeadLetterStream {
     pub(super) fn new(
-        group: Arc<Group>,
+        group: Arc<GroupState>,
         streams: Arc<Streams>,
         codec: ContainedArc<dyn AnyCodec>,
         runtime: Handle,

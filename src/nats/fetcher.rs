@@ -16,10 +16,10 @@ use super::buffer::{Buffer, Generation};
 use super::dead_letters::DeadLetterStream;
 use super::streams::{Streams, request_failed, timestamp};
 use super::{LastError, POLL_INTERVAL};
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
-/// The fetcher pauses while the buffer has this many bytes.
+/// The reader pauses while the buffer has this many bytes.
 const MAX_BUFFER_BYTES: usize = 8 << 20;
 /// The most records and bytes to ask for at once. The consumer makes up to two such requests.
 const MAX_REQUEST_RECORDS: usize = 8192;
@@ -30,8 +30,8 @@ const MIN_REQUEST_RECORDS: usize = 512;
 /// The most records to append at once.
 const MAX_CHUNK: usize = 256;
 
-pub(super) struct Fetcher {
-    pub(super) group: Arc<Group>,
+pub(super) struct StreamReader {
+    pub(super) group: Arc<GroupState>,
     pub(super) partition: u32,
     pub(super) streams: Arc<Streams>,
     pub(super) dead_letters: Arc<DeadLetterStream>,
@@ -42,7 +42,7 @@ pub(super) struct Fetcher {
     pub(super) next: u64,
 }
 
-impl Fetcher {
+impl StreamReader {
     pub(super) async fn run(mut self) {
         while !self.group.deleted.is_cancelled() {
             if let Err(error) = self.consume().await {

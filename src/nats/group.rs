@@ -11,12 +11,12 @@ use tokio::time::{sleep, timeout};
 
 use super::buffer::{Buffer, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
-use super::partition::{Assignment, Partition, Shared};
+use super::partition::{Partition, Placement, Shared};
 use super::sessions::{Observations, Sessions};
 use super::streams::Streams;
 use super::{AbortOnDrop, Connection, LastError, POLL_INTERVAL, run_in_task, unique_id};
 use crate::codec::AnyCodec;
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
 use crate::types::Extent;
@@ -97,7 +97,7 @@ impl Coordinator {
     pub(crate) fn new(
         connection: &Connection,
         streams: Arc<Streams>,
-        group: Arc<Group>,
+        group: Arc<GroupState>,
         buffers: Vec<Arc<Buffer>>,
         codec: ContainedArc<dyn AnyCodec>,
     ) -> Arc<Self> {
@@ -193,7 +193,7 @@ impl Coordinator {
 
     fn assign(&self, session: &Option<Arc<str>>, partitions: &BTreeSet<u32>) {
         for (index, partition) in (0..).zip(&self.partitions) {
-            let new = Assignment {
+            let new = Placement {
                 session: session.clone(),
                 is_assigned: partitions.contains(&index),
             };

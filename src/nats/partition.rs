@@ -11,11 +11,11 @@ use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
-use super::fetcher::Fetcher;
+use super::fetcher::StreamReader;
 use super::sessions::Sessions;
 use super::streams::{PartitionStream, Streams};
 use super::{AbortOnDrop, LastError, Outboxes, POLL_INTERVAL, unique_id};
-use crate::group::Group;
+use crate::group::GroupState;
 use crate::log::Log;
 use crate::ring::UNLIMITED;
 use crate::sync::Mutex;
@@ -37,7 +37,7 @@ pub(super) struct Entry {
 
 /// What the partitions of a group have in common.
 pub(super) struct Shared {
-    pub(super) group: Arc<Group>,
+    pub(super) group: Arc<GroupState>,
     pub(super) streams: Arc<Streams>,
     pub(super) outboxes: Arc<Outboxes>,
     pub(super) dead_letters: Arc<DeadLetterStream>,
@@ -47,7 +47,7 @@ pub(super) struct Shared {
 
 /// The part of the process's assignment that concerns one partition.
 #[derive(Clone, Default, PartialEq)]
-pub(super) struct Assignment {
+pub(super) struct Placement {
     pub(super) session: Option<Arc<str>>,
     pub(super) is_assigned: bool,
 }
@@ -62,7 +62,7 @@ struct Ownership {
     /// The last offset that such a task has returned.
     committable: u64,
     generation: Generation,
-    _fetcher: AbortOnDrop,
+    _reader: AbortOnDrop,
 }
 
 #[derive(Default)]
@@ -77,7 +77,7 @@ pub(super) struct Partition {
     index: u32,
     key: Subject,
     buffer: Arc<Buffer>,
-    pub(super) assignment: tokio::sync::watch::Sender<Assignment>,
+    pub(super) assignment: tokio::sync::watch::Sender<Placement>,
     /// This lock is held during requests. A cancelled operation leaves the same state as a failed
     /// one.
     state: tokio::sync::Mutex<State>,
@@ -267,7 +267,7 @@ impl Partition {
     /// if it has done so recently.
     pub(super) async fn reconcile(&self, verify: bool) -> Result<(), StorageError> {
         let state = &mut *self.state.lock().await;
-        let Assignment {
+        let Placement {
             session,
             is_assigned,
         } = self.assignment.borrow().clone();
@@ -362,14 +362,14 @@ impl Partition {
         } = &*self.shared;
         let (log, offset) = (self.log(), entry.committed);
         self.buffer.close(log);
-        // The fetcher finds out where the stream starts.
+        // The reader finds out where the stream starts.
         log.set_external_start(0);
         log.ring().extend(offset);
         group.restart(self.index, offset, is_seek);
         dead_letters.set_epoch(self.index, entry.epoch.clone());
         let session = entry.owner.as_deref().expect("this process is the owner");
         let generation = self.buffer.open(log, session.into(), offset);
-        let fetcher = Fetcher {
+        let reader = StreamReader {
             group: group.clone(),
             partition: self.index,
             streams: streams.clone(),
@@ -387,7 +387,7 @@ impl Partition {
             checkpoint: None,
             committable: offset,
             generation,
-            _fetcher: AbortOnDrop(self.shared.runtime.spawn(fetcher.run())),
+            _reader: AbortOnDrop(self.shared.runtime.spawn(reader.run())),
         });
     }
 
@@ -401,7 +401,7 @@ impl Partition {
             .restart(self.index, self.log().ring().end(), false);
     }
 
-    /// Stops the fetcher after a close.
+    /// Stops the reader after a close.
     pub(super) async fn stop(&self) {
         self.state.lock().await.ownership = None;
         self.buffer.close(self.log());
