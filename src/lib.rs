@@ -128,9 +128,8 @@
 //! subscriber cannot delay leases and timeouts. It discards an event if 1,024 are waiting.
 #![deny(unsafe_code)]
 
+mod backend;
 mod broker;
-#[cfg(feature = "durable")]
-mod codec;
 pub mod dedup;
 mod delivery;
 mod driver;
@@ -141,8 +140,6 @@ mod group;
 mod log;
 #[cfg(feature = "metrics")]
 pub mod metrics;
-#[cfg(feature = "jetstream")]
-mod nats;
 mod ring;
 pub mod select;
 mod sync;
@@ -268,9 +265,9 @@ pub mod future {
 /// Records that the server's retention has removed are reported as a [gap](Record::gap).
 #[cfg(feature = "jetstream")]
 pub mod jetstream {
+    pub use crate::backend::jetstream::config::JetStreamConfig;
+    pub use crate::backend::jetstream::{Confirmation, PartitionOwner};
     pub use crate::broker::jetstream::{RemoteGroup, RemoteTopic};
-    pub use crate::nats::config::JetStreamConfig;
-    pub use crate::nats::{Confirmation, PartitionOwner};
 }
 
 #[cfg(doctest)]

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
 #[cfg(feature = "durable")]
-use crate::codec::{self, AnyCodec, Codec, Postcard};
+use crate::backend::codec::{self, AnyCodec, Codec, Postcard};
 use crate::delivery::window::{Verdict, WindowConfig};
 use crate::executor::{Executor, Threads};
 use crate::group::{

@@ -20,9 +20,9 @@ pub(super) struct Context {
     pub(super) consumers: Consumers,
     /// Set if the broker was opened on a directory.
     #[cfg(feature = "durable")]
-    pub(super) storage: std::sync::OnceLock<Arc<crate::durable::Storage>>,
+    pub(super) storage: std::sync::OnceLock<Arc<crate::backend::redb::Storage>>,
     #[cfg(feature = "jetstream")]
-    pub(super) connection: std::sync::OnceLock<crate::nats::Connection>,
+    pub(super) connection: std::sync::OnceLock<crate::backend::jetstream::Connection>,
 }
 
 impl Context {

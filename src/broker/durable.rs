@@ -10,7 +10,7 @@ use super::config::{BrokerConfig, TopicConfig};
 use super::context::Context;
 use super::topic::Topic;
 use super::topic_state::TopicState;
-use crate::durable::{
+use crate::backend::redb::{
     Storage, StorageConfig, StoredTopic, StoredTopicConfig, Ticket, TopicHost, is_writer_thread,
 };
 use crate::group::GroupState;

@@ -16,7 +16,12 @@ use super::remote_backlog::RemoteBacklog;
 use super::topic::{Output, Topic};
 use super::topic_state::TopicState;
 use super::{Broker, Entry, Registry};
-use crate::codec::AnyCodec;
+use crate::backend::codec::AnyCodec;
+use crate::backend::jetstream::config::JetStreamConfig;
+use crate::backend::jetstream::{
+    Buffer, Confirmation, Connection, Coordinator, Outbox, OutgoingRecord, PartitionOwner,
+    StreamLimits,
+};
 use crate::driver::batch::Batch;
 use crate::driver::caller;
 use crate::driver::consumer::Consumer;
@@ -26,11 +31,6 @@ use crate::driver::redrive::{call_async, record_of};
 use crate::driver::stream::OwnedRecord;
 use crate::group::TopicLogs;
 use crate::log::{Log, LogConfig};
-use crate::nats::config::JetStreamConfig;
-use crate::nats::{
-    Buffer, Confirmation, Connection, Coordinator, Outbox, OutgoingRecord, PartitionOwner,
-    StreamLimits,
-};
 use crate::ring::SlotLayout;
 use crate::sync::ArcCell;
 use crate::sync::atomic::Ordering::Relaxed;

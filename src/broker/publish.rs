@@ -504,7 +504,9 @@ impl Publisher {
         match log.config().when_full {
             // Only the storage's writer can free the capacity of a durable topic.
             #[cfg(feature = "durable")]
-            _ if log.external().is_some() && crate::durable::is_writer_thread() => Duration::ZERO,
+            _ if log.external().is_some() && crate::backend::redb::is_writer_thread() => {
+                Duration::ZERO
+            }
             WhenFull::Block(limit) if self.stage.is_none() => timeout.min(limit),
             _ => timeout,
         }

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::close::{Waits, complete};
 use super::context::Context;
-use crate::nats::Coordinator;
+use crate::backend::jetstream::Coordinator;
 use crate::types::error::Error;
 use crate::types::storage::StorageError;
 use crate::wait::CancellationToken;

@@ -9,7 +9,7 @@ use super::context::Context;
 use super::delay::DelayQueue;
 use super::publish::PublishErrorKind;
 #[cfg(feature = "durable")]
-pub(super) use crate::durable::StoredTopic;
+pub(super) use crate::backend::redb::StoredTopic;
 use crate::group::{GroupList, GroupSettings, GroupState, RestoredGroup, TopicLogs};
 use crate::sync::Mutex;
 use crate::types::error::Error;

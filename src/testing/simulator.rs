@@ -85,7 +85,7 @@ impl Simulator {
     #[cfg(feature = "durable")]
     pub fn open(
         seed: u64,
-        storage: crate::durable::StorageConfig,
+        storage: crate::backend::redb::StorageConfig,
         mut config: BrokerConfig,
     ) -> Result<Self, crate::types::error::Error> {
         let scheduler = Scheduler::install(seed, &mut config);

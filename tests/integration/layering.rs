@@ -22,24 +22,17 @@ const LAYERS: &[(&str, &[&str])] = &[
         "driver",
         &["ring", "wait", "log", "delivery", "executor", "group"],
     ),
-    ("codec", &["ring"]),
     (
-        "durable",
-        &[
-            "ring", "wait", "log", "delivery", "executor", "group", "codec",
-        ],
-    ),
-    (
-        "nats",
-        &["ring", "wait", "log", "group", "codec", "durable"],
+        "backend",
+        &["ring", "wait", "log", "delivery", "executor", "group"],
     ),
     (
         "broker",
         &[
-            "ring", "wait", "log", "delivery", "executor", "group", "driver", "codec", "durable",
-            "nats",
+            "ring", "wait", "log", "delivery", "executor", "group", "driver", "backend",
         ],
     ),
+    ("durable", &["backend"]),
     ("select", &["wait", "driver"]),
     ("metrics", &["broker"]),
     ("dedup", &[]),

@@ -15,7 +15,7 @@ use super::partition::{Partition, Placement, Shared};
 use super::sessions::{Observations, Sessions};
 use super::streams::Streams;
 use super::{AbortOnDrop, Connection, LastError, POLL_INTERVAL, run_in_task, unique_id};
-use crate::codec::AnyCodec;
+use crate::backend::codec::AnyCodec;
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;

@@ -36,7 +36,7 @@ use super::group::{GroupWriter, Snapshot};
 use super::partition::PartitionWriter;
 use super::storage::{Request, Storage, TopicHost};
 use super::store::Change;
-use crate::codec::AnyCodec;
+use crate::backend::codec::AnyCodec;
 use crate::executor::{Job, Step};
 use crate::group::GroupState;
 use crate::sync::unwind::ContainedArc;

@@ -11,8 +11,8 @@ use tokio::runtime::Handle;
 
 use super::run_in_task;
 use super::streams::{Streams, optional_message, request_failed};
-use crate::codec::AnyCodec;
-use crate::durable::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
+use crate::backend::codec::AnyCodec;
+use crate::backend::redb::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;

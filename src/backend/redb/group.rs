@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use super::format::{DeadLetterRow, GroupField, Key, corrupt, parse};
 use super::store::{Change, Store};
-use crate::codec::AnyCodec;
+use crate::backend::codec::AnyCodec;
 use crate::delivery::window::{Checkpoint, Withheld};
 use crate::group::{DeadLetterIds, GroupState, RestoredGroup, TopicLogs};
 use crate::sync::unwind;
