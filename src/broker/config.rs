@@ -10,10 +10,10 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
 #[cfg(feature = "durable")]
 use crate::backend::codec::{self, AnyCodec, Codec, Postcard};
-use crate::delivery::window::{Verdict, WindowConfig};
+use crate::delivery::window::{FilterResult, WindowConfig};
 use crate::executor::{Executor, Threads};
 use crate::group::{
-    AnyFilter, ComputeVerdicts, CopyPayload, DeadLetterConfig, GroupSettings, GroupState,
+    AnyFilter, BatchFilter, CopyPayload, DeadLetterConfig, GroupSettings, GroupState,
 };
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};
@@ -904,7 +904,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             lease: None,
             retry: RetryPolicy::default(),
             max_in_flight: 1024,
-            selects: false,
+            has_filter: false,
             conflates: false,
             history: 0,
         };
@@ -1044,7 +1044,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// ```
     #[doc(alias = "selector")]
     pub fn filter(mut self, filter: impl Fn(&T) -> bool + Send + Sync + 'static) -> Self {
-        Arc::make_mut(&mut self.settings.window).selects = true;
+        Arc::make_mut(&mut self.settings.window).has_filter = true;
         self.filters.push(ContainedArc::new(Arc::new(filter)));
         self
     }
@@ -1087,7 +1087,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// ```
     pub fn conflate(mut self) -> Self {
         let window = Arc::make_mut(&mut self.settings.window);
-        (window.selects, window.conflates) = (true, true);
+        (window.has_filter, window.conflates) = (true, true);
         self
     }
 
@@ -1111,26 +1111,28 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     pub(super) fn select(
         &self,
         digest: Option<ContainedArc<DigestKey<T>>>,
-    ) -> Option<Arc<ComputeVerdicts>> {
+    ) -> Option<Arc<BatchFilter>> {
         let filters = self.filters.clone();
-        if !self.settings.window.selects {
+        if !self.settings.window.has_filter {
             return None;
         }
-        let verdict = move |value: &T| {
+        let filter_one = move |value: &T| {
             if !filters.iter().all(|filter| filter(value)) {
-                return Verdict::Filtered;
+                return FilterResult::Filtered;
             }
             let key = digest.as_ref().and_then(|digest| digest(value));
-            key.map_or(Verdict::Accept, Verdict::Conflate)
+            key.map_or(FilterResult::Accept, FilterResult::Conflate)
         };
         Some(Arc::new(
-            move |reader: &Reader, verdicts: &mut Vec<Verdict>| {
+            move |reader: &Reader, results: &mut Vec<FilterResult>| {
                 let records = reader
                     .records::<T>()
                     .expect("the caller has fetched records");
                 for (value, _) in records.offsets().filter_map(|offset| records.get(offset)) {
-                    let result = unwind::contain_with_message(|| verdict(value));
-                    verdicts.push(result.unwrap_or_else(|message| Verdict::Failed(message.into())));
+                    let result = unwind::contain_with_message(|| filter_one(value));
+                    results.push(
+                        result.unwrap_or_else(|message| FilterResult::Failed(message.into())),
+                    );
                 }
             },
         ))

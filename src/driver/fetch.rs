@@ -41,7 +41,7 @@ const FAIR_PREFETCH: u64 = 8;
 const MAX_FAILED_CHECKS: u32 = 32;
 
 /// The records of one partition that a fetch filters or conflates before it lets its task yield.
-const EXAMINE_BUDGET: u64 = 1024;
+const FILTER_BUDGET: u64 = 1024;
 
 /// The reason why a fetch returned no records.
 #[derive(Clone, Copy, PartialEq)]
@@ -49,7 +49,7 @@ pub(super) enum NoRecords {
     Empty(Sleep),
     /// The caller asked for no records, and at least one is available.
     Ready,
-    /// The fetch has examined only part of a backlog. Nothing will wake the caller, which must
+    /// The fetch has filtered only part of a backlog. Nothing will wake the caller, which must
     /// either yield and fetch again, or call [`Fetcher::fetch_without_yielding`].
     Unfinished,
     Closed,
@@ -165,7 +165,7 @@ impl Fetcher {
         }
     }
 
-    /// Calls `fetch` without a limit on the records that it examines.
+    /// Calls `fetch` without a limit on the records that it filters.
     #[cold]
     #[inline(never)]
     pub(super) fn finish_fetch(
@@ -173,9 +173,9 @@ impl Fetcher {
         fetch: impl Fn(&mut Self) -> Result<usize, NoRecords>,
     ) -> Result<usize, NoRecords> {
         loop {
-            self.set_examine_budget(u64::MAX);
+            self.set_filter_budget(u64::MAX);
             let result = fetch(self);
-            self.set_examine_budget(EXAMINE_BUDGET);
+            self.set_filter_budget(FILTER_BUDGET);
 
             // A partition that was assigned during the fetch still had the usual budget.
             if result != Err(NoRecords::Unfinished) {
@@ -184,9 +184,9 @@ impl Fetcher {
         }
     }
 
-    fn set_examine_budget(&mut self, budget: u64) {
+    fn set_filter_budget(&mut self, budget: u64) {
         for reader in &mut self.partitions {
-            reader.examine_budget = budget;
+            reader.filter_budget = budget;
         }
     }
 
@@ -602,8 +602,8 @@ pub(super) struct PartitionReader {
     /// then end the wait even if no offset is awaited, as in a paused stage.
     awaits_close: bool,
     /// The most records that one acquire filters or conflates.
-    examine_budget: u64,
-    /// While a backlog is being examined in several acquires, the end of the log at the first one.
+    filter_budget: u64,
+    /// While a backlog is being filtered in several acquires, the end of the log at the first one.
     backlog_end: Option<u64>,
     gaps: trace::Gaps,
 }
@@ -635,7 +635,7 @@ impl PartitionReader {
             awaiting: None,
             awaiting_loss: None,
             awaits_close: false,
-            examine_budget: EXAMINE_BUDGET,
+            filter_budget: FILTER_BUDGET,
             backlog_end: None,
             gaps: trace::Gaps::default(),
             worker: worker.clone(),
@@ -805,13 +805,13 @@ impl PartitionReader {
         }
         self.log.check_session();
 
-        let mut budget = self.examine_budget;
-        let mut unexamined = self
-            .group
-            .examine(self.partition, &mut self.reader, &mut budget);
+        let mut budget = self.filter_budget;
+        let mut unfiltered =
+            self.group
+                .filter_new_records(self.partition, &mut self.reader, &mut budget);
         if budget > 0 {
             self.backlog_end = None;
-        } else if self.is_within_backlog(unexamined) {
+        } else if self.is_within_backlog(unfiltered) {
             self.reader.set_copies(None);
             self.release();
             return Err(NoRecords::Unfinished);
@@ -825,13 +825,15 @@ impl PartitionReader {
                     .acquire(&mut self.member, &mut self.reader, start, max, moment);
             self.group.apply(self.partition, effects);
 
-            // If all examined records wait for their keys, a later one may still be deliverable.
-            if unexamined.is_none() && matches!(acquired, Some(Acquired::Empty { .. })) {
-                if let Some(examined_end) = self.group.examined_end(self.partition) {
-                    unexamined = self
-                        .group
-                        .examine(self.partition, &mut self.reader, &mut budget);
-                    if self.group.examined_end(self.partition) != Some(examined_end) {
+            // If all accepted records wait for their keys, a later one may still be deliverable.
+            if unfiltered.is_none() && matches!(acquired, Some(Acquired::Empty { .. })) {
+                if let Some(first_unfiltered) = self.group.first_unfiltered(self.partition) {
+                    unfiltered = self.group.filter_new_records(
+                        self.partition,
+                        &mut self.reader,
+                        &mut budget,
+                    );
+                    if self.group.first_unfiltered(self.partition) != Some(first_unfiltered) {
                         continue;
                     }
                 }
@@ -897,7 +899,7 @@ impl PartitionReader {
                         None => self.member.unreadable = offset,
                     }
                 }
-                Some(Acquired::Empty { .. }) if budget == 0 && unexamined.is_some() => {
+                Some(Acquired::Empty { .. }) if budget == 0 && unfiltered.is_some() => {
                     break NoRecords::Unfinished;
                 }
                 Some(Acquired::Empty { .. })
@@ -916,7 +918,7 @@ impl PartitionReader {
                     // If the start has already moved, awaiting a published offset makes the caller
                     // check again. Looping here instead could last as long as publishers continue.
                     (self.awaiting, self.awaiting_loss) = match new_start == start {
-                        true => (awaiting.or(unexamined).or(Some(end)), Some(end)),
+                        true => (awaiting.or(unfiltered).or(Some(end)), Some(end)),
                         false => (Some(0), Some(0)),
                     };
                     break NoRecords::Empty(Sleep::until(until));
@@ -925,7 +927,7 @@ impl PartitionReader {
                     awaiting, until, ..
                 }) => {
                     // A new record could replace one that waits, or be filtered and committed.
-                    self.awaiting = awaiting.or(unexamined);
+                    self.awaiting = awaiting.or(unfiltered);
                     break NoRecords::Empty(Sleep::until(until));
                 }
                 Some(Acquired::Ready) => break NoRecords::Ready,
@@ -945,13 +947,13 @@ impl PartitionReader {
     }
 
     /// Returns `true` if an acquire that has used up its budget must deliver nothing yet, because a
-    /// record from `unexamined` on could replace or drop the earlier ones.
+    /// record from `unfiltered` on could replace or drop the earlier ones.
     ///
     /// The backlog's end is fixed when it is found, so a fast publisher cannot prevent delivery.
     #[cold]
-    fn is_within_backlog(&mut self, unexamined: Option<u64>) -> bool {
+    fn is_within_backlog(&mut self, unfiltered: Option<u64>) -> bool {
         let end = self.backlog_end.unwrap_or_else(|| self.log.bounds().1);
-        let is_within = unexamined.is_some_and(|offset| offset < end);
+        let is_within = unfiltered.is_some_and(|offset| offset < end);
 
         self.backlog_end = is_within.then_some(end);
         is_within

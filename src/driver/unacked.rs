@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::record::Record;
 use crate::delivery::cursor::UpstreamState;
-use crate::delivery::window::{Verdict, Window};
+use crate::delivery::window::{FilterResult, Window};
 use crate::group::GroupState;
 use crate::ring::Reader;
 use crate::types::Position;
@@ -109,9 +109,9 @@ impl Borrow<'_> {
         let Some(select) = &self.group.settings.select else {
             return false;
         };
-        let mut verdicts = Vec::new();
-        select(&self.reader, &mut verdicts);
-        matches!(verdicts[..], [Verdict::Filtered])
+        let mut results = Vec::new();
+        select(&self.reader, &mut results);
+        matches!(results[..], [FilterResult::Filtered])
     }
 }
 

@@ -209,7 +209,7 @@ impl AdvanceSequence for Copies {
         let is_done = saved_end != previous_end || saved_end + self.ring.capacity() > end;
         match &self.selector {
             _ if is_done => Advance::Done,
-            Some(selector) if known_end < end => selector.obstacle(known_end, end),
+            Some(selector) if known_end < end => selector.why_blocked(known_end, end),
             _ => Advance::Unpublished,
         }
     }

@@ -413,7 +413,7 @@ impl BlockedCall {
         let acquire = cursor
             .queue_sequence()
             .is_some_and(|queue| log.is_limited_by(queue))
-            && (!group.settings.window.selects || window.unexamined(end).is_empty());
+            && (!group.settings.window.has_filter || window.unfiltered(end).is_empty());
 
         Needed { commit, acquire }
     }

@@ -26,12 +26,12 @@ pub(crate) use copies::CopyRecords;
 pub(crate) use dead_letters::DeadLetterIds;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, Frozen};
 pub(crate) use membership::{Member, MemberKind, Worker};
-pub(crate) use selector::{AnyFilter, ComputeVerdicts};
+pub(crate) use selector::{AnyFilter, BatchFilter};
 
 use crate::delivery::cursor::{Cursor, Effects, KeyHashes, LogLimits, UpstreamState};
 use crate::delivery::window::{
-    Check, DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled, Verdict, Window, WindowConfig,
-    Withheld,
+    Check, DeliveryId, Exhausted, FilterResult, Outcome, SettleErrorKind, Settled, Window,
+    WindowConfig, Withheld,
 };
 use crate::executor::Runtime;
 use crate::log::{Log, expiry};
@@ -106,7 +106,7 @@ pub(crate) struct GroupSettings {
     /// Present if the group filters.
     pub(crate) filter: Option<Arc<AnyFilter>>,
     /// Present if the group filters or conflates.
-    pub(crate) select: Option<Arc<ComputeVerdicts>>,
+    pub(crate) select: Option<Arc<BatchFilter>>,
     /// The groups that must commit a record before this group receives it.
     pub(crate) upstream: Box<[Arc<GroupState>]>,
 }
@@ -538,10 +538,10 @@ impl GroupState {
     }
 
     /// If the group filters or conflates, applies that to the new records of a partition, and
-    /// returns the first offset that it has yet to examine, if there is one. It examines at most
+    /// returns the first offset that it has yet to filter, if there is one. It filters at most
     /// `budget` records, and subtracts their number.
     #[inline(always)]
-    pub(crate) fn examine(
+    pub(crate) fn filter_new_records(
         &self,
         partition: u32,
         reader: &mut Reader,
@@ -549,20 +549,20 @@ impl GroupState {
     ) -> Option<u64> {
         let selector = self.partitions[partition as usize].selector.as_ref()?;
         let apply = |effects| self.apply(partition, effects);
-        let unexamined = selector.examine(reader, self.trim(partition), budget, apply);
-        Some(unexamined).filter(|&end| end != u64::MAX)
+        let unfiltered = selector.filter_new_records(reader, self.trim(partition), budget, apply);
+        Some(unfiltered).filter(|&end| end != u64::MAX)
     }
 
     /// If the group filters or conflates an external log, returns the end of the records that it
-    /// has examined. Such a group examines only a limited number ahead of its window.
-    pub(crate) fn examined_end(&self, partition: u32) -> Option<u64> {
+    /// has filtered. Such a group filters only a limited number ahead of its window.
+    pub(crate) fn first_unfiltered(&self, partition: u32) -> Option<u64> {
         let selector = self.partitions[partition as usize].selector.as_ref()?;
         selector.history.as_ref()?;
 
         Some(
             selector
                 .cursor
-                .inspect(|window| window.unexamined(u64::MAX).start),
+                .inspect(|window| window.unfiltered(u64::MAX).start),
         )
     }
 
@@ -583,11 +583,11 @@ impl GroupState {
                 let selector = self.partitions[partition as usize].selector.as_ref();
                 match selector
                     .expect("the group filters or conflates")
-                    .repeat_verdict(reader)
+                    .repeat_filter(reader)
                 {
-                    Verdict::Failed(message) => Failure::panicked(&message),
-                    verdict => {
-                        let is_accepted = verdict != Verdict::Filtered;
+                    FilterResult::Failed(message) => Failure::panicked(&message),
+                    result => {
+                        let is_accepted = result != FilterResult::Filtered;
                         self.update(partition, |window| {
                             window.pass_check(id, offset, is_accepted)
                         });

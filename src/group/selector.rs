@@ -3,16 +3,16 @@
 //! # Protocol
 //!
 //! 1. A thread reads the end of the group's queue under the window's lock.
-//! 2. It borrows the next records and computes a [`Verdict`] for each, without a lock, because that
+//! 2. It borrows the next records and computes a [`FilterResult`] for each, without a lock, because that
 //!    runs user code.
-//! 3. It offers the verdicts to the window, which ignores those that another thread has offered.
+//! 3. It offers the results to the window, which ignores those that another thread has offered.
 //!
 //! A member does this before each acquire. If the group has a capacity of its own, so does a
 //! publisher that has reached the group's limit, because filtered records use none of that
 //! capacity. It then waits for the window's lock. If a blocking group is still full, the publisher
 //! applies the filter to its own record, which passes the limit if the filter rejects it.
 //!
-//! A member examines a long backlog in several steps, so that its task can yield between them.
+//! A member filters a long backlog in several steps, so that its task can yield between them.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use super::history::{History, Loaded};
 use super::membership::Membership;
 use crate::delivery::cursor::{Cursor, Effects, UpstreamState};
-use crate::delivery::window::{Verdict, Window};
+use crate::delivery::window::{FilterResult, Window};
 use crate::log::Log;
 use crate::ring::{Advance, AdvanceSequence, Reader};
 use crate::sync::unwind;
@@ -31,8 +31,8 @@ use crate::sync::unwind;
 /// Applies a group's filters to a value of the topic's payload type. It can panic.
 pub(crate) type AnyFilter = dyn Fn(&dyn Any) -> bool + Send + Sync;
 
-/// Appends the verdicts for the records that a reader has borrowed. It does not panic.
-pub(crate) type ComputeVerdicts = dyn Fn(&Reader, &mut Vec<Verdict>) + Send + Sync;
+/// Appends the filter's results for the records that a reader has borrowed. It does not panic.
+pub(crate) type BatchFilter = dyn Fn(&Reader, &mut Vec<FilterResult>) + Send + Sync;
 
 #[cfg(ringlog_loom)]
 use loom::thread_local;
@@ -55,7 +55,7 @@ pub(super) fn limit_nesting<R>(f: impl FnOnce(bool) -> R) -> R {
 }
 
 pub(super) struct Selector {
-    pub(super) select: Arc<ComputeVerdicts>,
+    pub(super) select: Arc<BatchFilter>,
     /// The group's filter, which a blocked publisher applies to a record that is not published yet.
     pub(super) early_filter: Option<Arc<AnyFilter>>,
     pub(super) cursor: Arc<Cursor>,
@@ -71,14 +71,14 @@ impl Selector {
     /// upstream groups have committed them. Returns the first offset that is left.
     ///
     /// Each record is subtracted from `budget`, and the call returns when that reaches zero.
-    pub(super) fn examine(
+    pub(super) fn filter_new_records(
         &self,
         reader: &mut Reader,
         end: u64,
         budget: &mut u64,
         apply: impl Fn(Effects),
     ) -> u64 {
-        self.examine_with(
+        self.filter_with(
             |offset| self.cursor.upstream_state(offset),
             reader,
             end,
@@ -87,8 +87,8 @@ impl Selector {
         )
     }
 
-    /// Does what [`examine`](Self::examine) does, for the records that `upstream_state` allows.
-    fn examine_with(
+    /// Does what [`filter_new_records`](Self::filter_new_records) does, for the records that `upstream_state` allows.
+    fn filter_with(
         &self,
         upstream_state: impl Fn(u64) -> UpstreamState,
         reader: &mut Reader,
@@ -96,78 +96,78 @@ impl Selector {
         budget: &mut u64,
         apply: impl Fn(Effects),
     ) -> u64 {
-        let mut verdicts = Vec::new();
+        let mut results = Vec::new();
         // A group can be far behind in an external log. Its queue must not grow with its lag.
         let max_queued = self
             .history
             .as_ref()
             .map_or(u64::MAX, |_| self.log.ring().capacity());
-        let unexamined = |window: &Window| match window.queued() < max_queued {
-            true => window.unexamined(end),
+        let unfiltered = |window: &Window| match window.queued() < max_queued {
+            true => window.unfiltered(end),
             false => u64::MAX..u64::MAX,
         };
-        let mut offsets = self.cursor.inspect(unexamined);
+        let mut offsets = self.cursor.inspect(unfiltered);
         while !offsets.is_empty() && *budget > 0 {
             let first = offsets.start;
             match upstream_state(first) {
                 UpstreamState::Withheld(_) => {
                     self.trim(&apply);
-                    verdicts.push(Verdict::Withheld);
+                    results.push(FilterResult::Withheld);
                 }
                 UpstreamState::Processed(limit) => {
                     let max = (limit.min(offsets.end) - first).min(*budget);
                     match reader.fetch_with_copies(first, max) {
                         Some(0) => break,
-                        Some(count) => self.compute_verdicts(reader, count, &mut verdicts),
+                        Some(count) => self.call_filter(reader, count, &mut results),
                         None => match self.history.as_ref().map(|h| h.load(first, reader)) {
                             Some(Loaded::Copies) => continue,
                             Some(Loaded::Unavailable) => break,
                             Some(Loaded::Unreadable) => return u64::MAX,
                             // The record is lost, but a member that has pinned its page could
-                            // deliver it. Only a group that keeps copies still needs a verdict
+                            // deliver it. Only a group that keeps copies still needs a result
                             // after the trim.
                             Some(Loaded::Removed) | None => {
                                 self.trim(&apply);
-                                verdicts.push(Verdict::Accept);
+                                results.push(FilterResult::Accept);
                             }
                         },
                     }
                 }
             }
-            *budget = budget.saturating_sub(verdicts.len() as u64);
+            *budget = budget.saturating_sub(results.len() as u64);
 
             let effects;
             (offsets, effects) = self.cursor.update(|window| {
-                window.apply_verdicts(first, verdicts.drain(..));
-                unexamined(window)
+                window.apply_filter_results(first, results.drain(..));
+                unfiltered(window)
             });
             apply(effects);
         }
         offsets.start
     }
 
-    /// Appends the verdicts for the `count` records that `reader` has borrowed.
-    fn compute_verdicts(&self, reader: &Reader, count: u64, verdicts: &mut Vec<Verdict>) {
+    /// Appends the filter's results for the `count` records that `reader` has borrowed.
+    fn call_filter(&self, reader: &Reader, count: u64, results: &mut Vec<FilterResult>) {
         limit_nesting(|may_run| {
             if may_run {
-                (self.select)(reader, verdicts);
+                (self.select)(reader, results);
             } else {
                 let message = "filters that call into the broker are nested too deeply";
-                verdicts.extend(iter::repeat_n(
-                    Verdict::Failed(message.into()),
+                results.extend(iter::repeat_n(
+                    FilterResult::Failed(message.into()),
                     count as usize,
                 ));
             }
         });
     }
 
-    /// Computes the verdict again for the one record that `reader` has borrowed.
-    pub(super) fn repeat_verdict(&self, reader: &Reader) -> Verdict {
-        let mut verdicts = Vec::new();
-        self.compute_verdicts(reader, 1, &mut verdicts);
+    /// Calls the filter again for the one record that `reader` has borrowed.
+    pub(super) fn repeat_filter(&self, reader: &Reader) -> FilterResult {
+        let mut results = Vec::new();
+        self.call_filter(reader, 1, &mut results);
 
-        debug_assert_eq!(verdicts.len(), 1);
-        verdicts.swap_remove(0)
+        debug_assert_eq!(results.len(), 1);
+        results.swap_remove(0)
     }
 
     /// Skips the records that the log has lost.
@@ -179,15 +179,15 @@ impl Selector {
         }
     }
 
-    fn examine_as_publisher(&self, end: u64) -> u64 {
+    fn filter_as_publisher(&self, end: u64) -> u64 {
         let mut reader = Reader::new(self.log.ring().clone());
         let mut budget = u64::MAX;
 
         // A record that the filter rejects must use no capacity while it waits to be stored. The
-        // ring still has it, and members acquire only stored records, whatever the verdicts are.
+        // ring still has it, and members acquire only stored records, whatever the results are.
         let upstream_state = |offset| self.cursor.upstream_state_below(offset, u64::MAX);
         let apply = |effects| self.apply_as_publisher(effects);
-        self.examine_with(upstream_state, &mut reader, end, &mut budget, apply)
+        self.filter_with(upstream_state, &mut reader, end, &mut budget, apply)
     }
 
     fn apply_as_publisher(&self, effects: Effects) {
@@ -198,10 +198,11 @@ impl Selector {
         membership.inspect(|membership| membership.apply(self.partition, effects));
     }
 
-    /// Returns why a publisher cannot continue after it has examined the records below
-    /// `examined_end`, in a log that ends at `end`.
-    pub(super) fn obstacle(&self, examined_end: u64, end: u64) -> Advance {
-        let is_unpublished = examined_end < end && !self.cursor.awaits_upstream(examined_end);
+    /// Returns why a publisher cannot continue after it has filtered the records below
+    /// `first_unfiltered`, in a log that ends at `end`.
+    pub(super) fn why_blocked(&self, first_unfiltered: u64, end: u64) -> Advance {
+        let is_unpublished =
+            first_unfiltered < end && !self.cursor.awaits_upstream(first_unfiltered);
         if is_unpublished {
             Advance::Unpublished
         } else {
@@ -209,10 +210,10 @@ impl Selector {
         }
     }
 
-    /// Examines the records below `end`. Returns how far it got, and the records that the group
+    /// Filters the records below `end`. Returns how far it got, and the records that the group
     /// still needs.
     pub(super) fn needed_records(&self, end: u64) -> (u64, Vec<Range<u64>>) {
-        let end = end.min(self.examine_as_publisher(end));
+        let end = end.min(self.filter_as_publisher(end));
         self.cursor
             .inspect(|window| (end, window.needed_records(window.accepted_end())))
     }
@@ -223,14 +224,14 @@ impl AdvanceSequence for Selector {
         // The sequence is not the offset of the oldest queued record, so the log cannot tell which
         // capacity an expiry has freed.
         self.skip_expired();
-        let examined_end = self.examine_as_publisher(end);
+        let first_unfiltered = self.filter_as_publisher(end);
         let sequence = self
             .cursor
             .queue_sequence()
             .expect("the group's overflow policy blocks");
         match sequence.offset() + sequence.capacity > end {
             true => Advance::Done,
-            false => self.obstacle(examined_end, end),
+            false => self.why_blocked(first_unfiltered, end),
         }
     }
 

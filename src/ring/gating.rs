@@ -84,7 +84,7 @@ pub(crate) enum SettledRecords {
 
 /// The owner of a gating sequence that a producer can advance.
 pub(crate) trait AdvanceSequence: Send + Sync {
-    /// Examines or copies the records below `end`, and advances the sequence as far as possible.
+    /// Filters or copies the records below `end`, and advances the sequence as far as possible.
     fn advance(&self, end: u64) -> Advance;
 
     /// Makes the group skip its expired records.

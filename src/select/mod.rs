@@ -29,7 +29,7 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrat
 ///
 /// Ready consumers are returned in turn, so a busy one cannot starve the others. For that, reuse
 /// one `Select` and pass the consumers in the same order. Closed consumers are skipped. A consumer
-/// with a long backlog to filter or conflate examines 1,024 records of a partition in each turn.
+/// with a long backlog to filter or conflate checks 1,024 records of a partition in each turn.
 ///
 /// A blocked `Select` parks its thread at once, unless consumers have a
 /// [wait strategy](crate::config::MemberConfig::wait_strategy) of their own. It then uses the one
@@ -175,7 +175,7 @@ impl Select {
     }
 }
 
-/// Returns the first ready consumer from `next` on, and examines whole backlogs only if there is
+/// Returns the first ready consumer from `next` on, and filters whole backlogs only if there is
 /// none. If the result is `Empty`, all consumers that are not closed will wake `waker`.
 fn poll_without_yielding(
     consumers: &mut [&mut dyn Selectable],
@@ -189,7 +189,7 @@ fn poll_without_yielding(
     poll_in_turn(consumers, next, |consumer| {
         Some(consumer.poll_has_records(waker))
     })
-    .expect("every consumer has examined its whole backlog")
+    .expect("every consumer has filtered its whole backlog")
 }
 
 /// Returns the first consumer from `next` on that `poll` finds ready. Returns `None` if there is

@@ -77,8 +77,8 @@ pub(crate) struct WindowConfig {
     pub(crate) retry: RetryPolicy,
     pub(crate) max_in_flight: u64,
     /// Whether the group filters or conflates, so that the caller must call
-    /// [`Window::apply_verdicts`].
-    pub(crate) selects: bool,
+    /// [`Window::apply_filter_results`].
+    pub(crate) has_filter: bool,
     pub(crate) conflates: bool,
     /// How far below the committed offset a record can still be read from the log.
     pub(crate) history: u64,
@@ -100,19 +100,19 @@ impl WindowConfig {
     /// Returns `true` if publishers clone the group's records before they overwrite them.
     pub(crate) fn keeps_copies(&self) -> bool {
         matches!(self.overflow, Some(Overflow::DropNewest(_)))
-            || (self.selects && self.drops_records())
+            || (self.has_filter && self.drops_records())
     }
 
     /// Returns `true` in partition order without an overflow policy, filter or conflation. The
     /// committed offset alone then determines which records are delivered next.
     pub(crate) fn is_plain(&self) -> bool {
-        self.is_partition_order() && self.overflow.is_none() && !self.selects
+        self.is_partition_order() && self.overflow.is_none() && !self.has_filter
     }
 }
 
 /// What a group that filters or conflates does with a new record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum FilterResult {
     Accept,
     /// Accepts the record in place of a waiting one with the same key digest.
     Conflate(u128),
@@ -343,7 +343,7 @@ pub(crate) struct Window {
 
 impl Window {
     pub(crate) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
-        let has_queue = config.selects || config.keeps_copies();
+        let has_queue = config.has_filter || config.keeps_copies();
         Self {
             start,
             spans: Spans::new(start),
@@ -497,7 +497,7 @@ impl Window {
                 self.awaiting_ack |= !awaits_record || has_blocked;
                 let awaits_loss = has_blocked
                     || (!awaits_record && until != Timestamp::MAX)
-                    || ((wanted > 0 || self.config.selects) && self.final_end.is_some());
+                    || ((wanted > 0 || self.config.has_filter) && self.final_end.is_some());
                 Acquired::Empty {
                     awaiting: awaits_record.then_some(first),
                     until,
@@ -665,9 +665,9 @@ impl Window {
         end
     }
 
-    /// Applies the overflow policy to the new records below `end`, unless they need verdicts.
+    /// Applies the overflow policy to the new records below `end`, unless the group has a filter.
     pub(crate) fn drop_overflow(&mut self, end: u64) {
-        if !(self.deleted || self.config.selects) {
+        if !(self.deleted || self.config.has_filter) {
             self.accept(end.min(self.final_end.unwrap_or(u64::MAX)));
             self.skip_settled();
         }
@@ -692,9 +692,9 @@ impl Window {
         self.counters.dropped += self.discard(self.spans.next()..oldest);
     }
 
-    /// Returns the records below `end` that need verdicts. The start is `u64::MAX` if no record
+    /// Returns the records below `end` that the filter has yet to see. The start is `u64::MAX` if no record
     /// ever will.
-    pub(crate) fn unexamined(&self, end: u64) -> Range<u64> {
+    pub(crate) fn unfiltered(&self, end: u64) -> Range<u64> {
         let (first, final_end) = (self.accepted_end(), self.final_end.unwrap_or(u64::MAX));
         if self.deleted || first >= final_end {
             u64::MAX..u64::MAX
@@ -703,24 +703,28 @@ impl Window {
         }
     }
 
-    /// Applies the verdicts for the records from `first` on, except for records that have one.
-    pub(crate) fn apply_verdicts(&mut self, first: u64, verdicts: impl Iterator<Item = Verdict>) {
-        for (offset, verdict) in (first..).zip(verdicts) {
-            if offset != self.unexamined(u64::MAX).start {
+    /// Applies the filter's results for the records from `first` on, except for records that have one.
+    pub(crate) fn apply_filter_results(
+        &mut self,
+        first: u64,
+        results: impl Iterator<Item = FilterResult>,
+    ) {
+        for (offset, result) in (first..).zip(results) {
+            if offset != self.unfiltered(u64::MAX).start {
                 continue;
             }
-            match verdict {
-                Verdict::Accept => self.accept(offset + 1),
-                Verdict::Conflate(key) => self.conflate(offset, key),
-                Verdict::Filtered => {
+            match result {
+                FilterResult::Accept => self.accept(offset + 1),
+                FilterResult::Conflate(key) => self.conflate(offset, key),
+                FilterResult::Filtered => {
                     self.queue().pass();
                     self.counters.filtered += 1;
                 }
-                Verdict::Failed(message) => {
+                FilterResult::Failed(message) => {
                     self.add_unchecked(offset, Check::Fail(message));
                     self.accept(offset + 1);
                 }
-                Verdict::Withheld => {
+                FilterResult::Withheld => {
                     self.queue().pass();
                     self.counters.withheld += 1;
                     self.add_withheld(offset..offset + 1);
@@ -1382,8 +1386,8 @@ impl Window {
         // A stage that has read an earlier start could still find these records in their slots.
         self.withheld.insert_below(start.offset);
         self.counters.expired += self.discard(0..start.expired_end);
-        // A record that needs a verdict is not copied before it has one.
-        let has_no_copies = self.config.selects && self.committed() == self.accepted_end();
+        // A record is not copied before the filter has seen it.
+        let has_no_copies = self.config.has_filter && self.committed() == self.accepted_end();
         match self.config.overflow {
             // The group has copies of the overwritten records that it needs.
             _ if self.config.keeps_copies() && !has_no_copies => {}

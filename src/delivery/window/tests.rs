@@ -11,8 +11,8 @@ use proptest::{collection, option};
 
 use super::spans::State;
 use super::{
-    Acquired, Available, DeliveryId, Exhausted, Moment, Outcome, SettleErrorKind, Verdict, Window,
-    WindowConfig,
+    Acquired, Available, DeliveryId, Exhausted, FilterResult, Moment, Outcome, SettleErrorKind,
+    Window, WindowConfig,
 };
 use crate::time::Timestamp;
 use crate::types::policy::{Order, Overflow};
@@ -158,7 +158,7 @@ fn config(order: Order) -> WindowConfig {
         lease: None,
         retry,
         max_in_flight: 100,
-        selects: false,
+        has_filter: false,
         conflates: false,
         history: 100,
     }
@@ -327,7 +327,7 @@ enum Operation {
         by_age: bool,
     },
     Trim,
-    /// Offers the verdicts for up to this many new records, as a publisher or a member does.
+    /// Offers the filter's results for up to this many new records, as a publisher or a member does.
     Offer(u64),
     /// An upstream group withholds `len` records, which start `ahead` after the committed offset.
     Withhold {
@@ -388,17 +388,19 @@ fn configs() -> impl Strategy<Value = WindowConfig> {
         any::<[bool; 2]>(),
     )
         .prop_map(
-            |(order, overflow, lease, retry, max_in_flight, [selects, conflates])| WindowConfig {
-                selects,
-                conflates: selects
-                    && conflates
-                    && !matches!(overflow, Some(Overflow::DropNewest(_))),
-                history: 100,
-                order,
-                overflow,
-                lease,
-                retry,
-                max_in_flight,
+            |(order, overflow, lease, retry, max_in_flight, [has_filter, conflates])| {
+                WindowConfig {
+                    has_filter,
+                    conflates: has_filter
+                        && conflates
+                        && !matches!(overflow, Some(Overflow::DropNewest(_))),
+                    history: 100,
+                    order,
+                    overflow,
+                    lease,
+                    retry,
+                    max_in_flight,
+                }
             },
         )
 }
@@ -466,17 +468,17 @@ impl Checker {
         }
     }
 
-    fn verdict(&self, offset: u64) -> Verdict {
+    fn filter_result(&self, offset: u64) -> FilterResult {
         match self.fixture.log.keys[offset as usize] {
-            _ if offset % 11 == 10 => Verdict::Withheld,
-            3 => Verdict::Filtered,
-            key @ (0 | 1) if self.config.conflates => Verdict::Conflate(key.into()),
-            _ => Verdict::Accept,
+            _ if offset % 11 == 10 => FilterResult::Withheld,
+            3 => FilterResult::Filtered,
+            key @ (0 | 1) if self.config.conflates => FilterResult::Conflate(key.into()),
+            _ => FilterResult::Accept,
         }
     }
 
     fn step(&mut self, operation: &Operation) {
-        if self.config.selects && matches!(operation, Operation::Acquire { .. }) {
+        if self.config.has_filter && matches!(operation, Operation::Acquire { .. }) {
             self.step(&Operation::Offer(u64::MAX));
         }
         let before = self.fixture.clone();
@@ -551,16 +553,16 @@ impl Checker {
                 }
             }
             Operation::Trim => window.trim(log.start),
-            Operation::Offer(count) if self.config.selects => {
-                let new = window.unexamined(log.end());
-                // Another thread may have offered the first verdict already.
+            Operation::Offer(count) if self.config.has_filter => {
+                let new = window.unfiltered(log.end());
+                // Another thread may have offered the first result already.
                 let first = new.start.saturating_sub(count % 2);
                 let end = new.end.min(log.end()).min(new.start.saturating_add(count));
-                let verdicts = Vec::from_iter((first..end).map(|offset| self.verdict(offset)));
+                let results = Vec::from_iter((first..end).map(|offset| self.filter_result(offset)));
                 if first < end {
                     self.fixture
                         .window
-                        .apply_verdicts(first, verdicts.into_iter());
+                        .apply_filter_results(first, results.into_iter());
                 }
             }
             Operation::Withhold { ahead, len } if !self.config.keeps_copies() => {
@@ -680,7 +682,7 @@ impl Checker {
                     }
                     if let Some(Overflow::DropOldest(capacity)) = self.config.overflow {
                         assert!(
-                            self.config.selects
+                            self.config.has_filter
                                 || offset < before.window.spans.next()
                                 || offset + capacity as u64 >= log.end()
                         );
@@ -702,8 +704,8 @@ impl Checker {
                     awaiting.is_none_or(|offset| offset == log.end()),
                     "the member would spin"
                 );
-                // A member also waits for the next record that needs a verdict.
-                let awaiting = awaiting.or(self.config.selects.then(|| log.end()));
+                // A member also waits for the next record that the filter must see.
+                let awaiting = awaiting.or(self.config.has_filter.then(|| log.end()));
                 self.sleepers.push((member, awaiting, until));
             }
             Acquired::NeedsKeys => panic!("the fake log supplies every key"),
@@ -895,16 +897,16 @@ impl Checker {
                 .next_withheld(offset)
                 .is_some_and(|w| w.start <= offset)
         };
-        let is_excluded = |offset| match self.verdict(offset) {
-            Verdict::Accept => false,
-            Verdict::Filtered => offered.contains(&offset),
-            Verdict::Withheld => offered.contains(&offset) && is_withheld(offset),
+        let is_excluded = |offset| match self.filter_result(offset) {
+            FilterResult::Accept => false,
+            FilterResult::Filtered => offered.contains(&offset),
+            FilterResult::Withheld => offered.contains(&offset) && is_withheld(offset),
             same_key => offered
                 .clone()
-                .any(|new| new > offset && self.verdict(new) == same_key),
+                .any(|new| new > offset && self.filter_result(new) == same_key),
         };
         let droppable = match self.config.overflow {
-            _ if self.config.selects && !matches!(operation, Offer(_)) => 0..0,
+            _ if self.config.has_filter && !matches!(operation, Offer(_)) => 0..0,
             Some(Overflow::DropOldest(n)) => {
                 before.window.spans.next()..log.end().saturating_sub(n as u64)
             }

@@ -11,9 +11,9 @@ use std::sync::Arc;
 /// What a member does with an unchecked record. The strings describe the failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Check {
-    /// Fail the record, because computing its verdict has failed. This is its first attempt.
+    /// Fail the record, because its filter has failed. This is its first attempt.
     Fail(Arc<str>),
-    /// Compute the verdict again.
+    /// Call the filter again.
     Repeat,
     /// Reject the record, because its key is unknown. Later records of that key may have overtaken
     /// it by the time of a retry, so it must not be retried.
