@@ -1,7 +1,10 @@
-//! The dependencies between the library's top-level modules, and where unsafe code may appear.
+//! The dependencies between the library's modules and files, and where unsafe code may appear.
 
-use std::fs;
-use std::path::Path;
+mod scan;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use scan::{Library, Module, Target};
 
 /// Every module may import these.
 const BASE: [&str; 4] = ["sync", "time", "types", "trace"];
@@ -39,98 +42,240 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("testing", &[]),
 ];
 
-struct Source {
-    /// The path of the module, which is empty for the crate root.
-    module: Vec<String>,
-    /// The code without comments and test modules.
-    code: String,
-}
+/// The modules whose files still import each other.
+#[rustfmt::skip]
+const KNOWN_CYCLES: &[&str] = &[
+    "backend",
+    "broker",
+    "delivery",
+    "executor",
+    "group",
+    "log",
+    "ring",
+    "types",
+];
 
-/// Reads a module and its descendants. It relies on the layout that rustfmt produces.
-fn read_module(module: Vec<String>, sources: &mut Vec<Source>) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../src")
-        .join(module.join("/"));
-    let text = [
-        path.join("lib.rs"),
-        path.join("mod.rs"),
-        path.with_extension("rs"),
-    ]
-    .iter()
-    .find_map(|file| fs::read_to_string(file).ok())
-    .unwrap_or_else(|| panic!("cannot read the module {module:?}"));
-    let mut lines = text
-        .lines()
-        .filter(|line| !line.trim_start().starts_with("//"));
-    let (mut code, mut is_test) = (String::new(), false);
-    while let Some(line) = lines.next() {
-        let item = line
-            .trim_start_matches("pub(crate) ")
-            .trim_start_matches("pub ");
-        match item.strip_prefix("mod ").map(|rest| rest.strip_suffix(';')) {
-            Some(None) if is_test => _ = lines.find(|&line| line == "}"),
-            Some(Some(name)) if !is_test => {
-                read_module([&module[..], &[name.to_owned()]].concat(), sources);
+/// The modules that do not know where records are stored.
+const STORAGE_INDEPENDENT: [&str; 5] = ["delivery", "driver", "log", "ring", "source"];
+
+/// Those of them that still have a `cfg` for a storage feature.
+const KNOWN_STORAGE_CFGS: &[&str] = &["delivery", "log", "ring"];
+
+/// The settings of the delivery state machines, apart from the types named `...Config`.
+const DELIVERY_SETTINGS: &[&str] = &["FilterResult"];
+
+/// For each file, the other files that it imports, and the names that it takes from each.
+type FileGraph<'a> = BTreeMap<&'a str, BTreeMap<&'a str, BTreeSet<String>>>;
+
+fn file_graph(library: &Library) -> FileGraph<'_> {
+    let mut graph = FileGraph::new();
+    for module in &library.modules {
+        let imports = graph.entry(&module.file).or_default();
+        for Target {
+            module: other,
+            item,
+        } in library.dependencies(module)
+        {
+            if other.file != module.file {
+                imports
+                    .entry(&other.file)
+                    .or_default()
+                    .insert(item[0].clone());
             }
-            _ => code.extend([line, "\n"]),
         }
-        is_test = line.starts_with("#[")
-            && (is_test || line == "#[cfg(test)]" || line.starts_with("#[cfg(all(test,"));
     }
-    sources.push(Source { module, code });
+    graph
 }
 
-fn sources() -> Vec<Source> {
-    let mut sources = Vec::new();
-    read_module(Vec::new(), &mut sources);
-    sources
+/// Whether `from` imports `to`, directly or through other files.
+fn reaches(graph: &FileGraph<'_>, from: &str, to: &str) -> bool {
+    let mut visited = BTreeSet::new();
+    let mut pending = vec![from];
+    while let Some(file) = pending.pop() {
+        if visited.insert(file) {
+            pending.extend(graph[file].keys());
+        }
+    }
+    visited.contains(to)
 }
 
-fn words(code: &str) -> impl Iterator<Item = &str> {
-    code.split(|c: char| !c.is_alphanumeric() && c != '_')
-        .filter(|word| !word.is_empty())
+/// Whether the module is part of the state machines that the cursor's lock covers.
+fn is_delivery_state(module: &Module) -> bool {
+    module.layer() == "delivery" && !module.is_within(&["delivery", "cursor"])
+}
+
+fn describe(module: &Module, target: &Target<'_>) -> String {
+    let path = [&target.module.path[..], &target.item].concat();
+    format!("{} imports {}", module.file, path.join("::"))
+}
+
+#[track_caller]
+fn assert_none(violations: BTreeSet<String>) {
+    assert!(violations.is_empty(), "{violations:#?}");
 }
 
 #[test]
 fn modules_import_only_their_lower_layers() {
+    let library = Library::read();
     let rank = |name: &str| LAYERS.iter().position(|(layer, _)| *layer == name);
-    let (mut violations, mut imports) = (Vec::new(), 0);
-    for Source { module, code } in sources() {
-        let Some(name) = module.first().filter(|name| *name != "testing") else {
+
+    let mut violations = BTreeSet::new();
+    let mut imports = 0;
+    for module in &library.modules {
+        // The crate root exports everything, and `testing` is written against the public API.
+        let layer = module.layer();
+        if module.file == "lib.rs" || layer == "testing" {
             continue;
-        };
-        let own_rank = rank(name).unwrap_or_else(|| panic!("`{name}` is not in the table"));
-        let relative_root = format!("\nuse {}", "super::".repeat(module.len()));
-        for path in code
-            .replace(&relative_root, "\nuse crate::")
-            .split("crate::")
-            .skip(1)
-        {
-            let statement = path.split(';').next().unwrap();
-            // A grouped import from the root has an empty name, so it is reported too.
-            let target = statement
-                .split(|c: char| !c.is_alphanumeric())
-                .next()
-                .unwrap();
-            let is_listed = BASE.contains(&target) || LAYERS[own_rank].1.contains(&target);
+        }
+        let own_rank = rank(layer).unwrap_or_else(|| panic!("`{layer}` is not in the table"));
+
+        for target in library.imports(module) {
+            let other = target.module.layer();
+            if other == layer {
+                continue;
+            }
             imports += 1;
-            if target != name && !(is_listed && rank(target) < Some(own_rank)) {
-                violations.push(format!("{} imports {statement}", module.join("::")));
+
+            let is_listed = BASE.contains(&other) || LAYERS[own_rank].1.contains(&other);
+            let is_lower = rank(other) < Some(own_rank);
+            if !(is_listed && is_lower) {
+                violations.insert(describe(module, &target));
             }
         }
     }
+
     assert!(imports > 100, "the scan found only {imports} imports");
-    assert_eq!(violations, [""; 0]);
+    assert_none(violations);
+}
+
+#[test]
+fn files_form_no_import_cycles() {
+    let library = Library::read();
+    let graph = file_graph(&library);
+
+    let mut modules = BTreeSet::new();
+    for (file, imports) in &graph {
+        for (other, names) in imports {
+            if reaches(&graph, other, file) {
+                println!("in a cycle: {file} imports {names:?} from {other}");
+                modules.insert(file.split(['/', '.']).next().unwrap());
+            }
+        }
+    }
+
+    assert_eq!(Vec::from_iter(modules), KNOWN_CYCLES);
+}
+
+/// A glob would hide from the other tests which file defines a name.
+#[test]
+fn no_module_is_imported_with_a_glob() {
+    let library = Library::read();
+
+    let mut violations = BTreeSet::new();
+    for module in &library.modules {
+        for target in library.imports(module) {
+            if target.item == ["*"] && target.module.file != module.file {
+                violations.insert(describe(module, &target));
+            }
+        }
+    }
+
+    assert_none(violations);
+}
+
+#[test]
+fn delivery_state_uses_no_ring_atomic_lock_or_clock() {
+    let library = Library::read();
+
+    let mut violations = BTreeSet::new();
+    let mut files = 0;
+    for module in library
+        .modules
+        .iter()
+        .filter(|module| is_delivery_state(module))
+    {
+        files += 1;
+
+        for target in library.dependencies(module) {
+            let is_pure = match target.module.layer() {
+                "delivery" => is_delivery_state(target.module),
+                "time" => target.item[0] == "Timestamp",
+                "trace" | "types" => true,
+                _ => false,
+            };
+            if !is_pure {
+                violations.insert(describe(module, &target));
+            }
+        }
+
+        // The same facilities could come from another crate.
+        for word in module.words() {
+            if word.starts_with("Atomic")
+                || ["Instant", "Mutex", "RwLock", "SystemTime"].contains(&word)
+            {
+                violations.insert(format!("{} uses {word}", module.file));
+            }
+        }
+    }
+
+    assert!(files > 1, "the scan found only {files} files");
+    assert_none(violations);
+}
+
+#[test]
+fn broker_names_only_the_settings_of_delivery_state() {
+    let library = Library::read();
+
+    let mut violations = BTreeSet::new();
+    for module in library
+        .modules
+        .iter()
+        .filter(|module| module.layer() == "broker")
+    {
+        for target in library.dependencies(module) {
+            let name = target.item[0].as_str();
+            let is_setting = name.ends_with("Config") || DELIVERY_SETTINGS.contains(&name);
+            if is_delivery_state(target.module) && !is_setting {
+                violations.insert(describe(module, &target));
+            }
+        }
+    }
+
+    assert_none(violations);
+}
+
+#[test]
+fn core_modules_have_no_cfg_for_storage() {
+    let mut modules = BTreeSet::new();
+    for module in Library::read().modules {
+        if !STORAGE_INDEPENDENT.contains(&module.layer()) {
+            continue;
+        }
+
+        for feature in ["durable", "jetstream"] {
+            if module.code.contains(&format!("feature = \"{feature}\"")) {
+                println!("{} has a `cfg` for `{feature}`", module.file);
+                modules.insert(module.layer().to_owned());
+            }
+        }
+    }
+
+    assert_eq!(Vec::from_iter(modules), KNOWN_STORAGE_CFGS);
 }
 
 #[test]
 fn unsafe_code_stays_in_ring_and_sync() {
-    let mut modules = std::collections::BTreeSet::new();
-    for Source { module, code } in sources() {
-        let code = code.replace("#![deny(unsafe_code)]", "");
-        if words(&code).any(|word| word == "unsafe" || word == "unsafe_code") {
-            modules.insert(module.first().cloned().unwrap_or_default());
+    let mut modules = BTreeSet::new();
+    for module in Library::read().modules {
+        // The crate root denies the lint, so any other mention of it makes an exception.
+        let denials = module.code.matches("#![deny(unsafe_code)]").count();
+        let mentions = module
+            .words()
+            .filter(|word| ["unsafe", "unsafe_code"].contains(word));
+        if mentions.count() > denials {
+            modules.insert(module.layer().to_owned());
         }
     }
+
     assert_eq!(Vec::from_iter(modules), ["ring", "sync"]);
 }
