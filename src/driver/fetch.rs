@@ -17,6 +17,7 @@ use super::in_flight::InFlightBatch;
 use super::presence::Presence;
 use super::priorities::FairQueue;
 use crate::delivery::cursor::{Cursor, MemberState, UpstreamState};
+use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::{Acquired, Check};
 use crate::executor::{Scheduler, Waiter};
 use crate::group::{Action, GroupState, GroupWorker, Member, MemberKind, Worker};
@@ -826,7 +827,7 @@ impl PartitionReader {
             self.group.apply(self.partition, effects);
 
             // If all accepted records wait for their keys, a later one may still be deliverable.
-            if unfiltered.is_none() && matches!(acquired, Some(Acquired::Empty { .. })) {
+            if unfiltered.is_none() && matches!(acquired, Some(Acquired::Empty(_))) {
                 if let Some(first_unfiltered) = self.group.first_unfiltered(self.partition) {
                     unfiltered = self.group.filter_new_records(
                         self.partition,
@@ -899,19 +900,18 @@ impl PartitionReader {
                         None => self.member.unreadable = offset,
                     }
                 }
-                Some(Acquired::Empty { .. }) if budget == 0 && unfiltered.is_some() => {
+                Some(Acquired::Empty(_)) if budget == 0 && unfiltered.is_some() => {
                     break NoRecords::Unfinished;
                 }
-                Some(Acquired::Empty { .. })
-                    if self.group.has_abandoned_upstream(self.partition) =>
-                {
+                Some(Acquired::Empty(_)) if self.group.has_abandoned_upstream(self.partition) => {
                     break NoRecords::Closed;
                 }
-                Some(Acquired::Empty {
-                    awaiting,
-                    until,
-                    awaits_loss: true,
-                }) if self.group.is_lossy() => {
+                Some(Acquired::Empty(WakeOn {
+                    record: awaiting,
+                    at: until,
+                    removal: true,
+                    ..
+                })) if self.group.is_lossy() => {
                     // The wait also ends if a publish or the clock removes a record from the log.
                     let until = until.min(self.group.next_expiry(self.partition));
                     let (new_start, end) = self.group.log_bounds(self.partition);
@@ -923,9 +923,11 @@ impl PartitionReader {
                     };
                     break NoRecords::Empty(Sleep::until(until));
                 }
-                Some(Acquired::Empty {
-                    awaiting, until, ..
-                }) => {
+                Some(Acquired::Empty(WakeOn {
+                    record: awaiting,
+                    at: until,
+                    ..
+                })) => {
                     // A new record could replace one that waits, or be filtered and committed.
                     self.awaiting = awaiting.or(unfiltered);
                     break NoRecords::Empty(Sleep::until(until));

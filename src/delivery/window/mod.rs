@@ -47,6 +47,7 @@ use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::delivery::wake_on::WakeOn;
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::policy::{Order, Overflow};
@@ -172,15 +173,8 @@ pub(crate) enum Acquired {
     Ready,
     /// The caller must build the dead letter of a record whose last lease expired.
     Exhausted(Exhausted),
-    Empty {
-        /// The unpublished offset that would be delivered next, if the member could receive it.
-        awaiting: Option<u64>,
-        /// When the next retry is due, or `Timestamp::MAX`.
-        until: Timestamp,
-        /// Whether the loss of a record that waits for a retry or a key could let another through,
-        /// or a loss could finish a sealed partition.
-        awaits_loss: bool,
-    },
+    /// There is nothing to deliver until one of these events, or until the window wakes the member.
+    Empty(WakeOn),
     /// This record cannot be fetched. The caller must `trim` the window, supply a copy of the
     /// record, `drop_record` or `withhold` it, and try again.
     Lost(u64),
@@ -429,10 +423,11 @@ impl Window {
             return Acquired::Closed;
         }
         // If the last records of a sealed log expire, even a member of a paused group is finished.
-        let nothing = |final_end: Option<u64>| Acquired::Empty {
-            awaiting: None,
-            until: Timestamp::MAX,
-            awaits_loss: final_end.is_some(),
+        let nothing = |final_end: Option<u64>| {
+            Acquired::Empty(WakeOn {
+                removal: final_end.is_some(),
+                ..WakeOn::WINDOW
+            })
         };
         if !self.may_deliver_to(member) {
             return nothing(self.final_end);
@@ -450,7 +445,7 @@ impl Window {
             return Acquired::Exhausted(exhausted);
         }
         match self.acquire_from(self.next_retry, member, available, max, moment.now, failed) {
-            Acquired::Empty { .. } if self.next_retry > 0 => {
+            Acquired::Empty(_) if self.next_retry > 0 => {
                 self.acquire_from(0, member, available, max, moment.now, failed)
             }
             acquired => acquired,
@@ -495,14 +490,21 @@ impl Window {
                     .as_ref()
                     .is_some_and(|keys| keys.has_blocked_records());
                 self.awaiting_ack |= !awaits_record || has_blocked;
-                let awaits_loss = has_blocked
-                    || (!awaits_record && until != Timestamp::MAX)
-                    || ((wanted > 0 || self.config.has_filter) && self.final_end.is_some());
-                Acquired::Empty {
-                    awaiting: awaits_record.then_some(first),
-                    until,
-                    awaits_loss,
-                }
+
+                // Retention can remove a record that is holding others back, which ends the wait.
+                let waits_for_retry = !awaits_record && until != Timestamp::MAX;
+                let is_held_back = has_blocked || waits_for_retry;
+
+                // A sealed partition also finishes if its last records are removed.
+                let expects_records = wanted > 0 || self.config.has_filter;
+                let is_finishing = self.final_end.is_some() && expects_records;
+
+                Acquired::Empty(WakeOn {
+                    record: awaits_record.then_some(first),
+                    at: until,
+                    removal: is_held_back || is_finishing,
+                    ..WakeOn::WINDOW
+                })
             }
             Some(_) if needs_keys && available.key_failure(first).is_none() => Acquired::NeedsKeys,
             Some(_) if max == 0 => Acquired::Ready,

@@ -107,7 +107,7 @@ impl Fixture {
     }
 
     fn is_empty_for(&mut self, member: MemberId) -> bool {
-        matches!(self.acquire(member, 1), Acquired::Empty { .. })
+        matches!(self.acquire(member, 1), Acquired::Empty(_))
     }
 
     /// Settles a whole delivery, and returns the records that this exhausts.
@@ -646,7 +646,7 @@ impl Checker {
         // An acquire begins by expiring leases, so compare with the state after that.
         let mut before = self.fixture.clone();
         before.window.expire(before.moment);
-        let has_records = !matches!(before.clone().acquire(member, 1), Acquired::Empty { .. });
+        let has_records = !matches!(before.clone().acquire(member, 1), Acquired::Empty(_));
         let Fixture {
             window,
             log,
@@ -654,7 +654,7 @@ impl Checker {
         } = &mut self.fixture;
         let mut failed = Vec::new();
         let acquired = window.acquire(member, log, max, *moment, &mut failed);
-        assert_eq!(has_records, !matches!(acquired, Acquired::Empty { .. }));
+        assert_eq!(has_records, !matches!(acquired, Acquired::Empty(_)));
         if window.take_notifications().wake {
             self.sleepers.clear();
         }
@@ -696,9 +696,9 @@ impl Checker {
             }
             Acquired::Ready => assert_eq!(max, 0),
             Acquired::Exhausted(record) => self.exhausted.push(record),
-            Acquired::Empty {
-                awaiting, until, ..
-            } => {
+            Acquired::Empty(wake_on) => {
+                let awaiting = wake_on.record;
+                let until = wake_on.at;
                 assert!(until > moment.now, "the member would spin until {until:?}");
                 assert!(
                     awaiting.is_none_or(|offset| offset == log.end()),
@@ -966,7 +966,7 @@ impl Checker {
             for &(member, ..) in &self.sleepers {
                 let acquired = self.fixture.clone().acquire(member, 1);
                 assert!(
-                    matches!(acquired, Acquired::Empty { .. }),
+                    matches!(acquired, Acquired::Empty(_)),
                     "{member:?} misses {acquired:?}"
                 );
             }
