@@ -50,12 +50,13 @@
 //! | Process dead letters again | [`Group::redrive`] |
 //! | Read old records again | [`Group::replay`], [`StartAt`] |
 //! | Skip duplicates | [`dedup`] |
-//! | Connect topics into a pipeline | [`Output`] |
+//! | Connect topics into a pipeline | [`Group::output`] |
 //! | Run groups one after another on one topic | [`GroupConfig::after`] |
 //! | Receive only some records, or the latest of each key | [`GroupConfig::filter`], [`GroupConfig::conflate`] |
 //! | Publish after a delay | [`Topic::publish_after`] |
 //! | Limit memory in bytes | [`TopicConfig::max_bytes`] |
 //! | Keep records across a restart | The `durable` module (needs the `durable` feature) |
+//! | Wait until a record is safe, on any kind of topic | [`ConfirmedPublisher`] |
 //! | Spread a group over several processes | The `jetstream` module (needs the `jetstream` feature) |
 //! | Shut down gracefully | [`Broker::close_timeout`], [`CloseReport`] |
 //! | Run thousands of handlers on a few threads | [`executor::Pool`] |
@@ -152,8 +153,9 @@ mod wait;
 
 pub use broker::Broker;
 pub use broker::config::{GroupConfig, TopicConfig};
+pub use broker::confirmed::{ConfirmError, ConfirmedPublisher};
 pub use broker::group::{Group, Subscription};
-pub use broker::topic::{Output, Producer, Topic};
+pub use broker::topic::{Producer, Topic};
 pub use broker::wildcard::WildcardSubscription;
 pub use driver::batch::{Batch, BatchIter, Receipt};
 pub use driver::consumer::Consumer;

@@ -1166,9 +1166,9 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// A lease cannot expire while the handler waits for capacity in a publish, and is renewed when
     /// that wait ends. For a pull consumer, this applies to publishes on the thread that receives,
     /// and async publishes on the task that does. Any other publish through an
-    /// [`Output`](crate::Output) could be for any record, so it pauses all of the group's leases
-    /// while it waits, and renews none. A lease keeps running if the full topic is itself waiting
-    /// for the group.
+    /// [output](crate::Group::output) could be for any record, so it pauses all of the group's
+    /// leases while it waits, and renews none. A lease keeps running if the full topic is itself
+    /// waiting for the group.
     ///
     /// In shared and key order each batch has its own deadline. In partition order an expiry also
     /// moves the member's partitions to other members until it asks for records again, and a

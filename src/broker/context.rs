@@ -45,7 +45,7 @@ pub(super) struct OutputStage {
     pub(super) group_deleted: CancellationToken,
 }
 
-/// The stages that have a live [`Output`](crate::Output), as edges between topics.
+/// The stages that have a live [output](crate::Group::output), as edges between topics.
 #[derive(Default)]
 pub(super) struct OutputGraph(Mutex<Vec<Weak<OutputStage>>>);
 

@@ -243,7 +243,7 @@ impl TopicState {
             .ok_or_else(|| Error::invalid("topic", reason()))
     }
 
-    async fn confirm(
+    pub(super) async fn confirm(
         &self,
         mode: Mode,
         position: Position,

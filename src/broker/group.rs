@@ -10,7 +10,7 @@ use super::config::{GroupConfig, MemberConfig, validate_name};
 use super::context::OutputStage;
 #[cfg(feature = "jetstream")]
 use super::remote_backlog::RemoteBacklog;
-use super::topic::{Output, Topic};
+use super::topic::Topic;
 use super::topic_state::{TopicState, unknown_upstream};
 use crate::driver::Fetcher;
 use crate::driver::batch::Batch;
@@ -525,15 +525,52 @@ impl<T: Send + Sync + 'static> Group<T> {
         })
     }
 
-    /// Declares that this group publishes to `topic`, and returns the handle to do so with. See
-    /// [`Output`] for an example.
+    /// Declares that this group publishes to `topic`, and returns the handle to do so with.
+    ///
+    /// That handle is the group's *output*. It and its clones differ from `topic` in two ways:
+    ///
+    /// - It waits for capacity without the topic's time limit, so backpressure does not use up a
+    ///   record's attempts or its [lease](crate::GroupConfig::lease). The wait ends with
+    ///   `Closed` if the group is deleted, the calling push member is stopped, or the broker
+    ///   finishes closing.
+    /// - It keeps working while the broker drains, so a graceful close delivers every record to the
+    ///   end of the pipeline.
+    ///
+    /// A pull consumer keeps its leases, and can publish during a close, through any handle. It
+    /// needs an output in these cases:
+    ///
+    /// - It publishes on another thread or task, or inside an adapter that has wakers of its own,
+    ///   such as `buffered`. The stream's own `for_each_concurrent` needs none.
+    /// - It collects records until it is closed, and so does a consumer of the topic that it
+    ///   publishes to. The output tells a close which of the two must end first.
     ///
     /// # Errors
     ///
     /// Returns [`Error::OutputCycle`] if stages could then wait for each other forever,
     /// [`Error::InvalidConfig`] if `topic` has a single producer or belongs to another broker, and
     /// [`Error::Closed`] if this group is deleted.
-    pub fn output<U: Send + Sync + 'static>(&self, topic: &Topic<U>) -> Result<Output<U>, Error> {
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, GroupConfig, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let lines = broker.create_topic("lines", TopicConfig::<String>::new())?;
+    /// let lengths = broker.create_topic("lengths", TopicConfig::<usize>::new())?;
+    /// lengths.subscribe(|length| Ok(println!("{}", length.value())))?;
+    ///
+    /// let measure = lines.group("measure", GroupConfig::earliest())?;
+    /// let output = measure.output(&lengths)?;
+    /// measure.subscribe("worker", move |line| {
+    ///     output.publish(line.len())?;
+    ///     Ok(())
+    /// })?;
+    /// lines.publish("hello".into())?;
+    /// assert!(broker.close_timeout(std::time::Duration::from_secs(60)).is_drained());
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    pub fn output<U: Send + Sync + 'static>(&self, topic: &Topic<U>) -> Result<Topic<U>, Error> {
         let (from, to) = (&self.topic, topic.state());
         Error::require(
             Arc::ptr_eq(&from.context, &to.context),
@@ -561,7 +598,7 @@ impl<T: Send + Sync + 'static> Group<T> {
 
         // An output waits without a time limit, so no failure would show this dependency.
         self.inner.await_topic(&Backpressure::new(to), None);
-        Ok(Output::new(topic.clone(), stage))
+        Ok(topic.clone().into_output(stage))
     }
 
     /// Moves the group in one partition, and returns the offset at which it continues.

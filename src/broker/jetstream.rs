@@ -3,17 +3,19 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
-use std::task::Poll;
+use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
 use super::close::{Mode, Waits, complete};
 use super::config::{GroupConfig, MemberConfig, TopicConfig};
+use super::confirmed::{ConfirmError, ConfirmFuture, ConfirmedPublisher, Sealed};
 use super::context::Context;
 use super::group::{Group, Subscription};
 use super::publish::{Publisher, Router, is_processing};
 use super::remote_backlog::RemoteBacklog;
-use super::topic::{Output, Topic};
+use super::topic::Topic;
 use super::topic_state::TopicState;
 use super::{Broker, Entry, Registry};
 use crate::backend::codec::AnyCodec;
@@ -35,7 +37,6 @@ use crate::ring::SlotLayout;
 use crate::sync::ArcCell;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
-use crate::types::Extent;
 use crate::types::dead_letter::DeadLetter;
 use crate::types::error::{Error, PublishError};
 use crate::types::failure::Failure;
@@ -43,6 +44,7 @@ use crate::types::policy::{StartAt, WhenFull};
 use crate::types::refusal::Backpressure;
 use crate::types::stats::{Diagnosis, GroupStats, PartitionStatus};
 use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::types::{Extent, Position};
 use crate::wait::{CancellationToken, Interrupted, Sleep};
 
 /// Checks a name that becomes part of subjects and of the names of streams.
@@ -267,8 +269,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// While the topic's capacity, or 64 MiB, is unconfirmed, this blocks for as long as
     /// [`TopicConfig::block`] allows. A handler of the same broker publishes as through an
-    /// [`Output`]: it waits without that limit, and can publish while the broker drains. The thread
-    /// of a current-thread runtime does not wait, because only it can send the records.
+    /// [output](Group::output): it waits without that limit, and can publish while the broker
+    /// drains. The thread of a current-thread runtime does not wait, because only it can send the
+    /// records.
     ///
     /// # Errors
     ///
@@ -648,6 +651,52 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     }
 }
 
+impl<T> Sealed for RemoteTopic<T> {}
+
+impl<T: Send + Sync + 'static> ConfirmedPublisher<T> for RemoteTopic<T> {
+    fn publish_confirmed(&self, value: T) -> Result<Position, ConfirmError<T>> {
+        let confirmation = self.publish(value)?;
+
+        block_until_confirmed(&self.0.context, confirmation).map_err(ConfirmError::Unconfirmed)
+    }
+
+    fn publish_confirmed_async(&self, value: T) -> ConfirmFuture<'_, T> {
+        Box::pin(async move {
+            let confirmation = self.publish_async(value).await?;
+
+            confirmation.await.map_err(ConfirmError::Unconfirmed)
+        })
+    }
+}
+
+/// Blocks the thread until the server has confirmed a record.
+fn block_until_confirmed(context: &Context, confirmation: Confirmation) -> Result<Position, Error> {
+    // The thread of a current-thread runtime would wait for a record that only it can send.
+    let connection = context.connection.get();
+    let can_block = connection.is_some_and(Connection::prepare_to_block);
+    let timeout = if can_block {
+        Duration::MAX
+    } else {
+        Duration::ZERO
+    };
+
+    // The caller may be a task, whose cooperative budget is not renewed while it blocks.
+    let mut confirmation = pin!(tokio::task::unconstrained(confirmation));
+    let mut result = Err(Error::TimedOut);
+    let waited = Waits::new(&context.runtime, Mode::Block, timeout).until(|waker| {
+        let mut cx = task::Context::from_waker(waker.unwrap_or(Waker::noop()));
+        let Poll::Ready(confirmed) = confirmation.as_mut().poll(&mut cx) else {
+            return Err(Sleep::UNTIL_WOKEN);
+        };
+
+        result = confirmed;
+        Ok(())
+    });
+
+    complete(waited).map_err(|_| Error::TimedOut)?;
+    result
+}
+
 impl<T> Clone for RemoteTopic<T> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
@@ -772,7 +821,7 @@ impl<T: Send + Sync + 'static> RemoteGroup<T> {
     ///
     /// The group's commits do not wait for that topic to store or deliver the records. Handlers
     /// publish to a remote topic [directly](RemoteTopic::publish).
-    pub fn output<U: Send + Sync + 'static>(&self, topic: &Topic<U>) -> Result<Output<U>, Error> {
+    pub fn output<U: Send + Sync + 'static>(&self, topic: &Topic<U>) -> Result<Topic<U>, Error> {
         self.local.output(topic)
     }
 

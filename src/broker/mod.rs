@@ -5,6 +5,7 @@ mod close;
 mod close_async;
 mod collectors;
 pub(crate) mod config;
+pub(crate) mod confirmed;
 mod context;
 mod delay;
 mod drain;
@@ -515,9 +516,10 @@ impl Broker {
     /// Stops accepting records, delivers those already accepted, and stops all push members.
     ///
     /// 1. Publishes fail with `Closed`, except from a push handler, a handler of `Consumer::run` or
-    ///    a dead-letter hook, or through an [`Output`](crate::Output). A pull consumer can publish
-    ///    while it has records in flight: on the thread that receives them, or with an async call
-    ///    on the task that does. [`Output`](crate::Output) lists the cases that this excludes.
+    ///    a dead-letter hook, or through an [output](crate::Group::output). A pull consumer can
+    ///    publish while it has records in flight: on the thread that receives them, or with an
+    ///    async call on the task that does. [`Group::output`](crate::Group::output) lists the cases
+    ///    that this excludes.
     /// 2. The call waits until the members have settled all records of their partitions, for at
     ///    most `timeout` on the broker's clock.
     /// 3. All publishes fail, push members stop, and offsets are saved. Offset stores get at least

@@ -278,7 +278,7 @@ pub(super) struct Publisher {
     closing: CancellationToken,
     pub(super) weigher: Option<ContainedArc<Weigher>>,
     pub(super) token: Option<CancellationToken>,
-    /// Set if the handle is an [`Output`](crate::Output).
+    /// Set if the handle is an [output](crate::Group::output).
     pub(super) stage: Option<Arc<OutputStage>>,
 }
 

@@ -29,7 +29,7 @@ use crate::wait::CancellationToken;
 ///
 /// [`try_publish`](Self::try_publish) takes no lock and waits for no other thread, not even for a
 /// suspended one. Neither does any other immediate publish, unless its partition is full and it has
-/// to wait for capacity. This also holds for durable topics, [`Output`] and [`Producer`], on every
+/// to wait for capacity. This also holds for durable topics and for a [`Producer`], on every
 /// target that has 64-bit atomics. These are the exceptions:
 ///
 /// - **User code.** A publish can call the key function, the partitioner, the weigher, the clock,
@@ -73,6 +73,12 @@ pub struct Topic<T> {
 impl<T: Send + Sync + 'static> Topic<T> {
     pub(super) fn new(publisher: Publisher, router: Router<T>) -> Self {
         Self { publisher, router }
+    }
+
+    /// Turns this handle into the [output](crate::Group::output) of a group.
+    pub(super) fn into_output(mut self, stage: Arc<OutputStage>) -> Self {
+        self.publisher.stage = Some(stage);
+        self
     }
 
     pub(super) fn state(&self) -> &Arc<TopicState> {
@@ -526,138 +532,6 @@ impl<T> fmt::Debug for Topic<T> {
         f.debug_struct("Topic")
             .field("name", name)
             .finish_non_exhaustive()
-    }
-}
-
-/// The handle through which a stage of a pipeline publishes to the next topic.
-///
-/// Create one with [`Group::output`](crate::Group::output). It differs from a [`Topic`] in two
-/// ways:
-///
-/// - It waits for capacity without the topic's time limit, so backpressure does not use up a
-///   record's attempts or its [lease](crate::GroupConfig::lease). The wait ends with
-///   [`PublishError::Closed`] if the group is deleted, the calling push member is stopped, or the
-///   broker finishes closing.
-/// - It keeps working while the broker drains, so a graceful close delivers every record to the end
-///   of the pipeline.
-///
-/// A pull consumer keeps its leases, and can publish during a close, through a `Topic` too. It
-/// needs an output in these cases:
-///
-/// - It publishes on another thread or task, or inside an adapter that has wakers of its own, such
-///   as `buffered`. The stream's own `for_each_concurrent` needs none.
-/// - It collects records until it is closed, and so does a consumer of the topic that it publishes
-///   to. The output tells a close which of the two must end first.
-///
-/// # Examples
-///
-/// ```
-/// use ringlog::{Broker, GroupConfig, TopicConfig};
-///
-/// let broker = Broker::new();
-/// let lines = broker.create_topic("lines", TopicConfig::<String>::new())?;
-/// let lengths = broker.create_topic("lengths", TopicConfig::<usize>::new())?;
-/// lengths.subscribe(|length| Ok(println!("{}", length.value())))?;
-///
-/// let measure = lines.group("measure", GroupConfig::earliest())?;
-/// let output = measure.output(&lengths)?;
-/// measure.subscribe("worker", move |line| {
-///     output.publish(line.len())?;
-///     Ok(())
-/// })?;
-/// lines.publish("hello".into())?;
-/// assert!(broker.close_timeout(std::time::Duration::from_secs(60)).is_drained());
-/// # Ok::<(), ringlog::Error>(())
-/// ```
-pub struct Output<T>(Topic<T>);
-
-impl<T: Send + Sync + 'static> Output<T> {
-    pub(super) fn new(mut topic: Topic<T>, stage: Arc<OutputStage>) -> Self {
-        topic.publisher.stage = Some(stage);
-        Self(topic)
-    }
-
-    /// Publishes a record, waiting for capacity without a time limit; see [`Topic::publish`].
-    pub fn publish(&self, value: T) -> Result<Position, PublishError<T>> {
-        self.0.publish(value)
-    }
-
-    /// Publishes a record without waiting; see [`Topic::try_publish`].
-    pub fn try_publish(&self, value: T) -> Result<Position, PublishError<T>> {
-        self.0.try_publish(value)
-    }
-
-    /// Publishes a record, waiting for at most `timeout`; see [`Topic::publish_timeout`].
-    pub fn publish_timeout(
-        &self,
-        value: T,
-        timeout: Duration,
-    ) -> Result<Position, PublishError<T>> {
-        self.0.publish_timeout(value, timeout)
-    }
-
-    /// Publishes a record to the given partition; see [`Topic::publish_to`].
-    pub fn publish_to(&self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
-        self.0.publish_to(partition, value)
-    }
-
-    /// Publishes the values in order; see [`Topic::publish_batch`].
-    pub fn publish_batch(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
-        self.0.publish_batch(values)
-    }
-
-    /// Publishes a record after a delay, without waiting for capacity; see
-    /// [`Topic::publish_after`].
-    pub fn publish_after(&self, value: T, delay: Duration) -> Result<(), PublishError<T>> {
-        self.0.publish_after(value, delay)
-    }
-
-    /// Publishes a record at a time, without waiting for capacity; see [`Topic::publish_at`].
-    pub fn publish_at(&self, value: T, time: Timestamp) -> Result<(), PublishError<T>> {
-        self.0.publish_at(value, time)
-    }
-}
-
-/// These methods need the `async` feature. They wait for capacity without a time limit.
-#[cfg(feature = "async")]
-impl<T: Send + Sync + 'static> Output<T> {
-    /// Publishes a record; see [`Topic::publish_async`].
-    ///
-    /// # Cancel safety
-    ///
-    /// See [`Publish`].
-    pub fn publish_async(&self, value: T) -> Publish<'_, T> {
-        self.0.publish_async(value)
-    }
-
-    /// Publishes a record to the given partition; see [`Topic::publish_to_async`].
-    ///
-    /// # Cancel safety
-    ///
-    /// See [`Publish`].
-    pub fn publish_to_async(&self, partition: u32, value: T) -> Publish<'_, T> {
-        self.0.publish_to_async(partition, value)
-    }
-
-    /// Publishes the values in order; see [`Topic::publish_batch_async`].
-    ///
-    /// # Cancel safety
-    ///
-    /// See [`Topic::publish_batch_async`].
-    pub async fn publish_batch_async(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
-        self.0.publish_batch_async(values).await
-    }
-}
-
-impl<T> Clone for Output<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<T> fmt::Debug for Output<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Output").field(&self.0).finish()
     }
 }
 

@@ -33,7 +33,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// dropped, and its record is nacked.
     ///
     /// Like a push handler, the handler can publish while the broker drains. A task that the
-    /// handler spawns needs an [`Output`](crate::Output) for that.
+    /// handler spawns needs an [output](crate::Group::output) for that.
     ///
     /// The group's [`Order`](crate::Order) decides which calls can overlap:
     ///

@@ -181,7 +181,7 @@ impl<T: Clone + Send + Sync + 'static> Deliveries<T> {
     /// This takes the place of the `StreamExt` method of the same name, and differs only in that a
     /// publish knows which delivery its caller is processing. That delivery alone keeps its lease
     /// while the publish waits for capacity, and the call can publish while the broker drains.
-    /// Behind another adapter, such as `take`, the calls need an [`Output`](crate::Output).
+    /// Behind another adapter, such as `take`, the calls need an [output](crate::Group::output).
     ///
     /// # Examples
     ///

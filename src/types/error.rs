@@ -287,7 +287,7 @@ pub enum PublishError<T> {
         group: Arc<str>,
     },
     /// The broker is closing or closed, or the topic has been deleted. An
-    /// [`Output`](crate::Output) also returns this when its stage stops while it waits.
+    /// [output](crate::Group::output) also returns this when its stage stops while it waits.
     #[non_exhaustive]
     Closed {
         /// The value that was not published.

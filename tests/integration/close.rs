@@ -8,7 +8,7 @@ use ringlog::config::{BrokerConfig, handbook};
 use ringlog::stats::BrokerState;
 use ringlog::testing::{FlakyHandler, RecordingHandler, Simulator};
 use ringlog::{
-    Broker, Error, GroupConfig, Output, PublishError, RecvError, RetryPolicy, TopicConfig,
+    Broker, Error, GroupConfig, PublishError, RecvError, RetryPolicy, Topic, TopicConfig,
 };
 
 use crate::fixtures::{HandleOwner, JoinableThreads, with_watchdog};
@@ -342,7 +342,7 @@ fn consumer_keeps_its_backlog_when_another_leaves_after_close() -> TestResult {
 //
 #[test]
 fn finished_partition_does_not_stop_its_member_during_close() -> TestResult {
-    struct PublishOnWake(Output<u64>);
+    struct PublishOnWake(Topic<u64>);
 
     impl Wake for PublishOnWake {
         fn wake(self: Arc<Self>) {

@@ -206,7 +206,7 @@ fn public_types_are_send_and_sync() {
     shared::<(
         Broker,
         Topic<String>,
-        Output<String>,
+        ConfirmError<String>,
         Producer<String>,
         Group<String>,
     )>();

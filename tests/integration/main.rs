@@ -11,6 +11,7 @@ mod backpressure;
 mod byte_limits;
 mod close;
 mod collected_records;
+mod confirmed;
 mod deadlocks;
 mod dedup;
 mod delay;

@@ -1,4 +1,4 @@
-//! Pipelines whose stages publish through an `Output`.
+//! Pipelines whose stages publish through an output.
 
 use std::thread;
 use std::time::Duration;

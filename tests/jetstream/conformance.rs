@@ -897,7 +897,7 @@ async fn close_drains_pipeline(fixture: &Fixture) -> TestResult {
         .group("sink", Config::earliest())
         .await?
         .subscribe("m", inbox.handler())?;
-    // A handler publishes to a remote topic directly, and to a local one through an `Output`.
+    // A handler publishes to a remote topic directly, and to a local one through an output.
     let output = match results {
         Local(results) => Local(either!(&stage, stage => stage.output(&results)?)),
         Remote(results) => Remote(results),

@@ -177,6 +177,35 @@ fn cut_connections_keep_partition_order_without_keys() {
 }
 
 #[test]
+fn confirmed_publish_returns_the_position_or_the_value() {
+    use ringlog::{ConfirmError, ConfirmedPublisher};
+
+    run(async {
+        let fixture = Fixture::new(keyed(1).capacity(1).block(millis(20))).await?;
+        let topic = &fixture.topic;
+        assert_eq!(topic.publish_confirmed_async(event(0)).await?, at(0, 0));
+
+        let clone = topic.clone();
+        let blocking = tokio::task::spawn_blocking(move || clone.publish_confirmed(event(1)));
+        assert_eq!(blocking.await.unwrap()?, at(0, 1));
+
+        fixture.disconnect();
+        let mut unconfirmed = topic.publish_confirmed_async(event(2));
+        assert!(futures::poll!(&mut unconfirmed).is_pending());
+
+        let refused = topic.publish_confirmed_async(event(3)).await.unwrap_err();
+        assert_eq!(refused.into_value(), Some(event(3)));
+
+        fixture.broker.close_timeout_async(millis(100)).await;
+        assert!(matches!(
+            unconfirmed.await,
+            Err(ConfirmError::Unconfirmed(Error::Closed))
+        ));
+        Ok(())
+    });
+}
+
+#[test]
 fn unreachable_server_fills_capacity() {
     run(async {
         let fixture = Fixture::new(keyed(1).capacity(4).block(millis(20))).await?;

@@ -26,7 +26,7 @@ use ringlog::config::BrokerConfig;
 use ringlog::future::OwnedRecord;
 use ringlog::metrics::Reporter;
 use ringlog::{
-    Broker, Consumer, Failure, GroupConfig, Output, PublishError, RetryPolicy, Topic, TopicConfig,
+    Broker, Consumer, Failure, GroupConfig, PublishError, RetryPolicy, Topic, TopicConfig,
 };
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -180,8 +180,8 @@ async fn bill(order: OwnedRecord<Order>) -> Result<(), Failure> {
     }
 }
 
-/// Forwards the order. An `Output` waits for capacity and keeps working while the broker drains.
-async fn enrich(order: OwnedRecord<Order>, output: Output<EnrichedOrder>) -> Result<(), Failure> {
+/// Forwards the order. An output waits for capacity and keeps working while the broker drains.
+async fn enrich(order: OwnedRecord<Order>, output: Topic<EnrichedOrder>) -> Result<(), Failure> {
     let (offset, loyalty_points) = (order.offset(), order.cents / 100);
     let order = order.into_value();
     output

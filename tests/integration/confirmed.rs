@@ -1,0 +1,98 @@
+//! Publishing through `ConfirmedPublisher`, in memory and on disk.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::executor::block_on;
+use ringlog::config::BrokerConfig;
+use ringlog::testing::SimulatedDisk;
+use ringlog::{
+    Broker, ConfirmError, ConfirmedPublisher, Error, GroupConfig, Position, RetryPolicy,
+    TopicConfig,
+};
+
+use crate::support::{TestResult, at};
+
+type Publish = fn(&dyn ConfirmedPublisher<u64>, u64) -> Result<Position, ConfirmError<u64>>;
+
+const BLOCKING_AND_ASYNC: [Publish; 2] = [
+    |topic, value| topic.publish_confirmed(value),
+    |topic, value| block_on(topic.publish_confirmed_async(value)),
+];
+
+fn open(disk: &SimulatedDisk) -> Result<Broker, Error> {
+    Broker::open_with_config(disk.storage(), BrokerConfig::new())
+}
+
+#[test]
+fn confirmed_publish_returns_the_position_or_the_value() -> TestResult {
+    for publish in BLOCKING_AND_ASYNC {
+        for config in [TopicConfig::new(), TopicConfig::new().durable()] {
+            let broker = open(&SimulatedDisk::new(1))?;
+            let topic = broker.create_topic("t", config)?;
+            assert_eq!(publish(&topic, 7)?, at(0, 0));
+            assert_eq!(publish(&topic, 8)?, at(0, 1));
+
+            broker.close();
+            assert_eq!(publish(&topic, 9).unwrap_err().into_value(), Some(9));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn confirmed_publish_waits_for_the_sync() -> TestResult {
+    let disk = SimulatedDisk::new(1);
+    let broker = open(&disk)?;
+    let topic = broker.create_topic("t", TopicConfig::<u64>::new().durable())?;
+    topic.flush()?;
+
+    disk.pause_syncs();
+    let mut publish = topic.publish_confirmed_async(7);
+    let early = (&mut publish).now_or_never();
+    disk.resume_syncs();
+
+    assert!(early.is_none());
+    assert_eq!(block_on(publish)?, at(0, 0));
+    Ok(())
+}
+
+#[test]
+fn failed_write_leaves_the_record_unconfirmed() -> TestResult {
+    for publish in BLOCKING_AND_ASYNC {
+        let disk = SimulatedDisk::new(1);
+        let broker = open(&disk)?;
+        let topic = broker.create_topic("t", TopicConfig::new().durable())?;
+        topic.flush()?;
+
+        disk.fail_with(ErrorKind::StorageFull);
+        let error = publish(&topic, 7).unwrap_err();
+
+        assert!(
+            matches!(error, ConfirmError::Unconfirmed(Error::Storage(_))),
+            "{error}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn full_topic_uses_no_attempt_of_the_publishing_consumer() -> TestResult {
+    let broker = Broker::new();
+    let config = TopicConfig::new().capacity(1).block(Duration::ZERO);
+    let full = broker.create_topic("full", config)?;
+    full.group("idle", GroupConfig::earliest())?;
+    full.publish(0)?;
+
+    let input = broker.create_topic("input", TopicConfig::new())?;
+    let config = GroupConfig::earliest().retry(RetryPolicy::immediate(1));
+    let group = input.group("g", config)?;
+    input.publish(1)?;
+
+    let error = full.publish_confirmed(1).unwrap_err();
+    group.consumer("m")?.try_recv(1)?.nack(error)?;
+
+    assert!(group.dead_letters().is_empty());
+    Ok(())
+}
