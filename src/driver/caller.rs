@@ -190,8 +190,7 @@ impl Consumers {
 
         let mut without_lease = Vec::new();
         for group in groups {
-            let mut consumers = group.membership.workers();
-            consumers.retain(|worker| worker.member.kind == MemberKind::Pull);
+            let consumers = group.membership.consumers();
             if consumers.is_empty() {
                 continue;
             }

@@ -1,23 +1,29 @@
 //! What happens to the records of a group whose handlers cannot publish.
 //!
-//! A record that meets backpressure is *deferred*: it is delivered again after a delay, and uses no
-//! attempt. That could last forever if the full topic is waiting for the record's own group. Each
-//! group therefore lists the topics that it waits for, and a group that finds itself by following
-//! those lists treats the backpressure as an ordinary failure. A group extends its list before it
-//! searches, so the last one to join a cycle finds it. The search also follows the publishes that
-//! are [blocked](super::deadlock). One of those may join last, and the next deferral then finds it.
+//! A record whose handler meets backpressure is *deferred*: it is delivered again after a delay, and
+//! uses no attempt. While a handler waits in a publish, its leases are suspended.
 //!
-//! While a handler waits in a publish, its leases are suspended, unless the full topic is waiting
-//! for its group in the same way.
+//! # Cycles
+//!
+//! Either could last forever if the full topic is waiting for the record's own group. Each group
+//! therefore [lists](super::awaited_topics) the topics that it waits for. If a group finds itself by
+//! following those lists, it treats the backpressure as an ordinary failure, and lets its leases
+//! run. A group extends its list before it searches, so the last one to join a cycle finds it.
+//!
+//! The search for a deferral also follows the publishes that are [blocked](super::deadlock). If one
+//! of those is the last to join a cycle, the next deferral finds that cycle.
 
+use std::ptr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Action, GroupState, Member, Worker};
-use crate::delivery::window::{DeliveryId, Outcome, Resume, Suspension, Window};
+use super::deadlock;
+use super::membership::{Member, Worker};
+use super::{Action, GroupState};
+use crate::delivery::window::{DeliveryId, Outcome, Resume, Suspension};
+use crate::types::Position;
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Closed, Refusal};
-use crate::types::{MemberId, Position};
 
 /// The delay of a deferred record whose failure has none.
 const DEFAULT_DELAY: Duration = Duration::from_millis(100);
@@ -25,13 +31,7 @@ const DEFAULT_DELAY: Duration = Duration::from_millis(100);
 /// The shortest delay of a deferred record. Without one, its member would spin.
 const MIN_DELAY: Duration = Duration::from_millis(1);
 
-/// A topic that can keep a group from committing.
-pub(super) struct AwaitedTopic {
-    topic: Backpressure,
-    /// The group waits until it has committed this record. It is `None` for an output.
-    record: Option<Position>,
-}
-
+/// The outcome of a failed publish.
 impl GroupState {
     /// Decides what a failure does to a delivery whose last record is at `last`. Also returns the
     /// delivery's member if that must stop.
@@ -50,11 +50,11 @@ impl GroupState {
         match failure.refusal() {
             Some(Refusal::Backpressure(topic)) => {
                 self.await_topic(topic, Some(last));
+
+                // In a cycle, the topic would stay full for as long as the record is deferred.
                 if !self.is_awaited_by(topic, Self::listed_and_blocking_topics) {
-                    return (
-                        Outcome::Defer(delay.unwrap_or(DEFAULT_DELAY).max(MIN_DELAY)),
-                        None,
-                    );
+                    let delay = delay.unwrap_or(DEFAULT_DELAY).max(MIN_DELAY);
+                    return (Outcome::Defer(delay), None);
                 }
             }
             Some(Refusal::Closed(closed)) if closed.is_shutdown_of(self.runtime()) => {
@@ -70,11 +70,11 @@ impl GroupState {
         (Outcome::Nack(delay), None)
     }
 
-    /// Decides what happens to a delivery that starts at `first`, and is dropped on a thread on
-    /// which a close has refused a publish.
+    /// Decides what happens to a delivery that is dropped after a close has refused a publish of the
+    /// same thread. `first` is its first record.
     ///
-    /// That publish may have been another task's. The member therefore stops only if the same
-    /// happens to the record again.
+    /// The refused publish may have been that of another task on the thread. The records are
+    /// therefore only released, and the member stops if the same record is dropped like this again.
     pub(crate) fn action_after_refusal(&self, first: Position) -> Action {
         let is_first_time = self.dropped_after_refusal.lock().insert(first);
 
@@ -92,61 +92,35 @@ impl GroupState {
 
     /// Returns the member of a delivery, if that member is stopping or its broker is closing.
     fn holder_in_shutdown(&self, partition: u32, id: DeliveryId) -> Option<Arc<Member>> {
-        let holder = self
-            .cursor(partition)
-            .inspect(|window| window.holder_of(id))?;
-        let member = self
-            .membership
-            .members()
-            .into_iter()
-            .find(|member| member.id == holder)?;
+        let cursor = self.cursor(partition);
+        let holder = cursor.inspect(|window| window.holder_of(id))?;
+        let member = self.membership.find_member(holder)?;
 
-        let is_shutdown = self.runtime().closing.is_cancelled() || member.stopping.is_cancelled();
+        let is_shutdown = self.runtime().closing.is_cancelled() || member.is_stopping();
         is_shutdown.then_some(member)
     }
+}
 
+/// The search for a cycle of full topics.
+impl GroupState {
     /// Notes that the group cannot commit `record` until `topic` has capacity. Without a record,
     /// that applies to all records.
     pub(crate) fn await_topic(&self, topic: &Backpressure, record: Option<Position>) {
-        let mut awaited = self.awaited_topics.lock();
-        awaited.retain(|entry| self.is_still_awaited(entry));
-
-        // One entry for each topic and partition is enough, because a group commits in order.
-        let partition = record.map(|record| record.partition);
-        for entry in awaited.iter_mut() {
-            if entry.topic.is_same_topic(topic) && entry.record.map(|r| r.partition) == partition {
-                entry.record = entry.record.max(record);
-                return;
-            }
-        }
-        awaited.push(AwaitedTopic {
-            topic: topic.clone(),
-            record,
-        });
-    }
-
-    fn is_still_awaited(&self, entry: &AwaitedTopic) -> bool {
-        if entry.topic.is_topic_dropped() {
-            return false;
-        }
-
-        entry
-            .record
-            .is_none_or(|record| self.committed(record.partition) <= record.offset)
+        let committed = |partition| self.committed(partition);
+        self.awaited_topics.insert(topic, record, committed);
     }
 
     /// Returns the topics on the group's list that it still waits for.
     fn listed_topics(&self) -> Vec<Backpressure> {
-        let awaited = self.awaited_topics.lock();
-        let current = awaited.iter().filter(|entry| self.is_still_awaited(entry));
-
-        current.map(|entry| entry.topic.clone()).collect()
+        let committed = |partition| self.committed(partition);
+        self.awaited_topics.current(committed)
     }
 
     /// Returns the listed topics, and those in which the group's handlers or hooks are blocked.
     fn listed_and_blocking_topics(&self) -> Vec<Backpressure> {
         let mut topics = self.listed_topics();
-        topics.extend(self.topic.blocked_calls.full_topics_of(self));
+        topics.extend(deadlock::full_topics_of(self));
+
         topics
     }
 
@@ -166,34 +140,41 @@ impl GroupState {
 
         let mut visited: Vec<Backpressure> = Vec::new();
         let mut frontier = vec![topic.clone()];
+
         while let Some(topic) = frontier.pop() {
             if visited.iter().any(|other| other.is_same_topic(&topic)) {
                 continue;
             }
 
             for group in list.groups_of(&topic) {
-                if std::ptr::eq(&*group, self) {
+                if ptr::eq(&*group, self) {
                     return true;
                 }
+
+                // What another group waits for matters only if that group keeps its topic full.
                 if group.may_block_publishers() {
                     frontier.extend(topics_of(&group));
                 }
             }
+
             visited.push(topic);
         }
+
         false
     }
 
     /// Returns `false` if the group is certainly not what keeps its topic full.
     fn may_block_publishers(&self) -> bool {
-        let may_fill_log = |p| self.log(p).may_wait_for(self.cursor(p).sequence());
+        let may_fill_log = |partition| {
+            let sequence = self.cursor(partition).sequence();
+            self.log(partition).may_wait_for(sequence)
+        };
         if self.partitions().any(may_fill_log) || self.has_full_queue() {
             return true;
         }
 
         // A stage cannot empty its queue until this group commits.
-        let stages = self.list.upgrade().map(|list| list.downstream_of(self));
-        stages.iter().flatten().any(|stage| stage.has_full_queue())
+        self.stages().iter().any(|stage| stage.has_full_queue())
     }
 
     /// Returns `true` if the group has reached the limit of a blocking overflow policy.
@@ -210,21 +191,26 @@ impl GroupState {
 pub(crate) enum WaitingDeliveries<'a> {
     /// One delivery of a partition.
     One(u32, DeliveryId),
+    /// All deliveries of a worker.
     Of(&'a Worker),
+    /// All deliveries of the group, because it is not known which one waits.
     All,
 }
 
 impl WaitingDeliveries<'_> {
+    /// Returns what happens to the leases when the wait ends.
     fn resume(self) -> Resume {
         match self {
             Self::One(..) | Self::Of(_) => Resume::Renew,
-            // These include the deliveries of a hung member, which renewals would keep forever.
+            // These may include the deliveries of a hung member. Renewing those after each wait
+            // could keep them from ever expiring.
             Self::All => Resume::Continue,
         }
     }
 
-    /// Returns those in flight in a partition of `group`, as [`Window::deliveries`] does.
-    fn find(self, group: &GroupState, partition: u32) -> Vec<(DeliveryId, MemberId, u64)> {
+    /// Returns the id and the last offset of each span of these deliveries that is in flight in a
+    /// partition, in offset order.
+    fn find(self, group: &GroupState, partition: u32) -> Vec<(DeliveryId, u64)> {
         let is_covered = match self {
             Self::One(own, _) => own == partition,
             Self::Of(worker) => worker.covers(partition),
@@ -239,10 +225,12 @@ impl WaitingDeliveries<'_> {
             Self::Of(worker) => member == worker.member.id,
             Self::All => true,
         };
-        group.cursor(partition).inspect(|window: &Window| {
+
+        group.cursor(partition).inspect(|window| {
             window
                 .deliveries()
                 .filter(|&(id, member, _)| is_included(id, member))
+                .map(|(id, _, last_offset)| (id, last_offset))
                 .collect()
         })
     }
@@ -251,14 +239,6 @@ impl WaitingDeliveries<'_> {
 /// Leases that cannot expire. Dropping this resumes them.
 #[derive(Default)]
 pub(crate) struct SuspendedLeases(Vec<SuspendedPartition>);
-
-struct SuspendedPartition {
-    group: Arc<GroupState>,
-    partition: u32,
-    suspensions: Vec<Suspension>,
-    /// The holders of the deliveries, whose poll deadlines are suspended too.
-    consumers: Vec<Arc<Worker>>,
-}
 
 impl SuspendedLeases {
     /// Suspends the leases of deliveries that wait for capacity in `topic`.
@@ -274,47 +254,68 @@ impl SuspendedLeases {
 
         for partition in group.partitions() {
             let found = deliveries.find(group, partition);
-            let Some(&(_, _, offset)) = found.last() else {
+            let Some(&(_, offset)) = found.last() else {
                 continue;
             };
 
-            // In a cycle, an expiry may be the only way to free the capacity. A cycle of blocked
-            // publishes needs none, because one of them fails.
+            // In a cycle, the expiry of a lease may be the only way to free the capacity. This
+            // search ignores blocked publishes, because deadlock detection ends a cycle of those.
             group.await_topic(topic, Some(Position { partition, offset }));
             if group.is_awaited_by(topic, GroupState::listed_topics) {
                 return;
             }
 
-            let mut ids = Vec::from_iter(found.into_iter().map(|(id, _, _)| id));
-            ids.sort_unstable();
-            let moment = group.membership.moment(partition);
-            let suspensions = group.update(partition, |window| {
-                window.suspend_leases(&ids, deliveries.resume(), moment)
-            });
-
-            let holders = Vec::from_iter(suspensions.iter().map(|suspension| suspension.member));
-            self.0.push(SuspendedPartition {
-                group: group.clone(),
-                partition,
-                suspensions,
-                consumers: group.membership.suspend_poll_deadlines(&holders),
-            });
+            let ids = found.into_iter().map(|(id, _)| id).collect();
+            let suspended = SuspendedPartition::new(group, partition, ids, deliveries.resume());
+            self.0.push(suspended);
         }
     }
 }
 
 impl Drop for SuspendedLeases {
     fn drop(&mut self) {
-        for SuspendedPartition {
-            group,
+        for suspended in &self.0 {
+            suspended.resume();
+        }
+    }
+}
+
+/// The suspended leases of one partition.
+struct SuspendedPartition {
+    group: Arc<GroupState>,
+    partition: u32,
+    suspensions: Vec<Suspension>,
+    /// The consumers that have the deliveries. Their poll deadlines are suspended too.
+    consumers: Vec<Arc<Worker>>,
+}
+
+impl SuspendedPartition {
+    fn new(group: &Arc<GroupState>, partition: u32, mut ids: Vec<DeliveryId>, how: Resume) -> Self {
+        ids.sort_unstable();
+
+        let moment = group.membership.moment(partition);
+        let suspensions =
+            group.update(partition, |window| window.suspend_leases(&ids, how, moment));
+
+        // A consumer cannot ask for records while it waits for the publish.
+        let holders: Vec<_> = suspensions.iter().map(|lease| lease.member).collect();
+        let consumers = group.membership.suspend_poll_deadlines(&holders);
+
+        Self {
+            group: group.clone(),
             partition,
             suspensions,
             consumers,
-        } in &self.0
-        {
-            let now = group.runtime().clock.now();
-            group.update(*partition, |window| window.resume_leases(suspensions, now));
-            group.membership.resume_poll_deadlines(consumers, now);
         }
+    }
+
+    fn resume(&self) {
+        let group = &self.group;
+        let now = group.runtime().clock.now();
+
+        group.update(self.partition, |window| {
+            window.resume_leases(&self.suspensions, now);
+        });
+        group.membership.resume_poll_deadlines(&self.consumers, now);
     }
 }

@@ -3,13 +3,14 @@
 //! This layer runs window operations and then carries out their effects, with no lock held. It does
 //! not know the payload type.
 
+mod awaited_topics;
 mod backpressure;
+mod blocked_calls;
 mod copies;
 mod dead_letters;
 pub(crate) mod deadlock;
 mod history;
 mod membership;
-mod poll_deadline;
 mod selector;
 
 use std::cell::Cell;
@@ -54,10 +55,11 @@ use crate::types::storage::StorageError;
 use crate::types::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
 use crate::types::{LogStart, MemberId, Position};
 use crate::wait::{CancellationToken, Sleep};
-use backpressure::AwaitedTopic;
+use awaited_topics::AwaitedTopics;
+use blocked_calls::BlockedCalls;
 use copies::Copies;
 use dead_letters::DeadLetterQueue;
-use deadlock::{BlockedCalls, HeldRecord};
+use deadlock::HeldRecord;
 use history::{History, Loaded};
 use membership::Membership;
 use selector::Selector;
@@ -366,7 +368,7 @@ pub(crate) struct GroupState {
     is_detached: Mutex<bool>,
     /// The number of calls to [`save_offsets`](Self::save_offsets) that have started.
     saves: Mutex<u64>,
-    awaited_topics: Mutex<Vec<AwaitedTopic>>,
+    awaited_topics: AwaitedTopics,
     /// The first record of each delivery that was dropped after a close had refused a publish.
     dropped_after_refusal: Mutex<BTreeSet<Position>>,
 }
@@ -444,7 +446,7 @@ impl GroupState {
             paused: AtomicBool::new(false),
             is_detached: Mutex::new(false),
             saves: Mutex::default(),
-            awaited_topics: Mutex::default(),
+            awaited_topics: AwaitedTopics::default(),
             dropped_after_refusal: Mutex::default(),
             name,
             topic,
@@ -457,6 +459,14 @@ impl GroupState {
 
     pub(crate) fn runtime(&self) -> &Arc<Runtime> {
         &self.membership.runtime
+    }
+
+    /// Returns the groups that run after this one, directly or not.
+    fn stages(&self) -> Vec<Arc<Self>> {
+        match self.list.upgrade() {
+            Some(list) => list.downstream_of(self),
+            None => Vec::new(),
+        }
     }
 
     pub(crate) fn partitions(&self) -> Range<u32> {

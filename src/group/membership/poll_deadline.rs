@@ -8,8 +8,8 @@
 //! extended. A consumer counts as asking while it blocks in a receive, and while it has left a
 //! waker that has not been woken. It has no deadline while a publish has suspended its leases.
 //!
-//! A push member asks whenever its handler returns, so the lease of its delivery is normally
-//! enough. A seek ends that delivery while the handler may still hang. The member therefore has a
+//! A push member asks whenever its handler returns, so the lease of its delivery normally detects a
+//! handler that hangs. But a seek ends that delivery and its lease. The member therefore has a
 //! deadline from a seek until it next asks, and is exempt at all other times.
 
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 // Publishers wake consumers, so this state has no lock. It synchronizes nothing, so loom need not
-// see it. A stale value can only stall a consumer that is asking, which its next fetch undoes.
+// see it. At worst, a stale value stalls a consumer until its next fetch.
 use portable_atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use crate::time::{Clock, Timestamp};
@@ -25,6 +25,7 @@ use crate::time::{Clock, Timestamp};
 /// The value of `sleeps_until` if the consumer's last fetch has left no waker.
 const NOT_SLEEPING: u64 = 0;
 
+/// The poll deadline of one worker.
 pub(crate) struct PollDeadline {
     clock: Arc<dyn Clock>,
     lease: Duration,
@@ -67,6 +68,7 @@ impl PollDeadline {
     /// Records that a fetch begins.
     pub(crate) fn renew(&self) {
         self.extend(self.lease);
+
         self.sleeps_until.store(NOT_SLEEPING, Relaxed);
         self.is_woken.store(false, Relaxed);
     }
@@ -80,23 +82,20 @@ impl PollDeadline {
     #[cold]
     pub(super) fn wake(&self) {
         if let Some(until) = self.sleep_end() {
-            self.postpone(self.clock.now().min(until).saturating_add(self.lease));
+            // If the sleep has already ended, the lease began then.
+            let awake_since = self.clock.now().min(until);
+            self.postpone(awake_since.saturating_add(self.lease));
         }
+
         self.is_woken.store(true, Relaxed);
     }
 
-    /// Records that the consumer blocks in a receive, or that the call returns.
-    pub(super) fn set_blocked(&self, is_blocked: bool) {
-        if !is_blocked {
-            self.renew();
-        }
-        self.set_exempt(is_blocked);
-    }
-
+    /// Turns the deadline off or on again.
     pub(super) fn set_exempt(&self, is_exempt: bool) {
         self.is_exempt.store(is_exempt, Relaxed);
     }
 
+    /// Turns the deadline off until a matching call of [`resume`](Self::resume).
     pub(super) fn suspend(&self) {
         self.suspensions.fetch_add(1, Relaxed);
     }
@@ -104,19 +103,27 @@ impl PollDeadline {
     /// Ends one suspension, after which the worker has one lease to fetch again.
     pub(super) fn resume(&self, now: Timestamp) {
         self.postpone(now.saturating_add(self.lease));
-        self.suspensions.fetch_sub(1, Relaxed);
+
+        let suspensions = self.suspensions.fetch_sub(1, Relaxed);
+        debug_assert!(suspensions > 0);
     }
 
-    /// Returns the deadline, which a wake-up can bring forward to one lease after it. Returns
-    /// `None` while the worker is exempt or the deadline is suspended.
+    /// Returns the deadline, or `None` while the worker is exempt or the deadline is suspended.
+    ///
+    /// A sleeping consumer has until one lease after its sleep ends. If it is woken earlier, a later
+    /// call therefore returns an earlier time.
     pub(super) fn get(&self) -> Option<Timestamp> {
         if self.is_exempt.load(Relaxed) || self.suspensions.load(Relaxed) > 0 {
             return None;
         }
 
-        let after_sleep = self.sleep_end().map(|end| end.saturating_add(self.lease));
+        let sleep_end = self.sleep_end();
         let deadline = Timestamp::from_nanos(self.deadline.load(Relaxed));
-        after_sleep.max(Some(deadline))
+
+        match sleep_end {
+            Some(end) => Some(deadline.max(end.saturating_add(self.lease))),
+            None => Some(deadline),
+        }
     }
 
     /// Returns when the consumer's sleep ends, if it is sleeping.

@@ -1,0 +1,193 @@
+//! A waiting call, and what a group must do before it can proceed.
+
+use std::ptr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::hold::Hold;
+use crate::delivery::window::Window;
+use crate::group::blocked_calls::address;
+use crate::group::membership::Member;
+use crate::group::{GroupState, TopicLogs};
+use crate::log::QueueId;
+use crate::types::refusal::Backpressure;
+
+/// A cycle is not reported if a `max_age` of at most this length will end it. This is as long as a
+/// publish waits by default. A longer `max_age` would end the cycle too late to be of use.
+const MAX_WAIT_FOR_EXPIRY: Duration = Duration::from_secs(30);
+
+/// What a call waits for in a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Awaited {
+    /// Capacity for a record.
+    Capacity {
+        /// The record's weight, if the topic has a byte limit.
+        weight: Option<u64>,
+        /// The full queue of a group that filters, if the record is known to need that queue. The
+        /// record may be able to pass the queues of other such groups.
+        queue: Option<QueueId>,
+    },
+    /// A group, identified by its address, to commit the records below `end`.
+    Commit { group: usize, end: u64 },
+    /// The handlers of a member, identified by its address, to return.
+    Exit { member: usize },
+}
+
+impl Awaited {
+    pub(crate) fn commit(group: &Arc<GroupState>, end: u64) -> Self {
+        Self::Commit {
+            group: address(group),
+            end,
+        }
+    }
+
+    pub(crate) fn exit(member: &Arc<Member>) -> Self {
+        Self::Exit {
+            member: address(member),
+        }
+    }
+}
+
+/// What a group must do before a call can proceed.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Needed {
+    /// Whether it must advance its committed offset.
+    pub(super) commit: bool,
+    /// Whether a member must acquire a record, which makes room in the group's own queue.
+    pub(super) acquire: bool,
+}
+
+/// A call that waits for a partition.
+pub(crate) struct BlockedCall {
+    pub(crate) topic: Arc<TopicLogs>,
+    pub(crate) partition: u32,
+    pub(crate) awaited: Awaited,
+    /// How long the call waits at most.
+    pub(crate) time_limit: Duration,
+    /// What cannot continue until the call returns.
+    pub(crate) holds: Vec<Hold>,
+    /// Identifies `topic` in the search for a cycle of full topics, if the call is a publish.
+    pub(crate) backpressure: Option<Backpressure>,
+}
+
+impl BlockedCall {
+    fn is_publish(&self) -> bool {
+        matches!(self.awaited, Awaited::Capacity { .. })
+    }
+
+    /// Returns `true` if the call is about to fail, because it is a publish of a stopping member.
+    pub(super) fn is_cancelled(&self) -> bool {
+        let mut workers = self.holds.iter().filter_map(Hold::worker);
+
+        self.is_publish() && workers.any(|worker| worker.member.is_stopping())
+    }
+
+    /// Returns `true` if the call is a publish whose capacity a short `max_age` will free.
+    pub(super) fn ends_with_expiry(&self) -> bool {
+        let log = &self.topic.logs[self.partition as usize];
+        let is_short = |max_age| max_age <= MAX_WAIT_FOR_EXPIRY;
+
+        self.is_publish() && log.config().max_age.is_some_and(is_short)
+    }
+
+    /// Returns what `group` must do before this call can proceed. `stages` are the groups that run
+    /// after it.
+    ///
+    /// The caller has locked the group's `window`, so the gating sequences are consistent with it.
+    pub(super) fn needs_from(
+        &self,
+        group: &Arc<GroupState>,
+        window: &Window,
+        stages: &[Arc<GroupState>],
+    ) -> Needed {
+        match self.awaited {
+            Awaited::Capacity { weight, queue } => Needed {
+                commit: self.capacity_needs_commit(weight, group, window, stages),
+                acquire: self.capacity_needs_acquire(queue, group, window),
+            },
+            Awaited::Commit { group: target, end } => {
+                // A stage cannot commit past `group`, so a call that waits for it needs `group` too.
+                let mut dependents = stages.iter().chain([group]);
+                let target = dependents.find(|dependent| address(dependent) == target);
+                let is_behind = target.is_some_and(|target| target.committed(self.partition) < end);
+
+                Needed {
+                    commit: is_behind && window.committed() < end,
+                    acquire: false,
+                }
+            }
+            Awaited::Exit { .. } => Needed::default(),
+        }
+    }
+
+    /// Returns `true` if there is no capacity for a record of this `weight` until `group` commits.
+    fn capacity_needs_commit(
+        &self,
+        weight: Option<u64>,
+        group: &GroupState,
+        window: &Window,
+        stages: &[Arc<GroupState>],
+    ) -> bool {
+        let log = group.log(self.partition);
+        let sequence = group.cursor(self.partition).sequence();
+        let end = log.ring().end();
+
+        // Until this group commits, no stage can acquire a record from `stage_limit` on.
+        let stage_limit = stages
+            .iter()
+            .map(|stage| stage.committed(self.partition))
+            .fold(window.committed(), u64::max);
+
+        if log.is_limited_by(sequence) || log.lacks_bytes(sequence, weight) {
+            return true;
+        }
+
+        // A stage's own queue may stay full even after the stage has acquired all that it can.
+        stages
+            .iter()
+            .filter_map(|stage| stage.cursor(self.partition).queue_sequence())
+            .any(|queue| queue.offset().max(stage_limit) + queue.capacity <= end)
+    }
+
+    /// Returns `true` if there is no capacity until a member of `group` takes a record from the
+    /// group's own queue.
+    fn capacity_needs_acquire(
+        &self,
+        needed_queue: Option<QueueId>,
+        group: &GroupState,
+        window: &Window,
+    ) -> bool {
+        let log = group.log(self.partition);
+
+        let Some(queue) = group.cursor(self.partition).queue_sequence() else {
+            return false;
+        };
+        if !log.is_limited_by(queue) {
+            return false;
+        }
+
+        // The publisher can filter new records itself, which may make room in the queue.
+        if group.settings.window.has_filter && !window.unfiltered(log.ring().end()).is_empty() {
+            return false;
+        }
+
+        // If the group filters, the publisher's own record may not need the queue at all.
+        match QueueId::of_sequence(queue) {
+            Some(own_queue) => needed_queue == Some(own_queue),
+            None => true,
+        }
+    }
+}
+
+/// Returns the topic of each blocked publish that holds up `group`.
+pub(crate) fn full_topics_of(group: &GroupState) -> Vec<Backpressure> {
+    let mut topics = Vec::new();
+
+    group.topic.blocked_calls.visit(|call: &BlockedCall| {
+        if call.holds.iter().any(|hold| ptr::eq(&*hold.group, group)) {
+            topics.extend(call.backpressure.clone());
+        }
+    });
+
+    topics
+}

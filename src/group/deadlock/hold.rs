@@ -1,0 +1,291 @@
+//! What a waiting call holds up, and how the call's thread knows that.
+
+use std::cell::Cell;
+use std::mem::ManuallyDrop;
+use std::ptr;
+use std::sync::Arc;
+
+#[cfg(ringlog_loom)]
+use loom::thread_local;
+
+use crate::delivery::window::{DeliveryId, Window};
+use crate::group::membership::Worker;
+use crate::group::{GroupState, GroupWorker};
+use crate::types::{MemberId, Position};
+
+/// One record of one delivery.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) struct HeldRecord {
+    pub(crate) position: Position,
+    pub(crate) id: DeliveryId,
+}
+
+impl HeldRecord {
+    /// Returns `true` if the record is in `partition`, and still belongs to this delivery.
+    fn is_held_in(&self, partition: u32, window: &Window) -> bool {
+        self.position.partition == partition
+            && window.delivery_of(self.position.offset) == Some(self.id)
+    }
+
+    /// Returns `true` if the window cannot commit anything until this delivery settles the record.
+    fn prevents_commit(&self, partition: u32, window: &Window) -> bool {
+        self.is_held_in(partition, window) && self.position.offset == window.committed()
+    }
+}
+
+/// One call of an async handler.
+#[derive(Clone, Copy)]
+pub(super) struct HandlerCall {
+    pub(super) record: HeldRecord,
+    /// The most calls that the handler's worker runs at once.
+    pub(super) concurrency: usize,
+}
+
+/// The part of a group that cannot continue until a call returns.
+#[derive(Clone)]
+pub(crate) struct Hold {
+    pub(crate) group: Arc<GroupState>,
+    kind: HoldKind,
+}
+
+#[derive(Clone)]
+enum HoldKind {
+    /// The worker can neither settle its records nor acquire others.
+    Worker(Arc<Worker>),
+
+    /// One call of the worker's async handler cannot settle its record. The others continue.
+    #[cfg_attr(not(feature = "async"), expect(dead_code))]
+    Handler {
+        worker: Arc<Worker>,
+        call: HandlerCall,
+    },
+
+    /// The record's dead letter cannot be finished, and the `receiver` cannot acquire records.
+    DeadLetter {
+        record: HeldRecord,
+        receiver: Option<MemberId>,
+    },
+}
+
+impl Hold {
+    /// Returns what a call holds up if it blocks this thread. `running` is the worker whose handler
+    /// the thread is running.
+    pub(crate) fn of_thread(running: Option<GroupWorker>) -> Vec<Self> {
+        let mut holds = dead_letter_holds();
+
+        if let Some(GroupWorker { group, worker }) = running {
+            if let Some(group) = group.upgrade() {
+                let kind = HoldKind::Worker(worker);
+                holds.push(Self { group, kind });
+            }
+        }
+
+        holds
+    }
+
+    /// Returns what the async handler that this thread is polling holds up while it is suspended.
+    ///
+    /// Returns `None` if the thread is not polling such a handler.
+    #[cfg(feature = "async")]
+    pub(crate) fn of_async_handler(running: Option<GroupWorker>) -> Option<Vec<Self>> {
+        let GroupWorker { group, worker } = running?;
+
+        // Only `Consumer::run` has async handlers.
+        if !worker.member.is_consumer() {
+            return None;
+        }
+
+        let call = HANDLER_CALL.with(Cell::get)?;
+        let group = group.upgrade()?;
+        let kind = HoldKind::Handler { worker, call };
+
+        Some(vec![Self { group, kind }])
+    }
+
+    /// Returns the worker whose handler has made the call, unless a dead-letter hook has.
+    pub(super) fn worker(&self) -> Option<&Arc<Worker>> {
+        match &self.kind {
+            HoldKind::Worker(worker) | HoldKind::Handler { worker, .. } => Some(worker),
+            HoldKind::DeadLetter { .. } => None,
+        }
+    }
+
+    /// Returns the call of an async handler, if that is all that is held up.
+    pub(super) fn handler_call(&self) -> Option<HandlerCall> {
+        match self.kind {
+            HoldKind::Handler { call, .. } => Some(call),
+            HoldKind::Worker(_) | HoldKind::DeadLetter { .. } => None,
+        }
+    }
+
+    /// Returns `true` if this is a dead-letter hook that keeps the consumer `worker` from receiving.
+    pub(super) fn is_hook_of(&self, worker: &Worker) -> bool {
+        let HoldKind::DeadLetter { receiver, .. } = self.kind else {
+            return false;
+        };
+
+        // A push member can have other workers, and the calling one has a hold of its own.
+        worker.member.is_consumer() && receiver == Some(worker.member.id)
+    }
+
+    /// Returns `true` if this keeps a delivery of `member` in flight, and no lease will end that.
+    pub(super) fn keeps_in_flight(
+        &self,
+        partition: u32,
+        id: DeliveryId,
+        member: MemberId,
+        window: &Window,
+    ) -> bool {
+        let is_held = match &self.kind {
+            HoldKind::Worker(worker) => worker.member.id == member && worker.covers(partition),
+            HoldKind::Handler { call, .. } => {
+                call.record.position.partition == partition && call.record.id == id
+            }
+            HoldKind::DeadLetter { .. } => false,
+        };
+
+        is_held && !window.is_lease_running(id)
+    }
+
+    /// Returns `true` if this alone keeps the group from committing in a partition.
+    pub(super) fn prevents_commit(&self, partition: u32, window: &Window) -> bool {
+        if self.ends_with_lease(window) {
+            return false;
+        }
+
+        match &self.kind {
+            HoldKind::Worker(worker) => {
+                worker.covers(partition) && window.commit_waits_for(worker.member.id)
+            }
+            HoldKind::Handler { call, .. } => call.record.prevents_commit(partition, window),
+            HoldKind::DeadLetter { record, .. } => record.prevents_commit(partition, window),
+        }
+    }
+
+    /// Returns `true` if this alone keeps every member from acquiring records of a partition.
+    pub(super) fn prevents_acquire(&self, partition: u32, window: &Window) -> bool {
+        if self.ends_with_lease(window) {
+            return false;
+        }
+
+        match &self.kind {
+            HoldKind::Worker(worker) => {
+                worker.covers(partition) && window.acquire_waits_for(worker.member.id)
+            }
+            HoldKind::Handler { call, .. } => {
+                // In partition order, `run` makes one call at a time for each partition.
+                let is_partition_order = self.group.settings.window.is_partition_order();
+                is_partition_order && call.record.is_held_in(partition, window)
+            }
+            HoldKind::DeadLetter { .. } => false,
+        }
+    }
+
+    /// Returns `true` if the window will take the held records back when their lease expires.
+    fn ends_with_lease(&self, window: &Window) -> bool {
+        match &self.kind {
+            HoldKind::Worker(worker) => window.has_running_lease(worker.member.id),
+            HoldKind::Handler { call, .. } => window.is_lease_running(call.record.id),
+            HoldKind::DeadLetter { .. } => false,
+        }
+    }
+}
+
+thread_local! {
+    /// The call of an async handler that this thread is polling.
+    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
+    static HANDLER_CALL: Cell<Option<HandlerCall>> = Cell::new(None);
+}
+
+/// Runs `poll`, which polls the async handler of `record` and must not unwind. The handler's worker
+/// runs up to `concurrency` calls at once.
+#[cfg(feature = "async")]
+#[inline]
+pub(crate) fn while_polling<R>(
+    record: HeldRecord,
+    concurrency: usize,
+    poll: impl FnOnce() -> R,
+) -> R {
+    debug_assert!(concurrency > 0);
+
+    let call = HandlerCall {
+        record,
+        concurrency,
+    };
+    let outer = HANDLER_CALL.with(|slot| slot.replace(Some(call)));
+
+    let result = poll();
+
+    HANDLER_CALL.with(|slot| slot.set(outer));
+    result
+}
+
+/// Returns the record whose async handler this thread is polling, if any.
+pub(crate) fn polled_record() -> Option<HeldRecord> {
+    HANDLER_CALL.with(Cell::get).map(|call| call.record)
+}
+
+thread_local! {
+    /// The dead letters that this thread is building, innermost first. There can be several,
+    /// because a hook can fail another record.
+    ///
+    /// It has no destructor, so a thread can still use it while it is exiting.
+    #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
+    static DEAD_LETTERS: Cell<ManuallyDrop<Vec<Hold>>> = Cell::default();
+}
+
+fn replace_dead_letter_holds(holds: Vec<Hold>) -> Vec<Hold> {
+    let old = DEAD_LETTERS.with(|slot| slot.replace(ManuallyDrop::new(holds)));
+    ManuallyDrop::into_inner(old)
+}
+
+/// Returns the holds of the dead letters that this thread is building.
+fn dead_letter_holds() -> Vec<Hold> {
+    // A `Cell` cannot be borrowed, so this takes the list out and puts a copy back.
+    let holds = replace_dead_letter_holds(Vec::new());
+    replace_dead_letter_holds(holds.clone());
+
+    holds
+}
+
+/// Runs `build`, which builds the dead letter of `record` and must not unwind. `receiver` is the
+/// member that cannot receive meanwhile, because the thread is in its receive or in a call on its
+/// batch.
+pub(crate) fn while_building<R>(
+    group: &GroupState,
+    record: HeldRecord,
+    receiver: Option<MemberId>,
+    build: impl FnOnce() -> R,
+) -> R {
+    let mut holds = dead_letter_holds();
+    if let Some(group) = group.this.upgrade() {
+        let kind = HoldKind::DeadLetter { record, receiver };
+        holds.insert(0, Hold { group, kind });
+    }
+    let outer = replace_dead_letter_holds(holds);
+
+    let result = build();
+
+    replace_dead_letter_holds(outer);
+    result
+}
+
+/// Returns `true` if this thread is running the dead-letter hook or the payload copy of any group.
+pub(crate) fn is_building_dead_letter() -> bool {
+    !dead_letter_holds().is_empty()
+}
+
+/// Returns the partitions of `group` for which this thread is building a dead letter.
+pub(crate) fn partitions_in_hook(group: &GroupState) -> Vec<u32> {
+    let mut partitions = Vec::new();
+
+    for hold in dead_letter_holds() {
+        if let HoldKind::DeadLetter { record, .. } = hold.kind {
+            if ptr::eq(&*hold.group, group) {
+                partitions.push(record.position.partition);
+            }
+        }
+    }
+
+    partitions
+}

@@ -1,0 +1,639 @@
+//! Joining, stopping and stalling members, and the rebalance that follows each of those.
+
+use std::slice;
+use std::sync::{Arc, Weak};
+use std::task::Wake;
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::member::{Member, MemberKind};
+use super::poll_deadline::PollDeadline;
+use super::state::{Move, State};
+use super::worker::Worker;
+use crate::delivery::cursor::{Cursor, Effects};
+use crate::delivery::window::{ExpiredLease, Moment};
+use crate::executor::{AlarmSet, Runtime};
+use crate::sync::{Mutex, unwind};
+use crate::time::Timestamp;
+use crate::trace::{self, Origin};
+use crate::types::MemberId;
+use crate::types::error::Error;
+use crate::types::policy::Assignor;
+use crate::types::stats::MemberStats;
+use crate::wait::WaitList;
+
+/// What a worker must do.
+pub(crate) struct Assignment {
+    /// The partitions to read, in order.
+    pub(crate) partitions: Vec<u32>,
+    /// Whether the worker is finished once these partitions are.
+    pub(crate) is_final: bool,
+    /// Whether the broker is closing or the topic is sealed.
+    pub(crate) is_closing: bool,
+    /// Whether each fetch must renew the worker's [`PollDeadline`].
+    pub(crate) has_poll_deadline: bool,
+}
+
+/// The members of one group.
+pub(crate) struct Membership {
+    topic: Arc<str>,
+    group: Arc<str>,
+    cursors: Box<[Arc<Cursor>]>,
+
+    /// The publishers and drains that wait for each partition, or nothing if there is no lease.
+    commit_waiters: Box<[Arc<WaitList>]>,
+
+    /// The longest time between a consumer's receives. It is the lease, in partition order.
+    max_poll_interval: Option<Duration>,
+
+    pub(crate) runtime: Arc<Runtime>,
+    jitter_seed: u64,
+
+    /// The group's entries in the timer, which are removed when this is dropped. Otherwise the timer
+    /// would keep those of a deleted group for a whole lease.
+    alarms: AlarmSet,
+
+    state: Mutex<State>,
+}
+
+impl Membership {
+    /// Creates a group's membership. `assignor` is `None` in shared and key order.
+    pub(crate) fn new(
+        topic: Arc<str>,
+        group: Arc<str>,
+        cursors: Box<[Arc<Cursor>]>,
+        commit_waiters: Box<[Arc<WaitList>]>,
+        assignor: Option<Assignor>,
+        lease: Option<Duration>,
+        runtime: Arc<Runtime>,
+    ) -> Arc<Self> {
+        let state = State::new(cursors.len(), assignor);
+        let jitter_seed = xxh3_64_with_seed(group.as_bytes(), runtime.seed);
+
+        // Only the owner of a partition can keep it from the other members.
+        let max_poll_interval = lease.filter(|_| state.is_partition_order());
+
+        Arc::new(Self {
+            topic,
+            group,
+            cursors,
+            commit_waiters,
+            max_poll_interval,
+            runtime,
+            jitter_seed,
+            alarms: AlarmSet::default(),
+            state: Mutex::new(state),
+        })
+    }
+
+    /// Returns the names that identify a partition of the group in an event.
+    #[inline(always)]
+    pub(crate) fn origin(&self, partition: u32) -> Origin<'_> {
+        Origin {
+            topic: &self.topic,
+            group: &self.group,
+            partition,
+        }
+    }
+
+    /// Reads the clock for a window operation, and derives the jitter from the time.
+    pub(crate) fn moment(&self, partition: u32) -> Moment {
+        let now = self.runtime.clock.now();
+        let seed = self.jitter_seed.wrapping_add(partition.into());
+
+        Moment {
+            now,
+            jitter: xxh3_64_with_seed(&now.as_nanos().to_le_bytes(), seed),
+        }
+    }
+
+    pub(crate) fn members(&self) -> Vec<Arc<Member>> {
+        self.state.lock().members().cloned().collect()
+    }
+
+    /// Returns a member, unless it has left.
+    pub(crate) fn find_member(&self, id: MemberId) -> Option<Arc<Member>> {
+        let state = self.state.lock();
+        state.members().find(|member| member.id == id).cloned()
+    }
+
+    /// Returns the workers of the pull consumers.
+    pub(crate) fn consumers(&self) -> Vec<Arc<Worker>> {
+        self.state.lock().consumers().cloned().collect()
+    }
+
+    /// Returns the workers that may acquire from a partition.
+    pub(crate) fn readers(&self, partition: u32) -> Vec<Arc<Worker>> {
+        self.state.lock().readers(partition)
+    }
+
+    /// Returns the workers that read a partition, or could if its owner were stalled.
+    pub(crate) fn candidates(&self, partition: u32) -> Vec<Arc<Worker>> {
+        self.state.lock().candidates(partition)
+    }
+
+    /// Returns a number for each task or thread that waits for one of the consumers.
+    pub(crate) fn waiter_ids(&self) -> Vec<usize> {
+        // This works on a copy of the list. Reading a waker can drop an earlier one, which runs
+        // user code and must not happen under the lock.
+        self.consumers()
+            .iter()
+            .filter(|worker| !worker.member.is_stopping())
+            .filter_map(|worker| worker.waiter_id())
+            .collect()
+    }
+
+    pub(crate) fn stats(&self) -> Vec<MemberStats> {
+        self.state.lock().stats()
+    }
+}
+
+/// Joining, leaving and rebalancing.
+impl Membership {
+    /// Adds a member and returns its workers. Each of them must eventually leave.
+    pub(crate) fn join(
+        self: &Arc<Self>,
+        name: String,
+        kind: MemberKind,
+        fixed: Option<Vec<u32>>,
+    ) -> Result<Vec<Arc<Worker>>, Error> {
+        for &partition in fixed.iter().flatten() {
+            if partition as usize >= self.cursors.len() {
+                return Err(Error::PartitionNotFound(partition));
+            }
+        }
+
+        // The clock is user code, so it is read before the lock is taken.
+        let first_deadline = self.poll_deadline_from_now();
+
+        self.rebalance(|state, changed| {
+            state.check_join(&self.group, &name, fixed.as_deref().unwrap_or_default())?;
+
+            let id = state.new_member_id();
+            let group = self.group.clone();
+            let runtime = self.runtime.clone();
+            let member = Arc::new(Member::new(id, name, group, kind, fixed, runtime));
+            let workers = self.new_workers(&member);
+
+            let was_alone = !state.can_move_partitions();
+            state.add(member, workers.clone());
+
+            for worker in state.workers() {
+                let (Some(deadline), Some(time)) = (&worker.poll_deadline, first_deadline) else {
+                    continue;
+                };
+
+                // A consumer does not renew its deadline while it is alone, so it needs a new one
+                // when a second member joins.
+                if was_alone || worker.member.id == id {
+                    deadline.postpone(time);
+                    changed.push(worker.clone());
+                }
+            }
+
+            Ok(workers)
+        })
+    }
+
+    /// Creates the workers of a member that is joining.
+    fn new_workers(&self, member: &Arc<Member>) -> Vec<Arc<Worker>> {
+        let new_worker = |partition| {
+            let is_exempt = !member.is_consumer();
+            let deadline = self
+                .max_poll_interval
+                .map(|lease| PollDeadline::new(self.runtime.clock.clone(), lease, is_exempt));
+
+            Arc::new(Worker::new(member.clone(), partition, deadline))
+        };
+
+        if member.kind != MemberKind::PushPerPartition {
+            return vec![new_worker(None)];
+        }
+
+        (0..self.cursors.len() as u32)
+            .filter(|&partition| member.may_read(partition))
+            .map(|partition| new_worker(Some(partition)))
+            .collect()
+    }
+
+    /// Records that a call that adds a member has succeeded.
+    pub(crate) fn confirm_join(&self) {
+        self.state.lock().has_had_member = true;
+    }
+
+    /// Returns a worker's assignment. A stalled worker gets its partitions back by calling this.
+    pub(crate) fn assignment(self: &Arc<Self>, worker: &Arc<Worker>) -> Assignment {
+        let mut state = self.state.lock();
+
+        // This is a loop because the timer can stall the worker again while the lock is released.
+        while worker.is_stalled() {
+            drop(state);
+            self.rebalance(|_, _| worker.set_stalled(false));
+            state = self.state.lock();
+        }
+        worker.set_changed(false);
+
+        // A push member has a poll deadline only from a seek until this call.
+        let is_consumer = worker.member.is_consumer();
+        if let Some(deadline) = &worker.poll_deadline {
+            if !is_consumer {
+                deadline.set_exempt(true);
+            }
+        }
+
+        // A task that finishes stops its whole member, whose other tasks may still have records. On
+        // a sealed topic, tasks therefore run until `close` stops them.
+        let is_closed = state.is_deleted || (state.is_closed && is_consumer);
+        let may_have_deadline = is_consumer && worker.poll_deadline.is_some();
+
+        Assignment {
+            partitions: state.partitions_of(slice::from_ref(worker)),
+            is_final: is_closed || worker.member.is_stopping(),
+            is_closing: state.is_closing || state.is_closed,
+            has_poll_deadline: may_have_deadline && state.can_move_partitions(),
+        }
+    }
+
+    /// Takes a member's partitions away and tells its workers to finish.
+    pub(crate) fn stop(self: &Arc<Self>, member: &Member) {
+        // Once the token is cancelled, any rebalance can take the partitions away.
+        if member.last_partitions().is_none() {
+            self.state.lock().save_last_partitions(member);
+        }
+
+        member.stopping.cancel();
+        self.rebalance(|state, changed| changed.extend_from_slice(state.workers_of(member.id)));
+    }
+
+    /// Removes a worker of a stopped member. Returns `true` if it was the member's last.
+    pub(crate) fn remove(&self, worker: &Arc<Worker>) -> bool {
+        let mut state = self.state.lock();
+
+        state.remove(worker);
+        state.workers_of(worker.member.id).is_empty()
+    }
+
+    /// Runs `change` under the lock, reassigns the partitions, and wakes the affected workers.
+    ///
+    /// The workers that gain or lose a partition are made to ask for their assignment again. `change`
+    /// can add others to the list that it receives.
+    fn rebalance<R>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut State, &mut Vec<Arc<Worker>>) -> R,
+    ) -> R {
+        let mut changed = Vec::new();
+        let mut all_effects = Vec::new();
+
+        let mut state = self.state.lock();
+        let result = change(&mut state, &mut changed);
+        let moves = state.reassign();
+
+        // The windows are updated under the lock, so that they see rebalances in the same order.
+        for moved in &moves {
+            let member = moved.to.as_ref().map(|worker| worker.member.id);
+            let cursor = &self.cursors[moved.partition as usize];
+            let ((), effects) = cursor.update(|window| window.assign(member));
+
+            all_effects.push((moved.partition, effects));
+            changed.extend(moved.from.iter().chain(&moved.to).cloned());
+        }
+
+        for worker in &changed {
+            worker.set_changed(true);
+        }
+
+        let is_partition_order = state.is_partition_order();
+        drop(state);
+
+        // The remaining steps run user code: wakers, the clock and the `tracing` subscriber.
+        for worker in &changed {
+            worker.notify();
+        }
+        for (partition, effects) in all_effects {
+            self.apply(partition, effects);
+        }
+
+        // In shared and key order, a new owner does not change who reads the partition.
+        if is_partition_order {
+            for moved in &moves {
+                self.report_move(moved);
+            }
+        }
+
+        self.schedule_poll_check();
+        result
+    }
+
+    fn report_move(&self, moved: &Move) {
+        let from = moved.from.as_ref().map(|worker| &*worker.member.name);
+        let to = moved.to.as_ref().map(|worker| &*worker.member.name);
+
+        trace::partition_assigned(self.origin(moved.partition), from, to);
+    }
+
+    /// Carries out the effects of a window operation, other than those on the log.
+    pub(crate) fn apply(self: &Arc<Self>, partition: u32, effects: Effects) {
+        if let Some(time) = effects.timer {
+            let check = LeaseCheck {
+                membership: Arc::downgrade(self),
+                partition,
+            };
+            self.set_alarm(time, check);
+        }
+
+        if let Some(member) = effects.stalled {
+            self.stall(member, partition);
+        }
+
+        if effects.wake {
+            for worker in self.readers(partition) {
+                worker.notify();
+            }
+        }
+
+        // Events come last, so that a slow subscriber does not delay the redelivery.
+        effects
+            .expired
+            .for_each(|lease| self.report_expired_lease(partition, lease));
+    }
+
+    /// Stalls the worker of `member` that has let a lease of `partition` expire.
+    fn stall(self: &Arc<Self>, member: MemberId, partition: u32) {
+        self.rebalance(|state, changed| {
+            for worker in state.workers_of(member) {
+                if worker.covers(partition) {
+                    worker.set_stalled(true);
+                    changed.push(worker.clone());
+                }
+            }
+        });
+    }
+
+    fn report_expired_lease(&self, partition: u32, lease: ExpiredLease) {
+        let member = self.find_member(lease.member);
+        let name = member.as_ref().map(|member| &*member.name);
+
+        trace::lease_expired(self.origin(partition), name, lease.offset, lease.count);
+    }
+
+    /// Makes the timer run `check` at `time`.
+    fn set_alarm(&self, time: Timestamp, check: impl Wake + Send + Sync + 'static) {
+        let waker = Arc::new(check).into();
+        self.runtime.timer.wake_at(&self.alarms, time, waker);
+    }
+}
+
+/// Poll deadlines.
+impl Membership {
+    /// Returns the poll deadline of a worker that asks for records now, if the group has those.
+    fn poll_deadline_from_now(&self) -> Option<Timestamp> {
+        let interval = self.max_poll_interval?;
+        Some(self.runtime.clock.now().saturating_add(interval))
+    }
+
+    /// Sets the timer for the earliest poll deadline, unless it is set.
+    ///
+    /// The check is never more than a lease away, and no deadline moves to less than a lease from
+    /// now. A check that is already scheduled is therefore early enough.
+    fn schedule_poll_check(self: &Arc<Self>) {
+        let Some(interval) = self.max_poll_interval else {
+            return;
+        };
+
+        let mut state = self.state.lock();
+        if state.has_poll_check {
+            return;
+        }
+
+        let Some(earliest) = state.poll_deadlines().iter().map(|&(_, time)| time).min() else {
+            return;
+        };
+        state.has_poll_check = true;
+        drop(state);
+
+        // A clock that panics must not leave the flag set without a check.
+        let now = unwind::contain(|| self.runtime.clock.now()).unwrap_or_default();
+
+        let time = earliest.min(now.saturating_add(interval));
+        if time != Timestamp::MAX {
+            self.set_alarm(time, PollCheck(Arc::downgrade(self)));
+        }
+    }
+
+    /// Stalls the workers that have missed their poll deadlines. This runs on the timer.
+    fn check_poll_deadlines(self: &Arc<Self>) {
+        let now = unwind::contain(|| self.runtime.clock.now()).unwrap_or_default();
+
+        // The rebalance schedules the next check.
+        self.rebalance(|state, changed| {
+            state.has_poll_check = false;
+
+            for (worker, deadline) in state.poll_deadlines() {
+                if deadline <= now && deadline != Timestamp::MAX {
+                    worker.set_stalled(true);
+                    changed.push(worker.clone());
+                }
+            }
+        });
+    }
+
+    /// Gives the push members of a partition one lease in which to ask for records. A seek has ended
+    /// their deliveries, so no lease would detect a handler that hangs.
+    pub(crate) fn start_poll_deadlines(self: &Arc<Self>, partition: u32) {
+        let Some(time) = self.poll_deadline_from_now() else {
+            return;
+        };
+
+        self.rebalance(|state, changed| {
+            for worker in state.workers() {
+                let Some(deadline) = &worker.poll_deadline else {
+                    continue;
+                };
+
+                if !worker.member.is_consumer() && worker.covers(partition) {
+                    deadline.postpone(time);
+                    deadline.set_exempt(false);
+
+                    // An idle worker wakes up and asks for its assignment, which exempts it again.
+                    changed.push(worker.clone());
+                }
+            }
+        });
+    }
+
+    /// Suspends the poll deadlines of those of `members` that are consumers, and returns their
+    /// workers for [`resume_poll_deadlines`](Self::resume_poll_deadlines).
+    pub(crate) fn suspend_poll_deadlines(&self, members: &[MemberId]) -> Vec<Arc<Worker>> {
+        let state = self.state.lock();
+        let mut suspended = Vec::new();
+
+        for worker in state.consumers() {
+            let Some(deadline) = &worker.poll_deadline else {
+                continue;
+            };
+
+            if members.contains(&worker.member.id) {
+                deadline.suspend();
+                suspended.push(worker.clone());
+            }
+        }
+
+        suspended
+    }
+
+    /// Ends the suspensions that [`suspend_poll_deadlines`](Self::suspend_poll_deadlines) began.
+    pub(crate) fn resume_poll_deadlines(self: &Arc<Self>, workers: &[Arc<Worker>], now: Timestamp) {
+        for worker in workers {
+            if let Some(deadline) = &worker.poll_deadline {
+                deadline.resume(now);
+                self.schedule_poll_check();
+            }
+        }
+    }
+
+    /// Runs `wait`, which blocks until the worker has records. It has no poll deadline meanwhile.
+    #[inline]
+    pub(crate) fn while_blocked<R>(
+        self: &Arc<Self>,
+        worker: &Worker,
+        wait: impl FnOnce() -> R,
+    ) -> R {
+        if let Some(deadline) = &worker.poll_deadline {
+            deadline.set_exempt(true);
+        }
+
+        let result = wait();
+
+        if let Some(deadline) = &worker.poll_deadline {
+            // The old deadline may have passed during the wait, so it is renewed before it applies.
+            deadline.renew();
+            deadline.set_exempt(false);
+            self.schedule_poll_check();
+        }
+
+        result
+    }
+}
+
+/// The end of a group.
+impl Membership {
+    /// Tells the consumers that the broker is closing.
+    pub(crate) fn begin_close(&self) {
+        let mut state = self.state.lock();
+        state.is_closing = true;
+
+        let consumers: Vec<_> = state.consumers().cloned().collect();
+        for worker in &consumers {
+            worker.set_changed(true);
+        }
+        drop(state);
+
+        for worker in &consumers {
+            worker.notify();
+        }
+    }
+
+    /// Records that a close has stopped waiting for the group to catch up.
+    pub(crate) fn end_drain(&self) {
+        self.state.lock().has_drain_ended = true;
+    }
+
+    pub(crate) fn has_drain_ended(&self) -> bool {
+        self.state.lock().has_drain_ended
+    }
+
+    /// Keeps an ephemeral group from being deleted when its last member leaves.
+    pub(crate) fn outlive_members(&self) {
+        self.state.lock().outlives_members = true;
+    }
+
+    pub(crate) fn outlives_members(&self) -> bool {
+        self.state.lock().outlives_members
+    }
+
+    /// Refuses new members, and tells the consumers that their assignment is final. If the group is
+    /// deleted, it also tells the push members.
+    pub(crate) fn close(self: &Arc<Self>, is_deleted: bool) {
+        self.rebalance(|state, changed| {
+            if state.is_deleted {
+                return;
+            }
+
+            state.is_closed = true;
+            state.is_deleted = is_deleted;
+
+            // The partitions of a deleted group still move between its members while those leave.
+            if is_deleted {
+                for member in state.members() {
+                    state.save_last_partitions(member);
+                }
+            }
+
+            changed.extend(state.workers().cloned());
+        });
+    }
+
+    /// If the group has had a member and now has none other than `except`, refuses new members and
+    /// returns `true`.
+    pub(crate) fn close_if_empty(&self, except: Option<MemberId>) -> bool {
+        let mut state = self.state.lock();
+
+        let has_others = state.members().any(|member| Some(member.id) != except);
+        if has_others || !state.has_had_member {
+            return false;
+        }
+
+        state.is_closed = true;
+        true
+    }
+
+    /// Returns `true` if no member can join, and all that remain have been stopped.
+    pub(crate) fn has_ended(&self) -> bool {
+        let state = self.state.lock();
+        state.is_closed && state.members().all(|member| member.is_stopping())
+    }
+
+    /// Returns `true` if no member can ever read a partition again.
+    pub(crate) fn is_abandoned(&self, partition: u32) -> bool {
+        let state = self.state.lock();
+        state.is_closed && !state.members().any(|member| member.may_read(partition))
+    }
+}
+
+/// The timer's entry for the poll deadlines of a group.
+struct PollCheck(Weak<Membership>);
+
+impl Wake for PollCheck {
+    fn wake(self: Arc<Self>) {
+        if let Some(membership) = self.0.upgrade() {
+            membership.check_poll_deadlines();
+        }
+    }
+}
+
+/// The timer's entry for the leases of one partition.
+struct LeaseCheck {
+    membership: Weak<Membership>,
+    partition: u32,
+}
+
+impl Wake for LeaseCheck {
+    fn wake(self: Arc<Self>) {
+        let Some(membership) = self.membership.upgrade() else {
+            return;
+        };
+
+        let index = self.partition as usize;
+        let effects = membership.cursors[index].check_lease(membership.moment(self.partition));
+
+        // A record that has left the log can be skipped now that it is no longer in flight. The
+        // timer must not do that, because it would drop the payload, and there may be no member
+        // that asks for records. A waiting publisher or drain therefore does it.
+        if effects.wake {
+            membership.commit_waiters[index].fence_and_wake();
+        }
+
+        membership.apply(self.partition, effects);
+    }
+}

@@ -1,0 +1,119 @@
+//! A consumer or a subscription, as its group sees it.
+
+use std::sync::{Arc, OnceLock};
+
+use crate::executor::Runtime;
+use crate::sync::atomic::AtomicBool;
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::types::MemberId;
+use crate::wait::CancellationToken;
+
+/// How a member receives records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MemberKind {
+    /// A consumer, which asks for records itself.
+    Pull,
+    /// One task for all of the member's partitions.
+    Push,
+    /// One task for each partition.
+    PushPerPartition,
+}
+
+/// The state that the workers of one member share.
+pub(crate) struct Member {
+    pub(crate) id: MemberId,
+    pub(crate) name: String,
+    pub(crate) group: Arc<str>,
+    pub(crate) kind: MemberKind,
+    pub(crate) runtime: Arc<Runtime>,
+
+    /// The partitions that the member has asked for, in order. `None` leaves them to the assignor.
+    fixed_partitions: Option<Vec<u32>>,
+
+    /// The partitions that the member had when it was stopped or its group was deleted. It is set
+    /// before the member loses them for that reason.
+    last_partitions: OnceLock<Box<[u32]>>,
+
+    /// The end of the records that the member's first `unsubscribe` waits for, by partition.
+    pub(crate) unsubscribe_ends: OnceLock<Box<[u64]>>,
+
+    /// Cancelled when the member must acquire no more records.
+    pub(crate) stopping: CancellationToken,
+
+    /// Cancelled when the member's last worker has left.
+    pub(crate) finished: CancellationToken,
+
+    /// Set when a handler's publish has failed because the member or the broker is stopping. The
+    /// record has not caused the failure that follows, so it is released.
+    pub(crate) interrupted: AtomicBool,
+
+    /// Set if a consumer has declared that it settles its records while it waits for more. It
+    /// synchronizes nothing, so loom need not see it.
+    pub(crate) never_collects: std::sync::atomic::AtomicBool,
+}
+
+impl Member {
+    pub(super) fn new(
+        id: MemberId,
+        name: String,
+        group: Arc<str>,
+        kind: MemberKind,
+        fixed_partitions: Option<Vec<u32>>,
+        runtime: Arc<Runtime>,
+    ) -> Self {
+        debug_assert!(fixed_partitions.iter().flatten().is_sorted());
+
+        Self {
+            id,
+            name,
+            group,
+            kind,
+            runtime,
+            fixed_partitions,
+            last_partitions: OnceLock::new(),
+            unsubscribe_ends: OnceLock::new(),
+            stopping: CancellationToken::new(),
+            finished: CancellationToken::new(),
+            interrupted: AtomicBool::new(false),
+            never_collects: false.into(),
+        }
+    }
+
+    /// Returns `true` for a pull consumer, and `false` for a push member.
+    pub(crate) fn is_consumer(&self) -> bool {
+        self.kind == MemberKind::Pull
+    }
+
+    /// Returns `true` if the member must acquire no more records.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.is_cancelled()
+    }
+
+    /// Returns `true` if the member may keep its records unsettled until it is closed.
+    pub(crate) fn may_collect(&self) -> bool {
+        self.is_consumer() && !self.never_collects.load(Relaxed)
+    }
+
+    /// Returns the partitions that the member has asked for, unless it leaves that to the assignor.
+    pub(super) fn fixed_partitions(&self) -> Option<&[u32]> {
+        self.fixed_partitions.as_deref()
+    }
+
+    /// Returns `true` unless the member has asked for other partitions.
+    pub(crate) fn may_read(&self, partition: u32) -> bool {
+        match &self.fixed_partitions {
+            Some(fixed) => fixed.binary_search(&partition).is_ok(),
+            None => true,
+        }
+    }
+
+    /// Returns the partitions that the member had when it was stopped or its group was deleted.
+    pub(crate) fn last_partitions(&self) -> Option<&[u32]> {
+        self.last_partitions.get().map(Box::as_ref)
+    }
+
+    /// Sets the [last partitions](Self::last_partitions), unless an earlier call has.
+    pub(super) fn set_last_partitions(&self, partitions: Vec<u32>) {
+        self.last_partitions.get_or_init(|| partitions.into());
+    }
+}

@@ -1,0 +1,26 @@
+//! The members of a group, and the assignment of partitions to them.
+//!
+//! A [`Member`] is a consumer or a subscription. It acquires records through one [`Worker`], or
+//! through one for each partition. In shared and key order every member reads every partition, or
+//! its fixed ones. In partition order each partition has one owner.
+//!
+//! A rebalance is cooperative. It only changes which member may acquire from a partition; the
+//! window then holds the new member back until the old one has settled what it has. Partitions that
+//! do not move are not interrupted.
+//!
+//! A worker that lets a lease expire or misses its [poll deadline](poll_deadline) is *stalled*.
+//! Other members take its partitions until it asks for records again.
+//!
+//! The lock order is membership, then window. Workers are woken after both are unlocked. Nothing
+//! here refers to a log, so the timer can use [`Membership`] without ever dropping a payload.
+
+mod coordinator;
+mod member;
+mod plan;
+mod poll_deadline;
+mod state;
+mod worker;
+
+pub(crate) use coordinator::Membership;
+pub(crate) use member::{Member, MemberKind};
+pub(crate) use worker::Worker;

@@ -1,0 +1,273 @@
+//! The data that the membership lock protects. Nothing here reads a clock or wakes a worker.
+
+use std::mem;
+use std::sync::Arc;
+
+use super::member::Member;
+use super::plan::plan_owners;
+use super::worker::{MemberEntry, Worker};
+use crate::time::Timestamp;
+use crate::types::MemberId;
+use crate::types::error::Error;
+use crate::types::policy::Assignor;
+use crate::types::stats::MemberStats;
+
+/// A change of a partition's owner.
+pub(super) struct Move {
+    pub(super) partition: u32,
+    pub(super) from: Option<Arc<Worker>>,
+    pub(super) to: Option<Arc<Worker>>,
+}
+
+pub(super) struct State {
+    /// The members in the order they joined. Each has at least one worker.
+    members: Vec<MemberEntry>,
+
+    /// The worker that each partition is assigned to. In shared and key order it is one of the
+    /// workers that read the partition.
+    owners: Box<[Option<Arc<Worker>>]>,
+
+    /// `None` in shared and key order.
+    assignor: Option<Assignor>,
+
+    /// The id of the member that joined last, or zero.
+    last_id: u64,
+
+    /// Whether the timer has an entry that will check the poll deadlines.
+    pub(super) has_poll_check: bool,
+
+    /// Set when the broker begins to close.
+    pub(super) is_closing: bool,
+
+    /// Set when no member can join any more: the topic is sealed, the group is deleted, or an
+    /// ephemeral group is losing its last member.
+    pub(super) is_closed: bool,
+
+    pub(super) is_deleted: bool,
+
+    /// Set when a call that adds a member has succeeded. A push member joins before its tasks are
+    /// started, and leaves again if that fails.
+    pub(super) has_had_member: bool,
+
+    /// Set when a close is about to seal the topics, which can make members stop.
+    pub(super) has_drain_ended: bool,
+
+    /// Set when a close stops a member while records can still be published.
+    pub(super) outlives_members: bool,
+}
+
+impl State {
+    pub(super) fn new(partition_count: usize, assignor: Option<Assignor>) -> Self {
+        Self {
+            // Most groups have one member, and a vector would start with space for four.
+            members: Vec::with_capacity(1),
+            owners: vec![None; partition_count].into(),
+            assignor,
+            last_id: 0,
+            has_poll_check: false,
+            is_closing: false,
+            is_closed: false,
+            is_deleted: false,
+            has_had_member: false,
+            has_drain_ended: false,
+            outlives_members: false,
+        }
+    }
+
+    /// Returns `true` if only the owner of a partition reads it.
+    pub(super) fn is_partition_order(&self) -> bool {
+        self.assignor.is_some()
+    }
+
+    pub(super) fn members(&self) -> impl Iterator<Item = &Arc<Member>> {
+        self.members.iter().map(|entry| &entry.member)
+    }
+
+    pub(super) fn workers(&self) -> impl Iterator<Item = &Arc<Worker>> {
+        self.members.iter().flat_map(|entry| &entry.workers)
+    }
+
+    /// Returns the workers of the pull consumers.
+    pub(super) fn consumers(&self) -> impl Iterator<Item = &Arc<Worker>> {
+        self.workers().filter(|worker| worker.member.is_consumer())
+    }
+
+    /// Returns the workers of a member, which has none once it has left.
+    pub(super) fn workers_of(&self, member: MemberId) -> &[Arc<Worker>] {
+        match self.members.iter().find(|entry| entry.member.id == member) {
+            Some(entry) => &entry.workers,
+            None => &[],
+        }
+    }
+
+    /// Checks that a member with this name and these fixed partitions may join `group`.
+    pub(super) fn check_join(&self, group: &str, name: &str, fixed: &[u32]) -> Result<(), Error> {
+        if self.is_closed {
+            return Err(Error::Closed);
+        }
+
+        for other in self.members() {
+            if other.name == name {
+                return Err(Error::MemberExists {
+                    group: group.to_owned(),
+                    member: name.to_owned(),
+                });
+            }
+
+            // In shared and key order, fixed partitions may overlap.
+            if !self.is_partition_order() {
+                continue;
+            }
+
+            let taken = other.fixed_partitions().unwrap_or_default();
+            if let Some(partition) = fixed.iter().find(|partition| taken.contains(partition)) {
+                let reason = format!("member `{}` has partition {partition}", other.name);
+                return Err(Error::invalid("partitions", reason));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Returns an id that no member of the group has had.
+    pub(super) fn new_member_id(&mut self) -> MemberId {
+        self.last_id += 1;
+        MemberId(self.last_id)
+    }
+
+    pub(super) fn add(&mut self, member: Arc<Member>, workers: Vec<Arc<Worker>>) {
+        debug_assert!(!self.is_closed);
+        debug_assert!(!workers.is_empty());
+
+        self.members.push(MemberEntry { member, workers });
+    }
+
+    /// Removes a worker, and its member if that has no other.
+    pub(super) fn remove(&mut self, worker: &Arc<Worker>) {
+        for entry in &mut self.members {
+            entry.workers.retain(|other| !Arc::ptr_eq(other, worker));
+        }
+
+        self.members.retain(|entry| !entry.workers.is_empty());
+    }
+
+    /// Gives each partition the owner that it should now have, and returns the changes.
+    pub(super) fn reassign(&mut self) -> Vec<Move> {
+        // In shared and key order any reader can be the owner, so the assignor does not matter.
+        let assignor = self.assignor.unwrap_or_default();
+        let planned = plan_owners(&self.members, self.owners.len(), assignor);
+
+        let is_sealed = self.is_closed && !self.is_deleted;
+        let mut moves = Vec::new();
+
+        for (partition, new_owner) in (0..).zip(planned) {
+            let owner = &mut self.owners[partition as usize];
+
+            // On a sealed topic, a partition moves only if its member stops. The new owner could
+            // be a consumer that has already received `Closed`, and would not ask again.
+            let is_active = |worker: &Arc<Worker>| !worker.member.is_stopping();
+            if is_sealed && owner.as_ref().is_some_and(is_active) {
+                continue;
+            }
+
+            if owner.as_ref().map(Arc::as_ptr) != new_owner.map(Arc::as_ptr) {
+                let to = new_owner.cloned();
+                let from = mem::replace(owner, to.clone());
+                moves.push(Move {
+                    partition,
+                    from,
+                    to,
+                });
+            }
+        }
+
+        moves
+    }
+
+    /// Returns `true` if `worker` may acquire from `partition`.
+    fn reads(&self, worker: &Arc<Worker>, partition: u32) -> bool {
+        if !self.is_partition_order() {
+            return worker.is_candidate_for(partition);
+        }
+
+        match &self.owners[partition as usize] {
+            Some(owner) => Arc::ptr_eq(owner, worker),
+            None => false,
+        }
+    }
+
+    /// Returns the partitions that any of `workers` may acquire from, in order.
+    pub(super) fn partitions_of(&self, workers: &[Arc<Worker>]) -> Vec<u32> {
+        (0..self.owners.len() as u32)
+            .filter(|&partition| workers.iter().any(|worker| self.reads(worker, partition)))
+            .collect()
+    }
+
+    /// Returns the workers that may acquire from a partition.
+    pub(super) fn readers(&self, partition: u32) -> Vec<Arc<Worker>> {
+        if self.is_partition_order() {
+            Vec::from_iter(self.owners[partition as usize].clone())
+        } else {
+            self.candidates(partition)
+        }
+    }
+
+    /// Returns the workers that read a partition, or could if its owner were stalled.
+    pub(super) fn candidates(&self, partition: u32) -> Vec<Arc<Worker>> {
+        self.workers()
+            .filter(|worker| worker.is_candidate_for(partition))
+            .cloned()
+            .collect()
+    }
+
+    /// Makes a member remember its current partitions as its last ones, unless it has left.
+    pub(super) fn save_last_partitions(&self, member: &Member) {
+        let workers = self.workers_of(member.id);
+
+        if !workers.is_empty() {
+            member.set_last_partitions(self.partitions_of(workers));
+        }
+    }
+
+    /// Returns `true` if the partitions of a stalled worker could go to another member.
+    pub(super) fn can_move_partitions(&self) -> bool {
+        let active = self.members().filter(|member| !member.is_stopping());
+
+        !self.is_closed && active.take(2).count() == 2
+    }
+
+    /// Returns each worker that currently has a poll deadline, with that deadline.
+    pub(super) fn poll_deadlines(&self) -> Vec<(&Arc<Worker>, Timestamp)> {
+        let mut deadlines = Vec::new();
+
+        // Stalling a worker would achieve nothing.
+        if !self.can_move_partitions() {
+            return deadlines;
+        }
+
+        for worker in self.workers() {
+            if worker.is_stalled() || worker.member.is_stopping() {
+                continue;
+            }
+            let Some(deadline) = &worker.poll_deadline else {
+                continue;
+            };
+
+            if let Some(time) = deadline.get() {
+                deadlines.push((worker, time));
+            }
+        }
+
+        deadlines
+    }
+
+    pub(super) fn stats(&self) -> Vec<MemberStats> {
+        let stats_of = |entry: &MemberEntry| MemberStats {
+            name: entry.member.name.clone(),
+            partitions: self.partitions_of(&entry.workers),
+            stalled: entry.workers.iter().any(|worker| worker.is_stalled()),
+        };
+
+        self.members.iter().map(stats_of).collect()
+    }
+}

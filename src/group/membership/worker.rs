@@ -1,0 +1,151 @@
+//! A consumer or a task that acquires records, and how it is woken.
+
+use std::sync::Arc;
+use std::task::{Wake, Waker};
+
+use super::member::Member;
+use super::poll_deadline::PollDeadline;
+use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
+use crate::sync::atomic::{AtomicBool, fence};
+use crate::sync::{ArcCell, unwind};
+
+/// A consumer or a task that acquires records for a member.
+///
+/// A worker is also a waker, which forwards to the waker of whichever thread or task is waiting.
+/// Its entries in wait lists therefore stay valid when that changes.
+pub(crate) struct Worker {
+    pub(crate) member: Arc<Member>,
+
+    /// The worker's only partition, if the member has a worker for each.
+    pub(crate) partition: Option<u32>,
+
+    /// Set when the worker must ask for its assignment again. It is written under the membership
+    /// lock.
+    changed: AtomicBool,
+
+    /// Set from a lease expiry or a missed poll deadline until the worker next asks for records.
+    /// It is read and written under the membership lock.
+    stalled: AtomicBool,
+
+    /// Present in partition order, if the group has a lease.
+    pub(crate) poll_deadline: Option<Box<PollDeadline>>,
+
+    /// The waker to which wake-ups are forwarded.
+    waker: ArcCell<Option<Waker>>,
+
+    /// The id of the thread that receives the worker's records, or zero if a task does. It is a
+    /// hint that synchronizes nothing, so loom need not see it.
+    pub(crate) thread: std::sync::atomic::AtomicUsize,
+}
+
+impl Worker {
+    pub(super) fn new(
+        member: Arc<Member>,
+        partition: Option<u32>,
+        poll_deadline: Option<PollDeadline>,
+    ) -> Self {
+        Self {
+            member,
+            partition,
+            // The first fetch must ask for the assignment.
+            changed: AtomicBool::new(true),
+            stalled: AtomicBool::new(false),
+            poll_deadline: poll_deadline.map(Box::new),
+            waker: ArcCell::default(),
+            thread: Default::default(),
+        }
+    }
+
+    /// Returns `true` if the worker must ask for its assignment before it acquires records.
+    #[inline(always)]
+    pub(crate) fn has_changed(&self) -> bool {
+        self.changed.load(Relaxed)
+    }
+
+    /// The caller must hold the membership lock.
+    pub(super) fn set_changed(&self, has_changed: bool) {
+        self.changed.store(has_changed, Relaxed);
+    }
+
+    /// The caller must hold the membership lock.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled.load(Relaxed)
+    }
+
+    /// The caller must hold the membership lock.
+    pub(super) fn set_stalled(&self, is_stalled: bool) {
+        self.stalled.store(is_stalled, Relaxed);
+    }
+
+    /// Returns `true` if this is the worker through which its member would read `partition`.
+    pub(crate) fn covers(&self, partition: u32) -> bool {
+        self.partition.is_none_or(|own| own == partition)
+    }
+
+    /// Returns `true` if the worker can read `partition`. In shared and key order it then does.
+    pub(super) fn is_candidate_for(&self, partition: u32) -> bool {
+        self.member.may_read(partition) && self.covers(partition) && !self.member.is_stopping()
+    }
+
+    /// Sets the waker to which wake-ups are forwarded. The caller must then check for work.
+    pub(crate) fn set_waker(&self, waker: Option<&Waker>) {
+        self.waker.update(|_| (waker.cloned(), ()));
+
+        // Either `notify` sees the waker, or the caller sees the change that it reports.
+        fence(SeqCst);
+    }
+
+    /// Returns a number that is equal for workers that the same task or `Select` waits for.
+    pub(super) fn waiter_id(&self) -> Option<usize> {
+        self.waker.read(|waker| Some(waker.as_ref()?.data().addr()))
+    }
+
+    /// Returns `true` if the worker is known to run on the task of `waker`.
+    pub(crate) fn is_woken_by(&self, waker: &Waker) -> bool {
+        self.waker.read(|own| match own {
+            Some(own) => own.will_wake(waker),
+            None => false,
+        })
+    }
+
+    /// Wakes the worker after a change to its assignment or to a window. No lock may be held.
+    pub(super) fn notify(self: &Arc<Self>) {
+        // Pairs with the fence in `set_waker`.
+        fence(SeqCst);
+
+        // A waker that panics must not keep the caller from waking the other workers.
+        unwind::contain(|| self.wake_by_ref());
+    }
+}
+
+impl Wake for Worker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if let Some(deadline) = &self.poll_deadline {
+            // The consumer must be woken even if the clock panics.
+            unwind::contain(|| deadline.wake());
+        }
+
+        self.waker.read(|waker| {
+            if let Some(waker) = waker {
+                waker.wake_by_ref();
+            }
+        });
+    }
+}
+
+/// A member with those of its workers that have not left.
+pub(super) struct MemberEntry {
+    pub(super) member: Arc<Member>,
+    pub(super) workers: Vec<Arc<Worker>>,
+}
+
+impl MemberEntry {
+    /// Returns the worker through which the member would read `partition`.
+    pub(super) fn worker_for(&self, partition: u32) -> Option<&Arc<Worker>> {
+        self.workers.iter().find(|worker| worker.covers(partition))
+    }
+}
