@@ -184,10 +184,10 @@ pub fn preemption_point() {
 /// Less common settings: brokers, members, partitioners, wait strategies and presets.
 pub mod config {
     pub use crate::broker::config::{BrokerConfig, MemberConfig};
-    pub use crate::broker::presets::{handbook, lease, mailbox};
-    pub use crate::types::partitioner::{
+    pub use crate::broker::partitioner::{
         Crc32, JavaString, KeyHash, Partitioner, RecordKey, RoundRobin, Sticky,
     };
+    pub use crate::broker::presets::{handbook, lease, mailbox};
     pub use crate::types::policy::{Assignor, RetentionPolicy};
     pub use crate::wait::WaitStrategy;
 }

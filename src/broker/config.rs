@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
 #[cfg(feature = "durable")]
 use crate::backend::codec::{self, AnyCodec, Codec, Postcard};
+use crate::broker::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::delivery::window::{FilterResult, WindowConfig};
 use crate::executor::{Executor, Threads};
 use crate::group::{
@@ -22,7 +23,6 @@ use crate::time::{Clock, SystemClock};
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
 use crate::types::message::{IdGenerator, Message};
-use crate::types::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::types::policy::{Assignor, Order, Overflow, RetentionPolicy, StartAt, WhenFull};
 use crate::types::retry::RetryPolicy;
 use crate::types::store::OffsetStore;

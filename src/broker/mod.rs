@@ -16,6 +16,7 @@ pub(crate) mod group;
 pub(crate) mod jetstream;
 #[cfg(feature = "metrics")]
 pub(crate) mod monitor;
+pub(crate) mod partitioner;
 pub(crate) mod presets;
 mod publish;
 #[cfg(feature = "async")]

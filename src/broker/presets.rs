@@ -23,8 +23,8 @@ pub mod handbook {
     use std::time::Duration;
 
     use crate::broker::config::{BrokerConfig, GroupConfig, TopicConfig};
+    use crate::broker::partitioner::Crc32;
     use crate::types::message::SequentialIds;
-    use crate::types::partitioner::Crc32;
     use crate::types::policy::RetentionPolicy;
     use crate::types::retry::RetryPolicy;
 
@@ -75,8 +75,8 @@ pub mod lease {
     use std::time::Duration;
 
     use crate::broker::config::{BrokerConfig, GroupConfig, TopicConfig};
+    use crate::broker::partitioner::JavaString;
     use crate::types::message::SequentialIds;
-    use crate::types::partitioner::JavaString;
     use crate::types::policy::{RetentionPolicy, StartAt};
     use crate::types::retry::RetryPolicy;
 

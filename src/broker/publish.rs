@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::context::{Context, OutputStage};
 use super::topic_state::TopicState;
+use crate::broker::partitioner::{Partitioner, RecordKey, xxh3_partition};
 use crate::delivery::cursor::KeyHashes;
 use crate::driver::caller;
 use crate::driver::push::{current_member, current_worker, running_worker};
@@ -23,7 +24,6 @@ use crate::time::Timestamp;
 use crate::trace;
 use crate::types::Position;
 use crate::types::error::PublishError;
-use crate::types::partitioner::{Partitioner, RecordKey, xxh3_partition};
 use crate::types::policy::WhenFull;
 use crate::types::refusal::{Backpressure, Closed};
 use crate::wait::{CancellationToken, Wait};

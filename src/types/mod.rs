@@ -4,7 +4,6 @@ pub(crate) mod dead_letter;
 pub(crate) mod error;
 pub(crate) mod failure;
 pub mod message;
-pub(crate) mod partitioner;
 pub(crate) mod policy;
 pub(crate) mod refusal;
 pub(crate) mod retry;
