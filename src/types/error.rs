@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{error, fmt, io};
 
 use super::refusal::{self, Backpressure};
-use super::stats::PartitionStatus;
+use super::status::PartitionStatus;
 use super::storage::{StorageError, StorageErrorKind};
 
 /// An error from setting up or controlling a broker, topic or group.

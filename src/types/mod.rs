@@ -8,6 +8,7 @@ pub(crate) mod policy;
 pub(crate) mod refusal;
 pub(crate) mod retry;
 pub mod stats;
+mod status;
 pub(crate) mod storage;
 pub mod store;
 

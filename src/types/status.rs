@@ -1,0 +1,70 @@
+//! The status of a group in a partition, which both the stats and the errors report.
+
+use std::fmt;
+
+/// What a group's oldest unsettled record in a partition is waiting for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum PartitionStatus {
+    /// There is no unsettled record.
+    CaughtUp,
+    /// The record can be delivered, but no member has asked for it. The members may be busy with
+    /// other partitions, or their executor may be.
+    Pending,
+    /// A member has the record and has not settled it.
+    InFlight,
+    /// The record has failed and is waiting for a retry.
+    RetryScheduled,
+    /// The group is paused.
+    Paused,
+    /// No member reads the partition.
+    NoMember,
+    /// An [upstream group](crate::GroupConfig::after) has not committed the record.
+    WaitingForUpstream,
+    /// The record is not on disk yet. On a remote topic, it has not been sent or fetched yet.
+    WaitingForStorage,
+    /// The topic is durable or remote, and the record cannot be stored or read.
+    StorageFailed,
+    /// The topic is remote, and this process does not own the partition, so it knows nothing about
+    /// its records.
+    NotOwned,
+}
+
+impl PartitionStatus {
+    /// Converts the result of `status as u8` back.
+    pub(crate) fn from_index(index: u8) -> Self {
+        use PartitionStatus::*;
+        let all = [
+            CaughtUp,
+            Pending,
+            InFlight,
+            RetryScheduled,
+            Paused,
+            NoMember,
+            WaitingForUpstream,
+            WaitingForStorage,
+            StorageFailed,
+            NotOwned,
+        ];
+        all[usize::from(index)]
+    }
+}
+
+impl fmt::Display for PartitionStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::CaughtUp => "every record is settled",
+            Self::Pending => "no member has asked for the oldest record",
+            Self::InFlight => "the oldest record is in flight",
+            Self::RetryScheduled => "the oldest record is waiting for a retry",
+            Self::Paused => "the group is paused",
+            Self::NoMember => "no member reads the partition",
+            Self::WaitingForUpstream => "an upstream group has not committed the oldest record",
+            Self::WaitingForStorage => "the oldest record is waiting for storage",
+            Self::StorageFailed => "the storage has failed",
+            Self::NotOwned => "this process does not own the partition",
+        })
+    }
+}
