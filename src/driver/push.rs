@@ -10,7 +10,7 @@ use std::task::Waker;
 use super::batch::Batch;
 use super::fetch::{Fetcher, NoRecords};
 use super::record::Record;
-use crate::executor::{Job, Runtime, Scheduler, Step, Turn};
+use crate::executor::{Alarm, Job, Runtime, Scheduler, Step, Turn};
 use crate::group::{Action, GroupState, GroupWorker, Member, Worker};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
@@ -311,8 +311,8 @@ impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
         self.fetcher.trails_publisher(u64::MAX)
     }
 
-    fn runtime(&self) -> Option<&Runtime> {
-        Some(&self.member.runtime)
+    fn set_alarm(&self, alarm: &mut Alarm, sleep: Sleep, waker: &Waker) {
+        self.member.runtime.set_alarm(alarm, sleep, waker);
     }
 
     fn set_scheduler(&mut self, scheduler: &Arc<Scheduler>) {

@@ -3,7 +3,8 @@
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, mpsc};
 
-use super::{Executor, Task};
+use super::spawn::Executor;
+use super::task::Task;
 
 /// An executor that starts a named thread for each task, as [`Threads`](super::Threads) does, and
 /// restricts it to a set of CPUs before it runs the handler.
@@ -52,20 +53,22 @@ impl PinnedThreads {
 
 impl Executor for PinnedThreads {
     fn spawn(&self, task: Task) -> io::Result<()> {
-        let (cpus, (sender, receiver)) = (self.cpus.clone(), mpsc::channel());
-        task.thread_builder()
-            .spawn(move || match set_affinity(&cpus) {
-                Ok(()) => {
-                    let _ = sender.send(Ok(()));
-                    task.run();
-                }
+        let cpus = self.cpus.clone();
+        let (sender, receiver) = mpsc::channel();
+
+        task.thread_builder().spawn(move || {
+            if let Err(error) = set_affinity(&cpus) {
                 // Return the task, so that its member has left when the caller sees the error.
-                Err(error) => _ = sender.send(Err((error, task))),
-            })?;
-        receiver
-            .recv()
-            .map_err(io::Error::other)?
-            .map_err(|(error, _task)| error)
+                let _ = sender.send(Err((error, task)));
+                return;
+            }
+
+            let _ = sender.send(Ok(()));
+            task.run();
+        })?;
+
+        let started = receiver.recv().map_err(io::Error::other)?;
+        started.map_err(|(error, _task)| error)
     }
 }
 
@@ -81,26 +84,29 @@ fn set_affinity(cpus: &[usize]) -> io::Result<()> {
             "the CPU set is empty",
         ));
     }
+
     let mut requested = CpuSet::new();
-    cpus.iter()
-        .filter(|&&cpu| cpu < CpuSet::MAX_CPU)
-        .for_each(|&cpu| requested.set(cpu));
+    for &cpu in cpus {
+        // A larger number does not fit in the set, and is reported as unavailable below.
+        if cpu < CpuSet::MAX_CPU {
+            requested.set(cpu);
+        }
+    }
+
     // The kernel ignores unavailable CPUs, and fails with `EINVAL` only if none remains.
     let effective = match sched_setaffinity(None, &requested) {
         Ok(()) => sched_getaffinity(None)?,
         Err(Errno::INVAL) => CpuSet::new(),
         Err(error) => return Err(error.into()),
     };
-    match cpus
-        .iter()
-        .find(|&&cpu| cpu >= CpuSet::MAX_CPU || !effective.is_set(cpu))
-    {
-        Some(cpu) => {
+
+    for &cpu in cpus {
+        if cpu >= CpuSet::MAX_CPU || !effective.is_set(cpu) {
             let message = format!("CPU {cpu} is not available to this process");
-            Err(io::Error::new(ErrorKind::InvalidInput, message))
+            return Err(io::Error::new(ErrorKind::InvalidInput, message));
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -1,50 +1,25 @@
 //! An executor that runs many tasks on a few threads.
 //!
-//! All threads take tasks from one first-in, first-out queue. A thread keeps no task for later, so
-//! a handler that blocks delays only its own task.
-//!
-//! # Task states
-//!
-//! | State | Meaning |
-//! |---|---|
-//! | 0 | The task is idle. |
-//! | `NOTIFIED` | The task is in the queue, or a waker is about to put it there. |
-//! | `RUNNING` | A thread is polling the task, or the task has finished. |
-//! | both | The task was woken during its turn, so that thread will queue it again. |
-//!
-//! Only the thread that changes the state to `NOTIFIED` alone queues the task. A task is therefore
-//! in the queue at most once, and never while it runs. A waker modifies the state even if it is
-//! already `NOTIFIED`, so that the next turn sees what the waker's caller has changed.
-//!
-//! An idle task and the waker that it has registered own each other, so only the thread that sees
-//! the task finish drops it.
-//!
-//! # Threads
-//!
-//! A thread is *active* while it takes tasks from the queue. When it is about to block in a library
-//! call, it stops being active, and a *spare* or new thread takes its place. After that turn it
-//! fills a vacant place or becomes a spare. The last active thread never blocks in a library call
-//! without a replacement.
+//! This file has the public handle, and decides how long a task's turn lasts. The
+//! [scheduler](super::scheduler) has the queue and the threads.
 
-use std::sync::{Arc, PoisonError};
-use std::task::{Wake, Waker};
-use std::time::Duration;
+use std::sync::Arc;
+use std::task::Waker;
 use std::{fmt, io};
 
-use super::relay::Relays;
-use super::{Alarm, Executor, Job, Step, Task, Turn};
-use crate::sync::atomic::AtomicUsize;
-use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use crate::sync::{BlockingQueue, Condvar, Mutex, Node, RaceDetector, unwind};
+use super::alarm::Alarm;
+use super::scheduler::{Scheduler, Spawner, ThreadBody, TurnEnd, Work};
+use super::spawn::Executor;
+use super::stack::thread_builder;
+use super::task::{Job, Step, Task};
+use super::turn::Turn;
 use crate::types::error::Error;
-use crate::wait::WaitStrategy;
-use crate::wait::hook::{self, BlockingHook};
+use crate::wait::{WaitStrategy, hook};
 
 /// The size of the largest payload type for which a pool thread has enough stack.
 const MAX_PAYLOAD_SIZE: usize = 1024 * 1024;
+/// How many temporary threads [`Pool::new`] allows.
 const DEFAULT_EXTRA_THREADS: usize = 256;
-/// How long a spare thread waits to be needed again before it exits.
-const KEEP_ALIVE: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 5_000 });
 /// The polls in a turn while other tasks are waiting. With two, a task that has one batch also
 /// becomes idle in the same turn.
 const POLLS_PER_TURN: u32 = 2;
@@ -147,21 +122,20 @@ impl Pool {
             "max_threads",
             "must not be less than `threads`",
         )?;
+
         // If a thread cannot start, dropping the handle stops the earlier ones.
-        let handle = Handle(Arc::new(Scheduler {
-            queue: BlockingQueue::new(),
-            users: AtomicUsize::new(1),
-            relays: Relays::default(),
-            threads: Mutex::default(),
-            vacancy: Condvar::new(),
-            size,
-            max_threads,
-            spawn,
-        }));
-        (0..size)
-            .try_for_each(|_| handle.0.add_thread(&mut handle.0.threads.lock()))
+        let handle = Handle(Scheduler::new(size, max_threads, spawn));
+        handle
+            .0
+            .start_threads()
             .map_err(|error| Error::Spawn(error.into()))?;
+
         Ok(Self(Arc::new(handle)))
+    }
+
+    fn scheduler(&self) -> &Arc<Scheduler> {
+        let Handle(scheduler) = &*self.0;
+        scheduler
     }
 }
 
@@ -179,9 +153,15 @@ impl Executor for Pool {
             );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
-        let scheduler = &self.0.0;
+
+        let scheduler = self.scheduler();
         job.set_scheduler(scheduler);
-        scheduler.add_idle_task(job).wake();
+
+        let work = JobWork {
+            job,
+            alarm: Alarm::default(),
+        };
+        scheduler.add_idle_task(Box::new(work)).wake();
         Ok(())
     }
 
@@ -193,8 +173,8 @@ impl Executor for Pool {
 impl fmt::Debug for Pool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Pool")
-            .field("threads", &self.0.0.size)
-            .field("max_threads", &self.0.0.max_threads)
+            .field("threads", &self.scheduler().size())
+            .field("max_threads", &self.scheduler().max_threads())
             .finish_non_exhaustive()
     }
 }
@@ -205,223 +185,39 @@ impl Drop for Handle {
     }
 }
 
-type ThreadBody = Box<dyn FnOnce() + Send>;
-type Spawner = Box<dyn Fn(usize, ThreadBody) -> io::Result<()> + Send + Sync>;
-
 fn spawn_thread(index: usize, body: ThreadBody) -> io::Result<()> {
-    super::thread_builder(format!("ringlog-pool-{index}"), MAX_PAYLOAD_SIZE)
-        .spawn(body)
-        .map(drop)
+    thread_builder(format!("ringlog-pool-{index}"), MAX_PAYLOAD_SIZE).spawn(body)?;
+    Ok(())
 }
 
-/// The state that a pool's handles, threads and tasks share.
-pub(crate) struct Scheduler {
-    queue: BlockingQueue<PoolTask>,
-    /// The number of unfinished tasks, plus one while a [`Pool`] exists.
-    users: AtomicUsize,
-    pub(super) relays: Relays,
-    threads: Mutex<ThreadCounts>,
-    /// Notified when a spare thread can become active or must exit.
-    vacancy: Condvar,
-    /// The number of active threads that the pool aims for.
-    size: usize,
-    max_threads: usize,
-    spawn: Spawner,
-}
-
-#[derive(Default)]
-struct ThreadCounts {
-    active: usize,
-    spare: usize,
-    /// The active and the spare threads, and those that have blocked in their current turn.
-    total: usize,
-    /// The number of threads that have ever started.
-    started: usize,
-    stopped: bool,
-}
-
-impl Scheduler {
-    /// Adds a task that is first polled when the returned waker is woken. The caller must own a
-    /// [`Pool`] or be one of its tasks, so that the threads have not been stopped.
-    pub(super) fn add_idle_task(self: &Arc<Self>, job: Box<dyn Job>) -> Waker {
-        self.users.fetch_add(1, Relaxed);
-        Waker::from(Node::new(PoolTask {
-            state: AtomicUsize::new(0),
-            work: Mutex::new(Some(Work {
-                job,
-                alarm: Alarm::default(),
-            })),
-            handover: RaceDetector::default(),
-            scheduler: self.clone(),
-        }))
-    }
-
-    /// Returns `true` if a task is waiting for a thread.
-    pub(super) fn has_waiting_task(&self) -> bool {
-        self.queue.has_backlog()
-    }
-
-    fn remove_user(&self) {
-        if self.users.fetch_sub(1, Relaxed) == 1 {
-            self.threads.lock().stopped = true;
-            self.vacancy.notify_all();
-            self.queue.stop_one();
-        }
-    }
-
-    fn add_thread(self: &Arc<Self>, threads: &mut ThreadCounts) -> io::Result<()> {
-        let scheduler = self.clone();
-        (self.spawn)(threads.started, Box::new(|| scheduler.run_thread()))?;
-        threads.started = threads.started.wrapping_add(1);
-        threads.active += 1;
-        threads.total += 1;
-        Ok(())
-    }
-
-    fn run_thread(self: Arc<Self>) {
-        hook::replace(Some(self.clone()));
-        while let Some(task) = self.queue.pop() {
-            task.run_turn();
-            if !hook::is_set() {
-                if !self.wait_for_vacancy() {
-                    return;
-                }
-                hook::replace(Some(self.clone()));
-            }
-        }
-        hook::replace(None);
-        // Pass the request to exit on to the next thread.
-        self.queue.stop_one();
-    }
-
-    /// Makes a thread that has blocked active again. Returns `false` if it must exit instead.
-    fn wait_for_vacancy(&self) -> bool {
-        let mut threads = self.threads.lock();
-        let mut timed_out = false;
-        while threads.active >= self.size {
-            if timed_out || threads.stopped {
-                threads.total -= 1;
-                return false;
-            }
-            threads.spare += 1;
-            let waited = self.vacancy.wait_timeout(threads, KEEP_ALIVE);
-            let (guard, result) = waited.unwrap_or_else(PoisonError::into_inner);
-            (threads, timed_out) = (guard, result.timed_out());
-            threads.spare -= 1;
-        }
-        threads.active += 1;
-        true
-    }
-}
-
-impl BlockingHook for Scheduler {
-    fn before_block(self: Arc<Self>) -> bool {
-        let mut threads = self.threads.lock();
-        threads.active -= 1;
-        if threads.active + threads.spare >= self.size {
-            self.vacancy.notify_one();
-        } else if threads.total < self.max_threads {
-            // A failure has the same effect as reaching the limit.
-            let _ = self.add_thread(&mut threads);
-        }
-        let is_last = threads.active + threads.spare == 0;
-        threads.active += usize::from(is_last);
-        !is_last
-    }
-}
-
-const NOTIFIED: usize = 1;
-const RUNNING: usize = 2;
-
-struct PoolTask {
-    state: AtomicUsize,
-    /// `None` during a turn and after the last one. The lock is never contended.
-    work: Mutex<Option<Work>>,
-    /// Checks that a turn, the push that follows it and the next turn happen in that order.
-    handover: RaceDetector,
-    scheduler: Arc<Scheduler>,
-}
-
-struct Work {
+/// A job on a pool, with the alarm that ends its sleep.
+struct JobWork {
     job: Box<dyn Job>,
     alarm: Alarm,
 }
 
-#[derive(PartialEq)]
-enum TurnEnd {
-    Idle,
-    Yield,
-    Done,
-}
-
-impl Node<PoolTask> {
-    fn run_turn(self: Arc<Self>) {
-        // Acquire: this turn sees the previous turn, and the changes that the task was woken for.
-        // Pairs with the end of this function and with `wake_by_ref`.
-        self.state.swap(RUNNING, Acquire);
-        self.handover.write();
-        let mut work = self
-            .work
-            .lock()
-            .take()
-            .expect("a queued task is not running or finished");
-        let waker = Waker::from(self.clone());
-        let end = unwind::contain(|| work.poll(&waker, &self.scheduler)).unwrap_or(TurnEnd::Done);
-        if end == TurnEnd::Done {
-            unwind::drop_contained(work);
-            return self.scheduler.remove_user();
-        }
-        if end == TurnEnd::Yield {
-            waker.wake_by_ref();
-        }
-        *self.work.lock() = Some(work);
-        self.handover.write();
-        // Release: the next turn finds the work. Pairs with the start of this function, and with
-        // `wake_by_ref`.
-        if self.state.fetch_and(!RUNNING, Release) & NOTIFIED != 0 {
-            self.scheduler.queue.push(self.clone());
-        }
-    }
-}
-
-impl Wake for Node<PoolTask> {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    fn wake_by_ref(self: &Arc<Self>) {
-        // Release: the next turn sees what this thread has changed. Pairs with `run_turn`.
-        // Acquire: the task has left the queue before it is pushed again. Pairs with the end of
-        // `run_turn`.
-        if self.state.fetch_or(NOTIFIED, AcqRel) == 0 {
-            self.handover.write();
-            self.scheduler.queue.push(self.clone());
-        }
-    }
-}
-
-impl Work {
-    fn poll(&mut self, waker: &Waker, scheduler: &Scheduler) -> TurnEnd {
+impl Work for JobWork {
+    fn run_turn(&mut self, waker: &Waker, scheduler: &Scheduler) -> TurnEnd {
         let mut turn = Turn::new(scheduler);
         let mut polls = 0_u32;
 
         loop {
             polls = polls.saturating_add(1);
             match self.job.poll_in_turn(waker, &mut turn) {
-                Step::Done => return TurnEnd::Done,
+                Step::Progress => {}
                 Step::Idle(sleep) => {
-                    if let Some(runtime) = self.job.runtime() {
-                        runtime.set_alarm(&mut self.alarm, sleep, waker);
-                    }
+                    self.job.set_alarm(&mut self.alarm, sleep, waker);
                     return TurnEnd::Idle;
                 }
-                // This thread has blocked during the poll, and another one has replaced it.
-                Step::Progress if !hook::is_set() => return TurnEnd::Yield,
-                Step::Progress if turn.is_over() => return TurnEnd::Yield,
-                Step::Progress if polls >= POLLS_PER_TURN && scheduler.has_waiting_task() => {
-                    return TurnEnd::Yield;
-                }
-                Step::Progress => {}
+                Step::Done => return TurnEnd::Done,
+            }
+
+            // A thread without a hook has blocked during the poll, and another one has replaced it.
+            if !hook::is_set() || turn.is_over() {
+                return TurnEnd::Yield;
+            }
+            if polls >= POLLS_PER_TURN && scheduler.has_waiting_task() {
+                return TurnEnd::Yield;
             }
         }
     }
@@ -430,13 +226,15 @@ impl Work {
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests {
     use std::sync::mpsc;
+    use std::task::Wake;
     use std::thread;
+    use std::time::Duration;
 
     use super::*;
-    use crate::executor::{Runtime, Sleep, Threads, Waiter};
+    use crate::executor::{Runtime, Threads, Waiter};
     use crate::sync::LOCKS_TAKEN;
     use crate::time::ManualClock;
-    use crate::wait::WaitList;
+    use crate::wait::{Sleep, WaitList};
 
     /// Returns a pool whose first `limit` threads start, and a channel that closes when they have
     /// all exited and the pool has been freed.
@@ -463,15 +261,17 @@ mod tests {
     fn run<R: Send + 'static>(pool: &Pool, f: fn() -> R) -> Option<R> {
         struct Once<R>(fn() -> R, mpsc::Sender<R>);
 
-        impl<R: Send> Job for Once<R> {
-            fn poll(&mut self, _: Option<&Waker>) -> Step {
+        impl<R: Send> Work for Once<R> {
+            fn run_turn(&mut self, _: &Waker, _: &Scheduler) -> TurnEnd {
                 self.1.send((self.0)()).unwrap();
-                Step::Done
+                TurnEnd::Done
             }
         }
 
         let (sender, result) = mpsc::channel();
-        pool.0.0.add_idle_task(Box::new(Once(f, sender))).wake();
+        pool.scheduler()
+            .add_idle_task(Box::new(Once(f, sender)))
+            .wake();
         result.recv().ok()
     }
 
@@ -515,7 +315,7 @@ mod tests {
         let pool = pool(1, 2).0.unwrap();
         assert_eq!(run(&pool, may_block), Some(true));
         let start = std::time::Instant::now();
-        while pool.0.0.threads.lock().total > 1 {
+        while pool.scheduler().thread_count() > 1 {
             assert!(start.elapsed() < Duration::from_secs(60));
             thread::yield_now();
         }
@@ -541,19 +341,24 @@ mod tests {
                 }
             }
 
-            fn runtime(&self) -> Option<&Runtime> {
-                Some(&self.0)
+            fn set_alarm(&self, alarm: &mut Alarm, sleep: Sleep, waker: &Waker) {
+                self.0.set_alarm(alarm, sleep, waker);
             }
         }
 
-        let (clock, threads) = (Arc::new(ManualClock::new()), Arc::new(Threads));
+        let clock = Arc::new(ManualClock::new());
+        let threads = Arc::new(Threads);
         let runtime = Runtime::new(clock, threads.clone(), threads, Default::default(), 0);
-        let (pool, (sender, finished)) = (Pool::new(1).unwrap(), mpsc::channel());
+
+        let (sender, finished) = mpsc::channel();
+        let work = JobWork {
+            job: Box::new(Recheck(runtime, 0, sender)),
+            alarm: Alarm::default(),
+        };
+
         // A real job keeps its waker too.
-        let waker = pool
-            .0
-            .0
-            .add_idle_task(Box::new(Recheck(runtime, 0, sender)));
+        let pool = Pool::new(1).unwrap();
+        let waker = pool.scheduler().add_idle_task(Box::new(work));
         waker.wake_by_ref();
         assert_freed(finished);
     }
@@ -569,10 +374,11 @@ mod tests {
         }
 
         let (pool, freed) = pool(1, 1);
-        let (pool, list) = (pool.unwrap(), Arc::<WaitList>::default());
+        let pool = pool.unwrap();
+        let list = Arc::<WaitList>::default();
         let (sender, woken_by) = mpsc::channel();
         let waker = Waker::from(Arc::new(Report(sender)));
-        let new_waiter = |_| Waiter::new(&list, waker.clone(), Some(&pool.0.0));
+        let new_waiter = |_| Waiter::new(&list, waker.clone(), Some(pool.scheduler()));
         let mut waiters: Vec<_> = (0..100).map(new_waiter).collect();
         waiters.iter_mut().for_each(Waiter::arm);
         assert_eq!(list.len(), 17);
@@ -586,12 +392,12 @@ mod tests {
             .filter(|&id| id == thread::current().id());
         assert_eq!(direct.count(), 16);
 
-        let scheduler = pool.0.0.clone();
+        let scheduler = pool.scheduler().clone();
         drop((waiters, pool));
-        while !scheduler.threads.lock().stopped {
+        while !scheduler.is_stopped() {
             thread::yield_now();
         }
-        assert!(scheduler.relays.lock().is_empty());
+        assert!(scheduler.relays().is_empty());
         drop((scheduler, list));
         assert_freed(freed);
     }

@@ -18,122 +18,101 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
-use super::pool::Scheduler;
-use super::{Job, Sleep, Step};
 use crate::sync::Mutex;
 use crate::wait::{Registration, WaitList};
 
-/// The length of a wait list up to which a pool's tasks register with it directly. A relay costs
-/// memory and adds a turn to the latency. The loom models always use one.
-const MAX_DIRECT_WAITERS: usize = if cfg!(ringlog_loom) { 0 } else { 16 };
-
 /// A pool's relays, by the address of the list that each is registered with.
-pub(super) type Relays = Mutex<BTreeMap<usize, Weak<Relay>>>;
+#[derive(Default)]
+pub(super) struct Relays(Mutex<BTreeMap<usize, Weak<Relay>>>);
 
-/// An entry in a wait list, or in a relay of that list.
-pub(crate) struct Waiter {
-    registration: Registration,
-    relay: Option<Arc<Relay>>,
-}
-
-impl Waiter {
-    /// Registers with `list`. `scheduler` belongs to the pool that runs the waiting task, if any.
-    pub(crate) fn new(
+impl Relays {
+    /// Returns the relay of `list`, creating it if there is none.
+    ///
+    /// `add_task` adds an idle task to the pool and returns its waker. Each turn of that task must
+    /// call
+    /// [`Relay::wake`], and the task must finish once the relay is gone.
+    pub(super) fn get_or_create(
+        self: &Arc<Self>,
         list: &Arc<WaitList>,
-        waker: Waker,
-        scheduler: Option<&Arc<Scheduler>>,
-    ) -> Self {
-        let is_long = |_: &_| (MAX_DIRECT_WAITERS..).contains(&list.len());
-        let relay = scheduler
-            .filter(is_long)
-            .map(|scheduler| Relay::of(list, scheduler));
-        let list = relay.as_ref().map_or(list, |relay| &relay.waiters);
-        Self {
-            registration: list.register(waker),
-            relay,
+        add_task: impl FnOnce(Weak<Relay>) -> Waker,
+    ) -> Arc<Relay> {
+        let key = Arc::as_ptr(list).addr();
+        let existing = self.0.lock().get(&key).and_then(Weak::upgrade);
+        if let Some(relay) = existing {
+            return relay;
         }
+
+        // Registering can drop a user's waker, so the relay is created without the lock.
+        let new = Arc::new_cyclic(|relay| {
+            let task = add_task(relay.clone());
+            Relay {
+                waiters: Arc::default(),
+                registration: Mutex::new(list.register(task.clone())),
+                key,
+                task,
+                relays: self.clone(),
+            }
+        });
+
+        let mut relays = self.0.lock();
+        if let Some(winner) = relays.get(&key).and_then(Weak::upgrade) {
+            // Another thread was faster. Dropping the new relay takes the lock again.
+            drop(relays);
+            return winner;
+        }
+
+        relays.insert(key, Arc::downgrade(&new));
+        new
     }
 
-    /// Asks for one wake-up. The caller must then synchronize and check its condition.
-    #[inline]
-    pub(crate) fn arm(&mut self) {
-        // In the other order, a wake-up for an older record could disarm the relay's entry and miss
-        // this one.
-        self.registration.arm();
-        if let Some(relay) = &self.relay {
-            relay.arm();
-        }
+    #[cfg(all(test, not(ringlog_loom)))]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
     }
 }
 
+/// One entry in a log's wait list that stands for many of a pool's waiters.
 pub(super) struct Relay {
     waiters: Arc<WaitList>,
-    /// Keeps the log's list alive, so its address is not reused while this relay is.
+    /// Keeps the log's list alive, so its address is not reused while this relay exists.
     registration: Mutex<Registration>,
+    /// The relay's key in `relays`.
     key: usize,
+    /// Wakes the task that wakes `waiters`.
     task: Waker,
-    scheduler: Arc<Scheduler>,
+    relays: Arc<Relays>,
 }
 
 impl Relay {
-    /// Returns the pool's relay of `list`, creating it if there is none.
-    fn of(list: &Arc<WaitList>, scheduler: &Arc<Scheduler>) -> Arc<Self> {
-        let key = Arc::as_ptr(list).addr();
-        let find = |relays: &BTreeMap<_, _>| relays.get(&key).and_then(Weak::upgrade);
-        if let Some(relay) = find(&scheduler.relays.lock()) {
-            return relay;
-        }
-        // Registering can drop a user's waker, so it holds no lock.
-        let new = Arc::new_cyclic(|relay| {
-            let task = scheduler.add_idle_task(Box::new(RelayJob(relay.clone())));
-            let registration = Mutex::new(list.register(task.clone()));
-            Self {
-                waiters: Arc::default(),
-                registration,
-                key,
-                task,
-                scheduler: scheduler.clone(),
-            }
-        });
-        let mut relays = scheduler.relays.lock();
-        let winner = find(&relays);
-        if winner.is_none() {
-            relays.insert(key, Arc::downgrade(&new));
-        }
-        drop(relays);
-        winner.unwrap_or(new)
+    /// Adds a waiter to the relay's own list.
+    pub(super) fn register(&self, waker: Waker) -> Registration {
+        self.waiters.register(waker)
     }
 
+    /// Arms the relay's entry in the log's list.
     #[inline(never)]
-    fn arm(&self) {
+    pub(super) fn arm(&self) {
         self.registration.lock().arm();
+    }
+
+    /// Passes a wake-up on to the armed waiters.
+    pub(super) fn wake(&self) {
+        self.waiters.wake();
     }
 }
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        let mut relays = self.scheduler.relays.lock();
+        let mut relays = self.relays.0.lock();
+
         // A newer relay may have replaced this one.
-        if relays
-            .get(&self.key)
-            .is_some_and(|relay| relay.strong_count() == 0)
-        {
+        let entry = relays.get(&self.key);
+        if entry.is_some_and(|relay| relay.strong_count() == 0) {
             relays.remove(&self.key);
         }
         drop(relays);
+
         // The task finishes when it finds the relay gone.
         self.task.wake_by_ref();
-    }
-}
-
-struct RelayJob(Weak<Relay>);
-
-impl Job for RelayJob {
-    fn poll(&mut self, _: Option<&Waker>) -> Step {
-        let Some(relay) = self.0.upgrade() else {
-            return Step::Done;
-        };
-        relay.waiters.wake();
-        Step::Idle(Sleep::UNTIL_WOKEN)
     }
 }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 
-use super::{Alarm, Runtime};
+use super::alarm::Alarm;
+use super::runtime::Runtime;
 use crate::time::Timestamp;
 use crate::wait::{CancellationToken, Interrupted, Registration, Sleep, Wait};
 
@@ -49,15 +50,15 @@ impl TaskWait {
                 ..sleep
             },
         };
-        let (clock, strategy) = (&*self.runtime.clock, self.runtime.strategy);
-        let tokens = self.tokens.each_ref().map(Option::as_ref);
+
         let wait = Wait {
-            clock,
-            strategy,
+            clock: &*self.runtime.clock,
+            strategy: self.runtime.strategy,
             deadline: self.deadline,
-            tokens,
+            tokens: self.tokens.each_ref().map(Option::as_ref),
         };
         wait.check_interrupted(&mut self.registrations, Some(waker))?;
+
         self.runtime.set_alarm(&mut self.alarm, sleep, waker);
         Poll::Pending
     }

@@ -5,9 +5,8 @@
 //! it a timer while the job sleeps:
 //!
 //! - The timer and the delay queues never block, so they are tasks.
-//! - The other jobs do I/O. A task runs each of their turns as a blocking task. A thread stands in
-//!   for that task, because a caller may block the runtime's only thread while it waits for the
-//!   job.
+//! - The other jobs do I/O. A task runs each of their turns as a blocking task. A thread runs them
+//!   too, because a caller may block the runtime's only thread while it waits for the job.
 
 use std::future::poll_fn;
 use std::io;
@@ -21,12 +20,14 @@ use futures_util::task::AtomicWaker;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Executor, Sleep, Step, Task, with_stack_for};
+use super::spawn::Executor;
+use super::stack::with_stack_for;
+use super::task::{Step, Task};
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{Mutex, unwind};
 use crate::time::{Clock, SystemClock, Timestamp};
 use crate::trace::{DELAY_THREAD, TIMER_THREAD};
-use crate::wait::Parker;
+use crate::wait::{Parker, Sleep};
 
 /// How often a blocked thread reads the clock. Tokio reports a jump in time only to its own timers.
 const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
@@ -34,8 +35,10 @@ const THREAD_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 #[derive(Clone)]
 pub(crate) struct TokioClock {
     handle: Handle,
-    /// The same moment on the runtime's clock and on the wall clock.
-    origin: (Instant, Timestamp),
+    /// The runtime's time when this clock was created.
+    start: Instant,
+    /// The wall-clock time at `start`.
+    start_time: Timestamp,
     blocked_time: Arc<BlockedTime>,
 }
 
@@ -59,12 +62,14 @@ impl BlockedTime {
     /// Records that a thread of the runtime begins to sleep when the runtime's time is `now`.
     fn before_sleep(&self, now: Instant) {
         let real_now = std::time::Instant::now();
-        let Some((then, real_then)) = self.last_sleep.lock().replace((now, real_now)) else {
+        let last_sleep = self.last_sleep.lock().replace((now, real_now));
+        let Some((then, real_then)) = last_sleep else {
             return;
         };
 
-        // The previous sleep may have belonged to an earlier wait, so count only its own length.
+        // The runtime's time has stood still since the previous sleep began.
         if then == now {
+            // That sleep may have belonged to an earlier wait, so count only its own length.
             let slept = real_now
                 .saturating_duration_since(real_then)
                 .min(THREAD_CHECK_INTERVAL);
@@ -79,10 +84,10 @@ impl TokioClock {
         // If the runtime has no time driver, this panics here and not later in the timer's task.
         let start = sleep_until(Instant::now()).deadline();
 
-        let origin = (start, SystemClock::new().now());
         Self {
             handle: handle.clone(),
-            origin,
+            start,
+            start_time: SystemClock::new().now(),
             blocked_time: Arc::default(),
         }
     }
@@ -100,21 +105,26 @@ impl TokioClock {
         mut timer: Pin<&mut tokio::time::Sleep>,
         cx: &mut Context<'_>,
     ) -> Poll<()> {
-        let (start, start_time) = self.origin;
-        let start_time = start_time.saturating_add(self.blocked_time.total());
-
-        match start.checked_add(time.saturating_duration_since(start_time)) {
-            Some(end) if time != Timestamp::MAX => {
-                timer.as_mut().reset(end);
-                timer.poll(cx)
-            }
-            _ => Poll::Pending,
+        if time == Timestamp::MAX {
+            return Poll::Pending;
         }
+
+        // The broker's clock is ahead of the runtime's by the blocked time.
+        let start_time = self.start_time.saturating_add(self.blocked_time.total());
+        let Some(end) = self
+            .start
+            .checked_add(time.saturating_duration_since(start_time))
+        else {
+            return Poll::Pending;
+        };
+
+        timer.as_mut().reset(end);
+        timer.poll(cx)
     }
 
     /// Polls a job that never blocks until it finishes.
     async fn run(self, mut task: Task) {
-        let mut timer = pin!(sleep_until(self.origin.0));
+        let mut timer = pin!(sleep_until(self.start));
 
         poll_fn(|cx| {
             let waker = cx.waker();
@@ -125,11 +135,10 @@ impl TokioClock {
 
             let may_sleep = match step {
                 Step::Done => return Poll::Ready(()),
+                Step::Progress => false,
                 // A recheck is due after a millisecond of real time, which tokio cannot measure.
-                Step::Idle(sleep) if !sleep.recheck => {
-                    self.poll_time(sleep.until, timer.as_mut(), cx).is_pending()
-                }
-                _ => false,
+                Step::Idle(sleep) if sleep.recheck => false,
+                Step::Idle(sleep) => self.poll_time(sleep.until, timer.as_mut(), cx).is_pending(),
             };
 
             if !may_sleep {
@@ -149,7 +158,7 @@ impl TokioClock {
                 .spawn_blocking(move || job.upgrade()?.run_until_idle());
             let Ok(Some(until)) = turn.await else { return };
 
-            let mut timer = pin!(sleep_until(self.origin.0));
+            let mut timer = pin!(sleep_until(self.start));
             poll_fn(|cx| {
                 if signal.poll_woken(cx).is_ready() {
                     return Poll::Ready(());
@@ -163,9 +172,8 @@ impl TokioClock {
 
 impl Clock for TokioClock {
     fn now(&self) -> Timestamp {
-        let elapsed = self.runtime_now().saturating_duration_since(self.origin.0);
-        self.origin
-            .1
+        let elapsed = self.runtime_now().saturating_duration_since(self.start);
+        self.start_time
             .saturating_add(elapsed + self.blocked_time.total())
     }
 
@@ -174,11 +182,8 @@ impl Clock for TokioClock {
             self.blocked_time.before_sleep(self.runtime_now());
         }
 
-        Some(
-            deadline
-                .saturating_duration_since(self.now())
-                .min(THREAD_CHECK_INTERVAL),
-        )
+        let remaining = deadline.saturating_duration_since(self.now());
+        Some(remaining.min(THREAD_CHECK_INTERVAL))
     }
 }
 
@@ -227,7 +232,9 @@ impl BlockingJob {
         let mut task = slot.take()?;
 
         loop {
-            match unwind::contain(|| task.poll(Some(&self.waker))).unwrap_or(Step::Done) {
+            // A job that panics has finished.
+            let step = unwind::contain(|| task.poll(Some(&self.waker)));
+            match step.unwrap_or(Step::Done) {
                 Step::Progress => {}
                 Step::Idle(sleep) if sleep.recheck => std::thread::sleep(Sleep::RECHECK_INTERVAL),
                 Step::Idle(sleep) => {
@@ -238,7 +245,7 @@ impl BlockingJob {
             }
         }
 
-        // The other of the two must finish as well.
+        // The thread and the task must both notice that the job has finished.
         self.waker.wake_by_ref();
         None
     }

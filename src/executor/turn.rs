@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::Scheduler;
+use super::scheduler::Scheduler;
 use crate::time::{Clock, Timestamp};
 
 /// How long a task may continue once another one waits. Switching tasks takes about a thousandth
@@ -43,9 +43,11 @@ impl<'a> Turn<'a> {
     /// Returns `true` if the task may call its handler once more. Call this between two calls.
     pub(crate) fn may_continue(&mut self, clock: &dyn Clock) -> bool {
         match &mut self.state {
-            State::Uncontended if self.scheduler.has_waiting_task() => {
-                let deadline = clock.now().saturating_add(TIME_SLICE);
-                self.state = State::Contended { deadline, calls: 0 };
+            State::Uncontended => {
+                if self.scheduler.has_waiting_task() {
+                    let deadline = clock.now().saturating_add(TIME_SLICE);
+                    self.state = State::Contended { deadline, calls: 0 };
+                }
             }
             State::Contended { deadline, calls } => {
                 *calls += 1;
@@ -61,7 +63,7 @@ impl<'a> Turn<'a> {
                     };
                 }
             }
-            State::Uncontended | State::Over => {}
+            State::Over => {}
         }
 
         !self.is_over()

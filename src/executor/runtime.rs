@@ -1,0 +1,89 @@
+//! What a broker needs in order to run tasks and to wait.
+
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use super::alarm::Alarm;
+use super::spawn::Executor;
+use super::task::{Job, Task};
+use super::timer::Timer;
+use crate::sync::yield_now;
+use crate::time::Clock;
+use crate::trace::TIMER_THREAD;
+use crate::types::error::Error;
+use crate::wait::{CancellationToken, Sleep, Wait, WaitStrategy};
+
+/// The clock, the executors and the timer of one broker.
+pub(crate) struct Runtime {
+    pub(crate) clock: Arc<dyn Clock>,
+    /// Runs the push members that choose no executor.
+    pub(crate) executor: Arc<dyn Executor>,
+    /// Runs the broker's own jobs, which handlers must not be able to delay.
+    system_executor: Arc<dyn Executor>,
+    pub(crate) strategy: WaitStrategy,
+    /// The seed for retry jitter.
+    pub(crate) seed: u64,
+    pub(crate) timer: Timer,
+    /// Cancelled when the broker begins to close.
+    pub(crate) closing: CancellationToken,
+}
+
+impl Runtime {
+    pub(crate) fn new(
+        clock: Arc<dyn Clock>,
+        executor: Arc<dyn Executor>,
+        system_executor: Arc<dyn Executor>,
+        strategy: WaitStrategy,
+        seed: u64,
+    ) -> Self {
+        Self {
+            timer: Timer::new(clock.clone()),
+            clock,
+            executor,
+            system_executor,
+            strategy,
+            seed,
+            closing: CancellationToken::new(),
+        }
+    }
+
+    /// Returns the settings for a wait with the broker's clock and strategy.
+    pub(crate) fn wait(&self, timeout: Duration) -> Wait<'_> {
+        Wait::new(&*self.clock, self.strategy, timeout)
+    }
+
+    /// Starts one of the broker's own jobs.
+    pub(crate) fn spawn(&self, name: &str, job: impl Job + 'static) -> Result<(), Error> {
+        let task = Task {
+            name: name.to_owned(),
+            payload_size: job.payload_size(),
+            clock: self.clock.clone(),
+            strategy: WaitStrategy::Park,
+            job: Box::new(job),
+        };
+
+        self.system_executor
+            .spawn(task)
+            .map_err(|error| Error::Spawn(error.into()))
+    }
+
+    /// Starts the timer unless it is running.
+    pub(crate) fn start_timer(&self) -> Result<(), Error> {
+        self.timer.start(|job| self.spawn(TIMER_THREAD, job))
+    }
+
+    /// Replaces `alarm` with one that wakes `waker` at the end of `sleep`. This is how a waiter
+    /// without a thread of its own sleeps.
+    pub(crate) fn set_alarm(&self, alarm: &mut Alarm, sleep: Sleep, waker: &Waker) {
+        if sleep == Sleep::UNTIL_WOKEN {
+            *alarm = Alarm::default();
+        } else if self.start_timer().is_ok() {
+            self.timer.reset(alarm, sleep, waker);
+        } else {
+            // Without a timer, polling repeatedly is the only way not to miss the time.
+            yield_now();
+            waker.wake_by_ref();
+        }
+    }
+}

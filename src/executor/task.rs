@@ -1,0 +1,159 @@
+//! A task, which an executor runs, and the job inside it, which does the work.
+
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+use std::{fmt, thread};
+
+use super::alarm::Alarm;
+use super::scheduler::Scheduler;
+use super::stack::thread_builder;
+use super::turn::Turn;
+use crate::time::Clock;
+use crate::wait::{Parker, Sleep, Wait, WaitStrategy};
+
+/// The result of [`Task::poll`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The task did some work and may have more.
+    Progress,
+    /// The task has nothing to do.
+    Idle(Sleep),
+    /// The task has finished.
+    Done,
+}
+
+/// The work of a task.
+pub(crate) trait Job: Send {
+    /// Does a bounded amount of work, as [`Task::poll`] describes.
+    fn poll(&mut self, waker: Option<&Waker>) -> Step;
+
+    /// Polls the job on a pool. A job that calls a handler repeatedly stops when its turn is over.
+    fn poll_in_turn(&mut self, waker: &Waker, _: &mut Turn<'_>) -> Step {
+        self.poll(Some(waker))
+    }
+
+    /// Returns `true` if the last batch suggests that a publisher is writing just ahead.
+    fn trails_publisher(&self) -> bool {
+        false
+    }
+
+    /// Returns the size of the payloads that one of the broker's own jobs moves.
+    fn payload_size(&self) -> usize {
+        0
+    }
+
+    /// Makes `alarm` wake `waker` at the end of `sleep`. A pool calls this when the job is idle,
+    /// because it has no timer of its own. The default suits a job that only waits to be woken.
+    fn set_alarm(&self, _alarm: &mut Alarm, _sleep: Sleep, _waker: &Waker) {}
+
+    /// Tells the job which pool will run it, so that it can share that pool's relays.
+    fn set_scheduler(&mut self, _: &Arc<Scheduler>) {}
+}
+
+/// A push member, or one partition of it, that an [`Executor`](super::Executor) must run.
+///
+/// # Examples
+///
+/// Polling a task by hand:
+///
+/// ```
+/// use ringlog::config::MemberConfig;
+/// use ringlog::executor::{Step, Task};
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// let workers = jobs.group("workers", GroupConfig::earliest())?;
+/// let (executor, tasks) = std::sync::mpsc::channel::<Task>();
+/// workers.subscribe(MemberConfig::new("worker").executor(executor), |_| Ok(()))?;
+/// jobs.publish(7)?;
+///
+/// let mut task = tasks.recv().unwrap();
+/// while task.poll(None) == Step::Progress {}
+/// assert_eq!(workers.stats().counters.acked, 1);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Task {
+    pub(crate) name: String,
+    /// The size of the payload type, which handlers and `Clone` may put on the stack.
+    pub(crate) payload_size: usize,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) strategy: WaitStrategy,
+    pub(crate) job: Box<dyn Job>,
+}
+
+impl Task {
+    /// Returns `group-topic-member`, or `group-topic-partition` for the task of one partition.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns a thread builder with the task's name and enough stack for its payload type.
+    pub fn thread_builder(&self) -> thread::Builder {
+        thread_builder(self.name.clone(), self.payload_size)
+    }
+
+    /// Runs the task on the calling thread until it finishes, waiting as its
+    /// [`WaitStrategy`] says.
+    pub fn run(mut self) {
+        let wait = Wait::new(&*self.clock, self.strategy, Duration::MAX);
+        let mut parker = Parker::default();
+
+        loop {
+            let step = wait.block_on(&mut parker, |waker| match self.job.poll(waker) {
+                Step::Idle(sleep) => Err(sleep),
+                step => Ok(step),
+            });
+            if step != Ok(Step::Progress) {
+                return;
+            }
+
+            if self.job.trails_publisher() {
+                self.strategy.let_publisher_advance();
+            }
+        }
+    }
+
+    /// Delivers at most one batch. This blocks only for as long as the handler does.
+    ///
+    /// If a `waker` is given and the result is [`Step::Idle`], the waker is woken when the task may
+    /// have work. Polling without a waker is cheaper and suits executors that spin.
+    pub fn poll(&mut self, waker: Option<&Waker>) -> Step {
+        self.job.poll(waker)
+    }
+}
+
+#[cfg(ringlog_loom)]
+impl Task {
+    /// Returns a task for a loom model. It is idle until `poll` returns `true`, and then finishes.
+    pub fn from_fn(poll: impl FnMut(&Waker) -> bool + Send + 'static) -> Self {
+        struct FnJob<F>(F);
+
+        impl<F: FnMut(&Waker) -> bool + Send> Job for FnJob<F> {
+            fn poll(&mut self, waker: Option<&Waker>) -> Step {
+                if (self.0)(waker.unwrap()) {
+                    Step::Done
+                } else {
+                    Step::Idle(Sleep::UNTIL_WOKEN)
+                }
+            }
+        }
+
+        Self {
+            name: String::new(),
+            payload_size: 0,
+            clock: Arc::new(crate::time::ManualClock::new()),
+            strategy: WaitStrategy::Park,
+            job: Box::new(FnJob(poll)),
+        }
+    }
+}
+
+impl fmt::Debug for Task {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Task")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
