@@ -72,10 +72,10 @@
 //!
 //! - **Writing.** If a transaction fails or a value cannot be encoded, the broker closes the
 //!   directory. All of its durable topics then fail each publish with
-//!   [`PublishError::Storage`](crate::PublishError::Storage), and the records that were not stored
-//!   fail to confirm and are never delivered. The stored groups stop too, and their deliveries are
-//!   [fenced](crate::SettleError::Fenced). What was stored is intact. To continue, remove the cause
-//!   and open a new broker.
+//!   [`PublishErrorKind::Storage`](crate::PublishErrorKind::Storage), and the records that were not
+//!   stored fail to confirm and are never delivered. The stored groups stop too, and their
+//!   deliveries are [fenced](crate::SettleError::Fenced). What was stored is intact. To continue,
+//!   remove the cause and open a new broker.
 //! - **Reading.** If a stored record cannot be read or decoded, the group stops at that record, in
 //!   that partition only. A [seek](crate::Group::seek) makes it try again or pass the record.
 //!

@@ -64,7 +64,7 @@
 //! | Publish and receive in async code | The `future` module (needs the `async` feature) |
 //! | Wait for several consumers on one thread | [`select`] |
 //! | Monitor groups, or explain a stall | [`stats`], [`Group::diagnose`] |
-//! | Find out why a topic is full | [`PublishError::Full`], [`Topic::describe`] |
+//! | Find out why a topic is full | [`PublishErrorKind::Full`], [`Topic::describe`] |
 //! | Test without sleeping | `testing::Simulator` (needs the `testing` feature) |
 //!
 //! # Guarantees
@@ -163,9 +163,10 @@ pub use driver::record::Record;
 #[cfg(feature = "async")]
 pub use driver::stream::Delivery;
 pub use types::dead_letter::DeadLetter;
-pub use types::error::{Error, PublishError, RecvError, SettleError};
+pub use types::error::{Error, RecvError, SettleError};
 pub use types::failure::Failure;
 pub use types::policy::{Order, Overflow, StartAt};
+pub use types::publish_error::{PublishError, PublishErrorKind};
 pub use types::retry::RetryPolicy;
 pub use types::stats::CloseReport;
 pub use types::storage::{StorageError, StorageErrorKind};

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, hint, thread};
 
 use futures::{FutureExt, StreamExt};
+use ringlog::PublishErrorKind::{Full, OutOfMemory};
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::durable::StorageConfig;
 use ringlog::executor::{Pool, Step};
@@ -587,7 +588,10 @@ mod out_of_memory {
                 let mut batch = vec![LARGE; 2];
 
                 without_memory(|| {
-                    let expected = Err(PublishError::OutOfMemory { value: LARGE });
+                    let expected = Err(PublishError {
+                        value: LARGE,
+                        kind: OutOfMemory,
+                    });
                     assert_eq!(topic.try_publish(LARGE), expected);
                     assert_eq!(topic.publish(LARGE), expected);
                     assert_eq!(topic.publish_async(LARGE).now_or_never().unwrap(), expected);
@@ -597,7 +601,13 @@ mod out_of_memory {
                     );
 
                     let result = topic.publish_batch(&mut batch);
-                    assert_eq!(result, Err(PublishError::OutOfMemory { value: () }));
+                    assert_eq!(
+                        result,
+                        Err(PublishError {
+                            value: (),
+                            kind: OutOfMemory
+                        })
+                    );
                 });
 
                 assert_eq!(batch.len(), 2);
@@ -617,7 +627,13 @@ mod out_of_memory {
             let batch = consumer.try_recv(1).unwrap();
 
             let error = without_memory(|| (0..4).find_map(|_| producer.publish(LARGE).err()));
-            assert_eq!(error, Some(PublishError::OutOfMemory { value: LARGE }));
+            assert_eq!(
+                error,
+                Some(PublishError {
+                    value: LARGE,
+                    kind: OutOfMemory
+                })
+            );
 
             drop(batch);
             drop(consumer);
@@ -920,7 +936,10 @@ mod suspension {
                 || {
                     assert!(matches!(
                         topic.try_publish(2),
-                        Err(PublishError::Full { .. })
+                        Err(PublishError {
+                            kind: Full { .. },
+                            ..
+                        })
                     ))
                 },
             );

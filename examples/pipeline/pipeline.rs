@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use flights::Departure;
 use ringlog::{
-    Broker, Failure, Group, GroupConfig, PublishError, Record, RetryPolicy, Topic, TopicConfig,
+    Broker, Failure, Group, GroupConfig, PublishError, PublishErrorKind, Record, RetryPolicy,
+    Topic, TopicConfig,
 };
 
 use crate::jobs::{Audit, Delays, Job, JobError, Notices, Order, Routes, Worker};
@@ -112,10 +113,9 @@ fn publish(
 ) -> Result<(), ringlog::Error> {
     match topic.try_publish(departure) {
         Ok(_) => {}
-        Err(PublishError::Full {
+        Err(PublishError {
             value,
-            gating_group,
-            ..
+            kind: PublishErrorKind::Full { gating_group, .. },
         }) => {
             let start = Instant::now();
             topic.publish(value)?;

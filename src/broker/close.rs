@@ -567,7 +567,7 @@ async fn save_offsets(groups: &[Arc<GroupState>], waits: Waits<'_>) -> Vec<Error
         .until_cancelled(&done)
         .await;
     let mut errors = mem::take(&mut *errors.lock());
-    errors.extend((!finished).then(|| Error::Store(Arc::new(Error::TimedOut))));
+    errors.extend((!finished).then(|| Error::OffsetStore(Arc::new(Error::TimedOut))));
     errors
 }
 

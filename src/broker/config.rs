@@ -351,7 +351,7 @@ impl<T> TopicConfig<T> {
     /// There must be from 2 to 256 weights, each at least 1. The topic must not have a
     /// [partitioner](Self::partitioner) or another number of [partitions](Self::partitions). If
     /// `level` returns a level that has no weight, the publish returns the value in
-    /// [`PartitionNotFound`](crate::PublishError::PartitionNotFound). If it panics, so does the
+    /// [`PartitionNotFound`](crate::PublishErrorKind::PartitionNotFound). If it panics, so does the
     /// publish.
     ///
     /// # Examples
@@ -386,9 +386,9 @@ impl<T> TopicConfig<T> {
     ///
     /// Memory is allocated as a partition first fills, or at once for a single-producer topic. If
     /// the allocator fails, creating the topic returns [`Error::InvalidConfig`], and a publish
-    /// returns [`PublishError::OutOfMemory`](crate::PublishError::OutOfMemory). On Linux, creating
-    /// it also fails if what it needs at once exceeds the available memory, or what is left of the
-    /// limit of the process's control group. Swap does not count.
+    /// returns [`PublishErrorKind::OutOfMemory`](crate::PublishErrorKind::OutOfMemory). On Linux,
+    /// creating it also fails if what it needs at once exceeds the available memory, or what is
+    /// left of the limit of the process's control group. Swap does not count.
     ///
     /// With several producers, only a pointer for each page of up to 256 records is allocated at
     /// once. Creating the topic fails if those exceed 1 GiB over all partitions.
@@ -413,10 +413,10 @@ impl<T> TopicConfig<T> {
     /// [delayed](crate::Topic::publish_after) record counts from when it enters its partition.
     ///
     /// If a record is heavier than `limit` or `weigher` panics, the publish returns the value in
-    /// [`PublishError::TooLarge`](crate::PublishError::TooLarge). The topic's groups cannot keep
-    /// copies, so they cannot use [`Overflow::DropNewest`], or combine [`Overflow::DropOldest`]
-    /// with a filter or conflation. Each publish is several times as expensive, and batches are
-    /// published one record at a time.
+    /// [`PublishErrorKind::TooLarge`](crate::PublishErrorKind::TooLarge). The topic's groups cannot
+    /// keep copies, so they cannot use [`Overflow::DropNewest`], or combine
+    /// [`Overflow::DropOldest`] with a filter or conflation. Each publish is several times as
+    /// expensive, and batches are published one record at a time.
     ///
     /// # Examples
     ///
@@ -428,8 +428,11 @@ impl<T> TopicConfig<T> {
     /// frames.group("idle", GroupConfig::earliest())?;
     ///
     /// frames.publish(vec![0; 600])?;
-    /// assert!(matches!(frames.try_publish(vec![0; 600]), Err(PublishError::Full { .. })));
-    /// assert!(matches!(frames.publish(vec![0; 1001]), Err(PublishError::TooLarge { .. })));
+    /// let error = frames.try_publish(vec![0; 600]).unwrap_err();
+    /// assert!(matches!(error.kind, PublishErrorKind::Full { .. }));
+    ///
+    /// let error = frames.publish(vec![0; 1001]).unwrap_err();
+    /// assert!(matches!(error.kind, PublishErrorKind::TooLarge { .. }));
     /// # Ok::<(), Error>(())
     /// ```
     pub fn max_bytes(
@@ -828,7 +831,7 @@ impl<T> fmt::Debug for TopicConfig<T> {
 ///
 /// The settings are checked when the group is created. The usual constructors need `T: Clone`,
 /// because a dead letter keeps a copy of its payload. For other types, use
-/// [`with_payload_copy`](Self::with_payload_copy).
+/// [`without_clone`](Self::without_clone).
 ///
 /// # Examples
 ///
@@ -875,9 +878,26 @@ impl<T: Clone + Send + Sync + 'static> GroupConfig<T> {
 }
 
 impl<T: Send + Sync + 'static> GroupConfig<T> {
-    /// Returns the default settings for a payload type that need not be `Clone`.
+    /// Returns the default settings for a payload type that is not `Clone`. The group's dead
+    /// letters have no payload.
     ///
-    /// `copy` makes the payload of a dead letter, and returns `None` to omit it.
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let files = broker.create_topic("files", TopicConfig::<std::fs::File>::new())?;
+    /// files.subscribe_with_config(GroupConfig::without_clone(StartAt::Latest), |file| {
+    ///     Ok(file.sync_all()?)
+    /// })?;
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn without_clone(start: StartAt) -> Self {
+        Self::with_payload_copy(start, |_| None)
+    }
+
+    /// Does what [`without_clone`](Self::without_clone) does, but calls `copy` to make the payload
+    /// of a dead letter. `None` omits it.
     ///
     /// # Examples
     ///
@@ -1303,7 +1323,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         let reason = "a stage that filters or conflates cannot have one on a drop-oldest topic";
         let copies_early = window.keeps_copies() && log.when_full == WhenFull::DropOldest;
         Error::require(self.after.is_empty() || !copies_early, "overflow", reason)?;
-        let reason = "the policy clones records, so the group cannot use `with_payload_copy`";
+        let reason = "the policy clones records, so it needs `GroupConfig::new` and `Clone`";
         Error::require(
             copy_records.is_some() || !window.keeps_copies(),
             "overflow",

@@ -8,7 +8,8 @@ pub(super) use self::sealed::Sealed;
 use super::close::{Mode, complete};
 use super::topic::Topic;
 use crate::types::Position;
-use crate::types::error::{Error, PublishError};
+use crate::types::error::Error;
+use crate::types::publish_error::PublishError;
 
 mod sealed {
     /// Features add required methods to the trait, which would break other crates' implementations.

@@ -15,7 +15,7 @@ use std::sync::{Arc, Weak};
 use std::task::Waker;
 use std::{iter, mem};
 
-use super::publish::{MultiWriter, PendingValues, PublishErrorKind};
+use super::publish::{ErrorCode, MultiWriter, PendingValues};
 use crate::executor::{Job, Runtime, Step, with_stack_for};
 use crate::log::{AppendError, Log, NewRecord};
 use crate::sync::{Mutex, try_box, unwind};
@@ -124,7 +124,7 @@ impl DelayQueue {
         logs: Arc<[Arc<Log>]>,
         runtime: &Runtime,
         payload_size: usize,
-    ) -> Result<Arc<Self>, PublishErrorKind> {
+    ) -> Result<Arc<Self>, ErrorCode> {
         let new = Arc::new(Self {
             logs,
             clock: runtime.clock.clone(),
@@ -144,7 +144,7 @@ impl DelayQueue {
         runtime
             .spawn(DELAY_THREAD, job)
             .map(|()| new)
-            .map_err(|_| PublishErrorKind::Spawn)
+            .map_err(|_| ErrorCode::Spawn)
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -167,12 +167,12 @@ impl DelayQueue {
         value: &mut Option<T>,
         weight: Option<u64>,
         capacity: usize,
-    ) -> Result<(), PublishErrorKind> {
+    ) -> Result<(), ErrorCode> {
         let mut state = self.state.lock();
         if state.sealed {
-            return Err(PublishErrorKind::Closed);
+            return Err(ErrorCode::Closed);
         } else if state.len >= capacity {
-            return Err(PublishErrorKind::DelayQueueFull);
+            return Err(ErrorCode::DelayQueueFull);
         }
         let key = Key {
             partition,
@@ -182,7 +182,7 @@ impl DelayQueue {
         let record = try_box(|| Delayed(value.take(), weight));
         state
             .records
-            .insert(key, record.ok_or(PublishErrorKind::OutOfMemory)?);
+            .insert(key, record.ok_or(ErrorCode::OutOfMemory)?);
         state.next_sequence += 1;
         state.len += 1;
         let is_first = state.first_from(partition) == Some(key);

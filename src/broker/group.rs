@@ -47,9 +47,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Returns [`Error::InvalidConfig`] for an empty name, a bad setting, or a setting that differs
     /// from that of the existing group or cannot be compared with it. Returns
     /// [`Error::OffsetOutOfRange`] if a new group would start beyond the end of a partition,
-    /// [`Error::Closed`] if the broker is closing or the topic is deleted, [`Error::Store`] if the
-    /// offset store fails, [`Error::Storage`] if the group cannot be restored, and [`Error::Spawn`]
-    /// if the timer for a lease cannot start.
+    /// [`Error::Closed`] if the broker is closing or the topic is deleted, [`Error::OffsetStore`]
+    /// if the offset store fails, [`Error::Storage`] if the group cannot be restored, and
+    /// [`Error::Spawn`] if the timer for a lease cannot start.
     ///
     /// # Examples
     ///
@@ -98,7 +98,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// Calls `handler` for each record that is published from now on, by default on a new thread.
     ///
     /// This is [`subscribe_with_config`](Self::subscribe_with_config) with
-    /// [`GroupConfig::latest`].
+    /// [`GroupConfig::latest`]. It needs `Clone` to keep the payloads of dead letters. For another
+    /// type, pass [`GroupConfig::without_clone`] to that method.
     ///
     /// # Errors
     ///
@@ -611,7 +612,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Errors
     ///
     /// Returns [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the topic or the group
-    /// lacks what `to` needs or the group [cannot seek](crate::Overflow), [`Error::Store`],
+    /// lacks what `to` needs or the group [cannot seek](crate::Overflow), [`Error::OffsetStore`],
     /// [`Error::Storage`], or [`Error::Closed`] if the group is deleted or a close has stored it.
     ///
     /// # Examples
@@ -928,9 +929,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Store`] at the first write that fails, or [`Error::Storage`]. If the group
-    /// has no offset store, this returns [`Error::InvalidConfig`] unless its topic stores it, and
-    /// [`Error::Closed`] if it is deleted.
+    /// Returns [`Error::OffsetStore`] at the first write that fails, or [`Error::Storage`]. If the
+    /// group has no offset store, this returns [`Error::InvalidConfig`] unless its topic stores it,
+    /// and [`Error::Closed`] if it is deleted.
     pub fn save_offsets(&self) -> Result<(), Error> {
         let group = &self.inner;
         if group.settings.store.is_none() {

@@ -38,9 +38,10 @@ use crate::sync::ArcCell;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::types::dead_letter::DeadLetter;
-use crate::types::error::{Error, PublishError};
+use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::types::policy::{StartAt, WhenFull};
+use crate::types::publish_error::{PublishError, PublishErrorKind};
 use crate::types::refusal::Backpressure;
 use crate::types::stats::{Diagnosis, GroupStats, PartitionStatus};
 use crate::types::storage::{StorageError, StorageErrorKind};
@@ -275,10 +276,11 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`PublishError::Full`] if the wait ends, [`PublishError::TooLarge`] if the encoded
-    /// value exceeds the server's `max_payload` less 128 bytes, [`PublishError::Storage`] if the
-    /// codec fails, and [`PublishError::Closed`] if the broker is closing. Every error contains the
-    /// value. [`Broker::storage_errors`] explains why records are not confirmed.
+    /// Returns [`PublishErrorKind::Full`] if the wait ends, [`PublishErrorKind::TooLarge`] if the
+    /// encoded value exceeds the server's `max_payload` less 128 bytes,
+    /// [`PublishErrorKind::Storage`] if the codec fails, and [`PublishErrorKind::Closed`] if the
+    /// broker is closing. Every error contains the value. [`Broker::storage_errors`] explains why
+    /// records are not confirmed.
     ///
     /// # Panics
     ///
@@ -306,7 +308,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// # Errors
     ///
-    /// Also returns [`PublishError::PartitionNotFound`] if there is no such partition.
+    /// Also returns [`PublishErrorKind::PartitionNotFound`] if there is no such partition.
     pub fn publish_to(&self, partition: u32, value: T) -> Result<Confirmation, PublishError<T>> {
         complete(self.send(Mode::Block, partition, value, Duration::MAX))
     }
@@ -343,11 +345,11 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
                 unwind::drop_contained(value);
                 Ok(confirmation)
             }
-            Err(error) => Err(error.replace_value(value).0),
+            Err(error) => Err(error.with_value(value)),
         }
     }
 
-    fn encode(&self, partition: u32, value: &T) -> Result<OutgoingRecord, PublishError<()>> {
+    fn encode(&self, partition: u32, value: &T) -> Result<OutgoingRecord, PublishErrorKind> {
         let TopicInner {
             outbox,
             codec,
@@ -355,26 +357,18 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             ..
         } = &*self.0;
         if partition >= router.partitions {
-            return Err(PublishError::PartitionNotFound {
-                value: (),
-                partition,
-            });
+            return Err(PublishErrorKind::PartitionNotFound { partition });
         }
         // A small value then needs only one allocation.
         let mut payload = Vec::with_capacity(64);
         codec
             .encode(value, &mut payload)
-            .map_err(|reason| PublishError::Storage {
-                value: (),
+            .map_err(|reason| PublishErrorKind::Storage {
                 error: StorageError::new(StorageErrorKind::Encode, reason),
             })?;
         let (weight, max_bytes) = (payload.len() as u64, outbox.max_payload() as u64);
         if weight > max_bytes {
-            return Err(PublishError::TooLarge {
-                value: (),
-                weight,
-                max_bytes,
-            });
+            return Err(PublishErrorKind::TooLarge { weight, max_bytes });
         }
         let key = router.key_digest.as_ref().and_then(|digest| digest(value));
         Ok(OutgoingRecord {
@@ -389,7 +383,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         mode: Mode,
         record: &OutgoingRecord,
         timeout: Duration,
-    ) -> Result<Confirmation, PublishError<()>> {
+    ) -> Result<Confirmation, PublishErrorKind> {
         let TopicInner {
             context,
             outbox,
@@ -448,8 +442,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
             (Err(Interrupted::TimedOut), _) => {
                 let max_bytes = outbox.exhausted_byte_limit();
-                Err(PublishError::Full {
-                    value: (),
+                Err(PublishErrorKind::Full {
                     topic: outbox.streams.topic.clone(),
                     partition: record.partition,
                     reason: Some(PartitionStatus::WaitingForStorage),

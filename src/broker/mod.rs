@@ -259,7 +259,8 @@ impl Broker {
     /// # let broker = Broker::new();
     /// let (ticks, mut producer) = broker.create_single_producer("ticks", TopicConfig::new())?;
     /// producer.publish(1)?;
-    /// assert!(matches!(ticks.publish(2), Err(PublishError::SingleProducer { .. })));
+    /// let error = ticks.publish(2).unwrap_err();
+    /// assert!(matches!(error.kind, PublishErrorKind::SingleProducer));
     /// # Ok::<(), Error>(())
     /// ```
     pub fn create_single_producer<T: Send + Sync + 'static>(
@@ -448,7 +449,8 @@ impl Broker {
     /// # let broker = Broker::new();
     /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
     /// broker.delete_topic("jobs")?;
-    /// assert!(matches!(jobs.publish(1), Err(PublishError::Closed { .. })));
+    /// let error = jobs.publish(1).unwrap_err();
+    /// assert!(matches!(error.kind, PublishErrorKind::Closed { .. }));
     /// # Ok::<(), Error>(())
     /// ```
     pub fn delete_topic(&self, name: &str) -> Result<(), Error> {

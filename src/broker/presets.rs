@@ -101,7 +101,7 @@ pub mod lease {
     /// without limit. Push members prefetch 10 records. A rejected record is counted, but
     /// no dead letter is kept.
     pub fn group<T: Send + Sync + 'static>() -> GroupConfig<T> {
-        let mut config = GroupConfig::with_payload_copy(StartAt::Latest, |_| None);
+        let mut config = GroupConfig::without_clone(StartAt::Latest);
         config.settings.prefetch = Some(10);
         config
             .lease(Duration::from_secs(30))

@@ -23,8 +23,8 @@ use crate::sync::unwind::{self, ContainedArc};
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::Position;
-use crate::types::error::PublishError;
 use crate::types::policy::WhenFull;
+use crate::types::publish_error::{PublishError, PublishErrorKind};
 use crate::types::refusal::{Backpressure, Closed};
 use crate::wait::{CancellationToken, Wait};
 
@@ -254,7 +254,7 @@ impl Pending for UnblockOnPush<'_> {
 
 /// The reason why a publish failed. It is small, so that returning it costs a success nothing.
 #[derive(Clone, Copy)]
-pub(super) enum PublishErrorKind {
+pub(super) enum ErrorCode {
     Full(Obstacle),
     TooLarge,
     OutOfMemory,
@@ -356,8 +356,7 @@ impl Publisher {
                 let value = value.expect("a failed publish does not take the value");
                 Err(self
                     .error(kind, partition, weight, timeout)
-                    .replace_value(value)
-                    .0)
+                    .with_value(value))
             }
         }
     }
@@ -376,7 +375,10 @@ impl Publisher {
             let result = self.append(W::SINGLE, partition, weight, Duration::MAX, |log| {
                 PendingValues::new(&mut *writer, (partition, log), &mut values, max)
             });
-            result.map_err(|kind| self.error(kind, partition, weight, Duration::MAX))?;
+            result.map_err(|kind| {
+                self.error(kind, partition, weight, Duration::MAX)
+                    .with_value(())
+            })?;
         }
         Ok(())
     }
@@ -392,9 +394,9 @@ impl Publisher {
         let mut value = Some(value);
         let result = self.open_log(false, partition, None).and_then(|log| {
             if log.is_too_large(weight) {
-                return Err(PublishErrorKind::TooLarge);
+                return Err(ErrorCode::TooLarge);
             } else if log.external().is_some() {
-                return Err(PublishErrorKind::DelayNotDurable);
+                return Err(ErrorCode::DelayNotDurable);
             }
             let queue = self.state.start_delay_queue(size_of::<T>())?;
             queue.insert(
@@ -405,7 +407,7 @@ impl Publisher {
             )
         });
         result.map_err(|mut kind| {
-            if matches!(kind, PublishErrorKind::Closed) {
+            if matches!(kind, ErrorCode::Closed) {
                 let member = current_member(&self.state.context.runtime);
                 kind = self.on_append_error(
                     AppendError::Sealed,
@@ -415,8 +417,7 @@ impl Publisher {
             }
             let value = value.expect("a failed publish does not take the value");
             self.error(kind, partition, weight, Duration::ZERO)
-                .replace_value(value)
-                .0
+                .with_value(value)
         })
     }
 
@@ -430,7 +431,7 @@ impl Publisher {
         weight: Option<u64>,
         timeout: Duration,
         pending: impl FnOnce(&'a Log) -> P,
-    ) -> Result<u64, PublishErrorKind> {
+    ) -> Result<u64, ErrorCode> {
         let log = self.open_log(is_single_writer, partition, None)?;
         let timestamp = log.before_append();
         let mut pending = pending(log);
@@ -456,16 +457,16 @@ impl Publisher {
         is_single_writer: bool,
         partition: u32,
         waker: Option<&Waker>,
-    ) -> Result<&Log, PublishErrorKind> {
+    ) -> Result<&Log, ErrorCode> {
         let log = self
             .logs
             .get(partition as usize)
-            .ok_or(PublishErrorKind::PartitionNotFound)?;
+            .ok_or(ErrorCode::PartitionNotFound)?;
         if !is_single_writer && self.single_producer {
-            return Err(PublishErrorKind::SingleProducer);
+            return Err(ErrorCode::SingleProducer);
         }
         if self.closing.is_cancelled() && !self.may_publish_while_closing(waker) {
-            return Err(PublishErrorKind::Closed);
+            return Err(ErrorCode::Closed);
         }
         Ok(log)
     }
@@ -553,7 +554,7 @@ impl Publisher {
         timeout: Duration,
         timestamp: Option<Timestamp>,
         pending: &mut dyn Pending,
-    ) -> Result<u64, PublishErrorKind> {
+    ) -> Result<u64, ErrorCode> {
         let (log, runtime) = (&self.logs[partition as usize], &self.state.context.runtime);
         let worker = current_worker(runtime);
         let member = worker.as_ref().map(|worker| &*worker.member);
@@ -632,21 +633,21 @@ impl Publisher {
         error: AppendError,
         obstacle: Obstacle,
         member: Option<&Member>,
-    ) -> PublishErrorKind {
+    ) -> ErrorCode {
         let kind = match error {
-            AppendError::WouldDeadlock => return PublishErrorKind::WouldDeadlock,
-            AppendError::Full => return PublishErrorKind::Full(obstacle),
-            AppendError::TooLarge => return PublishErrorKind::TooLarge,
-            AppendError::OutOfMemory => return PublishErrorKind::OutOfMemory,
+            AppendError::WouldDeadlock => return ErrorCode::WouldDeadlock,
+            AppendError::Full => return ErrorCode::Full(obstacle),
+            AppendError::TooLarge => return ErrorCode::TooLarge,
+            AppendError::OutOfMemory => return ErrorCode::OutOfMemory,
             AppendError::Cancelled
                 if self
                     .token
                     .as_ref()
                     .is_some_and(CancellationToken::is_cancelled) =>
             {
-                PublishErrorKind::Cancelled
+                ErrorCode::Cancelled
             }
-            AppendError::Cancelled | AppendError::Sealed => PublishErrorKind::Closed,
+            AppendError::Cancelled | AppendError::Sealed => ErrorCode::Closed,
         };
 
         // The handler may still be able to publish to other topics.
@@ -665,13 +666,13 @@ impl Publisher {
     #[cold]
     pub(super) fn error(
         &self,
-        kind: PublishErrorKind,
+        kind: ErrorCode,
         partition: u32,
         weight: Option<u64>,
         timeout: Duration,
-    ) -> PublishError<()> {
+    ) -> PublishErrorKind {
         match kind {
-            PublishErrorKind::Full(obstacle) => {
+            ErrorCode::Full(obstacle) => {
                 let log = &self.logs[partition as usize];
                 let gating = log.gating_group(obstacle);
                 let max_bytes = log
@@ -681,8 +682,7 @@ impl Publisher {
                 let capacity = gating
                     .as_ref()
                     .map_or(log.ring().capacity(), |g| g.capacity);
-                PublishError::Full {
-                    value: (),
+                PublishErrorKind::Full {
                     topic: self.state.topic.name.clone(),
                     partition,
                     is_byte_limit: max_bytes.is_some(),
@@ -693,16 +693,12 @@ impl Publisher {
                     source: Backpressure::new(&self.state),
                 }
             }
-            PublishErrorKind::TooLarge => {
+            ErrorCode::TooLarge => {
                 let sizes = weight.zip(self.logs[0].config().max_bytes);
                 let (weight, max_bytes) = sizes.expect("the topic has a byte limit");
-                PublishError::TooLarge {
-                    value: (),
-                    weight,
-                    max_bytes,
-                }
+                PublishErrorKind::TooLarge { weight, max_bytes }
             }
-            PublishErrorKind::WouldDeadlock => {
+            ErrorCode::WouldDeadlock => {
                 // The group is gone only if it has been deleted since the check.
                 let holds = Hold::of_thread(running_worker());
                 let group = holds
@@ -710,14 +706,13 @@ impl Publisher {
                     .map(|hold| hold.group.name.clone())
                     .unwrap_or_default();
                 let topic = self.state.topic.name.clone();
-                PublishError::WouldDeadlock {
-                    value: (),
+                PublishErrorKind::WouldDeadlock {
                     topic,
                     partition,
                     group,
                 }
             }
-            PublishErrorKind::DelayQueueFull => {
+            ErrorCode::DelayQueueFull => {
                 let (topic, capacity) = (self.state.topic.name.clone(), self.state.delay_capacity);
 
                 // Until one of its records is due, the queue waits for the clock and for no group.
@@ -725,36 +720,29 @@ impl Publisher {
                     Some(queue) if queue.has_due_record() => Backpressure::new(&self.state),
                     _ => Backpressure::UNKNOWN_TOPIC,
                 };
-                PublishError::DelayQueueFull {
-                    value: (),
+                PublishErrorKind::DelayQueueFull {
                     topic,
                     capacity: capacity as u64,
                     source,
                 }
             }
-            PublishErrorKind::OutOfMemory => PublishError::OutOfMemory { value: () },
-            PublishErrorKind::Spawn => PublishError::Spawn { value: () },
-            PublishErrorKind::DelayNotDurable => PublishError::DelayNotDurable { value: () },
-            PublishErrorKind::Closed => match self.logs[0].storage_failure() {
-                Some(error) => PublishError::Storage {
-                    value: (),
+            ErrorCode::OutOfMemory => PublishErrorKind::OutOfMemory,
+            ErrorCode::Spawn => PublishErrorKind::Spawn,
+            ErrorCode::DelayNotDurable => PublishErrorKind::DelayNotDurable,
+            ErrorCode::Closed => match self.logs[0].storage_failure() {
+                Some(error) => PublishErrorKind::Storage {
                     error: error.clone(),
                 },
-                None if self.state.deletion.get().is_some() => PublishError::Closed {
-                    value: (),
+                None if self.state.deletion.get().is_some() => PublishErrorKind::Closed {
                     source: Closed::TOPIC_DELETED,
                 },
                 None => caller::refuse_for_shutdown(&self.state.context.runtime),
             },
-            PublishErrorKind::Cancelled => PublishError::Cancelled {
-                value: (),
+            ErrorCode::Cancelled => PublishErrorKind::Cancelled {
                 source: Backpressure::new(&self.state),
             },
-            PublishErrorKind::PartitionNotFound => PublishError::PartitionNotFound {
-                value: (),
-                partition,
-            },
-            PublishErrorKind::SingleProducer => PublishError::SingleProducer { value: () },
+            ErrorCode::PartitionNotFound => PublishErrorKind::PartitionNotFound { partition },
+            ErrorCode::SingleProducer => PublishErrorKind::SingleProducer,
         }
     }
 }

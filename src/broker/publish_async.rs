@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use super::publish::{PublishErrorKind, Publisher, Router};
+use super::publish::{ErrorCode, Publisher, Router};
 use crate::driver::push::{current_member, running_worker};
 use crate::executor::TaskWait;
 use crate::group::SuspendedLeases;
@@ -20,7 +20,7 @@ use crate::ring::{Permit, SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
-use crate::types::error::PublishError;
+use crate::types::publish_error::{PublishError, PublishErrorKind};
 use crate::wait::Registration;
 
 /// A publish yields to other tasks once each time that its partition has grown by this many
@@ -114,7 +114,7 @@ impl<T: 'static> Future for Publish<'_, T> {
                 let value = value
                     .take()
                     .expect("a failed publish does not take the value");
-                Err(append.error(kind).replace_value(value).0)
+                Err(append.error(kind).with_value(value))
             }
         })
     }
@@ -142,7 +142,7 @@ pub(super) async fn publish_batch<T: 'static>(
         let max;
         (append.partition, max) = router.route_batch(first, len);
         let result = poll_fn(|cx| append.poll(cx.waker(), &mut values, max)).await;
-        result.map_err(|kind| append.error(kind))?;
+        result.map_err(|kind| append.error(kind).with_value(()))?;
     }
     Ok(())
 }
@@ -196,7 +196,7 @@ impl<T: 'static> Append<'_, T> {
         waker: &Waker,
         values: &mut impl Values<T>,
         max: u64,
-    ) -> Poll<Result<u64, PublishErrorKind>> {
+    ) -> Poll<Result<u64, ErrorCode>> {
         let Self {
             publisher,
             writers,
@@ -263,7 +263,7 @@ impl<T: 'static> Append<'_, T> {
         Poll::Ready(Ok(offset))
     }
 
-    fn error(&self, kind: PublishErrorKind) -> PublishError<()> {
+    fn error(&self, kind: ErrorCode) -> PublishErrorKind {
         self.publisher
             .error(kind, self.partition, self.weight, Duration::MAX)
     }
@@ -300,7 +300,7 @@ fn poll_capacity(
     timestamp: Option<Timestamp>,
     weight: Option<u64>,
     pending: &mut dyn Pending,
-) -> Poll<Result<u64, PublishErrorKind>> {
+) -> Poll<Result<u64, ErrorCode>> {
     let runtime = &publisher.state.context.runtime;
     let member = current_member(runtime);
     let mut record = NewRecord::new(pending, timestamp, weight);

@@ -16,8 +16,11 @@ use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetter;
-use crate::types::error::{Error, PublishError};
+use crate::types::error::Error;
 use crate::types::message::{MESSAGE_PREFIX, Message};
+use crate::types::publish_error::PublishError;
+#[cfg(doc)]
+use crate::types::publish_error::PublishErrorKind;
 use crate::types::stats::TopicStats;
 use crate::wait::CancellationToken;
 
@@ -105,8 +108,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
         self.state().topic.log_id
     }
 
-    /// Returns a handle whose publishes fail with [`PublishError::Cancelled`] instead of waiting,
-    /// once `token` is cancelled.
+    /// Returns a handle whose publishes fail with [`Cancelled`](PublishErrorKind::Cancelled)
+    /// instead of waiting, once `token` is cancelled.
     #[must_use]
     pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
         self.publisher.token = Some(token);
@@ -120,11 +123,12 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`PublishError::Full`] if the partition stays full, [`PublishError::OutOfMemory`] if
-    /// it cannot grow to its capacity, and [`PublishError::Closed`] if the broker is closing or the
-    /// topic is deleted. The other [`PublishError`]s arise only with a cancellation token, a custom
-    /// partitioner, priorities, a byte limit, a durable or single-producer topic, or when a handler
-    /// would wait for its own group. Every error contains the value.
+    /// Returns [`Full`](PublishErrorKind::Full) if the partition stays full,
+    /// [`OutOfMemory`](PublishErrorKind::OutOfMemory) if it cannot grow to its capacity, and
+    /// [`Closed`](PublishErrorKind::Closed) if the broker is closing or the topic is deleted. The
+    /// other [kinds](PublishErrorKind) arise only with a cancellation token, a custom partitioner,
+    /// priorities, a byte limit, a durable or single-producer topic, or when a handler would wait
+    /// for its own group. Every error contains the value.
     ///
     /// # Panics
     ///
@@ -152,13 +156,16 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Examples
     ///
     /// ```
-    /// use ringlog::{Broker, GroupConfig, PublishError, TopicConfig};
+    /// use ringlog::{Broker, GroupConfig, PublishErrorKind, TopicConfig};
     ///
     /// let broker = Broker::new();
     /// let jobs = broker.create_topic("jobs", TopicConfig::<u64>::new().capacity(1))?;
     /// jobs.group("idle", GroupConfig::earliest())?;
     /// jobs.try_publish(1)?;
-    /// assert!(matches!(jobs.try_publish(2), Err(PublishError::Full { value: 2, .. })));
+    ///
+    /// let error = jobs.try_publish(2).unwrap_err();
+    /// assert!(matches!(error.kind, PublishErrorKind::Full { .. }));
+    /// assert_eq!(error.value, 2);
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     #[inline]
@@ -198,7 +205,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// # Errors
     ///
-    /// Also returns [`PublishError::PartitionNotFound`] if there is no such partition.
+    /// Also returns [`PartitionNotFound`](PublishErrorKind::PartitionNotFound) if there is no such
+    /// partition.
     ///
     /// # Examples
     ///
@@ -258,11 +266,11 @@ impl<T: Send + Sync + 'static> Topic<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`PublishError::DelayQueueFull`] at the topic's
-    /// [`delay_capacity`](crate::TopicConfig::delay_capacity), [`PublishError::Spawn`] if the
-    /// thread cannot be started, or an error of [`publish`](Self::publish) other than `Full`. A
-    /// single-producer topic cannot delay records, because that thread would be a second producer.
-    /// A durable topic returns [`PublishError::DelayNotDurable`].
+    /// Returns [`DelayQueueFull`](PublishErrorKind::DelayQueueFull) at the topic's
+    /// [`delay_capacity`](crate::TopicConfig::delay_capacity), [`Spawn`](PublishErrorKind::Spawn)
+    /// if the thread cannot be started, or an error of [`publish`](Self::publish) other than
+    /// `Full`. A single-producer topic cannot delay records, because that thread would be a second
+    /// producer. A durable topic returns [`DelayNotDurable`](PublishErrorKind::DelayNotDurable).
     ///
     /// # Panics
     ///
@@ -366,11 +374,11 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// jobs.publish(7)?;
     /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
     ///
-    /// jobs.redrive(&mut workers.take_dead_letters()?)?;
+    /// jobs.republish(&mut workers.take_dead_letters()?)?;
     /// assert_eq!(consumer.recv(1)?.offsets(), 1..2);
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn redrive(&self, dead_letters: &mut Vec<DeadLetter<T>>) -> Result<(), PublishError<()>>
+    pub fn republish(&self, dead_letters: &mut Vec<DeadLetter<T>>) -> Result<(), PublishError<()>>
     where
         T: Clone,
     {
@@ -380,7 +388,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
                 result = self
                     .publish(value.clone())
                     .map(drop)
-                    .map_err(|e| e.replace_value(()).0);
+                    .map_err(PublishError::without_value);
                 result.is_err()
             }
             _ => true,
@@ -689,7 +697,7 @@ impl<T: Send + Sync + 'static> Producer<T> {
             fill(&mut value);
             return self
                 .publish_to(partition, value)
-                .map_err(|error| error.replace_value(()).0);
+                .map_err(PublishError::without_value);
         }
 
         let Self {
@@ -703,7 +711,9 @@ impl<T: Send + Sync + 'static> Producer<T> {
         };
         match publisher.append(true, partition, None, Duration::MAX, pending) {
             Ok(offset) => Ok(Position { partition, offset }),
-            Err(kind) => Err(publisher.error(kind, partition, None, Duration::MAX)),
+            Err(kind) => Err(publisher
+                .error(kind, partition, None, Duration::MAX)
+                .with_value(())),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use super::context::Context;
 use super::delay::DelayQueue;
-use super::publish::PublishErrorKind;
+use super::publish::ErrorCode;
 #[cfg(feature = "durable")]
 pub(super) use crate::backend::redb::StoredTopic;
 use crate::group::{GroupList, GroupSettings, GroupState, RestoredGroup, TopicLogs};
@@ -81,7 +81,8 @@ impl Groups {
         Ok(new.clone())
     }
 
-    /// Remembers removed groups whose state stays on disk, so that their handles can still erase it.
+    /// Remembers removed groups whose state stays on disk, so that their handles can still erase
+    /// it.
     fn remember_saved(&mut self, removed: &[Arc<GroupState>]) {
         self.saved.retain(|_, group| group.strong_count() > 0);
 
@@ -176,10 +177,7 @@ impl TopicState {
     }
 
     /// Returns the delay queue, and creates it if there is none.
-    pub(super) fn start_delay_queue(
-        &self,
-        payload_size: usize,
-    ) -> Result<&DelayQueue, PublishErrorKind> {
+    pub(super) fn start_delay_queue(&self, payload_size: usize) -> Result<&DelayQueue, ErrorCode> {
         if self.delay_queue.get().is_none() {
             let groups = self.groups.lock();
             if !groups.sealed && self.delay_queue.get().is_none() {
@@ -189,7 +187,7 @@ impl TopicState {
                     .set(DelayQueue::start(logs, runtime, payload_size)?);
             }
         }
-        self.delay_queue().ok_or(PublishErrorKind::Closed)
+        self.delay_queue().ok_or(ErrorCode::Closed)
     }
 
     /// Returns the number of delayed records.

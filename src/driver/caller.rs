@@ -23,7 +23,7 @@ use crate::group::{
     GroupState, GroupWorker, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock,
 };
 use crate::sync::ArcCell;
-use crate::types::error::PublishError;
+use crate::types::publish_error::PublishErrorKind;
 use crate::types::refusal::{Backpressure, Closed};
 
 /// The id that no thread has.
@@ -115,13 +115,12 @@ pub(super) fn while_processing<R>(
 
 /// Returns the error of a publish that fails because the broker or the caller's member is shutting
 /// down. If it is the broker, this also notes the refusal for this thread.
-pub(crate) fn refuse_for_shutdown(runtime: &Arc<Runtime>) -> PublishError<()> {
+pub(crate) fn refuse_for_shutdown(runtime: &Arc<Runtime>) -> PublishErrorKind {
     if runtime.closing.is_cancelled() {
         THREAD.with(|thread| thread.refused_by.set(Some(Arc::as_ptr(runtime).addr())));
     }
 
-    PublishError::Closed {
-        value: (),
+    PublishErrorKind::Closed {
         source: Closed::by_shutdown(runtime),
     }
 }

@@ -49,7 +49,7 @@ const POLLS_PER_TURN: u32 = 2;
 /// waiting for another member of the pool. The pool therefore replaces its thread with a temporary
 /// one, up to a [limit](Self::with_max_threads). At that limit, the last thread that is not waiting
 /// does not wait: its call returns as if it had timed out, so a publish fails with
-/// [`PublishError::Full`](crate::PublishError::Full). A handler that returns this error
+/// [`PublishErrorKind::Full`](crate::PublishErrorKind::Full). A handler that returns this error
 /// [uses no attempt](crate::Failure#backpressure-and-shutdown), and is called again later.
 ///
 /// # Payload size

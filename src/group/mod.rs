@@ -1131,7 +1131,8 @@ impl GroupState {
         move |waker| {
             self.log(partition)
                 .check_commits(&mut registration, waker, |synchronize| {
-                    // The log knows when its own records expire, but not when the group's copies do.
+                    // The log knows when its own records expire, but not when the group's copies
+                    // do.
                     let next_expiry = self.next_expiry(partition);
                     self.trim(partition);
                     let committed = if synchronize {
@@ -1420,7 +1421,7 @@ impl GroupState {
 fn call_store<R>(call: impl FnOnce() -> Result<R, StoreError>) -> Result<R, Error> {
     let result = unwind::contain_with_message(call)
         .unwrap_or_else(|message| Err(format!("the store panicked: {message}").into()));
-    result.map_err(|error| Error::Store(error.into()))
+    result.map_err(|error| Error::OffsetStore(error.into()))
 }
 
 /// Rejects a start beyond the end of the log. Unlike a seek, the creation of a group has no result

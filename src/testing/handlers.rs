@@ -281,7 +281,7 @@ impl<T> fmt::Debug for FlakyHandler<T> {
 ///
 /// ```
 /// use ringlog::testing::BlockingHandler;
-/// use ringlog::{Broker, PublishError, TopicConfig};
+/// use ringlog::{Broker, PublishErrorKind, TopicConfig};
 /// use std::time::Duration;
 ///
 /// let broker = Broker::new();
@@ -291,7 +291,8 @@ impl<T> fmt::Debug for FlakyHandler<T> {
 ///
 /// numbers.publish(1)?;
 /// assert!(blocker.wait_for(1, Duration::from_secs(60)));
-/// assert!(matches!(numbers.try_publish(2), Err(PublishError::Full { .. })));
+/// let error = numbers.try_publish(2).unwrap_err();
+/// assert!(matches!(error.kind, PublishErrorKind::Full { .. }));
 /// blocker.release();
 /// # Ok::<(), ringlog::Error>(())
 /// ```

@@ -1,12 +1,10 @@
-//! The library's errors.
+//! The errors of control calls, of receiving and of settling.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
 use std::{error, fmt, io};
 
-use super::refusal::{self, Backpressure};
-use super::status::PartitionStatus;
+use super::publish_error::{PublishError, PublishErrorKind};
 use super::storage::{StorageError, StorageErrorKind};
 
 /// An error from setting up or controlling a broker, topic or group.
@@ -77,11 +75,11 @@ pub enum Error {
     /// The executor could not start a task.
     Spawn(Arc<io::Error>),
     /// The offset store returned an error or panicked.
-    Store(Arc<dyn error::Error + Send + Sync>),
+    OffsetStore(Arc<dyn error::Error + Send + Sync>),
     /// The storage of a durable or remote topic failed.
     Storage(StorageError),
     /// A publish failed. The conversion has dropped the value.
-    Publish(PublishError<()>),
+    Publish(PublishErrorKind),
     /// A receive failed.
     Recv(RecvError),
     /// An ack, nack, release or extension was refused.
@@ -137,7 +135,8 @@ impl fmt::Display for Error {
             }
             Self::PartitionNotFound(partition) => write!(f, "unknown partition {partition}"),
             Self::OffsetOutOfRange { offset, valid } => {
-                let (start, end) = (valid.start(), valid.end());
+                let start = valid.start();
+                let end = valid.end();
                 write!(f, "offset {offset} is out of range: ")?;
                 write!(f, "the log starts at {start} and its next offset is {end}")
             }
@@ -160,7 +159,7 @@ impl fmt::Display for Error {
                 )
             }
             Self::Spawn(error) => write!(f, "failed to start a task: {error}"),
-            Self::Store(error) => write!(f, "the offset store failed: {error}"),
+            Self::OffsetStore(error) => write!(f, "the offset store failed: {error}"),
             Self::Storage(error) => error.fmt(f),
             Self::Publish(error) => error.fmt(f),
             Self::Recv(error) => error.fmt(f),
@@ -172,6 +171,7 @@ impl fmt::Display for Error {
 impl error::Error for Error {
     fn source(&self) -> Option<&(dyn error::Error + 'static)> {
         match self {
+            // A group recognizes backpressure by the source of its handler's error.
             Self::Publish(error) => error.source(),
             _ => None,
         }
@@ -180,7 +180,7 @@ impl error::Error for Error {
 
 impl<T> From<PublishError<T>> for Error {
     fn from(error: PublishError<T>) -> Self {
-        Self::Publish(error.replace_value(()).0)
+        Self::Publish(error.kind)
     }
 }
 
@@ -199,348 +199,6 @@ impl From<RecvError> for Error {
 impl From<SettleError> for Error {
     fn from(error: SettleError) -> Self {
         Self::Settle(error)
-    }
-}
-
-/// An error from publishing. Every variant contains the value that was not published.
-///
-/// Batch, redrive and in-place calls use `()` instead, and a batch or a redrive may already have
-/// published earlier values.
-///
-/// # Examples
-///
-/// ```
-/// # use ringlog::*;
-/// # let broker = Broker::new();
-/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
-/// match jobs.try_publish(7) {
-///     Ok(position) => println!("published at {position}"),
-///     Err(PublishError::Full { value, .. }) => println!("shedding job {value}"),
-///     Err(error) => return Err(error.into()),
-/// }
-/// # Ok::<(), Error>(())
-/// ```
-#[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
-// This puts `value` at the same offset in every variant. With different offsets, LLVM takes minutes
-// to optimize a publish of a large array.
-#[repr(u8)]
-pub enum PublishError<T> {
-    /// The partition stayed full for as long as the call could wait. A remote topic is full when
-    /// too many of its records are unconfirmed. The error's message names the group that is
-    /// furthest behind and what that group is waiting for.
-    #[non_exhaustive]
-    Full {
-        /// The value that was not published.
-        value: T,
-        /// The topic's name.
-        topic: Arc<str>,
-        /// The partition that is full.
-        partition: u32,
-        /// What the gating group is waiting for. [`Group::diagnose`](crate::Group::diagnose) has
-        /// the details.
-        reason: Option<PartitionStatus>,
-        /// Whether the partition has reached its [byte limit](crate::TopicConfig::max_bytes), and
-        /// not a limit on the number of records.
-        is_byte_limit: bool,
-        /// The limit that was reached: the byte limit, the partition's capacity, or the gating
-        /// group's [own](crate::Overflow::Block).
-        capacity: u64,
-        /// How long the call was allowed to wait.
-        timeout: Duration,
-        /// The group that is furthest behind, or `None` if the topic has no groups or is waiting
-        /// for its storage.
-        gating_group: Option<Arc<str>>,
-        #[doc(hidden)]
-        source: Backpressure,
-    },
-    /// The record alone exceeds the topic's [byte limit](crate::TopicConfig::max_bytes) or the size
-    /// limit of its NATS server, or the weigher panicked.
-    #[non_exhaustive]
-    TooLarge {
-        /// The value that was not published.
-        value: T,
-        /// The record's weight, or `u64::MAX` if the weigher panicked.
-        weight: u64,
-        /// The topic's byte limit.
-        max_bytes: u64,
-    },
-    /// The partition stays full until the calling handler or dead-letter hook returns. Either the
-    /// caller's own group fills it, or a group whose handler is waiting for the caller's group in
-    /// turn. One publish in such a cycle fails, and the others continue to wait. None fails if a
-    /// [`max_age`](crate::TopicConfig::max_age) of at most 30 seconds will free the capacity.
-    ///
-    /// To break the cycle, give one of its groups an [overflow policy](crate::Overflow) that drops
-    /// records.
-    ///
-    /// A batch or a receipt can be settled by another thread, so a publish that only those hold up
-    /// never gets this error. It waits for the topic's [time limit](crate::TopicConfig::block).
-    #[non_exhaustive]
-    WouldDeadlock {
-        /// The value that was not published.
-        value: T,
-        /// The topic's name.
-        topic: Arc<str>,
-        /// The partition that is full.
-        partition: u32,
-        /// The handler's group.
-        group: Arc<str>,
-    },
-    /// The broker is closing or closed, or the topic has been deleted. An
-    /// [output](crate::Group::output) also returns this when its stage stops while it waits.
-    #[non_exhaustive]
-    Closed {
-        /// The value that was not published.
-        value: T,
-        #[doc(hidden)]
-        source: refusal::Closed,
-    },
-    /// The partition is full and the handle's token has been cancelled.
-    #[non_exhaustive]
-    Cancelled {
-        /// The value that was not published.
-        value: T,
-        #[doc(hidden)]
-        source: Backpressure,
-    },
-    /// The caller, the partitioner or the level function chose a partition that does not exist.
-    PartitionNotFound {
-        /// The value that was not published.
-        value: T,
-        /// The partition that was chosen.
-        partition: u32,
-    },
-    /// The topic has as many [delayed](crate::Topic::publish_after) records as it allows.
-    #[non_exhaustive]
-    DelayQueueFull {
-        /// The value that was not published.
-        value: T,
-        /// The topic's name.
-        topic: Arc<str>,
-        /// The topic's [`delay_capacity`](crate::TopicConfig::delay_capacity).
-        capacity: u64,
-        #[doc(hidden)]
-        source: Backpressure,
-    },
-    /// The thread that publishes the topic's delayed records could not be started.
-    Spawn {
-        /// The value that was not published.
-        value: T,
-    },
-    /// The allocator could not supply the memory in which to store the record. A later publish may
-    /// succeed; see [`TopicConfig::capacity`](crate::TopicConfig::capacity).
-    OutOfMemory {
-        /// The value that was not published.
-        value: T,
-    },
-    /// Only the topic's [`Producer`](crate::Producer) can publish to it.
-    SingleProducer {
-        /// The value that was not published.
-        value: T,
-    },
-    /// The storage of a durable topic has failed and accepts no more records, or the codec of a
-    /// remote topic cannot encode this value.
-    Storage {
-        /// The value that was not published.
-        value: T,
-        /// The first failure.
-        error: StorageError,
-    },
-    /// A durable topic cannot [delay](crate::Topic::publish_after) a record, because a crash would
-    /// lose it.
-    DelayNotDurable {
-        /// The value that was not published.
-        value: T,
-    },
-}
-
-impl<T> PublishError<T> {
-    /// Returns the value that was not published.
-    pub fn into_value(self) -> T {
-        self.replace_value(()).1
-    }
-
-    pub(crate) fn replace_value<U>(self, value: U) -> (PublishError<U>, T) {
-        use PublishError::*;
-        match self {
-            Full {
-                value: old,
-                topic,
-                partition,
-                capacity,
-                is_byte_limit,
-                timeout,
-                gating_group,
-                reason,
-                source,
-            } => (
-                Full {
-                    value,
-                    topic,
-                    partition,
-                    capacity,
-                    is_byte_limit,
-                    timeout,
-                    gating_group,
-                    reason,
-                    source,
-                },
-                old,
-            ),
-            TooLarge {
-                value: old,
-                weight,
-                max_bytes,
-            } => (
-                TooLarge {
-                    value,
-                    weight,
-                    max_bytes,
-                },
-                old,
-            ),
-            WouldDeadlock {
-                value: old,
-                topic,
-                partition,
-                group,
-            } => (
-                WouldDeadlock {
-                    value,
-                    topic,
-                    partition,
-                    group,
-                },
-                old,
-            ),
-            DelayQueueFull {
-                value: old,
-                topic,
-                capacity,
-                source,
-            } => (
-                DelayQueueFull {
-                    value,
-                    topic,
-                    capacity,
-                    source,
-                },
-                old,
-            ),
-            Spawn { value: old } => (Spawn { value }, old),
-            OutOfMemory { value: old } => (OutOfMemory { value }, old),
-            Closed { value: old, source } => (Closed { value, source }, old),
-            Cancelled { value: old, source } => (Cancelled { value, source }, old),
-            PartitionNotFound {
-                value: old,
-                partition,
-            } => (PartitionNotFound { value, partition }, old),
-            SingleProducer { value: old } => (SingleProducer { value }, old),
-            Storage { value: old, error } => (Storage { value, error }, old),
-            DelayNotDurable { value: old } => (DelayNotDurable { value }, old),
-        }
-    }
-}
-
-impl<T> fmt::Display for PublishError<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Full {
-                topic,
-                partition,
-                capacity,
-                is_byte_limit,
-                timeout,
-                gating_group,
-                reason,
-                ..
-            } => {
-                match is_byte_limit {
-                    true => write!(f, "{topic}/{partition} is full (limit {capacity} bytes)")?,
-                    false => write!(f, "{topic}/{partition} is full (capacity {capacity})")?,
-                }
-                if !timeout.is_zero() {
-                    write!(f, " after {timeout:?}")?;
-                }
-                match (gating_group, reason) {
-                    (Some(group), Some(reason)) => {
-                        write!(f, " because of group `{group}`: {reason}")
-                    }
-                    (None, Some(reason)) => write!(f, ": {reason}"),
-                    (_, None) => f.write_str(": the topic keeps its backlog and has no groups"),
-                }
-            }
-            Self::TooLarge {
-                weight: u64::MAX, ..
-            } => f.write_str("publish failed: the weigher panicked or returned `u64::MAX`"),
-            Self::TooLarge {
-                weight, max_bytes, ..
-            } => {
-                write!(f, "publish failed: the record weighs {weight} bytes, ")?;
-                write!(f, "and the topic's limit is {max_bytes}")
-            }
-            Self::WouldDeadlock {
-                topic,
-                partition,
-                group,
-                ..
-            } => {
-                write!(f, "publish would deadlock: {topic}/{partition} is full, ")?;
-                write!(
-                    f,
-                    "and stays full until the calling handler of group `{group}` returns"
-                )
-            }
-            Self::DelayQueueFull {
-                topic, capacity, ..
-            } => {
-                write!(
-                    f,
-                    "the delay queue of {topic} is full (capacity {capacity})"
-                )
-            }
-            Self::Spawn { .. } => {
-                f.write_str("publish failed: the thread for delayed records could not be started")
-            }
-            Self::OutOfMemory { .. } => {
-                f.write_str("publish failed: there is not enough memory to store the record")
-            }
-            Self::Closed { .. } => f.write_str(
-                "publish failed: the broker is closed or dropped, or the topic is deleted",
-            ),
-            Self::Cancelled { .. } => f.write_str("publish was cancelled: the partition is full"),
-            Self::PartitionNotFound { partition, .. } => {
-                write!(f, "publish failed: unknown partition {partition}")
-            }
-            Self::SingleProducer { .. } => {
-                f.write_str("publish failed: only the topic's `Producer` can publish to it")
-            }
-            Self::Storage { error, .. } => write!(f, "publish failed: {error}"),
-            Self::DelayNotDurable { .. } => {
-                f.write_str("publish failed: a durable topic cannot delay records")
-            }
-        }
-    }
-}
-
-// This omits the value, so that `unwrap` and `?` work for any `T`.
-impl<T> fmt::Debug for PublishError<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("PublishError")
-            .field(&format_args!("{self}"))
-            .finish()
-    }
-}
-
-impl<T> error::Error for PublishError<T> {
-    fn source(&self) -> Option<&(dyn error::Error + 'static)> {
-        match self {
-            Self::Full { source, .. }
-            | Self::DelayQueueFull { source, .. }
-            | Self::Cancelled { source, .. } => Some(source),
-            Self::Closed { source, .. } => Some(source),
-            _ => None,
-        }
     }
 }
 
@@ -571,16 +229,14 @@ pub enum RecvError {
 
 impl fmt::Display for RecvError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Empty => "no record is available",
-            Self::TimedOut => "timed out waiting for a record",
-            Self::Cancelled => "the receive was cancelled",
-            Self::ZeroMax => "a receive must ask for at least one record",
-            Self::Closed => "the broker is closed or the group is deleted",
-            Self::Storage(kind) => {
-                return write!(f, "receive failed: {kind}; see `Group::diagnose`");
-            }
-        })
+        match self {
+            Self::Empty => f.write_str("no record is available"),
+            Self::TimedOut => f.write_str("timed out waiting for a record"),
+            Self::Cancelled => f.write_str("the receive was cancelled"),
+            Self::ZeroMax => f.write_str("a receive must ask for at least one record"),
+            Self::Closed => f.write_str("the broker is closed or the group is deleted"),
+            Self::Storage(kind) => write!(f, "receive failed: {kind}; see `Group::diagnose`"),
+        }
     }
 }
 

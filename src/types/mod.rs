@@ -5,6 +5,7 @@ pub(crate) mod error;
 pub(crate) mod failure;
 pub mod message;
 pub(crate) mod policy;
+pub(crate) mod publish_error;
 pub(crate) mod refusal;
 pub(crate) mod retry;
 pub mod stats;

@@ -38,7 +38,7 @@ impl Refusal {
 #[derive(Clone, Debug)]
 #[allow(
     unreachable_pub,
-    reason = "it is the type of a hidden field of `PublishError`"
+    reason = "it is the type of a hidden field of `PublishErrorKind`"
 )]
 pub struct Backpressure {
     /// The state of the topic, if it is local and known. Its type belongs to a higher layer.
@@ -90,11 +90,11 @@ impl fmt::Display for Backpressure {
 
 impl Error for Backpressure {}
 
-/// The source of [`PublishError::Closed`](crate::PublishError::Closed).
+/// The source of [`PublishErrorKind::Closed`](crate::PublishErrorKind::Closed).
 #[derive(Clone, Debug)]
 #[allow(
     unreachable_pub,
-    reason = "it is the type of a hidden field of `PublishError`"
+    reason = "it is the type of a hidden field of `PublishErrorKind`"
 )]
 pub struct Closed {
     /// The runtime of the topic's broker, unless the topic has been deleted. Its type belongs to a

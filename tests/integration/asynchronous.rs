@@ -10,6 +10,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt, future, poll};
+use ringlog::PublishErrorKind::{Cancelled, Closed, Full, PartitionNotFound, SingleProducer};
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::future::OwnedRecord;
 use ringlog::stats::BrokerState;
@@ -113,7 +114,13 @@ mod publishing {
             .key(|value| value);
         let (topic, mut producer) = broker.create_single_producer("t", config)?;
         let error = topic.publish_async(0).await.unwrap_err();
-        assert!(matches!(error, PublishError::SingleProducer { value: 0 }));
+        assert!(matches!(
+            error,
+            PublishError {
+                value: 0,
+                kind: SingleProducer
+            }
+        ));
         let stream = group_with(&topic, Order::Partition)
             .consumer("m")?
             .into_stream();
@@ -149,7 +156,7 @@ mod publishing {
             let (start, mut publish) = (Instant::now(), topic.publish_async(2));
             let error = finish(&mut publish).await.unwrap_err();
             assert!(
-                matches!(error, PublishError::Full { value: 2, timeout, .. } if timeout == limit)
+                matches!(error, PublishError { value: 2, kind: Full { timeout, .. } } if timeout == limit)
             );
             assert_eq!((start.elapsed(), publish.into_inner()), (limit, None));
             let stats = &topic.stats().partitions[0];
@@ -160,9 +167,9 @@ mod publishing {
             let error = topic.publish_to_async(1, 3).await.unwrap_err();
             assert!(matches!(
                 error,
-                PublishError::PartitionNotFound {
+                PublishError {
                     value: 3,
-                    partition: 1
+                    kind: PartitionNotFound { partition: 1 }
                 }
             ));
         }
@@ -205,9 +212,20 @@ mod publishing {
             assert_eq!((old.take(), new.take()), (false, true), "{event}");
             match (event, poll_with(&mut publish, &new)) {
                 ("ack", Poll::Ready(Ok(_)))
-                | ("cancel", Poll::Ready(Err(PublishError::Cancelled { value: 2, .. })))
-                | ("close" | "delete", Poll::Ready(Err(PublishError::Closed { value: 2, .. }))) => {
-                }
+                | (
+                    "cancel",
+                    Poll::Ready(Err(PublishError {
+                        value: 2,
+                        kind: Cancelled { .. },
+                    })),
+                )
+                | (
+                    "close" | "delete",
+                    Poll::Ready(Err(PublishError {
+                        value: 2,
+                        kind: Closed { .. },
+                    })),
+                ) => {}
                 unexpected => panic!("{unexpected:?}"),
             }
             assert_eq!(
@@ -400,7 +418,10 @@ mod cancellation {
         assert_eq!(broker.state(), BrokerState::Stopped);
         assert!(matches!(
             output.try_publish(1),
-            Err(PublishError::Closed { .. })
+            Err(PublishError {
+                kind: Closed { .. },
+                ..
+            })
         ));
         let report = second.now_or_never().unwrap();
         assert_eq!(

@@ -9,6 +9,7 @@ use std::{io, thread};
 use futures::executor::LocalPool;
 use futures::task::LocalSpawnExt;
 use futures::{FutureExt, StreamExt};
+use ringlog::PublishErrorKind::{Closed, Full};
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, handbook};
 use ringlog::executor::Pool;
 use ringlog::stats::BrokerState;
@@ -319,7 +320,9 @@ fn default_and_handbook_topics_have_their_own_waits() -> TestResult {
         topic.publish(0)?;
 
         let result = topic.publish(1);
-        assert!(matches!(result, Err(PublishError::Full { timeout, .. }) if timeout == expected));
+        assert!(
+            matches!(result, Err(PublishError { kind: Full { timeout, .. }, .. }) if timeout == expected)
+        );
     }
     Ok(())
 }
@@ -668,7 +671,10 @@ mod shutdown {
             // The thread may publish only while it has records.
             assert!(matches!(
                 target.publish(0),
-                Err(PublishError::Closed { .. })
+                Err(PublishError {
+                    kind: Closed { .. },
+                    ..
+                })
             ));
             while let Ok(batch) = consumer.recv(7) {
                 if batch.iter().all(|record| target.publish(*record).is_ok()) {

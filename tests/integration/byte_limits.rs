@@ -7,6 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::{Cancelled, Closed, Full, TooLarge, WouldDeadlock};
 use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::stats::PartitionStats;
 use ringlog::testing::Simulator;
@@ -45,7 +46,7 @@ impl Frame {
     }
 
     fn group() -> GroupConfig<Self> {
-        GroupConfig::with_payload_copy(StartAt::Earliest, |_| None)
+        GroupConfig::without_clone(StartAt::Earliest)
     }
 }
 
@@ -157,11 +158,13 @@ fn full_error_names_the_limit_that_ran_out_and_its_group() -> TestResult {
     assert!(error.to_string().starts_with(expected), "{error}");
     assert!(matches!(
         error,
-        PublishError::Full {
+        PublishError {
             value: 5,
-            is_byte_limit: true,
-            capacity: 10,
-            ..
+            kind: Full {
+                is_byte_limit: true,
+                capacity: 10,
+                ..
+            }
         }
     ));
 
@@ -198,11 +201,14 @@ fn heavy_record_or_panicking_weigher_returns_the_value() -> TestResult {
             futures::executor::block_on(topic.publish_async(value)),
         ];
         for result in results {
-            let Err(PublishError::TooLarge {
+            let Err(PublishError {
                 value: returned,
-                weight,
-                max_bytes: 10,
-                ..
+                kind:
+                    TooLarge {
+                        weight,
+                        max_bytes: 10,
+                        ..
+                    },
             }) = result
             else {
                 panic!("{result:?}");
@@ -215,14 +221,20 @@ fn heavy_record_or_panicking_weigher_returns_the_value() -> TestResult {
     let mut values = vec![1, 2, 7, 3];
     assert!(matches!(
         topic.publish_batch(&mut values),
-        Err(PublishError::TooLarge { .. })
+        Err(PublishError {
+            kind: TooLarge { .. },
+            ..
+        })
     ));
     assert_eq!((values, retained(&topic)), (vec![7, 3], (1, 3)));
     let mut values = vec![4, 5, 11, 3];
     let result = futures::executor::block_on(topic.publish_batch_async(&mut values));
     assert!(matches!(
         result,
-        Err(PublishError::TooLarge { weight: 11, .. })
+        Err(PublishError {
+            kind: TooLarge { weight: 11, .. },
+            ..
+        })
     ));
     assert_eq!((values, retained(&topic)), (vec![11, 3], (3, 9)));
     Ok(())
@@ -246,7 +258,10 @@ fn waiting_or_failed_publish_holds_no_reservation() -> TestResult {
     let result = topic.clone().with_cancellation(token).publish(2);
     assert!(matches!(
         result,
-        Err(PublishError::Cancelled { value: 2, .. })
+        Err(PublishError {
+            value: 2,
+            kind: Cancelled { .. }
+        })
     ));
     assert_eq!(retained(&topic), (0, 7));
 
@@ -258,7 +273,10 @@ fn waiting_or_failed_publish_holds_no_reservation() -> TestResult {
     broker.close_timeout(Duration::ZERO);
     assert!(matches!(
         waiting.poll(&mut cx),
-        Poll::Ready(Err(PublishError::Closed { value: 9, .. }))
+        Poll::Ready(Err(PublishError {
+            value: 9,
+            kind: Closed { .. }
+        }))
     ));
     assert_eq!(retained(&topic), (2, 5));
     Ok(())
@@ -319,9 +337,12 @@ fn each_retention_rule_refunds_what_it_removes() -> TestResult {
     backlog.publish(6)?;
     assert!(matches!(
         backlog.try_publish(6),
-        Err(PublishError::Full {
-            is_byte_limit: true,
-            capacity: 10,
+        Err(PublishError {
+            kind: Full {
+                is_byte_limit: true,
+                capacity: 10,
+                ..
+            },
             ..
         })
     ));
@@ -358,9 +379,9 @@ fn handler_that_waits_for_its_own_bytes_gets_would_deadlock() -> TestResult {
     topic.publish(5)?;
     while simulator.step() {}
     let errors = errors.get().unwrap();
-    use PublishError::{Full, WouldDeadlock};
+    let kinds = errors.each_ref().map(|error| &error.kind);
     assert!(
-        matches!(errors, [WouldDeadlock { .. }, Full { .. }]),
+        matches!(kinds, [WouldDeadlock { .. }, Full { .. }]),
         "{errors:?}"
     );
     Ok(())
@@ -385,7 +406,10 @@ fn output_and_producer_wait_for_bytes() -> TestResult {
     let result = producer.publish_in_place(0, |value| *value += 11);
     assert!(matches!(
         result,
-        Err(PublishError::TooLarge { weight: 11, .. })
+        Err(PublishError {
+            kind: TooLarge { weight: 11, .. },
+            ..
+        })
     ));
     broker.drain(secs(1)).unwrap();
     assert_eq!((retained(&source), retained(&sink)), ((3, 7), (3, 7)));
@@ -425,7 +449,10 @@ fn delayed_record_is_weighed_at_once_and_waits_for_bytes_when_due() -> TestResul
     let result = topic.publish_after(11, millis(1));
     assert!(matches!(
         result,
-        Err(PublishError::TooLarge { value: 11, .. })
+        Err(PublishError {
+            value: 11,
+            kind: TooLarge { .. }
+        })
     ));
     topic.publish_after(7, millis(1))?;
     topic.publish(6)?;

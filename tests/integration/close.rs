@@ -4,6 +4,7 @@ use std::sync::{Arc, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::Closed;
 use ringlog::config::{BrokerConfig, handbook};
 use ringlog::stats::BrokerState;
 use ringlog::testing::{FlakyHandler, RecordingHandler, Simulator};
@@ -130,7 +131,10 @@ fn close_delivers_accepted_records_and_refuses_new_work() {
         assert!(group.stats().members.is_empty());
         assert!(matches!(
             topic.publish(7),
-            Err(PublishError::Closed { value: 7, .. })
+            Err(PublishError {
+                value: 7,
+                kind: Closed { .. }
+            })
         ));
         assert!(matches!(
             broker.create_topic("u", TopicConfig::<u8>::new().key_with(|value| *value)),
@@ -232,7 +236,10 @@ fn dead_letter_hook_of_a_consumer_publishes_during_close() -> TestResult {
         wait_until(|| broker.state() == BrokerState::Draining);
         assert!(matches!(
             failed.publish(1),
-            Err(PublishError::Closed { .. })
+            Err(PublishError {
+                kind: Closed { .. },
+                ..
+            })
         ));
         consumer
             .recv(1)

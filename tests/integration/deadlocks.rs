@@ -5,6 +5,7 @@ use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::{Full, WouldDeadlock};
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::Pool;
 use ringlog::stats::BrokerState;
@@ -31,7 +32,13 @@ fn unlimited(capacity: usize) -> TopicConfig<u64> {
 }
 
 fn is_deadlock(result: &PublishResult) -> bool {
-    matches!(result, Err(PublishError::WouldDeadlock { value: 1, .. }))
+    matches!(
+        result,
+        Err(PublishError {
+            value: 1,
+            kind: WouldDeadlock { .. }
+        })
+    )
 }
 
 /// Returns a handler that waits for `barrier` when it receives 0, and then publishes 1 to `target`.
@@ -168,7 +175,13 @@ fn handler_waits_for_one_whose_shorter_time_limit_ends_the_cycle() {
         let error = results.recv().unwrap().unwrap_err();
         assert!(matches!(
             error,
-            PublishError::Full { .. } | PublishError::WouldDeadlock { .. }
+            PublishError {
+                kind: Full { .. },
+                ..
+            } | PublishError {
+                kind: WouldDeadlock { .. },
+                ..
+            }
         ));
         assert_eq!(results.recv().unwrap(), Ok(at(0, 1)));
         assert_eq!(limited.stats().partitions[0].rejected, 1);
@@ -316,7 +329,13 @@ fn hook_that_waits_for_its_own_consumer_to_receive_gets_would_deadlock() -> Test
             let result = results.try_recv().unwrap();
             if ending == "receipt" {
                 assert!(
-                    matches!(result, Err(PublishError::Full { .. })),
+                    matches!(
+                        result,
+                        Err(PublishError {
+                            kind: Full { .. },
+                            ..
+                        })
+                    ),
                     "{result:?}"
                 );
             } else {
@@ -738,11 +757,23 @@ fn full_queue_of_the_own_group_is_a_deadlock_only_for_a_record_that_its_filter_a
 
         let (rejected, accepted) = results.try_recv().unwrap();
         assert!(
-            matches!(rejected, Err(PublishError::Full { .. })),
+            matches!(
+                rejected,
+                Err(PublishError {
+                    kind: Full { .. },
+                    ..
+                })
+            ),
             "{rejected:?}"
         );
         assert!(
-            matches!(accepted, Err(PublishError::WouldDeadlock { .. })),
+            matches!(
+                accepted,
+                Err(PublishError {
+                    kind: WouldDeadlock { .. },
+                    ..
+                })
+            ),
             "{accepted:?}"
         );
     }
@@ -776,7 +807,13 @@ fn full_queue_of_another_filtering_group_is_no_deadlock() -> TestResult {
 
         let result = results.try_recv().unwrap();
         assert!(
-            matches!(result, Err(PublishError::Full { .. })),
+            matches!(
+                result,
+                Err(PublishError {
+                    kind: Full { .. },
+                    ..
+                })
+            ),
             "{result:?}"
         );
     }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Barrier, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::{Closed, DelayQueueFull, PartitionNotFound, SingleProducer, Spawn};
 use ringlog::config::{BrokerConfig, Partitioner, RetentionPolicy};
 use ringlog::testing::Simulator;
 use ringlog::time::{ManualClock, Timestamp};
@@ -103,9 +104,9 @@ fn refused_publish_returns_the_value() -> TestResult {
     let error = topic.publish_after(20, secs(1)).unwrap_err();
     assert_eq!(
         error,
-        PublishError::PartitionNotFound {
+        PublishError {
             value: 20,
-            partition: 2
+            kind: PartitionNotFound { partition: 2 }
         }
     );
     topic.publish_after(0, secs(1))?;
@@ -117,7 +118,10 @@ fn refused_publish_returns_the_value() -> TestResult {
     );
     assert!(matches!(
         error,
-        PublishError::DelayQueueFull { value: 1, .. }
+        PublishError {
+            value: 1,
+            kind: DelayQueueFull { .. }
+        }
     ));
     simulator.advance(secs(1));
     topic.publish_after(1, secs(1))?;
@@ -125,7 +129,10 @@ fn refused_publish_returns_the_value() -> TestResult {
     let (single, _producer) = broker.create_single_producer("s", TopicConfig::new())?;
     assert_eq!(
         single.publish_after(1, secs(1)),
-        Err(PublishError::SingleProducer { value: 1 })
+        Err(PublishError {
+            value: 1,
+            kind: SingleProducer
+        })
     );
     let result = broker.create_topic("z", TopicConfig::<u64>::new().delay_capacity(0));
     assert!(matches!(
@@ -144,7 +151,10 @@ fn refused_publish_returns_the_value() -> TestResult {
     drop(simulator);
     assert_eq!(
         unused.publish_after(1, secs(1)),
-        Err(PublishError::Spawn { value: 1 })
+        Err(PublishError {
+            value: 1,
+            kind: Spawn
+        })
     );
     assert_eq!(unused.stats().delayed, 0);
     Ok(())
@@ -247,7 +257,10 @@ fn close_delivers_due_records_and_reports_the_others() -> TestResult {
         );
         assert!(matches!(
             second.publish_after(1, secs(0)),
-            Err(PublishError::Closed { value: 1, .. })
+            Err(PublishError {
+                value: 1,
+                kind: Closed { .. }
+            })
         ));
         simulator.advance(secs(60));
         assert_eq!(
@@ -291,7 +304,10 @@ fn deleted_topic_keeps_its_delayed_records_for_the_caller() -> TestResult {
         broker.delete_topic(topic.name())?;
         assert!(matches!(
             topic.publish_after(2, secs(1)),
-            Err(PublishError::Closed { value: 2, .. })
+            Err(PublishError {
+                value: 2,
+                kind: Closed { .. }
+            })
         ));
     }
     simulator.advance(secs(2));
@@ -379,7 +395,10 @@ fn every_record_is_delivered_or_taken_once_while_close_races() -> TestResult {
                 loop {
                     match topic.publish_after(next, Duration::from_micros(round)) {
                         Ok(()) => next += 1,
-                        Err(PublishError::DelayQueueFull { .. }) => thread::yield_now(),
+                        Err(PublishError {
+                            kind: DelayQueueFull { .. },
+                            ..
+                        }) => thread::yield_now(),
                         Err(_) => return next,
                     }
                 }

@@ -78,7 +78,7 @@ fn groups_share_one_stored_value() -> TestResult {
     let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
     topic.publish(NotClone(7))?;
     let read = |name| -> Result<_, Error> {
-        let config = GroupConfig::<NotClone>::with_payload_copy(StartAt::Earliest, |_| None);
+        let config = GroupConfig::<NotClone>::without_clone(StartAt::Earliest);
         let mut consumer = topic.group(name, config)?.consumer("m")?;
         let batch = consumer.try_recv(1)?;
         let record = batch.iter().next().unwrap();

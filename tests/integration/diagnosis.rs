@@ -3,6 +3,7 @@
 use std::sync::mpsc;
 
 use ringlog::Overflow::{Block, DropNewest, DropOldest};
+use ringlog::PublishErrorKind::{Full, WouldDeadlock};
 use ringlog::config::{MemberConfig, RetentionPolicy, mailbox};
 use ringlog::stats::PartitionStatus::{self, *};
 use ringlog::testing::Simulator;
@@ -25,10 +26,14 @@ fn keyed(capacity: usize) -> TopicConfig<u64> {
 /// Returns the capacity, the group and the reason that a refused publish reports.
 fn refusal(topic: &Topic<u64>) -> (u64, Option<String>, Option<PartitionStatus>) {
     match topic.try_publish(9) {
-        Err(PublishError::Full {
-            capacity,
-            gating_group,
-            reason,
+        Err(PublishError {
+            kind:
+                Full {
+                    capacity,
+                    gating_group,
+                    reason,
+                    ..
+                },
             ..
         }) => (capacity, gating_group.map(|name| name.to_string()), reason),
         other => panic!("{other:?}"),
@@ -161,12 +166,15 @@ fn publish_in_handler<R: Send + 'static>(
 
 #[track_caller]
 fn assert_deadlock(result: PublishResult, expected_partition: u32) {
-    let Err(PublishError::WouldDeadlock {
+    let Err(PublishError {
         value,
-        topic,
-        partition,
-        group,
-        ..
+        kind:
+            WouldDeadlock {
+                topic,
+                partition,
+                group,
+                ..
+            },
     }) = result
     else {
         panic!("{result:?}");
@@ -202,8 +210,22 @@ fn handler_that_would_wait_for_itself_gets_an_error_at_once() -> TestResult {
             let ([accepted, blocking, non_blocking], batch, values) = results.try_recv().unwrap();
             assert_eq!((accepted, simulator.now()), (Ok(at(0, 1)), Timestamp::ZERO));
             assert_deadlock(blocking, 0);
-            assert!(matches!(non_blocking, Err(PublishError::Full { .. })));
-            assert!(matches!(batch, Err(PublishError::WouldDeadlock { .. })) && values == [3, 4]);
+            assert!(matches!(
+                non_blocking,
+                Err(PublishError {
+                    kind: Full { .. },
+                    ..
+                })
+            ));
+            assert!(
+                matches!(
+                    batch,
+                    Err(PublishError {
+                        kind: WouldDeadlock { .. },
+                        ..
+                    })
+                ) && values == [3, 4]
+            );
             assert_eq!(group.stats().counters.acked, 2);
         }
     }

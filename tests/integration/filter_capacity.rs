@@ -4,6 +4,7 @@ use std::sync::Barrier;
 use std::thread;
 
 use futures::FutureExt;
+use ringlog::PublishErrorKind::Full;
 use ringlog::config::BrokerConfig;
 use ringlog::testing::{SimulatedDisk, Simulator};
 use ringlog::{Broker, Error, Group, GroupConfig, Overflow, PublishError, Topic, TopicConfig};
@@ -17,7 +18,13 @@ fn multiples_of(topic: &Topic<u64>, divisor: u64) -> Result<Group<u64>, Error> {
 }
 
 fn is_full<T, V>(result: Result<T, PublishError<V>>) -> bool {
-    matches!(result, Err(PublishError::Full { .. }))
+    matches!(
+        result,
+        Err(PublishError {
+            kind: Full { .. },
+            ..
+        })
+    )
 }
 
 // X35
@@ -156,9 +163,12 @@ fn full_error_names_the_group_that_a_rejected_record_waits_for() -> TestResult {
     topic.group("all", GroupConfig::latest().overflow(Overflow::Block(3)))?;
     topic.publish_batch(&mut vec![0, 10, 1])?;
 
-    let Err(PublishError::Full {
-        gating_group,
-        capacity,
+    let Err(PublishError {
+        kind: Full {
+            gating_group,
+            capacity,
+            ..
+        },
         ..
     }) = topic.try_publish(2)
     else {
@@ -170,10 +180,14 @@ fn full_error_names_the_group_that_a_rejected_record_waits_for() -> TestResult {
 
 /// Returns the group that a `Full` error names, its limit, and whether that is the byte limit.
 fn cause<T, V>(result: Result<T, PublishError<V>>) -> (String, u64, bool) {
-    let Err(PublishError::Full {
-        gating_group,
-        capacity,
-        is_byte_limit,
+    let Err(PublishError {
+        kind:
+            Full {
+                gating_group,
+                capacity,
+                is_byte_limit,
+                ..
+            },
         ..
     }) = result
     else {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::sync::{Arc, Barrier, Mutex, mpsc};
 use std::thread;
 
+use ringlog::PublishErrorKind::Full;
 use ringlog::config::RetentionPolicy;
 use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::Simulator;
@@ -101,7 +102,10 @@ fn filtered_records_use_none_of_a_blocking_capacity() {
         (0..=200).try_for_each(|value| topic.try_publish(value).map(drop))?;
         assert!(matches!(
             topic.try_publish(300),
-            Err(PublishError::Full { capacity: 3, .. })
+            Err(PublishError {
+                kind: Full { capacity: 3, .. },
+                ..
+            })
         ));
         assert_eq!(group.stats().queued, 3);
 
@@ -310,7 +314,7 @@ fn invalid_selection_names_the_field() -> TestResult {
         .create_topic("keyless", TopicConfig::new())?;
     let topic = by_digit(&simulator, 8)?;
     let conflating = || GroupConfig::<u64>::latest().conflate();
-    let uncloned = GroupConfig::with_payload_copy(StartAt::Latest, |_| None).filter(|_| true);
+    let uncloned = GroupConfig::without_clone(StartAt::Latest).filter(|_| true);
     let errors = [
         keyless.group("g", conflating()).map(drop),
         topic
@@ -458,7 +462,13 @@ fn records_that_await_the_filter_cause_no_deadlock_error() -> TestResult {
         simulator.run_until_idle();
         let result = results.try_recv().unwrap();
         assert!(
-            matches!(result, Err(PublishError::Full { value: 3, .. })),
+            matches!(
+                result,
+                Err(PublishError {
+                    value: 3,
+                    kind: Full { .. }
+                })
+            ),
             "{result:?}"
         );
     }

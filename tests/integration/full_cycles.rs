@@ -3,6 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::WouldDeadlock;
 use ringlog::testing::Simulator;
 use ringlog::{Failure, Group, GroupConfig, Overflow, PublishError, RetryPolicy, TopicConfig};
 
@@ -170,7 +171,13 @@ fn handler_does_not_wait_for_its_own_record_to_reach_a_long_max_age() -> TestRes
 
     let result = results.recv_timeout(WATCHDOG);
     assert!(
-        matches!(result, Ok(Err(PublishError::WouldDeadlock { .. }))),
+        matches!(
+            result,
+            Ok(Err(PublishError {
+                kind: WouldDeadlock { .. },
+                ..
+            }))
+        ),
         "{result:?}"
     );
     Ok(())

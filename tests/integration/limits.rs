@@ -253,7 +253,7 @@ fn handles_are_debug_in_every_state_whatever_the_payload_type() -> TestResult {
     let simulator = Simulator::new(0);
     let broker = simulator.broker();
     let (topic, mut producer) = broker.create_single_producer("orders", TopicConfig::new())?;
-    let config = GroupConfig::with_payload_copy(StartAt::Earliest, |_| None);
+    let config = GroupConfig::without_clone(StartAt::Earliest);
     let group = topic.group("billing", config)?;
     let (mut consumer, subscription) = (group.consumer("m")?, group.subscribe("n", |_| Ok(()))?);
     producer.publish_batch(&mut vec![Opaque, Opaque])?;

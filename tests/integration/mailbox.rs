@@ -5,6 +5,7 @@ use std::sync::{Barrier, mpsc};
 use std::thread;
 
 use ringlog::Overflow::{self, Block, DropNewest, DropOldest};
+use ringlog::PublishErrorKind::{Closed, Full};
 use ringlog::config::mailbox;
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler, Simulator};
 use ringlog::{Broker, Error, Failure, GroupConfig, PublishError, Record, RetryPolicy};
@@ -224,10 +225,9 @@ fn publish_that_times_out_takes_no_offset_and_stops_no_other_publisher() {
             assert!(
                 matches!(
                     error,
-                    PublishError::Full {
+                    PublishError {
                         value: 9,
-                        capacity: 1,
-                        ..
+                        kind: Full { capacity: 1, .. }
                     }
                 ),
                 "{error}"
@@ -306,7 +306,10 @@ fn close_fails_a_blocked_publish_and_delivers_the_accepted_records() {
             let closer = scope.spawn(|| broker.close());
             assert!(matches!(
                 publisher.join().unwrap(),
-                Err(PublishError::Closed { value: 3, .. })
+                Err(PublishError {
+                    value: 3,
+                    kind: Closed { .. }
+                })
             ));
             stuck.handler.release();
             assert!(closer.join().unwrap().is_drained());
@@ -532,7 +535,10 @@ fn preset_topic_has_one_partition_and_only_the_publisher_limits_its_wait() -> Te
         let deadline = simulator.now().saturating_add(secs(3600));
         assert!(matches!(
             topic.publish_timeout(1, secs(3600)),
-            Err(PublishError::Full { .. })
+            Err(PublishError {
+                kind: Full { .. },
+                ..
+            })
         ));
         assert_eq!(simulator.now(), deadline);
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use metrics::atomics::AtomicU64;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use ringlog::PublishErrorKind::Closed;
 use ringlog::metrics::Reporter;
 use ringlog::testing::Simulator;
 use ringlog::{
@@ -416,7 +417,13 @@ fn labels_separate_brokers_and_reporters_keep_none_open() -> TestResult {
     registry.scrape(&reporters[1]);
 
     drop(first);
-    assert!(matches!(topic.publish(2), Err(PublishError::Closed { .. })));
+    assert!(matches!(
+        topic.publish(2),
+        Err(PublishError {
+            kind: Closed { .. },
+            ..
+        })
+    ));
     registry.expect(
         &reporters[0],
         &[("published_total a t 0", 1), ("published_total b t 0", 2)],

@@ -105,13 +105,16 @@ fn store_error_is_reported_and_affects_nothing_else() -> TestResult {
     store.fail_next_call();
     assert!(matches!(
         groups[0].seek(0, StartAt::Committed),
-        Err(Error::Store(_))
+        Err(Error::OffsetStore(_))
     ));
     for group in groups {
         assert_eq!(consume(&mut group.consumer("m")?), [1, 2]);
     }
     store.fail_next_call();
-    assert!(matches!(broker.close().store_errors[..], [Error::Store(_)]));
+    assert!(matches!(
+        broker.close().store_errors[..],
+        [Error::OffsetStore(_)]
+    ));
     assert_eq!((store.offset("a"), store.offset("b")), (0, 3));
     Ok(())
 }

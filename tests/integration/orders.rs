@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Barrier, Mutex, OnceLock, mpsc};
 
+use ringlog::PublishErrorKind::Full;
 use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy};
 use ringlog::stats::DeliveryState;
 use ringlog::testing::Simulator;
@@ -302,7 +303,10 @@ fn publishers_wait_once_the_ring_is_full_after_a_failing_record() {
         assert_eq!(group.stats().counters.acked, f.capacity - 1);
         assert!(matches!(
             topic.try_publish(1),
-            Err(PublishError::Full { .. })
+            Err(PublishError {
+                kind: Full { .. },
+                ..
+            })
         ));
         f.advance(1);
         (0..f.capacity).try_for_each(|_| topic.try_publish(1).map(drop))?;

@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use ringlog::Overflow::{self, Block, DropNewest, DropOldest};
+use ringlog::PublishErrorKind::Full;
 use ringlog::config::MemberConfig;
 use ringlog::config::RetentionPolicy::{Backlog, Recent, Unacked};
 use ringlog::stats::DeliveryState;
@@ -245,7 +246,7 @@ fn topic_capacity_still_limits_the_unacknowledged_records_of_a_blocking_group() 
             receipts.push(consumer.try_recv(1)?.detach());
         }
         let error = c.log.try_publish(0).unwrap_err();
-        assert!(matches!(error, PublishError::Full { capacity, .. } if capacity == c.capacity));
+        assert!(matches!(error.kind, Full { capacity, .. } if capacity == c.capacity));
         receipts.remove(0).ack()?;
         assert_eq!(c.log.fill(), 1);
         Ok(())
@@ -272,7 +273,10 @@ fn batch_larger_than_a_blocking_group_is_published_in_parts() {
         let mut values = Vec::from_iter(0..20);
         assert!(matches!(
             c.log.publish_batch(&mut values),
-            Err(PublishError::Full { .. })
+            Err(PublishError {
+                kind: Full { .. },
+                ..
+            })
         ));
         assert_eq!(values, Vec::from_iter(c.n..20));
         group.subscribe("m", |_| Ok(()))?;
@@ -486,7 +490,10 @@ fn capacity_applies_to_each_partition() -> TestResult {
     topic.publish_to(0, 0)?;
     assert!(matches!(
         topic.publish_to(0, 0),
-        Err(PublishError::Full { partition: 0, .. })
+        Err(PublishError {
+            kind: Full { partition: 0, .. },
+            ..
+        })
     ));
     topic.publish_to(1, 0)?;
     Ok(())
@@ -697,7 +704,7 @@ fn invalid_overflow_settings_are_refused_and_create_no_group() -> TestResult {
             .group("g", GroupConfig::earliest().overflow(DropNewest(1)))
             .err()
     ));
-    let without_clone = GroupConfig::with_payload_copy(StartAt::Latest, |_| None);
+    let without_clone = GroupConfig::without_clone(StartAt::Latest);
     assert!(is_invalid(
         topic
             .group("g", without_clone.overflow(DropNewest(1)))

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::Full;
 use ringlog::config::BrokerConfig;
 use ringlog::executor::Pool;
 use ringlog::testing::SimulatedDisk;
@@ -126,7 +127,13 @@ fn blocking_calls_that_stop_the_time_still_time_out() {
 
         // Tokio does not skip ahead while a blocking task runs either.
         let result = spawn_blocking(move || topic.publish(1)).await.unwrap();
-        assert!(matches!(result, Err(PublishError::Full { .. })));
+        assert!(matches!(
+            result,
+            Err(PublishError {
+                kind: Full { .. },
+                ..
+            })
+        ));
         Ok(())
     });
 }

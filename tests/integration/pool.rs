@@ -8,6 +8,7 @@ use std::sync::{Arc, Barrier, Mutex};
 use std::time::{Duration, Instant};
 use std::{io, panic, thread};
 
+use ringlog::PublishErrorKind::{Full, WouldDeadlock};
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy, mailbox};
 use ringlog::executor::Pool;
 use ringlog::testing::RecordingHandler;
@@ -696,7 +697,13 @@ mod blocking_calls {
         }
         input.publish(0)?;
         for _ in 0..3 {
-            assert!(matches!(next(&results), Err(PublishError::Full { .. })));
+            assert!(matches!(
+                next(&results),
+                Err(PublishError {
+                    kind: Full { .. },
+                    ..
+                })
+            ));
         }
         for _ in 0..2 {
             consumer.recv_timeout(1, WATCHDOG)?.ack()?;
@@ -736,7 +743,14 @@ mod blocking_calls {
         events.publish(0)?;
         assert!(matches!(
             next(&results),
-            [Ok(_), Ok(_), Err(PublishError::WouldDeadlock { .. })]
+            [
+                Ok(_),
+                Ok(_),
+                Err(PublishError {
+                    kind: WouldDeadlock { .. },
+                    ..
+                })
+            ]
         ));
         Ok(())
     }

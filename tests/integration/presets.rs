@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::{fmt, mem};
 
+use ringlog::PublishErrorKind::Full;
 use ringlog::config::{MemberConfig, handbook, lease};
 use ringlog::message::Message;
 use ringlog::stats::BrokerState;
@@ -204,7 +205,10 @@ fn handbook_full_partition_blocks_until_a_group_reads() -> TestResult {
     topic.publish_batch(&mut vec![1, 2])?;
     assert!(matches!(
         topic.publish(3),
-        Err(PublishError::Full { value: 3, .. })
+        Err(PublishError {
+            value: 3,
+            kind: Full { .. }
+        })
     ));
     assert_eq!(simulator.now().as_nanos(), 20_000_000);
 
@@ -261,7 +265,10 @@ fn lease_two_groups_step_by_step() -> TestResult {
     let result = topic.publish_timeout(("user-a", "o-5"), millis(0));
     assert!(matches!(
         result,
-        Err(PublishError::Full { partition: 1, .. })
+        Err(PublishError {
+            kind: Full { partition: 1, .. },
+            ..
+        })
     ));
     assert_eq!(state(), full);
 

@@ -2,6 +2,7 @@
 
 use std::task::Poll;
 
+use ringlog::PublishErrorKind::PartitionNotFound;
 use ringlog::config::{BrokerConfig, RoundRobin};
 use ringlog::testing::Simulator;
 use ringlog::{Broker, Consumer, Error, GroupConfig, Order, PublishError, TopicConfig};
@@ -186,9 +187,9 @@ fn unknown_level_returns_value() -> TestResult {
     for result in [topic.publish(2000), producer.publish(2000)] {
         assert_eq!(
             result,
-            Err(PublishError::PartitionNotFound {
+            Err(PublishError {
                 value: 2000,
-                partition: 2
+                kind: PartitionNotFound { partition: 2 }
             })
         );
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::{Cancelled, Closed, Full, PartitionNotFound, SingleProducer};
 use ringlog::config::{handbook, lease};
 use ringlog::testing::{RecordingHandler, Simulator};
 use ringlog::time::Timestamp;
@@ -45,7 +46,13 @@ fn full_partition_waits_for_the_shorter_of_both_timeouts() -> TestResult {
             error.to_string(),
             format!("orders/0 is full (capacity 2){after} {reason}")
         );
-        assert!(matches!(error, PublishError::Full { value: 2, .. }));
+        assert!(matches!(
+            error,
+            PublishError {
+                value: 2,
+                kind: Full { .. }
+            }
+        ));
         let log = &topic.stats().partitions[0];
         assert_eq!(
             (log.end, log.rejected, log.dropped, log.peak_backlog),
@@ -83,7 +90,10 @@ fn failed_batch_keeps_the_values_that_were_not_published() {
         let mut values = Vec::from_iter(0..=f.capacity);
         assert!(matches!(
             topic.publish_batch(&mut values),
-            Err(PublishError::Full { .. })
+            Err(PublishError {
+                kind: Full { .. },
+                ..
+            })
         ));
         assert_eq!(values, [f.capacity]);
         topic.find_group("g")?.resume();
@@ -117,12 +127,18 @@ fn every_producer_method_publishes_in_order() -> TestResult {
             producer.publish_batch(&mut (5..2000).collect())?;
             assert_eq!(
                 topic.publish(9),
-                Err(PublishError::SingleProducer { value: 9 })
+                Err(PublishError {
+                    value: 9,
+                    kind: SingleProducer
+                })
             );
             assert!(simulator.broker().close().is_drained());
             assert!(matches!(
                 producer.publish(9),
-                Err(PublishError::Closed { value: 9, .. })
+                Err(PublishError {
+                    value: 9,
+                    kind: Closed { .. }
+                })
             ));
             assert_eq!(recorder.payloads(), Vec::from_iter(0..2000));
         }
@@ -138,16 +154,19 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
     let mut values = vec![1];
     assert_eq!(
         topic.publish_batch(&mut values),
-        Err(PublishError::SingleProducer { value: () })
+        Err(PublishError {
+            value: (),
+            kind: SingleProducer
+        })
     );
     assert_eq!(values, [1]);
 
     let result = producer.publish_in_place(1, |_| unreachable!());
     assert_eq!(
         result,
-        Err(PublishError::PartitionNotFound {
+        Err(PublishError {
             value: (),
-            partition: 1
+            kind: PartitionNotFound { partition: 1 }
         })
     );
 
@@ -155,7 +174,10 @@ fn single_producer_topic_refuses_batches_of_others_and_invalid_publishes_in_plac
     let result = producer.publish_in_place(0, |_| unreachable!());
     assert!(matches!(
         result,
-        Err(PublishError::Closed { value: (), .. })
+        Err(PublishError {
+            value: (),
+            kind: Closed { .. }
+        })
     ));
     Ok(())
 }
@@ -194,13 +216,25 @@ fn cancelled_token_fails_only_a_publish_that_would_wait() -> TestResult {
     producer.publish(0)?;
     assert!(matches!(
         cancellable.publish(1),
-        Err(PublishError::Cancelled { value: 1, .. })
+        Err(PublishError {
+            value: 1,
+            kind: Cancelled { .. }
+        })
     ));
     assert!(matches!(
         producer.publish(1),
-        Err(PublishError::Cancelled { value: 1, .. })
+        Err(PublishError {
+            value: 1,
+            kind: Cancelled { .. }
+        })
     ));
-    assert!(matches!(topic.publish(1), Err(PublishError::Full { .. })));
+    assert!(matches!(
+        topic.publish(1),
+        Err(PublishError {
+            kind: Full { .. },
+            ..
+        })
+    ));
     Ok(())
 }
 

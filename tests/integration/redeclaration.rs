@@ -26,7 +26,7 @@ fn comparable_settings() -> Vec<(&'static str, GroupConfig<u64>)> {
         ("after", plain().after(["upstream"])),
         (
             "with_payload_copy",
-            GroupConfig::with_payload_copy(StartAt::Latest, |_| None),
+            GroupConfig::without_clone(StartAt::Latest),
         ),
     ]
 }

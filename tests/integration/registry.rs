@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::Closed;
 use ringlog::config::{BrokerConfig, MemberConfig, handbook, lease};
 use ringlog::message::IdGenerator;
 use ringlog::stats::BrokerState;
@@ -149,7 +150,10 @@ fn deleting_a_topic_closes_its_handles_and_frees_its_name() {
         ));
         assert!(matches!(
             old.publish(1),
-            Err(PublishError::Closed { value: 1, .. })
+            Err(PublishError {
+                value: 1,
+                kind: Closed { .. }
+            })
         ));
         assert_eq!(f.topic(TopicConfig::new()).publish(2)?, at(0, 0));
         f.run();
@@ -175,7 +179,10 @@ fn deleting_a_topic_fails_a_blocked_publisher_and_refuses_groups_and_members() {
         // Deleting the group frees capacity, which the publisher must not use.
         assert!(matches!(
             publisher.join().unwrap(),
-            Err(PublishError::Closed { value: 1, .. })
+            Err(PublishError {
+                value: 1,
+                kind: Closed { .. }
+            })
         ));
         assert!(matches!(
             topic.group("h", GroupConfig::earliest()),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::{Closed, Full};
 use ringlog::config::{BrokerConfig, RetentionPolicy, handbook, lease};
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
@@ -28,8 +29,11 @@ fn backlog_retention_keeps_everything_for_a_late_group() {
         f.publish(&topic, 0..f.capacity);
         assert!(matches!(
             topic.try_publish(0),
-            Err(PublishError::Full {
-                gating_group: None,
+            Err(PublishError {
+                kind: Full {
+                    gating_group: None,
+                    ..
+                },
                 ..
             })
         ));
@@ -179,7 +183,10 @@ fn publish_trims_expired_records_before_it_checks_for_capacity() -> TestResult {
     simulator.broker().close();
     assert!(matches!(
         topic.try_publish(2),
-        Err(PublishError::Closed { value: 2, .. })
+        Err(PublishError {
+            value: 2,
+            kind: Closed { .. }
+        })
     ));
     Ok(())
 }
@@ -529,7 +536,10 @@ fn try_publish_replaces_the_settled_records_behind_an_expired_one_of_an_idle_gro
         oldest.release()?;
         assert!(matches!(
             topic.try_publish(6),
-            Err(PublishError::Full { .. })
+            Err(PublishError {
+                kind: Full { .. },
+                ..
+            })
         ));
 
         simulator.advance(secs(6));
@@ -566,7 +576,10 @@ fn seek_back_protects_the_settled_records_behind_an_expired_one_again() -> TestR
 
     assert!(matches!(
         topic.try_publish(3),
-        Err(PublishError::Full { .. })
+        Err(PublishError {
+            kind: Full { .. },
+            ..
+        })
     ));
     assert_eq!(consume(&mut consumer), [1, 2]);
     Ok(())
@@ -589,7 +602,10 @@ fn expired_record_uses_none_of_the_capacity_of_an_idle_group() -> TestResult {
     topic.publish_batch(&mut vec![0, 0, 2])?;
     assert!(matches!(
         topic.try_publish(3),
-        Err(PublishError::Full { .. })
+        Err(PublishError {
+            kind: Full { .. },
+            ..
+        })
     ));
     simulator.advance(secs(6));
     assert_eq!(topic.try_publish(3)?, at(0, 4));

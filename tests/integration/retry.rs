@@ -4,6 +4,7 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock};
 
+use ringlog::PublishErrorKind::{Full, SingleProducer};
 use ringlog::config::handbook;
 use ringlog::testing::Simulator;
 use ringlog::{
@@ -298,8 +299,11 @@ fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
     let mut other = topic.group("other", GroupConfig::latest())?.consumer("m")?;
     let mut dead_letters = group.take_dead_letters()?;
     assert!(matches!(
-        topic.redrive(&mut dead_letters),
-        Err(PublishError::Full { .. })
+        topic.republish(&mut dead_letters),
+        Err(PublishError {
+            kind: Full { .. },
+            ..
+        })
     ));
     assert!(
         dead_letters
@@ -371,8 +375,11 @@ fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> Test
     let mut dead_letters = group.take_dead_letters()?;
     let (single, _producer) = broker.create_single_producer("single", TopicConfig::new())?;
     assert_eq!(
-        single.redrive(&mut dead_letters),
-        Err(PublishError::SingleProducer { value: () })
+        single.republish(&mut dead_letters),
+        Err(PublishError {
+            value: (),
+            kind: SingleProducer
+        })
     );
     assert_eq!(dead_letters.len(), 4);
 
@@ -384,7 +391,7 @@ fn topic_redrive_that_fails_or_panics_keeps_the_remaining_dead_letters() -> Test
         }
     };
     let keyed = broker.create_topic("keyed", TopicConfig::new().partitions(2).key_with(key))?;
-    assert!(catch_unwind(AssertUnwindSafe(|| keyed.redrive(&mut dead_letters))).is_err());
+    assert!(catch_unwind(AssertUnwindSafe(|| keyed.republish(&mut dead_letters))).is_err());
     assert!(
         dead_letters
             .iter()

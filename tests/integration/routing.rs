@@ -1,9 +1,10 @@
 //! Choosing the partition of a record.
 
+use ringlog::PublishErrorKind::PartitionNotFound;
 use ringlog::config::{
     Crc32, JavaString, MemberConfig, Partitioner, RoundRobin, Sticky, handbook, lease,
 };
-use ringlog::{Broker, GroupConfig, PublishError, Topic, TopicConfig};
+use ringlog::{Broker, GroupConfig, Topic, TopicConfig};
 
 use crate::support::*;
 
@@ -107,10 +108,7 @@ fn sticky_partitioner_moves_on_after_16_records() {
 fn unknown_partition_returns_the_value() {
     let (_broker, topic) = keyed_topic(TopicConfig::new(), 2);
     let error = topic.publish_to(2, Some("alice")).unwrap_err();
-    assert!(matches!(
-        error,
-        PublishError::PartitionNotFound { partition: 2, .. }
-    ));
+    assert!(matches!(error.kind, PartitionNotFound { partition: 2, .. }));
     assert_eq!(error.into_value(), Some("alice"));
 }
 

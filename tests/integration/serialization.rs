@@ -86,7 +86,9 @@ fn close_report_has_errors_as_messages() -> TestResult {
     let mut report = simulator.broker().close();
     report
         .store_errors
-        .push(Error::Store(Arc::new(std::io::Error::other("disk full"))));
+        .push(Error::OffsetStore(Arc::new(std::io::Error::other(
+            "disk full",
+        ))));
 
     let expected = json!({
         "groups": [group.stats()], "dropped": [["t", 2]], "delayed": [], "running_members": [],

@@ -5,6 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::task::Poll;
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::{Full, WouldDeadlock};
 use ringlog::config::{MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::stats::PartitionStatus;
 use ringlog::store::MemoryOffsetStore;
@@ -233,7 +234,10 @@ fn paused_upstream_group_is_named_when_the_topic_is_full() -> TestResult {
         (vec![], vec![])
     );
     let gating_group = || match topic.try_publish(1) {
-        Err(PublishError::Full { gating_group, .. }) => gating_group.unwrap(),
+        Err(PublishError {
+            kind: Full { gating_group, .. },
+            ..
+        }) => gating_group.unwrap(),
         other => panic!("{other:?}"),
     };
     assert_eq!(&*gating_group(), "z");
@@ -424,7 +428,10 @@ fn conflating_stage_frees_its_capacity_when_its_upstream_group_commits() {
         f.publish(&topic, 0..2);
         assert!(matches!(
             topic.try_publish(2),
-            Err(PublishError::Full { .. })
+            Err(PublishError {
+                kind: Full { .. },
+                ..
+            })
         ));
         f.join(&first, "m");
         f.publish(&topic, 2..10);
@@ -467,7 +474,11 @@ fn full_stage_reports_that_it_waits_for_upstream() -> TestResult {
     let mut stage = topic.consumer(after(["first"]).overflow(Overflow::Block(1)))?;
     topic.publish(0)?;
     assert_eq!(stage.try_recv(1).unwrap_err(), RecvError::Empty);
-    let Err(PublishError::Full { reason, .. }) = topic.try_publish(1) else {
+    let Err(PublishError {
+        kind: Full { reason, .. },
+        ..
+    }) = topic.try_publish(1)
+    else {
         panic!("not full")
     };
     assert_eq!(reason, Some(PartitionStatus::WaitingForUpstream));
@@ -566,7 +577,7 @@ fn stress_diamond_sees_the_writes_of_its_upstream_stages() -> TestResult {
             ("join", 4, vec!["left", "right"]),
         ];
         for (name, bit, upstream) in stages {
-            let config = GroupConfig::with_payload_copy(StartAt::Earliest, |_| None);
+            let config = GroupConfig::without_clone(StartAt::Earliest);
             let group = topic.group(name, config.order(order).after(upstream))?;
             for member in ["a", "b"] {
                 let violations = violations.clone();
@@ -675,7 +686,16 @@ fn handler_that_fills_the_capacity_of_a_later_stage_would_deadlock() -> TestResu
     simulator.run_until_idle();
     let results = results.try_recv().unwrap();
     assert!(
-        matches!(results, [Ok(_), Err(PublishError::WouldDeadlock { .. })]),
+        matches!(
+            results,
+            [
+                Ok(_),
+                Err(PublishError {
+                    kind: WouldDeadlock { .. },
+                    ..
+                })
+            ]
+        ),
         "{results:?}"
     );
     Ok(())

@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::{Closed, Full};
 use ringlog::config::{BrokerConfig, RetentionPolicy};
 use ringlog::stats::BrokerState;
 use ringlog::testing::{RecordingHandler, Simulator};
@@ -126,7 +127,10 @@ fn output_outwaits_the_block_limit_of_its_topic() -> TestResult {
     output.publish(0)?;
     assert!(matches!(
         output.try_publish(1),
-        Err(PublishError::Full { .. })
+        Err(PublishError {
+            kind: Full { .. },
+            ..
+        })
     ));
     output.publish(1)?;
     assert_eq!(simulator.now().as_nanos(), 3_500_000_000);
@@ -203,7 +207,13 @@ fn close_drains_a_pull_pipeline_to_its_end() {
         thread::scope(|scope| {
             let close = scope.spawn(|| broker.close_timeout(Duration::MAX));
             wait_until(|| broker.state() == BrokerState::Draining);
-            assert!(matches!(sink.publish(0), Err(PublishError::Closed { .. })));
+            assert!(matches!(
+                sink.publish(0),
+                Err(PublishError {
+                    kind: Closed { .. },
+                    ..
+                })
+            ));
             while let Ok(batch) = consumer.recv(7) {
                 output
                     .publish_batch(&mut batch.iter().map(|record| *record).collect())
@@ -215,7 +225,10 @@ fn close_drains_a_pull_pipeline_to_its_end() {
         assert_eq!(recorder.payloads(), Vec::from_iter(0..100));
         assert!(matches!(
             output.publish(0),
-            Err(PublishError::Closed { .. })
+            Err(PublishError {
+                kind: Closed { .. },
+                ..
+            })
         ));
         Ok(())
     });

@@ -9,13 +9,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use ringlog::PublishErrorKind::Full;
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::stats::CloseReport;
 use ringlog::testing::Simulator;
 use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Position, PublishError, Record,
-    Subscription, Topic, TopicConfig,
+    Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Position, Record, Subscription,
+    Topic, TopicConfig,
 };
 use tokio::runtime::{Builder, Runtime};
 
@@ -432,7 +433,7 @@ impl Fixture {
         for value in values {
             let deadline = self.simulator.now().saturating_add(secs(1));
             while let Err(error) = topic.try_publish(value) {
-                assert!(matches!(error, PublishError::Full { .. }), "{error}");
+                assert!(matches!(error.kind, Full { .. }), "{error}");
                 assert!(self.simulator.now() < deadline, "{error}");
                 self.advance(1);
             }

@@ -5,6 +5,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Barrier};
 use std::thread;
 
+use ringlog::PublishErrorKind::{Cancelled, Closed};
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy, handbook, lease};
 use ringlog::stats::BrokerState;
 use ringlog::testing::RecordingHandler;
@@ -177,7 +178,10 @@ fn cancellation_interrupts_a_parked_publisher_and_consumer() -> TestResult {
     wait_until(|| publisher.is_finished() && receiver.is_finished());
     assert!(matches!(
         publisher.join().unwrap(),
-        Err(PublishError::Cancelled { value: 1, .. })
+        Err(PublishError {
+            value: 1,
+            kind: Cancelled { .. }
+        })
     ));
     assert_eq!(receiver.join().unwrap(), RecvError::Cancelled);
     Ok(())
@@ -195,7 +199,10 @@ fn close_fails_a_parked_publisher_without_appending() -> TestResult {
     wait_until(|| publisher.is_finished());
     assert!(matches!(
         publisher.join().unwrap(),
-        Err(PublishError::Closed { value: 1, .. })
+        Err(PublishError {
+            value: 1,
+            kind: Closed { .. }
+        })
     ));
     assert_eq!(broker.stats().topics[0].partitions[0].end, 1);
     Ok(())
@@ -214,7 +221,10 @@ fn draining_broker_refuses_publishes_and_finishes_its_backlog() -> TestResult {
         wait_until(|| broker.state() == BrokerState::Draining);
         assert!(matches!(
             topic.publish(2),
-            Err(PublishError::Closed { value: 2, .. })
+            Err(PublishError {
+                value: 2,
+                kind: Closed { .. }
+            })
         ));
         drop(release);
         assert!(closer.join().unwrap().is_drained());

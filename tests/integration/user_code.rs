@@ -8,6 +8,7 @@ use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 use std::{error, fmt};
 
+use ringlog::PublishErrorKind::{Closed, PartitionNotFound};
 use ringlog::config::{BrokerConfig, Partitioner, RetentionPolicy};
 use ringlog::stats::BrokerState;
 use ringlog::store::{OffsetKey, OffsetStore, StoreError, StoredOffset};
@@ -288,9 +289,9 @@ fn partitioner_that_returns_an_unknown_partition_fails_the_publish() -> TestResu
         Broker::new(),
         TopicConfig::new().partitions(2).partitioner(OutOfRange),
     );
-    let expected = Err(PublishError::PartitionNotFound {
+    let expected = Err(PublishError {
         value: 7,
-        partition: 2,
+        kind: PartitionNotFound { partition: 2 },
     });
     assert_eq!(
         broker.create_topic("multi", config.clone())?.publish(7),
@@ -338,7 +339,7 @@ fn panicking_store_is_reported_as_an_error() -> TestResult {
         .create_topic("t", TopicConfig::<u8>::new())?;
     let config = GroupConfig::earliest().offset_store(panicking());
     let result = topic.group("g", config.clone().start(StartAt::Committed));
-    assert!(matches!(result, Err(Error::Store(_))) && topic.group_names().is_empty());
+    assert!(matches!(result, Err(Error::OffsetStore(_))) && topic.group_names().is_empty());
     assert_eq!(
         topic
             .group("g", config)?
@@ -349,7 +350,7 @@ fn panicking_store_is_reported_as_an_error() -> TestResult {
     );
     assert!(matches!(
         simulator.broker().close().store_errors[..],
-        [Error::Store(_)]
+        [Error::OffsetStore(_)]
     ));
     Ok(())
 }
@@ -570,7 +571,10 @@ fn destructor_of_a_handler_can_drain_close_or_drop_the_broker() {
 
             assert!(matches!(
                 topic.publish(1),
-                Err(PublishError::Closed { value: 1, .. })
+                Err(PublishError {
+                    value: 1,
+                    kind: Closed { .. }
+                })
             ));
         }
         Ok(())

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::{Cancelled, Closed};
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::time::ManualClock;
 use ringlog::{
@@ -93,7 +94,13 @@ fn every_way_to_pass_a_record_wakes_a_publisher_a_drain_and_a_close() -> TestRes
         let result = full.wake(move || topic.publish(1), event);
         match name {
             "delete the topic" => {
-                assert!(matches!(result, Err(PublishError::Closed { value: 1, .. })));
+                assert!(matches!(
+                    result,
+                    Err(PublishError {
+                        value: 1,
+                        kind: Closed { .. }
+                    })
+                ));
             }
             _ => assert_eq!(result, Ok(at(0, 1)), "{name}"),
         }
@@ -186,7 +193,7 @@ fn publisher_that_gives_up_leaves_the_capacity_to_the_other() -> TestResult {
         };
         assert_eq!(full.wake(move || patient.publish(2), event), Ok(at(0, 1)));
         let error = impatient.join().unwrap().unwrap_err();
-        assert_eq!(matches!(error, PublishError::Cancelled { .. }), cancel);
+        assert_eq!(matches!(error.kind, Cancelled { .. }), cancel);
         assert_eq!(
             (error.into_value(), consume(full.consumer.as_mut().unwrap())),
             (1, vec![2])

@@ -7,6 +7,7 @@ use std::sync::mpsc;
 
 use futures::StreamExt;
 use futures::future::try_join_all;
+use ringlog::PublishErrorKind::{Closed, Full, PartitionNotFound};
 use ringlog::config::Crc32;
 use ringlog::durable::StorageConfig;
 use ringlog::jetstream::{RemoteGroup, RemoteTopic};
@@ -935,7 +936,7 @@ async fn publish_errors_return_value(fixture: &Fixture) -> TestResult {
     let topic = fixture.topic("t", keyed(2)).await?;
     let error = either!(&topic, topic => topic.publish_to(2, event(1)).unwrap_err());
     assert!(
-        matches!(error, PublishError::PartitionNotFound { partition: 2, .. }),
+        matches!(error.kind, PartitionNotFound { partition: 2, .. }),
         "{error}"
     );
     assert_eq!(error.into_value(), event(1));
@@ -948,7 +949,7 @@ async fn publish_errors_return_value(fixture: &Fixture) -> TestResult {
         topic.publish_async(event(2)).await.unwrap_err(),
     ]) {
         assert!(
-            matches!(error, PublishError::Closed { value, .. } if value == event(2)),
+            matches!(error, PublishError { value, kind: Closed { .. } } if value == event(2)),
             "{error}"
         );
     }
@@ -1007,7 +1008,7 @@ async fn slow_group_blocks_only_memory_topic(fixture: &Fixture) -> TestResult {
     if fixture.backend == Backend::Memory {
         let error = either!(&topic, topic => topic.try_publish(event(2)).unwrap_err());
         assert!(
-            matches!(error, PublishError::Full { value, .. } if value == event(2)),
+            matches!(error, PublishError { value, kind: Full { .. } } if value == event(2)),
             "{error}"
         );
     } else {

@@ -4,6 +4,7 @@ use std::fmt::Debug;
 
 use async_nats::ConnectOptions;
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
+use ringlog::PublishErrorKind::{Storage, TooLarge};
 use ringlog::config::MemberConfig;
 use ringlog::durable::{Codec, CodecError, RawBytes};
 use ringlog::stats::PartitionStatus;
@@ -196,11 +197,11 @@ fn oversized_record_is_returned() {
         let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
         let topic = broker.remote_topic("t", config).await?;
         // The server's limit includes the headers, so this record is too large.
-        let Err(PublishError::TooLarge {
+        let Err(PublishError {
             value,
-            weight,
-            max_bytes,
-            ..
+            kind: TooLarge {
+                weight, max_bytes, ..
+            },
         }) = topic.publish(vec![7; 4096])
         else {
             panic!("the record was not rejected as too large");
@@ -243,7 +244,11 @@ fn unencodable_record_is_returned() {
             .remote_topic("t", keyed(1).capacity(1).durable_with(EvenOnly))
             .await?;
         for id in [1, 3] {
-            let Err(PublishError::Storage { value, error }) = topic.publish(event(id)) else {
+            let Err(PublishError {
+                value,
+                kind: Storage { error },
+            }) = topic.publish(event(id))
+            else {
                 panic!("the record was not rejected");
             };
             assert_eq!((value, error.kind()), (event(id), Kind::Encode));

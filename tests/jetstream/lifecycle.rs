@@ -1,5 +1,6 @@
 //! Remote topics beside local ones, on a current-thread runtime, and after a group is deleted.
 
+use ringlog::PublishErrorKind::Full;
 use ringlog::stats::PartitionStatus;
 use ringlog::{Broker, Error, Failure, GroupConfig, PublishError, TopicConfig};
 
@@ -56,7 +57,10 @@ async fn blocking_publish_does_not_wait_on_the_only_runtime_thread() -> TestResu
     let broker = connect(&server.url(), settings("a")).await?;
     let topic = open(&broker, keyed(1).capacity(1)).await?;
     topic.publish(event(0))?;
-    let Err(PublishError::Full { timeout, .. }) = topic.publish_timeout(event(1), millis(50))
+    let Err(PublishError {
+        kind: Full { timeout, .. },
+        ..
+    }) = topic.publish_timeout(event(1), millis(50))
     else {
         panic!("the runtime cannot have sent the first record");
     };

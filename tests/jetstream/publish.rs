@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use async_nats::Client;
 use futures::{FutureExt, StreamExt};
+use ringlog::PublishErrorKind::{Closed, Full};
 use ringlog::jetstream::RemoteTopic;
 use ringlog::{Broker, Error, PublishError, StorageErrorKind, TopicConfig};
 
@@ -220,7 +221,9 @@ fn unreachable_server_fills_capacity() {
             topic.publish_timeout(event(4), millis(1)).unwrap_err(),
             topic.publish_async(event(4)).await.unwrap_err(),
         ] {
-            assert!(matches!(error, PublishError::Full { value, .. } if value == event(4)));
+            assert!(
+                matches!(error, PublishError { value, kind: Full { .. } } if value == event(4))
+            );
         }
         let errors = || fixture.broker.storage_errors();
         wait_until("the failure is reported", async || !errors().is_empty()).await;
@@ -252,7 +255,7 @@ fn close_wakes_blocked_publisher_and_returns_unconfirmed() {
 
         let report = fixture.broker.close_timeout_async(millis(100)).await;
         assert!(
-            matches!(blocked.await, Err(PublishError::Closed { value, .. }) if value == event(3))
+            matches!(blocked.await, Err(PublishError { value, kind: Closed { .. } }) if value == event(3))
         );
         assert!(!report.store_errors.is_empty(), "{report}");
         assert!(matches!(confirmation.await, Err(Error::Closed)));

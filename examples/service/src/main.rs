@@ -26,7 +26,7 @@ use ringlog::config::BrokerConfig;
 use ringlog::future::OwnedRecord;
 use ringlog::metrics::Reporter;
 use ringlog::{
-    Broker, Consumer, Failure, GroupConfig, PublishError, RetryPolicy, Topic, TopicConfig,
+    Broker, Consumer, Failure, GroupConfig, PublishErrorKind, RetryPolicy, Topic, TopicConfig,
 };
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -236,23 +236,22 @@ async fn create_order(State(app): State<Arc<App>>, Json(order): Json<Order>) -> 
         return (StatusCode::UNPROCESSABLE_ENTITY, message).into_response();
     }
     // If the client disconnects during the wait, axum drops this future and nothing is published.
-    match app.orders.publish_async(order).await {
-        Ok(position) => (StatusCode::ACCEPTED, Json(position)).into_response(),
-        Err(error @ PublishError::Full { .. }) => {
+    let error = match app.orders.publish_async(order).await {
+        Ok(position) => return (StatusCode::ACCEPTED, Json(position)).into_response(),
+        Err(error) => error,
+    };
+
+    match error.kind {
+        PublishErrorKind::Full { .. } => {
             let retry_after = [(header::RETRY_AFTER, "1")];
-            (
-                StatusCode::SERVICE_UNAVAILABLE,
-                retry_after,
-                format!("{error}\n"),
-            )
-                .into_response()
+            let message = format!("{error}\n");
+            (StatusCode::SERVICE_UNAVAILABLE, retry_after, message).into_response()
         }
-        Err(PublishError::Closed { .. }) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            "the service is shutting down\n",
-        )
-            .into_response(),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
+        PublishErrorKind::Closed { .. } => {
+            let message = "the service is shutting down\n";
+            (StatusCode::SERVICE_UNAVAILABLE, message).into_response()
+        }
+        _ => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use ringlog::PublishErrorKind::{Cancelled, Closed};
 use ringlog::{CancellationToken, PublishError, StartAt};
 
 use crate::fixture::{Fixture, Producers, capacity, consume};
@@ -172,7 +173,13 @@ fn publisher_against_cancellation() {
         let token = CancellationToken::new();
         let topic = fixture.topic.clone().with_cancellation(token.clone());
         let (result, ()) = race(|| topic.publish(fixture.payload(1)), || token.cancel());
-        matches!(result, Err(PublishError::Cancelled { .. }))
+        matches!(
+            result,
+            Err(PublishError {
+                kind: Cancelled { .. },
+                ..
+            })
+        )
     });
 }
 
@@ -186,6 +193,12 @@ fn publisher_against_topic_deletion() {
             || fixture.publish_timeout(1, Duration::MAX),
             || fixture.broker.delete_topic("topic").unwrap(),
         );
-        matches!(result, Err(PublishError::Closed { .. }))
+        matches!(
+            result,
+            Err(PublishError {
+                kind: Closed { .. },
+                ..
+            })
+        )
     });
 }

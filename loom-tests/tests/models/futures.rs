@@ -13,6 +13,7 @@ use std::time::Duration;
 use Completion::{Ready, Rechecked, Woken};
 use loom::sync::atomic::AtomicBool;
 use loom::sync::atomic::Ordering::{Acquire, Release};
+use ringlog::PublishErrorKind::{Cancelled, Closed};
 use ringlog::executor::Sleep;
 use ringlog::{CancellationToken, Consumer, Group, Order, PublishError, RecvError, StartAt};
 
@@ -268,7 +269,13 @@ fn publish_against_cancellation() {
         let (completion, result) = run_against(&fixture, task, || token.cancel());
         (
             completion,
-            matches!(result, Err(PublishError::Cancelled { .. })),
+            matches!(
+                result,
+                Err(PublishError {
+                    kind: Cancelled { .. },
+                    ..
+                })
+            ),
         )
     });
 }
@@ -295,7 +302,13 @@ fn publish_against_close() {
         let (completion, result) = run_against(&fixture, task, || drop(fixture.broker.close()));
         (
             completion,
-            matches!(result, Err(PublishError::Closed { .. })),
+            matches!(
+                result,
+                Err(PublishError {
+                    kind: Closed { .. },
+                    ..
+                })
+            ),
         )
     });
 }
@@ -422,7 +435,10 @@ fn cancelled_publish_stores_or_returns_its_value() {
         race3(|| task.run(), || token.cancel(), || batch.ack().unwrap());
         let returned = match task.finish(&fixture).1 {
             Ok(_) => None,
-            Err(PublishError::Cancelled { value, .. }) => Some(value.id()),
+            Err(PublishError {
+                value,
+                kind: Cancelled { .. },
+            }) => Some(value.id()),
             Err(error) => panic!("{error}"),
         };
         (returned, consume_all(&mut consumer))

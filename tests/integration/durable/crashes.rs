@@ -12,6 +12,7 @@ use std::{env, thread};
 
 use anyhow::{Context, ensure};
 use fastrand::Rng;
+use ringlog::PublishErrorKind::Storage;
 use ringlog::config::BrokerConfig;
 use ringlog::durable::StorageConfig;
 use ringlog::testing::SimulatedDisk;
@@ -213,7 +214,10 @@ fn publish(
             };
             sequences[partition] += 1;
             let position = match inputs.publish_to(partition as u32, id.value()) {
-                Err(PublishError::Storage { .. }) => return inputs.flush(),
+                Err(PublishError {
+                    kind: Storage { .. },
+                    ..
+                }) => return inputs.flush(),
                 result => result?,
             };
             report(Event::Published(id, position.offset));

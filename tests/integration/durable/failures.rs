@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use ringlog::PublishErrorKind::{DelayNotDurable, Full, Storage};
 use ringlog::config::RetentionPolicy;
 use ringlog::durable::{Codec, CodecError, Postcard};
 use ringlog::stats::PartitionStatus;
@@ -74,7 +75,7 @@ fn write_error_reaches_every_caller_and_damages_nothing() -> TestResult {
 
         // This publisher fills the ring, so the failure must end its wait.
         let error = (3..).find_map(|value| topic.publish(value).err()).unwrap();
-        assert!(matches!(error, PublishError::Storage { error, .. } if error.kind() == kind));
+        assert!(matches!(error.kind, Storage { error, .. } if error.kind() == kind));
         topic.confirm(at(0, 2))?;
         assert_eq!(storage_kind(topic.confirm(at(0, 3))), kind);
         assert_eq!(storage_kind(topic.flush()), kind);
@@ -378,7 +379,10 @@ fn settings_that_would_lose_records_are_rejected() -> TestResult {
     let durable = broker.create_topic("t", config())?;
     assert_eq!(
         durable.publish_after(7, secs(1)),
-        Err(PublishError::DelayNotDurable { value: 7 })
+        Err(PublishError {
+            value: 7,
+            kind: DelayNotDurable
+        })
     );
     assert!(matches!(
         durable.confirm(at(0, 0)),
@@ -518,7 +522,9 @@ fn codec_that_publishes_to_a_full_durable_topic_does_not_wait() -> TestResult {
         .broker()
         .create_topic("audit", config().capacity(1))?;
     let encode = move |value| match audit.publish(value).and_then(|_| audit.publish(value)) {
-        Err(PublishError::Full { .. }) => Ok(()),
+        Err(PublishError {
+            kind: Full { .. }, ..
+        }) => Ok(()),
         other => Err(format!("{other:?}").into()),
     };
     let topic = config().durable_with(Checked(encode, accept));

@@ -1,5 +1,6 @@
 //! Reading beyond the ring, and retention.
 
+use ringlog::PublishErrorKind::Full;
 use ringlog::durable::RawBytes;
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
@@ -115,7 +116,10 @@ fn overflow_policies_apply_to_history() -> TestResult {
     let mut blocking = topic.consumer(GroupConfig::earliest().overflow(Overflow::Block(2)))?;
     assert!(matches!(
         topic.try_publish(20),
-        Err(PublishError::Full { capacity: 2, .. })
+        Err(PublishError {
+            kind: Full { capacity: 2, .. },
+            ..
+        })
     ));
     assert_eq!(consume(&mut blocking), Vec::from_iter(0..20));
     topic.try_publish(20)?;

@@ -24,6 +24,8 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use ringlog::PublishErrorKind;
+use ringlog::PublishErrorKind::Full;
 use ringlog::config::{MemberConfig, RetentionPolicy};
 use ringlog::stats::{GroupStats, PartitionStats};
 use ringlog::testing::Simulator;
@@ -415,14 +417,13 @@ fn refusal(error: impl Into<Error>) -> Refusal {
     match error.into() {
         Error::Closed
         | Error::Recv(RecvError::Closed)
-        | Error::Publish(PublishError::Closed { .. }) => Refusal::Closed,
-        Error::PartitionNotFound(_) | Error::Publish(PublishError::PartitionNotFound { .. }) => {
-            Refusal::NoPartition
-        }
-        Error::Publish(PublishError::Full { .. } | PublishError::DelayQueueFull { .. }) => {
+        | Error::Publish(PublishErrorKind::Closed { .. }) => Refusal::Closed,
+        Error::PartitionNotFound(_)
+        | Error::Publish(PublishErrorKind::PartitionNotFound { .. }) => Refusal::NoPartition,
+        Error::Publish(PublishErrorKind::Full { .. } | PublishErrorKind::DelayQueueFull { .. }) => {
             Refusal::Full
         }
-        Error::Publish(PublishError::TooLarge { .. }) => Refusal::TooLarge,
+        Error::Publish(PublishErrorKind::TooLarge { .. }) => Refusal::TooLarge,
         Error::Recv(RecvError::Empty) => Refusal::Empty,
         Error::InvalidConfig { .. } => Refusal::Invalid,
         Error::OffsetOutOfRange { .. } => Refusal::OutOfRange,
@@ -731,10 +732,14 @@ impl Harness {
             Some(single) => (single.publish_to(to, payload), producer),
             None => (topic.publish_to(to, payload), None),
         };
-        if let Err(PublishError::Full {
-            gating_group,
-            capacity,
-            is_byte_limit,
+        if let Err(PublishError {
+            kind:
+                Full {
+                    gating_group,
+                    capacity,
+                    is_byte_limit,
+                    ..
+                },
             ..
         }) = &actual
         {

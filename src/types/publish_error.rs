@@ -1,0 +1,297 @@
+//! The error of a publish.
+
+use std::error::Error;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::refusal::{self, Backpressure};
+use super::status::PartitionStatus;
+use super::storage::StorageError;
+
+/// An error from publishing: the value that was not published, and the reason.
+///
+/// Calls that publish from a vector or in place have `()` as the value. The former may already have
+/// published earlier values, and leave the others in the vector.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # let broker = Broker::new();
+/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// use ringlog::PublishErrorKind::Full;
+///
+/// match jobs.try_publish(7) {
+///     Ok(position) => println!("published at {position}"),
+///     Err(PublishError { value, kind: Full { .. } }) => println!("shedding job {value}"),
+///     Err(error) => return Err(error.into()),
+/// }
+/// # Ok::<(), Error>(())
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+pub struct PublishError<T> {
+    /// The value that was not published.
+    pub value: T,
+    /// The reason.
+    pub kind: PublishErrorKind,
+}
+
+impl<T> PublishError<T> {
+    /// Returns the value that was not published.
+    pub fn into_value(self) -> T {
+        self.value
+    }
+
+    /// Drops the value, for a call that does not return it.
+    pub(crate) fn without_value(self) -> PublishError<()> {
+        self.kind.with_value(())
+    }
+}
+
+impl<T> fmt::Display for PublishError<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.kind.fmt(f)
+    }
+}
+
+// This omits the value, so that `unwrap` and `?` work for any `T`.
+impl<T> fmt::Debug for PublishError<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("PublishError")
+            .field(&format_args!("{self}"))
+            .finish()
+    }
+}
+
+impl<T> Error for PublishError<T> {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        self.kind.source()
+    }
+}
+
+/// The reason why a publish has failed.
+#[derive(Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PublishErrorKind {
+    /// The partition stayed full for as long as the call could wait. A remote topic is full when
+    /// too many of its records are unconfirmed. The error's message names the group that is
+    /// furthest behind and what that group is waiting for.
+    #[non_exhaustive]
+    Full {
+        /// The topic's name.
+        topic: Arc<str>,
+        /// The partition that is full.
+        partition: u32,
+        /// What the gating group is waiting for. [`Group::diagnose`](crate::Group::diagnose) has
+        /// the details.
+        reason: Option<PartitionStatus>,
+        /// Whether the partition has reached its [byte limit](crate::TopicConfig::max_bytes), and
+        /// not a limit on the number of records.
+        is_byte_limit: bool,
+        /// The limit that was reached: the byte limit, the partition's capacity, or the gating
+        /// group's [own](crate::Overflow::Block).
+        capacity: u64,
+        /// How long the call was allowed to wait.
+        timeout: Duration,
+        /// The group that is furthest behind, or `None` if the topic has no groups or is waiting
+        /// for its storage.
+        gating_group: Option<Arc<str>>,
+        #[doc(hidden)]
+        source: Backpressure,
+    },
+    /// The record alone exceeds the topic's [byte limit](crate::TopicConfig::max_bytes) or the size
+    /// limit of its NATS server, or the weigher panicked.
+    #[non_exhaustive]
+    TooLarge {
+        /// The record's weight, or `u64::MAX` if the weigher panicked.
+        weight: u64,
+        /// The topic's byte limit.
+        max_bytes: u64,
+    },
+    /// The partition stays full until the calling handler or dead-letter hook returns. Either the
+    /// caller's own group fills it, or a group whose handler is waiting for the caller's group in
+    /// turn. One publish in such a cycle fails, and the others continue to wait. None fails if a
+    /// [`max_age`](crate::TopicConfig::max_age) of at most 30 seconds will free the capacity.
+    ///
+    /// To break the cycle, give one of its groups an [overflow policy](crate::Overflow) that drops
+    /// records.
+    ///
+    /// A batch or a receipt can be settled by another thread, so a publish that only those hold up
+    /// never gets this error. It waits for the topic's [time limit](crate::TopicConfig::block).
+    #[non_exhaustive]
+    WouldDeadlock {
+        /// The topic's name.
+        topic: Arc<str>,
+        /// The partition that is full.
+        partition: u32,
+        /// The handler's group.
+        group: Arc<str>,
+    },
+    /// The broker is closing or closed, or the topic has been deleted. An
+    /// [output](crate::Group::output) also returns this when its group stops while it waits.
+    #[non_exhaustive]
+    Closed {
+        #[doc(hidden)]
+        source: refusal::Closed,
+    },
+    /// The partition is full and the handle's token has been cancelled.
+    #[non_exhaustive]
+    Cancelled {
+        #[doc(hidden)]
+        source: Backpressure,
+    },
+    /// The caller, the partitioner or the level function chose a partition that does not exist.
+    PartitionNotFound {
+        /// The partition that was chosen.
+        partition: u32,
+    },
+    /// The topic has as many [delayed](crate::Topic::publish_after) records as it allows.
+    #[non_exhaustive]
+    DelayQueueFull {
+        /// The topic's name.
+        topic: Arc<str>,
+        /// The topic's [`delay_capacity`](crate::TopicConfig::delay_capacity).
+        capacity: u64,
+        #[doc(hidden)]
+        source: Backpressure,
+    },
+    /// The thread that publishes the topic's delayed records could not be started.
+    Spawn,
+    /// The allocator could not supply the memory in which to store the record. A later publish may
+    /// succeed; see [`TopicConfig::capacity`](crate::TopicConfig::capacity).
+    OutOfMemory,
+    /// Only the topic's [`Producer`](crate::Producer) can publish to it.
+    SingleProducer,
+    /// The storage of a durable topic has failed and accepts no more records, or the codec of a
+    /// remote topic cannot encode this value.
+    Storage {
+        /// The first failure.
+        error: StorageError,
+    },
+    /// A durable topic cannot [delay](crate::Topic::publish_after) a record, because a crash would
+    /// lose it.
+    DelayNotDurable,
+}
+
+impl PublishErrorKind {
+    pub(crate) fn with_value<T>(self, value: T) -> PublishError<T> {
+        PublishError { value, kind: self }
+    }
+}
+
+impl fmt::Display for PublishErrorKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Full {
+                topic,
+                partition,
+                capacity,
+                is_byte_limit,
+                timeout,
+                gating_group,
+                reason,
+                ..
+            } => {
+                if *is_byte_limit {
+                    write!(f, "{topic}/{partition} is full (limit {capacity} bytes)")?;
+                } else {
+                    write!(f, "{topic}/{partition} is full (capacity {capacity})")?;
+                }
+
+                if !timeout.is_zero() {
+                    write!(f, " after {timeout:?}")?;
+                }
+
+                match (gating_group, reason) {
+                    (Some(group), Some(reason)) => {
+                        write!(f, " because of group `{group}`: {reason}")
+                    }
+                    (None, Some(reason)) => write!(f, ": {reason}"),
+                    (_, None) => f.write_str(": the topic keeps its backlog and has no groups"),
+                }
+            }
+            Self::TooLarge {
+                weight: u64::MAX, ..
+            } => f.write_str("publish failed: the weigher panicked or returned `u64::MAX`"),
+            Self::TooLarge {
+                weight, max_bytes, ..
+            } => {
+                write!(f, "publish failed: the record weighs {weight} bytes, ")?;
+                write!(f, "and the topic's limit is {max_bytes}")
+            }
+            Self::WouldDeadlock {
+                topic,
+                partition,
+                group,
+                ..
+            } => {
+                write!(f, "publish would deadlock: {topic}/{partition} is full, ")?;
+                write!(
+                    f,
+                    "and stays full until the calling handler of group `{group}` returns"
+                )
+            }
+            Self::DelayQueueFull {
+                topic, capacity, ..
+            } => {
+                write!(
+                    f,
+                    "the delay queue of {topic} is full (capacity {capacity})"
+                )
+            }
+            Self::Spawn => {
+                f.write_str("publish failed: the thread for delayed records could not be started")
+            }
+            Self::OutOfMemory => {
+                f.write_str("publish failed: there is not enough memory to store the record")
+            }
+            Self::Closed { .. } => f.write_str(
+                "publish failed: the broker is closed or dropped, or the topic is deleted",
+            ),
+            Self::Cancelled { .. } => f.write_str("publish was cancelled: the partition is full"),
+            Self::PartitionNotFound { partition } => {
+                write!(f, "publish failed: unknown partition {partition}")
+            }
+            Self::SingleProducer => {
+                f.write_str("publish failed: only the topic's `Producer` can publish to it")
+            }
+            Self::Storage { error } => write!(f, "publish failed: {error}"),
+            Self::DelayNotDurable => {
+                f.write_str("publish failed: a durable topic cannot delay records")
+            }
+        }
+    }
+}
+
+// `main` and `unwrap` print this, so it shows the message instead of the hidden fields.
+impl fmt::Debug for PublishErrorKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("PublishErrorKind")
+            .field(&format_args!("{self}"))
+            .finish()
+    }
+}
+
+impl Error for PublishErrorKind {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        match self {
+            Self::Full { source, .. }
+            | Self::DelayQueueFull { source, .. }
+            | Self::Cancelled { source } => Some(source),
+            Self::Closed { source } => Some(source),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(all(test, target_pointer_width = "64"))]
+mod tests {
+    use super::*;
+    use crate::types::Position;
+
+    #[test]
+    fn result_adds_80_bytes_to_the_value() {
+        assert!(size_of::<Result<Position, PublishError<u64>>>() <= 88);
+    }
+}
