@@ -214,7 +214,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
         let digest = self.router().key_digest.clone().filter(|_| conflates);
         let reason = "conflation needs a topic with a key function";
         Error::require(digest.is_some() == conflates, "conflate", reason)?;
-        let (select, log) = (config.select(digest), &self.state().topic.logs[0]);
+        let (select, log) = (config.batch_filter(digest), &self.state().topic.logs[0]);
         let is_stored = self.state().stored.is_some() && config.settings.is_stored();
         let window = Arc::make_mut(&mut config.settings.window);
         // A publish that races with a join or a seek can get up to a page further than it should.

@@ -1,0 +1,175 @@
+//! The settings of a member of a group.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use super::checks::{validate_capacity, validate_name};
+use crate::executor::Executor;
+use crate::group::GroupState;
+use crate::types::error::Error;
+use crate::wait::WaitStrategy;
+
+/// The settings of one member of a group. A name converts into the default settings.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::config::{MemberConfig, WaitStrategy};
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let ticks = broker.create_topic("ticks", TopicConfig::<u64>::new().partitions(2))?;
+/// let risk = ticks.group("risk", GroupConfig::latest())?;
+/// let first = risk.consumer("first")?;
+/// let config = MemberConfig::new("second").partitions([0]).wait_strategy(WaitStrategy::Yield);
+/// let second = risk.consumer(config)?;
+/// assert_eq!(risk.stats().members[0].partitions, [1]);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone)]
+#[must_use]
+pub struct MemberConfig {
+    pub(in crate::broker) name: String,
+    pub(in crate::broker) partitions: Option<Vec<u32>>,
+    pub(in crate::broker) executor: Option<Arc<dyn Executor>>,
+    pub(in crate::broker) strategy: Option<WaitStrategy>,
+    pub(in crate::broker) prefetch: Option<usize>,
+}
+
+impl MemberConfig {
+    /// Returns the default settings. The name must be unique in the group.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            partitions: None,
+            executor: None,
+            strategy: None,
+            prefetch: None,
+        }
+    }
+
+    /// Gives the member exactly these partitions. In partition order no other member can have
+    /// them, and the group's assignor divides the rest among the members without fixed partitions.
+    pub fn partitions(self, partitions: impl IntoIterator<Item = u32>) -> Self {
+        // The set sorts the partitions and removes duplicates.
+        let partitions: BTreeSet<_> = partitions.into_iter().collect();
+
+        Self {
+            partitions: Some(partitions.into_iter().collect()),
+            ..self
+        }
+    }
+
+    /// Sets where a push member runs. The default is the [broker's
+    /// executor](super::BrokerConfig::executor), which is normally
+    /// [`Threads`](crate::executor::Threads). A consumer runs where it is called, and rejects this
+    /// setting.
+    pub fn executor(self, executor: impl Executor) -> Self {
+        Self {
+            executor: Some(Arc::new(executor)),
+            ..self
+        }
+    }
+
+    /// Sets how the member waits for records. The default is the broker's strategy.
+    ///
+    /// A strategy that is set here also applies to a [`Select`](crate::select::Select) over the
+    /// consumer. If it never parks, an async receive yields to the executor between its checks
+    /// instead of sleeping. A member on a [`Pool`](crate::executor::Pool) has no thread to spin on,
+    /// and rejects every strategy but [`WaitStrategy::Park`].
+    pub fn wait_strategy(self, strategy: WaitStrategy) -> Self {
+        Self {
+            strategy: Some(strategy),
+            ..self
+        }
+    }
+
+    /// Sets the most records that a push member acquires at once.
+    ///
+    /// It must be at least 1, and at most the group's
+    /// [`max_in_flight`](crate::GroupConfig::max_in_flight) and the length of the topic's
+    /// [pages](crate::Consumer::recv). A consumer passes a limit to each receive instead, and
+    /// rejects this setting.
+    ///
+    /// For a per-record handler the default is 1 in a group with a lease, an overflow policy, or
+    /// shared or key order, and on a topic that has a byte limit and drops records. Otherwise it is
+    /// 8 while the member has several partitions, and a [page](crate::Consumer::recv) while it has
+    /// one. For a batch handler it is a page.
+    ///
+    /// Other members cannot take prefetched records, so with a large prefetch one member may handle
+    /// a whole burst while the others are idle.
+    pub fn prefetch(self, prefetch: usize) -> Self {
+        Self {
+            prefetch: Some(prefetch),
+            ..self
+        }
+    }
+
+    pub(in crate::broker) fn validate(&self) -> Result<(), Error> {
+        validate_name("member name", &self.name)?;
+
+        if let Some(fixed) = &self.partitions {
+            Error::require(!fixed.is_empty(), "partitions", "must not be empty")?;
+        }
+
+        Error::require(self.prefetch != Some(0), "prefetch", "must be at least 1")
+    }
+
+    /// Checks that a consumer can apply the settings.
+    pub(in crate::broker) fn validate_for_consumer(&self) -> Result<(), Error> {
+        let reason = "a consumer passes a limit to each receive instead";
+        Error::require(self.prefetch.is_none(), "prefetch", reason)?;
+
+        let reason = "a consumer runs on the thread or the task that calls it";
+        Error::require(self.executor.is_none(), "executor", reason)
+    }
+
+    /// Checks that a push member of `group` can apply the settings when it runs on `executor`.
+    pub(in crate::broker) fn validate_for_push(
+        &self,
+        group: &GroupState,
+        executor: &dyn Executor,
+    ) -> Result<(), Error> {
+        let window = &group.settings.window;
+        let log = group.log(0);
+
+        if let Some(prefetch) = self.prefetch.or(group.settings.prefetch) {
+            validate_capacity(window.overflow, prefetch, log.config())?;
+        }
+
+        if let Some(prefetch) = self.prefetch {
+            let limits = [
+                (window.max_in_flight, "the group's `max_in_flight`"),
+                (log.ring().page_len(), "the length of the topic's pages"),
+            ];
+            for (limit, name) in limits {
+                let reason = format!("{prefetch} exceeds {name}, which is {limit}");
+                Error::require(prefetch as u64 <= limit, "prefetch", &reason)?;
+            }
+        }
+
+        if let Some(strategy) = self.strategy {
+            let reason = format!("the member's executor does not support `{strategy:?}`");
+            let is_supported = executor.supports_wait_strategy(strategy);
+            Error::require(is_supported, "wait_strategy", &reason)?;
+        }
+
+        Ok(())
+    }
+}
+
+impl<S: Into<String>> From<S> for MemberConfig {
+    fn from(name: S) -> Self {
+        Self::new(name)
+    }
+}
+
+impl fmt::Debug for MemberConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemberConfig")
+            .field("name", &self.name)
+            .field("partitions", &self.partitions)
+            .finish_non_exhaustive()
+    }
+}
