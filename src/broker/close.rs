@@ -1,25 +1,20 @@
 //! Draining and closing a broker's topics.
-//!
-//! The blocking and the async calls share these functions, which wait as their [`Mode`] says. In
-//! blocking mode they never suspend, so [`complete`] runs them without an executor.
 
 use std::cell::Cell;
 use std::collections::HashSet;
 use std::mem;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::{self, Poll, Waker};
+use std::task::Waker;
 use std::time::Duration;
 
 use super::collectors::Snapshot;
 use super::context::Context;
 use super::topic_state::TopicState;
 use crate::driver::push::{current_member, running_worker};
-#[cfg(feature = "async")]
-use crate::executor::TaskWait;
-use crate::executor::{Job, Runtime, Step};
+use crate::executor::mode::{Mode, Waits};
+use crate::executor::{Job, Step};
 use crate::group::deadlock::{self, Blocked, Hold};
 use crate::group::{GroupState, Member, MemberKind};
 use crate::sync::Mutex;
@@ -27,7 +22,7 @@ use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;
 use crate::types::storage::StorageError;
-use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
+use crate::wait::CancellationToken;
 
 /// The time that offset stores get even if delivery has used the whole timeout.
 const MIN_SAVE_TIME: Duration = Duration::from_millis(100);
@@ -36,124 +31,14 @@ const MIN_SAVE_TIME: Duration = Duration::from_millis(100);
 /// shorter one, a delay in scheduling could look like a stall, and fail a close that would succeed.
 const MIN_TIMEOUT_FOR_STALLS: Duration = Duration::from_secs(1);
 
-/// How a call that has a blocking and an async version waits.
-#[derive(Clone, Copy, PartialEq)]
-pub(super) enum Mode {
-    /// It blocks the thread.
-    Block,
-    /// It suspends the task.
-    #[cfg(feature = "async")]
-    Suspend,
-    /// It does not wait, because its future is being dropped.
-    #[cfg(feature = "async")]
-    NoWait,
-}
-
-/// Runs a future that never suspends.
-pub(super) fn complete<F: Future>(future: F) -> F::Output {
-    match pin!(future).poll(&mut task::Context::from_waker(Waker::noop())) {
-        Poll::Ready(output) => output,
-        Poll::Pending => unreachable!("only `Mode::Suspend` suspends"),
-    }
-}
-
-/// The waits of one such call, which have a common deadline.
-#[derive(Clone, Copy)]
-pub(super) struct Waits<'a> {
-    runtime: &'a Arc<Runtime>,
-    mode: Mode,
-    wait: Wait<'a>,
-    timeout: Duration,
-    /// Whether a blocking wait checks its condition at intervals, even if nothing wakes it.
-    rechecks: bool,
-}
-
-impl<'a> Waits<'a> {
-    pub(super) fn new(runtime: &'a Arc<Runtime>, mode: Mode, timeout: Duration) -> Self {
-        Self {
-            runtime,
-            mode,
-            wait: runtime.wait(timeout),
-            timeout,
-            rechecks: false,
-        }
-    }
-
-    pub(super) fn has_expired(self) -> bool {
-        self.wait.clock.now() >= self.wait.deadline
-    }
-
-    /// Returns waits that end after `time`, or `None` if that would not be before the deadline.
-    fn shortened_to(mut self, time: Duration) -> Option<Self> {
-        let deadline = self.runtime.wait(time).deadline;
-        if deadline >= self.wait.deadline {
-            return None;
-        }
-
-        self.wait.deadline = deadline;
-        Some(self)
-    }
-
-    /// Extends the deadline if less than `time` is left.
-    pub(super) fn for_at_least(mut self, time: Duration) -> Self {
-        self.wait.deadline = self.wait.deadline.max(self.runtime.wait(time).deadline);
-        self
-    }
-
-    #[cfg(feature = "jetstream")]
-    pub(super) fn cancelled_by(self, tokens: [Option<&'a CancellationToken>; 3]) -> Self {
-        Self {
-            wait: Wait {
-                tokens,
-                ..self.wait
-            },
-            ..self
-        }
-    }
-
-    #[cfg(feature = "jetstream")]
-    pub(super) fn blocks(self) -> bool {
-        self.mode == Mode::Block
-    }
-
-    /// Returns what the handler or hook that is making the call holds up, if there is one.
-    fn holds_of_caller(self) -> Vec<Hold> {
+/// Returns what the handler or hook that is making a call holds up, if there is one.
+fn holds_of_caller(mode: Mode) -> Vec<Hold> {
+    match mode {
+        Mode::Block => Hold::of_thread(running_worker()),
         #[cfg(feature = "async")]
-        if self.mode == Mode::Suspend {
-            return Hold::of_async_handler(running_worker()).unwrap_or_default();
-        }
-        Hold::of_thread(running_worker())
-    }
-
-    /// Waits for a condition as [`Wait::block_on`] does.
-    pub(super) async fn until(
-        self,
-        mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
-    ) -> Result<(), Interrupted> {
-        match self.mode {
-            Mode::Block => self.wait.block_on(&mut Parker::default(), |waker| {
-                check(waker).map_err(|sleep| Sleep {
-                    recheck: sleep.recheck || self.rechecks,
-                    ..sleep
-                })
-            }),
-            #[cfg(feature = "async")]
-            _ if check(None).is_ok() => Ok(()),
-            #[cfg(feature = "async")]
-            Mode::Suspend => {
-                let mut wait = TaskWait::new(self.runtime, self.wait);
-                std::future::poll_fn(|cx| wait.poll(cx.waker(), check(Some(cx.waker())))).await
-            }
-            #[cfg(feature = "async")]
-            Mode::NoWait => Err(Interrupted::TimedOut),
-        }
-    }
-
-    /// Waits for `token` to be cancelled. Returns `false` if the deadline passes first.
-    pub(super) async fn until_cancelled(mut self, token: &'a CancellationToken) -> bool {
-        self.wait.tokens[0] = Some(token);
-        let _ = self.until(|_| Err(Sleep::UNTIL_WOKEN)).await;
-        token.is_cancelled()
+        Mode::Suspend => Hold::of_async_handler(running_worker()).unwrap_or_default(),
+        #[cfg(feature = "async")]
+        Mode::NoWait => Hold::of_thread(running_worker()),
     }
 }
 
@@ -230,6 +115,8 @@ pub(super) async fn drain(
 
 #[cfg(feature = "async")]
 fn yield_to_executor() -> impl Future<Output = ()> {
+    use std::task::Poll;
+
     let mut has_yielded = false;
     std::future::poll_fn(move |cx| {
         if mem::replace(&mut has_yielded, true) {
@@ -399,12 +286,13 @@ pub(super) async fn close(
     let caller = current_member(&context.runtime);
     let is_caller = |member: &Arc<Member>| caller.as_ref().is_some_and(|c| Arc::ptr_eq(c, member));
     // Nor can it wait for a publisher that waits for it. Nothing reports when such a wait begins.
-    let waits = Waits {
-        rechecks: !waits.holds_of_caller().is_empty(),
-        ..waits
+    let waits = if holds_of_caller(waits.mode).is_empty() {
+        waits
+    } else {
+        waits.with_rechecks()
     };
     let waits_for_caller = |group: &GroupState, partition| {
-        Blocked::commit_waits_for(waits.holds_of_caller(), group, partition)
+        Blocked::commit_waits_for(holds_of_caller(waits.mode), group, partition)
     };
     // A consumer that has ended reads no partition, but its receipts can still be settled.
     let is_settling = |member: &Arc<Member>| {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::close::{Mode, complete};
 use super::{Broker, Inner};
+use crate::executor::mode::{Mode, complete};
 use crate::sync::unwind;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Broker;
-use super::close::{self, Mode, Waits};
+use super::close;
 use super::topic_state::TopicState;
+use crate::executor::mode::{Mode, Waits};
 use crate::group::GroupState;
 use crate::types::Extent;
 use crate::types::error::Error;

@@ -5,7 +5,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::Broker;
-use super::close::{self, Mode, Waits, complete};
+use super::close;
 use super::config::{BrokerConfig, TopicConfig};
 use super::context::Context;
 use super::topic::Topic;
@@ -13,6 +13,7 @@ use super::topic_state::TopicState;
 use crate::backend::redb::{
     Storage, StorageConfig, StoredTopic, StoredTopicConfig, Ticket, TopicHost, is_writer_thread,
 };
+use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::GroupState;
 use crate::log::ExternalLog;
 use crate::sync::atomic::Ordering::Relaxed;

@@ -947,7 +947,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         group.save_offsets()?;
         #[cfg(feature = "durable")]
         if group.topic.is_durable() {
-            super::close::complete(self.topic.flush(super::close::Mode::Block))?;
+            crate::executor::mode::complete(self.topic.flush(crate::executor::mode::Mode::Block))?;
         }
         Ok(())
     }
@@ -1185,7 +1185,7 @@ impl Subscription {
         wait: Wait<'_>,
         timeout: Duration,
     ) -> Result<(), Error> {
-        use super::close::{Mode, Waits};
+        use crate::executor::mode::{Mode, Waits};
 
         let waits = Waits::new(self.group.runtime(), Mode::Block, timeout);
         if self.group.deleted.is_cancelled() {

@@ -8,7 +8,6 @@ use std::sync::{Arc, Weak};
 use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
-use super::close::{Mode, Waits, complete};
 use super::config::{GroupConfig, MemberConfig, TopicConfig};
 use super::confirmed::{ConfirmError, ConfirmFuture, ConfirmedPublisher, Sealed};
 use super::context::Context;
@@ -31,6 +30,7 @@ use crate::driver::push::{self, current_member, running_worker};
 use crate::driver::record::Record;
 use crate::driver::redrive::{call_async, record_of};
 use crate::driver::stream::OwnedRecord;
+use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::TopicLogs;
 use crate::log::{Log, LogConfig};
 use crate::ring::SlotLayout;
@@ -163,7 +163,7 @@ impl Context {
         };
         let (done, ended) = (CancellationToken::new(), CancellationToken::new());
         let _task = connection.synchronize(extent, done.clone(), ended.clone());
-        let can_run = !waits.blocks() || connection.prepare_to_block();
+        let can_run = waits.mode != Mode::Block || connection.prepare_to_block();
         if can_run && !waits.until_cancelled(&ended).await {
             return false;
         }
@@ -191,7 +191,7 @@ impl Context {
             return Vec::new();
         };
         let done = connection.close();
-        if !waits.blocks() || connection.prepare_to_block() {
+        if waits.mode != Mode::Block || connection.prepare_to_block() {
             // The task gives up by itself, so this limit matters only if the runtime is blocked.
             waits
                 .for_at_least(connection.close_timeout() * 2)

@@ -38,6 +38,7 @@ use rpds::RedBlackTreeMapSync;
 
 use crate::driver::push::current_member;
 use crate::executor::Runtime;
+use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::deadlock;
 use crate::group::{GroupState, TopicLogs};
 use crate::log::{Log, LogConfig, check_memory};
@@ -49,7 +50,6 @@ use crate::types::error::Error;
 use crate::types::message::DefaultIds;
 use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
 use crate::wait::CancellationToken;
-use close::{Mode, Waits, complete};
 use config::{BrokerConfig, TopicConfig, validate_name};
 use context::{Context, OutputGraph};
 use publish::Publisher;

@@ -6,9 +6,9 @@
 
 use std::sync::{Arc, OnceLock};
 
-use super::close::{Waits, complete};
 use super::context::Context;
 use crate::backend::jetstream::Coordinator;
+use crate::executor::mode::{Waits, complete};
 use crate::types::error::Error;
 use crate::types::storage::StorageError;
 use crate::wait::CancellationToken;

@@ -33,6 +33,7 @@
 //! ```
 
 mod alarm;
+pub(crate) mod mode;
 mod pinned;
 mod pool;
 mod relay;

@@ -1,0 +1,127 @@
+//! Calls that have a blocking and an async form.
+//!
+//! Such a call is written once, as an async function that waits as its [`Mode`] says. In blocking
+//! mode it never suspends, so [`complete`] runs it without an executor.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{self, Poll, Waker};
+use std::time::Duration;
+
+use super::Runtime;
+#[cfg(feature = "async")]
+use super::TaskWait;
+use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
+
+/// How a call that has a blocking and an async form waits.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Mode {
+    /// It blocks the thread.
+    Block,
+    /// It suspends the task.
+    #[cfg(feature = "async")]
+    Suspend,
+    /// It does not wait, because its future is being dropped.
+    #[cfg(feature = "async")]
+    NoWait,
+}
+
+/// Runs a future that never suspends.
+pub(crate) fn complete<F: Future>(future: F) -> F::Output {
+    match pin!(future).poll(&mut task::Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => output,
+        Poll::Pending => unreachable!("only `Mode::Suspend` suspends"),
+    }
+}
+
+/// The waits of one such call, which have a common deadline.
+#[derive(Clone, Copy)]
+pub(crate) struct Waits<'a> {
+    pub(crate) runtime: &'a Arc<Runtime>,
+    pub(crate) mode: Mode,
+    /// The timeout that the caller has given.
+    pub(crate) timeout: Duration,
+    wait: Wait<'a>,
+    /// Whether a blocking wait checks its condition at intervals, even if nothing wakes it.
+    rechecks: bool,
+}
+
+impl<'a> Waits<'a> {
+    pub(crate) fn new(runtime: &'a Arc<Runtime>, mode: Mode, timeout: Duration) -> Self {
+        Self {
+            runtime,
+            mode,
+            timeout,
+            wait: runtime.wait(timeout),
+            rechecks: false,
+        }
+    }
+
+    pub(crate) fn has_expired(self) -> bool {
+        self.wait.clock.now() >= self.wait.deadline
+    }
+
+    /// Returns waits that end after `time`, or `None` if that would not be before the deadline.
+    pub(crate) fn shortened_to(mut self, time: Duration) -> Option<Self> {
+        let deadline = self.runtime.wait(time).deadline;
+        if deadline >= self.wait.deadline {
+            return None;
+        }
+
+        self.wait.deadline = deadline;
+        Some(self)
+    }
+
+    /// Extends the deadline if less than `time` is left.
+    pub(crate) fn for_at_least(mut self, time: Duration) -> Self {
+        self.wait.deadline = self.wait.deadline.max(self.runtime.wait(time).deadline);
+        self
+    }
+
+    /// Makes blocking waits check their conditions at intervals, even if nothing wakes them.
+    pub(crate) fn with_rechecks(mut self) -> Self {
+        self.rechecks = true;
+        self
+    }
+
+    /// Makes the waits also end when one of the tokens is cancelled.
+    pub(crate) fn cancelled_by(mut self, tokens: [Option<&'a CancellationToken>; 3]) -> Self {
+        self.wait.tokens = tokens;
+        self
+    }
+
+    /// Waits for a condition as [`Wait::block_on`] does.
+    pub(crate) async fn until(
+        self,
+        mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
+    ) -> Result<(), Interrupted> {
+        match self.mode {
+            Mode::Block => self.wait.block_on(&mut Parker::default(), |waker| {
+                check(waker).map_err(|sleep| Sleep {
+                    recheck: sleep.recheck || self.rechecks,
+                    ..sleep
+                })
+            }),
+            #[cfg(feature = "async")]
+            Mode::Suspend => {
+                // A condition that already holds needs no registration.
+                if check(None).is_ok() {
+                    return Ok(());
+                }
+
+                let mut wait = TaskWait::new(self.runtime, self.wait);
+                std::future::poll_fn(|cx| wait.poll(cx.waker(), check(Some(cx.waker())))).await
+            }
+            #[cfg(feature = "async")]
+            Mode::NoWait => check(None).map_err(|_| Interrupted::TimedOut),
+        }
+    }
+
+    /// Waits for `token` to be cancelled. Returns `false` if the deadline passes first.
+    pub(crate) async fn until_cancelled(self, token: &'a CancellationToken) -> bool {
+        let waits = self.cancelled_by([Some(token), None, None]);
+        let _ = waits.until(|_| Err(Sleep::UNTIL_WOKEN)).await;
+
+        token.is_cancelled()
+    }
+}
