@@ -380,7 +380,7 @@ pub(super) async fn close(
             .iter()
             .filter(|group| group.settings.is_stored())
         {
-            group.freeze();
+            group.make_read_only();
         }
     }
 

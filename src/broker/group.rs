@@ -21,7 +21,7 @@ use crate::driver::redrive::Redrive;
 use crate::driver::unacked;
 use crate::executor::Task;
 use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
-use crate::group::{self, Frozen, GroupList, Member, MemberKind};
+use crate::group::{self, GroupList, Member, MemberKind, ReadOnly};
 use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
@@ -809,7 +809,7 @@ impl<T: Send + Sync + 'static> Group<T> {
             .inner
             .dead_letters
             .take_all()
-            .map_err(|Frozen| self.frozen())?;
+            .map_err(|ReadOnly| self.read_only_error())?;
         self.inner.notify_storage();
 
         Ok(dead_letters
@@ -819,7 +819,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Returns the reason why the group's dead letters can no longer be changed.
-    fn frozen(&self) -> Error {
+    fn read_only_error(&self) -> Error {
         self.topic.explain_closed(Error::Closed)
     }
 
@@ -855,18 +855,18 @@ impl<T: Send + Sync + 'static> Group<T> {
         &self,
         mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,
     ) -> Result<usize, Error> {
-        let frozen = |Frozen| self.frozen();
+        let read_only = |ReadOnly| self.read_only_error();
 
         let mut succeeded = 0;
-        for _ in 0..self.inner.dead_letters.redrivable().map_err(frozen)? {
-            let Some(redrive) = Redrive::begin(&self.inner).map_err(frozen)? else {
+        for _ in 0..self.inner.dead_letters.redrivable().map_err(read_only)? {
+            let Some(redrive) = Redrive::begin(&self.inner).map_err(read_only)? else {
                 break;
             };
             let Some(record) = redrive.record::<T>() else {
                 continue;
             };
             let result = push::call(|| handler(record));
-            succeeded += usize::from(redrive.finish(result).map_err(frozen)?);
+            succeeded += usize::from(redrive.finish(result).map_err(read_only)?);
         }
         Ok(succeeded)
     }
@@ -906,11 +906,11 @@ impl<T: Send + Sync + 'static> Group<T> {
         F: FnMut(crate::driver::stream::OwnedRecord<T>) -> Fut,
         Fut: Future<Output = Result<(), Failure>>,
     {
-        let frozen = |Frozen| self.frozen();
+        let read_only = |ReadOnly| self.read_only_error();
 
         let mut succeeded = 0;
-        for _ in 0..self.inner.dead_letters.redrivable().map_err(frozen)? {
-            let Some(redrive) = Redrive::begin(&self.inner).map_err(frozen)? else {
+        for _ in 0..self.inner.dead_letters.redrivable().map_err(read_only)? {
+            let Some(redrive) = Redrive::begin(&self.inner).map_err(read_only)? else {
                 break;
             };
             let Some(record) = redrive.record::<T>() else {
@@ -918,7 +918,7 @@ impl<T: Send + Sync + 'static> Group<T> {
             };
             let call = async { handler(record.into()).await };
             let result = crate::driver::redrive::call_async(call).await;
-            succeeded += usize::from(redrive.finish(result).map_err(frozen)?);
+            succeeded += usize::from(redrive.finish(result).map_err(read_only)?);
         }
         Ok(succeeded)
     }

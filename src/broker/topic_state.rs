@@ -316,7 +316,7 @@ impl TopicState {
                 .chain([group])
                 .filter(|g| g.settings.is_stored())
             {
-                saved.dead_letters.freeze();
+                saved.dead_letters.make_read_only();
             }
         }
 

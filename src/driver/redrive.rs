@@ -1,7 +1,7 @@
 //! Passing dead letters to a handler again.
 
 use super::record::Record;
-use crate::group::{Frozen, GroupState};
+use crate::group::{GroupState, ReadOnly};
 use crate::types::dead_letter::{AnyDeadLetter, Details};
 use crate::types::failure::Failure;
 
@@ -49,7 +49,7 @@ pub(crate) struct Redrive<'a> {
 
 impl<'a> Redrive<'a> {
     /// Takes the oldest dead letter, if there is one.
-    pub(crate) fn begin(group: &'a GroupState) -> Result<Option<Self>, Frozen> {
+    pub(crate) fn begin(group: &'a GroupState) -> Result<Option<Self>, ReadOnly> {
         let Some((id, dead_letter)) = group.dead_letters.begin_redrive()? else {
             return Ok(None);
         };
@@ -65,7 +65,7 @@ impl<'a> Redrive<'a> {
     }
 
     /// Records the result of the attempt, and returns `true` if it has succeeded.
-    pub(crate) fn finish(mut self, result: Result<(), Failure>) -> Result<bool, Frozen> {
+    pub(crate) fn finish(mut self, result: Result<(), Failure>) -> Result<bool, ReadOnly> {
         let has_succeeded = result.is_ok();
         if let Err(failure) = result {
             self.record_failure(failure);
@@ -95,7 +95,7 @@ impl<'a> Redrive<'a> {
         details.failed_at = self.group.runtime().clock.now();
     }
 
-    fn end(&self, failed: Option<AnyDeadLetter>) -> Result<(), Frozen> {
+    fn end(&self, failed: Option<AnyDeadLetter>) -> Result<(), ReadOnly> {
         self.group.dead_letters.end_redrive(self.id, failed)?;
         self.group.notify_storage();
         Ok(())
@@ -105,7 +105,7 @@ impl<'a> Redrive<'a> {
 impl Drop for Redrive<'_> {
     fn drop(&mut self) {
         if let Some(unchanged) = self.dead_letter.take() {
-            // A frozen queue takes the dead letter back too.
+            // A read-only queue takes the dead letter back too.
             let _ = self.end(Some(unchanged));
         }
     }

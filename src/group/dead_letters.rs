@@ -66,11 +66,11 @@ struct State {
     in_redrive: BTreeMap<u64, (AnyDeadLetter, Origin)>,
     evicted: u64,
     /// Whether removals are refused, because a restart would undo them.
-    is_frozen: bool,
+    is_read_only: bool,
 }
 
-/// The error of a removal from a queue that has been [frozen](DeadLetterQueue::freeze).
-pub(crate) struct Frozen;
+/// The error of a removal from a queue that is [read-only](DeadLetterQueue::make_read_only).
+pub(crate) struct ReadOnly;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Origin {
@@ -137,15 +137,15 @@ impl DeadLetterQueue {
     }
 
     /// Refuses all later removals. Call it before the queue is stored for the last time.
-    pub(crate) fn freeze(&self) {
-        self.state.lock().is_frozen = true;
+    pub(crate) fn make_read_only(&self) {
+        self.state.lock().is_read_only = true;
     }
 
     /// Returns the number of dead letters that a redrive can take.
-    pub(crate) fn redrivable(&self) -> Result<usize, Frozen> {
+    pub(crate) fn redrivable(&self) -> Result<usize, ReadOnly> {
         let state = self.state.lock();
-        if state.is_frozen {
-            Err(Frozen)
+        if state.is_read_only {
+            Err(ReadOnly)
         } else {
             Ok(state.queue.len())
         }
@@ -153,10 +153,10 @@ impl DeadLetterQueue {
 
     /// Takes the oldest dead letter. The caller must pass its id to
     /// [`end_redrive`](Self::end_redrive).
-    pub(crate) fn begin_redrive(&self) -> Result<Option<(u64, AnyDeadLetter)>, Frozen> {
+    pub(crate) fn begin_redrive(&self) -> Result<Option<(u64, AnyDeadLetter)>, ReadOnly> {
         let mut state = self.state.lock();
-        if state.is_frozen {
-            return Err(Frozen);
+        if state.is_read_only {
+            return Err(ReadOnly);
         }
 
         let Some((id, dead_letter)) = state.queue.pop_first() else {
@@ -173,15 +173,19 @@ impl DeadLetterQueue {
     }
 
     /// Removes the dead letter that a redrive has taken. If the redrive has not succeeded, `failed`
-    /// replaces it at the end of the queue. A frozen queue takes it back unchanged.
-    pub(crate) fn end_redrive(&self, id: u64, failed: Option<AnyDeadLetter>) -> Result<(), Frozen> {
+    /// replaces it at the end of the queue. A read-only queue takes it back unchanged.
+    pub(crate) fn end_redrive(
+        &self,
+        id: u64,
+        failed: Option<AnyDeadLetter>,
+    ) -> Result<(), ReadOnly> {
         let mut state = self.state.lock();
         let (taken, origin) = state.in_redrive.remove(&id).expect("the redrive has begun");
 
-        if state.is_frozen {
+        if state.is_read_only {
             state.queue.insert(id, taken);
             drop(state);
-            return Err(Frozen);
+            return Err(ReadOnly);
         }
 
         state.ids.present.remove(id..id + 1);
@@ -224,10 +228,10 @@ impl DeadLetterQueue {
     }
 
     /// Removes the queued dead letters and returns them, oldest first.
-    pub(crate) fn take_all(&self) -> Result<Vec<AnyDeadLetter>, Frozen> {
+    pub(crate) fn take_all(&self) -> Result<Vec<AnyDeadLetter>, ReadOnly> {
         let mut state = self.state.lock();
-        if state.is_frozen {
-            return Err(Frozen);
+        if state.is_read_only {
+            return Err(ReadOnly);
         }
 
         let ids = Vec::from_iter(state.queue.keys().copied());

@@ -25,7 +25,7 @@ pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
 pub(crate) use copies::CopyRecords;
 #[cfg(feature = "durable")]
 pub(crate) use dead_letters::DeadLetterIds;
-pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, Frozen};
+pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, ReadOnly};
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use selector::{AnyFilter, BatchFilter};
 
@@ -517,7 +517,7 @@ impl GroupState {
     /// Returns the failure that keeps the group from advancing in a partition.
     pub(crate) fn storage_error(&self, partition: u32) -> Option<StorageError> {
         let error = match self.log(partition).storage_failure() {
-            // Such a group is frozen, because it can no longer store its offsets.
+            // Such a group is read-only, because it can no longer store its offsets.
             Some(failure) if self.settings.is_stored() => Some(failure.clone()),
             _ => self.storage_error_at(partition, self.committed(partition)),
         };
@@ -651,7 +651,7 @@ impl GroupState {
     }
 
     /// Returns `true` if the group will never receive another record of a partition, because it or
-    /// an upstream group has no member left for it and can get none, or it is frozen or deleted.
+    /// an upstream group has no member left for it and can get none, or it is read-only or deleted.
     pub(crate) fn is_abandoned(&self, partition: u32) -> bool {
         self.membership.is_abandoned(partition)
             || self.has_abandoned_upstream(partition)
@@ -1232,8 +1232,8 @@ impl GroupState {
 
     /// Fences all deliveries and refuses every later change of the offsets and the dead letters,
     /// because it would not be stored. The unsettled records stay readable.
-    pub(crate) fn freeze(&self) {
-        self.dead_letters.freeze();
+    pub(crate) fn make_read_only(&self) {
+        self.dead_letters.make_read_only();
 
         for partition in self.partitions() {
             let end = self.trim(partition);

@@ -203,7 +203,7 @@ impl TopicWriter {
                 .iter()
                 .filter(|group| group.settings.is_stored())
             {
-                group.freeze();
+                group.make_read_only();
             }
         }
     }

@@ -1537,7 +1537,7 @@ impl Window {
         self.wake();
     }
 
-    /// Ends all delivery and fences every delivery, because the group is deleted or frozen.
+    /// Ends all delivery and fences every delivery, because the group is deleted or read-only.
     pub(crate) fn delete(&mut self, end: u64) {
         self.seal(end);
         self.deleted = true;
