@@ -60,7 +60,7 @@ fn main() -> Result<(), ringlog::Error> {
 
     let report = broker.close_timeout(Duration::from_secs(60));
     println!("{report}");
-    for dead_letter in billing.dead_letters() {
+    for dead_letter in billing.dead_letters()? {
         println!("{dead_letter}");
     }
     assert!(report.is_drained());

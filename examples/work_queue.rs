@@ -87,7 +87,7 @@ fn main() -> Result<(), ringlog::Error> {
     unblock.wait();
     broker.close();
 
-    let (counters, dead_letters) = (workers.stats().counters, workers.dead_letters());
+    let (counters, dead_letters) = (workers.stats().counters, workers.dead_letters()?);
     println!(
         "{JOBS} jobs: {} acknowledged, {} dead-lettered, {} retries",
         counters.acked, counters.dead_lettered, counters.retried

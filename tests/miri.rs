@@ -60,7 +60,10 @@ fn receipt_rejects_a_copied_record() -> TestResult {
     assert!(consumer.try_recv(1).is_err());
     receipt.nack(Failure::reject("failed"))?;
 
-    assert_eq!(group.dead_letters()[0].payload(), Some(&Box::new(0)));
+    assert_eq!(
+        group.dead_letters().unwrap()[0].payload(),
+        Some(&Box::new(0))
+    );
     Ok(())
 }
 
@@ -157,7 +160,10 @@ fn receipt_rejects_a_record_that_was_read_from_disk() -> TestResult {
     assert_eq!(consume(&mut consumer), [1, 2]);
     receipt.nack(Failure::reject("failed"))?;
 
-    assert_eq!(group.dead_letters()[0].payload(), Some(&Box::new(0)));
+    assert_eq!(
+        group.dead_letters().unwrap()[0].payload(),
+        Some(&Box::new(0))
+    );
     Ok(())
 }
 

@@ -785,7 +785,7 @@ mod large_payloads {
             for _ in 0..8 {
                 input.publish([7; SIZE])?;
             }
-            while group.lag() > 0 {
+            while group.lag().unwrap() > 0 {
                 thread::yield_now();
             }
 
@@ -830,7 +830,10 @@ mod large_payloads {
             group.subscribe("m", |_| Err(Failure::reject("failed")))?;
             assert!(broker.close_timeout(Duration::MAX).is_drained());
 
-            assert_eq!(group.dead_letters()[0].payload().unwrap()[SIZE - 1], 7);
+            assert_eq!(
+                group.dead_letters().unwrap()[0].payload().unwrap()[SIZE - 1],
+                7
+            );
             Ok(())
         });
     }

@@ -284,7 +284,7 @@ fn push(broker: &Broker, available: u64, order: Order, lease: Option<Duration>) 
     rounds(available, |measure| {
         publish_distinct_keys(&topic, available)?;
         measure(&mut || assert!(matches!(task.poll(None), Step::Progress)));
-        ensure!(group.lag() == 0, "the handler did not get all records");
+        ensure!(group.lag()? == 0, "the handler did not get all records");
         Ok(())
     })
 }

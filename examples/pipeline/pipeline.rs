@@ -178,7 +178,11 @@ impl Subscriber {
 
     fn summary(&self) -> GroupSummary {
         let stats = self.group.stats();
-        let latest_dead_letter = self.group.dead_letters().last().and_then(|dead_letter| {
+        let dead_letters = self
+            .group
+            .dead_letters()
+            .expect("a local group has them in memory");
+        let latest_dead_letter = dead_letters.last().and_then(|dead_letter| {
             Some(format!(
                 "line {}: {}",
                 dead_letter.payload()?.line,

@@ -33,7 +33,7 @@ impl Broker {
     /// tokio::spawn(workers.consumer("worker")?.run(1, async |_| Ok(())));
     /// jobs.publish_async(1).await?;
     /// broker.drain_async(Duration::from_secs(60)).await?;
-    /// assert_eq!(workers.lag(), 0);
+    /// assert_eq!(workers.lag()?, 0);
     /// # Ok(())
     /// # }
     /// ```

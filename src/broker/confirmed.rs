@@ -5,8 +5,8 @@ use std::pin::Pin;
 use std::{error, fmt};
 
 pub(super) use self::sealed::Sealed;
-use super::close::{Mode, complete};
 use super::topic::Topic;
+use crate::executor::mode::{Mode, complete};
 use crate::types::Position;
 use crate::types::error::Error;
 use crate::types::publish_error::PublishError;

@@ -58,8 +58,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # let broker = Broker::new();
     /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
     /// jobs.publish(1)?;
-    /// assert_eq!(jobs.group("history", GroupConfig::earliest())?.lag(), 1);
-    /// assert_eq!(jobs.group("live", GroupConfig::latest())?.lag(), 0);
+    /// assert_eq!(jobs.group("history", GroupConfig::earliest())?.lag()?, 1);
+    /// assert_eq!(jobs.group("live", GroupConfig::latest())?.lag()?, 0);
     /// # Ok::<(), Error>(())
     /// ```
     pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
@@ -625,7 +625,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// events.publish_batch(&mut vec!['a', 'b', 'c'])?;
     /// let audit = events.group("audit", GroupConfig::latest())?;
     /// assert_eq!(audit.seek(0, StartAt::LastN(2))?, 1);
-    /// assert_eq!(audit.lag(), 2);
+    /// assert_eq!(audit.lag()?, 2);
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn seek(&self, partition: u32, to: StartAt) -> Result<u64, Error> {
@@ -684,7 +684,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// jobs.publish_batch(&mut vec![1, 2, 3])?;
     /// assert!(workers.commit(0, 0, 2)?);
     /// assert!(!workers.commit(0, 0, 3)?);
-    /// assert_eq!(workers.lag(), 1);
+    /// assert_eq!(workers.lag()?, 1);
     /// # Ok::<(), Error>(())
     /// ```
     pub fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
@@ -782,16 +782,15 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # let mut consumer = workers.consumer("worker")?;
     /// jobs.publish(7)?;
     /// consumer.recv(1)?.nack(Failure::reject("unknown job"))?;
-    /// assert_eq!(workers.dead_letters()[0].payload(), Some(&7));
+    /// assert_eq!(workers.dead_letters()?[0].payload(), Some(&7));
     /// # Ok::<(), Error>(())
     /// ```
-    pub fn dead_letters(&self) -> Vec<DeadLetter<T>> {
-        self.inner
-            .dead_letters
-            .snapshot()
+    pub fn dead_letters(&self) -> Result<Vec<DeadLetter<T>>, Error> {
+        let dead_letters = self.inner.dead_letters.snapshot();
+        Ok(dead_letters
             .into_iter()
             .map(AnyDeadLetter::downcast)
-            .collect()
+            .collect())
     }
 
     /// Empties the dead-letter queue and returns its contents, oldest first.
@@ -848,7 +847,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// billing.consumer("worker")?.recv(1)?.nack(Failure::reject("unknown customer"))?;
     ///
     /// assert_eq!(billing.redrive(|order| Ok(println!("billing {order}")))?, 1);
-    /// assert!(billing.dead_letters().is_empty());
+    /// assert!(billing.dead_letters()?.is_empty());
     /// # Ok::<(), ringlog::Error>(())
     /// ```
     pub fn redrive(
@@ -1006,11 +1005,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Returns the number of records after the committed offsets, summed over all partitions.
-    pub fn lag(&self) -> u64 {
-        self.inner
-            .partitions()
-            .map(|partition| self.inner.partition_stats(partition).lag)
-            .sum()
+    pub fn lag(&self) -> Result<u64, Error> {
+        let lag = |partition| self.inner.partition_stats(partition).lag;
+        Ok(self.inner.partitions().map(lag).sum())
     }
 
     /// Returns the group's counters, members and progress in each partition.
@@ -1312,7 +1309,7 @@ impl Subscription {
     /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
     /// workers.subscribe("worker", |_| Ok(()))?.stop();
     /// jobs.publish(7)?;
-    /// assert_eq!(workers.lag(), 1);
+    /// assert_eq!(workers.lag()?, 1);
     /// # Ok::<(), Error>(())
     /// ```
     pub fn stop(&self) {

@@ -16,7 +16,7 @@
 /// assert_eq!(position.partition, 1);
 ///
 /// let billing = orders.group("billing", handbook::group())?;
-/// assert_eq!(billing.lag(), 1);
+/// assert_eq!(billing.lag()?, 1);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub mod handbook {

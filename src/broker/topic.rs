@@ -65,7 +65,7 @@ use crate::wait::CancellationToken;
 ///         scope.spawn(move || events.publish(id).unwrap());
 ///     }
 /// });
-/// assert_eq!(audit.lag(), 4);
+/// assert_eq!(audit.lag()?, 4);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct Topic<T> {

@@ -56,7 +56,7 @@ impl From<Result<(), Failure>> for Action {
 ///     batch.settle(record.offset(), result)?;
 /// }
 /// assert_eq!(billing.stats().counters.acked, 2);
-/// assert_eq!(billing.dead_letters().len(), 1);
+/// assert_eq!(billing.dead_letters()?.len(), 1);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[must_use = "dropping a batch nacks its records"]
@@ -312,7 +312,7 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// # let mut consumer = workers.consumer("worker")?;
     /// jobs.publish_batch(&mut vec![1, 2, 3])?;
     /// consumer.recv(10)?.ack()?;
-    /// assert_eq!(workers.lag(), 0);
+    /// assert_eq!(workers.lag()?, 0);
     /// # Ok::<(), Error>(())
     /// ```
     #[inline(always)]
@@ -625,7 +625,7 @@ impl<T> fmt::Debug for BatchIter<'_, T> {
 ///     receipt.ack()
 /// });
 /// worker.join().unwrap()?;
-/// assert_eq!(workers.lag(), 0);
+/// assert_eq!(workers.lag()?, 0);
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 #[must_use = "dropping a receipt nacks its records"]

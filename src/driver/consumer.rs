@@ -343,7 +343,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// let first = consumer.recv(1)?.detach();
     /// let second = consumer.recv(1)?.detach();
     /// consumer.ack_through(last)?;
-    /// assert_eq!(workers.lag(), 0);
+    /// assert_eq!(workers.lag()?, 0);
     /// # Ok::<(), Error>(())
     /// ```
     pub fn ack_through(&self, position: Position) -> Result<(), SettleError> {

@@ -66,7 +66,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     ///         job.ack().unwrap();
     ///     })
     ///     .await;
-    /// assert_eq!(workers.lag(), 0);
+    /// assert_eq!(workers.lag()?, 0);
     /// # Ok(())
     /// # }
     /// ```

@@ -17,7 +17,7 @@ use crate::time::Timestamp;
 /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
 /// jobs.publish_batch(&mut (0..10).collect())?;
 /// let recent = jobs.group("recent", GroupConfig::new(StartAt::LastN(3)))?;
-/// assert_eq!(recent.lag(), 3);
+/// assert_eq!(recent.lag()?, 3);
 /// # Ok::<(), Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

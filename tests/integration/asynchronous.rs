@@ -67,7 +67,7 @@ fn poll_with<F: Future + Unpin>(future: &mut F, waker: &Arc<CountingWaker>) -> P
 }
 
 fn dead_letters(group: &Group<u64>) -> Vec<(u64, u32, &'static str)> {
-    let dead_letters = group.dead_letters();
+    let dead_letters = group.dead_letters().unwrap();
     dead_letters
         .iter()
         .map(|d| (*d.payload().unwrap(), d.attempts(), d.kind()))
@@ -521,7 +521,7 @@ mod scheduling {
         topic.publish(7)?;
         wait_until(|| group.stats().counters.retried == 1);
         tokio::time::advance(secs(3600)).await;
-        wait_until(|| group.lag() == 0);
+        wait_until(|| group.lag().unwrap() == 0);
         broker.close_async().await;
         Ok(())
     }
@@ -697,7 +697,7 @@ mod stream {
         topic.publish_batch(&mut vec![PanicOnClone(true), PanicOnClone(false)])?;
         let mut stream = group.consumer("m")?.into_stream();
         assert_eq!(finish(stream.next()).await.unwrap().offset(), 1);
-        assert_eq!(group.dead_letters()[0].kind(), "Panic");
+        assert_eq!(group.dead_letters().unwrap()[0].kind(), "Panic");
         Ok(())
     }
 
@@ -1113,7 +1113,7 @@ mod stages {
             matches!(result, Err(ringlog::Error::Incomplete { unacked: 3 })),
             "{result:?}"
         );
-        assert_eq!((dead_letters(&group), group.lag()), (vec![], 3));
+        assert_eq!((dead_letters(&group), group.lag().unwrap()), (vec![], 3));
         Ok(())
     }
 

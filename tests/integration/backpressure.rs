@@ -166,7 +166,7 @@ fn other_failure_uses_an_attempt_while_a_topic_is_full() {
 
         f.publish(&topic, 0..3);
         f.run();
-        assert_eq!(group.dead_letters().len(), 3);
+        assert_eq!(group.dead_letters().unwrap().len(), 3);
         Ok(())
     });
 }
@@ -215,7 +215,7 @@ fn cycle_of_full_topics_ends_with_a_dead_letter() -> TestResult {
         assert_eq!(
             groups
                 .iter()
-                .map(|group| group.dead_letters().len())
+                .map(|group| group.dead_letters().unwrap().len())
                 .sum::<usize>(),
             1
         );
@@ -270,7 +270,7 @@ fn pool_at_its_thread_limit_uses_no_attempt() -> TestResult {
     wait_until(|| {
         consume(&mut sink);
         clock.advance(millis(100));
-        groups.iter().all(|group| group.lag() == 0)
+        groups.iter().all(|group| group.lag().unwrap() == 0)
     });
     for group in &groups {
         assert_no_attempt_used(group, 1);
@@ -289,7 +289,7 @@ fn redrive_into_a_full_topic_leaves_the_dead_letter_unchanged() -> TestResult {
         group.redrive(|record| Ok(target.try_publish(*record).map(drop)?))?,
         0
     );
-    let dead_letter = &group.dead_letters()[0];
+    let dead_letter = &group.dead_letters().unwrap()[0];
     assert_eq!((dead_letter.attempts(), dead_letter.kind()), (1, "Error"));
     Ok(())
 }
@@ -473,7 +473,7 @@ mod leases {
             });
 
             assert_eq!(group.stats().counters.acked, 1);
-            let dead_letters = group.dead_letters();
+            let dead_letters = group.dead_letters().unwrap();
             assert_eq!(dead_letters.len(), 1);
             assert_eq!(dead_letters[0].failed_at(), start.saturating_add(secs(1)));
         }
@@ -564,7 +564,7 @@ mod leases {
             // Only the time outside of the waits counts.
             for _ in 0..3 {
                 assert_eq!(
-                    group.stats().counters.retried + group.dead_letters().len() as u64,
+                    group.stats().counters.retried + group.dead_letters().unwrap().len() as u64,
                     0
                 );
                 let mut publish = output.publish_async(0);
@@ -583,7 +583,7 @@ mod leases {
 
             let mut healthy = group.consumer("healthy")?;
             assert!(healthy.try_recv(1).is_err());
-            assert_eq!(group.dead_letters().len(), 1);
+            assert_eq!(group.dead_letters().unwrap().len(), 1);
         }
         Ok(())
     }
@@ -631,7 +631,7 @@ mod leases {
         simulate(&simulator, async { run.await.unwrap() });
 
         assert_eq!(group.stats().counters.acked, 1);
-        let dead_letters = group.dead_letters();
+        let dead_letters = group.dead_letters().unwrap();
         assert_eq!(dead_letters.len(), 1);
         assert_eq!(dead_letters[0].failed_at(), start.saturating_add(secs(1)));
         Ok(())
@@ -759,7 +759,10 @@ mod shutdown {
             let report = simulator.broker().close();
             assert!(report.is_drained(), "{report}");
             assert_eq!(
-                (group.stats().counters.acked, group.dead_letters().len()),
+                (
+                    group.stats().counters.acked,
+                    group.dead_letters().unwrap().len()
+                ),
                 (2, 1)
             );
         }
@@ -783,7 +786,7 @@ mod shutdown {
                 }
             });
             assert!(is_drained);
-            assert_eq!(group.dead_letters().len(), 3);
+            assert_eq!(group.dead_letters().unwrap().len(), 3);
         }
         Ok(())
     }
@@ -908,7 +911,9 @@ mod shutdown {
             wait_until(|| target.stats().partitions[0].blocked == 1);
             close_during(&broker, || {
                 // The consumer either fails or begins another wait.
-                wait_until(|| group.lag() == 0 || target.stats().partitions[0].blocked == 2);
+                wait_until(|| {
+                    group.lag().unwrap() == 0 || target.stats().partitions[0].blocked == 2
+                });
                 while let Ok(batch) = sink.recv(1) {
                     batch.ack().unwrap();
                 }

@@ -31,12 +31,12 @@ fn drain_returns_at_the_last_commit_or_at_its_timeout() -> TestResult {
         Err(Error::TimedOut)
     ));
     assert_eq!(
-        (simulator.now().as_nanos(), group.lag()),
+        (simulator.now().as_nanos(), group.lag().unwrap()),
         (1_000_000_000, 1)
     );
     simulator.broker().drain(secs(1)).unwrap();
     assert_eq!(
-        (simulator.now().as_nanos(), group.lag()),
+        (simulator.now().as_nanos(), group.lag().unwrap()),
         (1_500_000_001, 0)
     );
     Ok(())
@@ -61,8 +61,8 @@ fn async_drain_and_close_wait_for_the_last_retry_of_every_driver() {
             (is_drained, f.simulator.now().as_nanos() / 1_000_000)
         };
         f.publish(&topic, [0]);
-        assert_eq!((drain(millis(2)), group.lag()), ((false, 2), 1));
-        assert_eq!((drain(secs(1)), group.lag()), ((true, 3), 0));
+        assert_eq!((drain(millis(2)), group.lag().unwrap()), ((false, 2), 1));
+        assert_eq!((drain(secs(1)), group.lag().unwrap()), ((true, 3), 0));
 
         f.publish(&topic, [1]);
         let broker = f.simulator.broker().clone();
@@ -275,7 +275,7 @@ fn drain_or_close_in_a_dead_letter_hook_does_not_wait_for_its_record() {
                 (results.try_recv(), f.simulator.now().as_nanos()),
                 (Ok(false), 0)
             );
-            assert_eq!(group.dead_letters().len(), 1);
+            assert_eq!(group.dead_letters().unwrap().len(), 1);
             Ok(())
         });
     }

@@ -93,6 +93,6 @@ fn full_topic_uses_no_attempt_of_the_publishing_consumer() -> TestResult {
     let error = full.publish_confirmed(1).unwrap_err();
     group.consumer("m")?.try_recv(1)?.nack(error)?;
 
-    assert!(group.dead_letters().is_empty());
+    assert!(group.dead_letters().unwrap().is_empty());
     Ok(())
 }

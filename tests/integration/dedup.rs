@@ -94,14 +94,14 @@ fn redelivery_during_a_fenced_attempt_waits_for_its_outcome() -> TestResult {
             "{during:?}"
         );
         assert!(batch.ack().is_err());
-        assert_eq!(group.lag(), 1);
+        assert_eq!(group.lag().unwrap(), 1);
 
         simulator.advance(secs(20));
         assert_eq!(
             Vec::from_iter(outcomes.try_iter()),
             [Ok(!fenced_attempt_succeeds)]
         );
-        assert_eq!((group.lag(), group.stats().counters.acked), (0, 1));
+        assert_eq!((group.lag().unwrap(), group.stats().counters.acked), (0, 1));
     }
     Ok(())
 }

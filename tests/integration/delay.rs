@@ -75,7 +75,7 @@ fn records_arrive_when_due_in_order_of_time_and_then_of_call() {
         topic.publish_after(0, Duration::ZERO)?;
         fixture.run();
         assert_eq!(
-            (member.values(), group.lag(), topic.stats().delayed),
+            (member.values(), group.lag().unwrap(), topic.stats().delayed),
             (vec![0], 0, 5)
         );
 

@@ -44,7 +44,7 @@ fn each_group_gets_each_record_once_in_key_order() {
             assert_eq!((&owner, &other, &c), (&expected, &vec![], &expected));
         }
         assert!(members.iter().all(|member| !member.values().is_empty()));
-        assert_eq!((billing.lag(), audit.lag()), (0, 0));
+        assert_eq!((billing.lag().unwrap(), audit.lag().unwrap()), (0, 0));
         Ok(())
     });
 }
@@ -277,7 +277,7 @@ fn lag_is_reported_for_each_partition_and_in_total() -> TestResult {
                 .iter()
                 .map(|p| p.lag)
                 .collect::<Vec<_>>(),
-            group.lag(),
+            group.lag().unwrap(),
         )
     };
 

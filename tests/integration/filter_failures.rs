@@ -22,7 +22,7 @@ fn last_digit_or_panic(value: &u64) -> u64 {
 #[track_caller]
 fn dead_letters(group: &Group<u64>, message: &str) -> Vec<(u64, u32)> {
     let mut found = Vec::new();
-    for dead_letter in group.dead_letters() {
+    for dead_letter in group.dead_letters().unwrap() {
         assert_eq!(dead_letter.kind(), "Panic");
         assert!(
             dead_letter.error().to_string().contains(message),
@@ -45,7 +45,10 @@ fn record_whose_filter_panics_is_retried_and_dead_lettered() {
 
         assert_eq!(member.calls(), [(0, 1), (2, 1), (4, 1)]);
         assert_eq!(dead_letters(&group, "no verdict"), [(1, 3)]);
-        assert_eq!((group.stats().counters.filtered, group.lag()), (1, 0));
+        assert_eq!(
+            (group.stats().counters.filtered, group.lag().unwrap()),
+            (1, 0)
+        );
         Ok(())
     });
 }
@@ -93,7 +96,7 @@ fn retry_applies_the_filter_that_has_panicked() {
             assert_eq!(member.calls(), calls);
             let counters = group.stats().counters;
             assert_eq!(
-                (counters.filtered, counters.retried, group.lag()),
+                (counters.filtered, counters.retried, group.lag().unwrap()),
                 (filtered, 1, 0)
             );
             Ok(())
@@ -154,7 +157,10 @@ fn deeply_nested_filters_deliver_no_rejected_record() -> TestResult {
 
     for group in &groups {
         assert_eq!(consume(&mut group.consumer("m")?), [0; 0]);
-        assert_eq!((group.lag(), group.dead_letters().len()), (0, 0));
+        assert_eq!(
+            (group.lag().unwrap(), group.dead_letters().unwrap().len()),
+            (0, 0)
+        );
     }
     assert!(groups[2].stats().counters.retried > 0);
     Ok(())

@@ -248,7 +248,7 @@ fn conflation_replaces_a_record_that_waits_for_a_retry() {
             f.publish(&topic, [value]);
             f.run();
         }
-        assert_eq!((member.values(), group.lag()), (vec![1, 11], 0));
+        assert_eq!((member.values(), group.lag().unwrap()), (vec![1, 11], 0));
         Ok(())
     });
 }
@@ -265,7 +265,7 @@ fn conflation_keeps_a_record_in_flight_and_records_without_a_key() -> TestResult
     topic.publish_batch(&mut vec![1, 11, 1, 12])?;
     assert_eq!(consume(&mut consumer), [1, 1, 12]);
     receipt.nack(Failure::reject("stale"))?;
-    assert_eq!(group.dead_letters()[0].payload(), Some(&10));
+    assert_eq!(group.dead_letters().unwrap()[0].payload(), Some(&10));
     Ok(())
 }
 
@@ -401,7 +401,10 @@ fn conflation_replaces_a_retry_that_other_keys_have_overtaken() {
             f.publish(&topic, [value]);
             f.run();
         }
-        assert_eq!((member.values(), group.lag()), (vec![1, 2, 3, 4, 11], 0));
+        assert_eq!(
+            (member.values(), group.lag().unwrap()),
+            (vec![1, 2, 3, 4, 11], 0)
+        );
         Ok(())
     });
 }

@@ -164,10 +164,10 @@ fn partition_moves_from_a_silent_consumer_to_a_push_member_that_joins_later() ->
     topic.publish(7)?;
     group.subscribe("push", |_| Ok(()))?;
     simulator.advance(LEASE - millis(1));
-    assert_eq!(group.lag(), 1);
+    assert_eq!(group.lag().unwrap(), 1);
 
     simulator.advance(millis(1));
-    assert_eq!(group.lag(), 0);
+    assert_eq!(group.lag().unwrap(), 0);
     Ok(())
 }
 

@@ -44,7 +44,10 @@ fn default_dead_letter_keeps_its_payload() -> TestResult {
     group.subscribe("m", |_| Err("failed".into()))?;
     topic.publish(String::from("payload"))?;
     simulator.broker().drain(WATCHDOG).unwrap();
-    assert_eq!(group.dead_letters()[0].payload().unwrap(), "payload");
+    assert_eq!(
+        group.dead_letters().unwrap()[0].payload().unwrap(),
+        "payload"
+    );
     Ok(())
 }
 
@@ -68,7 +71,7 @@ fn ack_of_a_later_receipt_does_not_cover_an_earlier_one() {
             [(0, 2)]
         );
         batch.ack()?;
-        assert_eq!((group.stats().counters.acked, group.lag()), (2, 0));
+        assert_eq!((group.stats().counters.acked, group.lag().unwrap()), (2, 0));
         Ok(())
     });
 }
@@ -158,7 +161,7 @@ fn unpublished_offset_is_never_reported_as_committed() {
                 consumer.ack_through(position).is_err() && receipt.ack_through(offset).is_err()
             );
         }
-        assert_eq!(group.lag(), 1);
+        assert_eq!(group.lag().unwrap(), 1);
         Ok(())
     });
 }
@@ -195,14 +198,14 @@ fn record_that_crashes_every_consumer_is_dead_lettered() {
             }));
         }
         assert_eq!(seen, three_attempts_and_a_good_record(order, "poison"));
-        let [dead_letter] = &group.dead_letters()[..] else {
+        let [dead_letter] = &group.dead_letters().unwrap()[..] else {
             panic!("expected one dead letter")
         };
         assert_eq!(
             (dead_letter.payload(), dead_letter.attempts()),
             (Some(&"poison"), 3)
         );
-        assert_eq!((group.stats().counters.acked, group.lag()), (1, 0));
+        assert_eq!((group.stats().counters.acked, group.lag().unwrap()), (1, 0));
         Ok(())
     });
 }
@@ -233,7 +236,7 @@ fn record_that_outlasts_every_lease_is_dead_lettered() {
             }
         }
         assert!(consumer.try_recv(1).is_err());
-        let [dead_letter] = &group.dead_letters()[..] else {
+        let [dead_letter] = &group.dead_letters().unwrap()[..] else {
             panic!("expected one dead letter")
         };
         assert_eq!(

@@ -85,7 +85,10 @@ fn old_record_behind_a_newer_one_expires() {
         f.run();
 
         assert_eq!(Vec::from_iter(received.try_iter()), [(1, 1), (3, 1)]);
-        assert_eq!((group.stats().counters.expired, group.lag()), (2, 0));
+        assert_eq!(
+            (group.stats().counters.expired, group.lag().unwrap()),
+            (2, 0)
+        );
         Ok(())
     });
 }

@@ -158,7 +158,10 @@ fn members_read_every_partition_unless_theirs_are_fixed() {
         (0..3).try_for_each(|partition| topic.publish_to(partition, partition.into()).map(drop))?;
         f.run();
         assert_eq!(
-            ([low.values(), middle.values()].concat().len(), group.lag()),
+            (
+                [low.values(), middle.values()].concat().len(),
+                group.lag().unwrap()
+            ),
             (2, 1)
         );
         assert!(low.values().contains(&0));
@@ -249,7 +252,7 @@ fn nack_and_release_affect_only_their_own_records() {
             assert_eq!(contents(&batch), [expected]);
             batch.ack()?;
         }
-        assert_eq!(queue.group.lag(), 0);
+        assert_eq!(queue.group.lag().unwrap(), 0);
         Ok(())
     });
 }
@@ -284,7 +287,7 @@ fn failure_or_panic_delays_only_the_records_that_are_ordered_after_it() {
         );
         f.advance(1);
         assert_eq!(
-            (member.values(), group.lag()),
+            (member.values(), group.lag().unwrap()),
             ([before, after].concat(), 0)
         );
         assert_eq!(group.stats().counters.retried, 1);
@@ -333,7 +336,10 @@ fn failing_key_delays_other_keys_only_once_it_fills_the_window() {
             [0, 10, 20, 30, 3]
         };
         assert_eq!(member.values()[4..], rest);
-        assert_eq!((group.lag(), group.dead_letters().len()), (0, 0));
+        assert_eq!(
+            (group.lag().unwrap(), group.dead_letters().unwrap().len()),
+            (0, 0)
+        );
         Ok(())
     });
 }
@@ -407,7 +413,7 @@ fn each_key_stays_in_order_while_records_fail_and_members_change() {
         let [mut calls, mut expected] = [calls.try_iter().collect(), Vec::from_iter(expected)];
         calls.sort_by_key(|(value, _)| value % 10);
         expected.sort_by_key(|(value, _)| value % 10);
-        assert_eq!((calls, group.lag()), (expected, 0));
+        assert_eq!((calls, group.lag().unwrap()), (expected, 0));
         Ok(())
     });
 }
@@ -485,7 +491,10 @@ fn key_function_that_changes_its_result_leaves_no_key_busy() {
         f.join_with(&group, "m", zero_fails_once);
         f.publish(&topic, 0..20);
         f.advance(10);
-        assert_eq!((group.stats().counters.acked, group.lag()), (20, 0));
+        assert_eq!(
+            (group.stats().counters.acked, group.lag().unwrap()),
+            (20, 0)
+        );
         Ok(())
     });
 }
@@ -622,7 +631,7 @@ fn last_expired_lease_dead_letters_the_record_and_frees_its_key() -> TestResult 
         assert_eq!(contents(&batch), [expected]);
         receipts.push(batch.detach());
     }
-    let [dead_letter] = &queue.group.dead_letters()[..] else {
+    let [dead_letter] = &queue.group.dead_letters().unwrap()[..] else {
         panic!("expected one dead letter")
     };
     assert_eq!(
@@ -657,7 +666,7 @@ fn hung_handler_holds_only_its_record_until_the_lease_expires() {
                 (before, 0)
             );
             clock.advance(secs(1));
-            wait_until(|| group.lag() == 0);
+            wait_until(|| group.lag().unwrap() == 0);
             assert_eq!(Vec::from_iter(values.try_iter()), after);
 
             barrier.wait();

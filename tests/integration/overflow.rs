@@ -354,7 +354,10 @@ fn drop_newest_keeps_its_backlog_and_counts_each_drop_at_once() {
         assert_eq!(c.run(&deliveries), after_gap(0, 0..c.n));
         c.log.publish(end..end + 1);
         assert_eq!(c.run(&deliveries), [(end, end - c.n)]);
-        assert_eq!((depth_and_drops(&group), group.lag()), ((0, end - c.n), 0));
+        assert_eq!(
+            (depth_and_drops(&group), group.lag().unwrap()),
+            ((0, end - c.n), 0)
+        );
         Ok(())
     });
 }
@@ -533,6 +536,7 @@ fn failed_record_survives_the_ring_only_under_drop_newest() {
             }
             let payloads = group
                 .dead_letters()
+                .unwrap()
                 .into_iter()
                 .map(|d| d.payload().copied());
             let (expected, dropped) = match policy(0) {

@@ -644,14 +644,14 @@ mod timers {
         publish(&events, 0..2);
         assert_eq!(next(&entered), 0);
         clock.advance(secs(10));
-        wait_until(|| group.lag() == 0);
+        wait_until(|| group.lag().unwrap() == 0);
         assert_eq!(other.payloads(), [0, 1]);
 
         drop(release);
         wait_until(|| group.stats().members[0].partitions == [0]);
         events.publish(2)?;
         assert_eq!(next(&entered), 2);
-        wait_until(|| group.lag() == 0);
+        wait_until(|| group.lag().unwrap() == 0);
         assert_eq!(group.stats().counters.acked, 3);
         Ok(())
     }
@@ -839,7 +839,7 @@ mod orders {
             group.subscribe("other", other.handler())?;
             wait_until(|| group.stats().counters.acked == 3);
             clock.advance(secs(10));
-            wait_until(|| group.lag() == 0);
+            wait_until(|| group.lag().unwrap() == 0);
             assert_eq!(other.payloads(), [1, 2, 3, 0]);
             drop(release);
             blocked.stop();

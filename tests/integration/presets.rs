@@ -121,7 +121,7 @@ fn handbook_order_events_with_three_groups() -> TestResult {
                 .count(),
             2
         );
-        let dead = &shipping.dead_letters()[0];
+        let dead = &shipping.dead_letters().unwrap()[0];
         let line = format!(
             "{} ({}: {})",
             dead.payload().unwrap(),
@@ -132,7 +132,7 @@ fn handbook_order_events_with_three_groups() -> TestResult {
             line,
             "bob:cancelled (ConsumerError: cannot process bob:cancelled)"
         );
-        assert_eq!((dead.attempts(), billing.lag()), (3, 0));
+        assert_eq!((dead.attempts(), billing.lag().unwrap()), (3, 0));
 
         billing.replay(StartAt::Offset(0))?;
         let dead_letters: u64 = broker.close().groups.iter().map(|g| g.dead_letters).sum();
@@ -161,7 +161,10 @@ fn handbook_groups_have_their_own_cursors() -> TestResult {
     publish(&topic, &["alice:created", "bob:created", "alice:paid"]);
     simulator.broker().drain(secs(1)).unwrap();
     for (name, recorder) in &groups {
-        assert_eq!((recorder.len(), topic.find_group(name)?.lag()), (3, 0));
+        assert_eq!(
+            (recorder.len(), topic.find_group(name)?.lag().unwrap()),
+            (3, 0)
+        );
         assert_eq!(
             recorder.keys_in_order("alice"),
             ["alice:created", "alice:paid"]
@@ -185,14 +188,17 @@ fn handbook_retries_transient_failures_and_dead_letters_poison() -> TestResult {
 
     assert_eq!(flaky.payloads(), ["alice:paid", "alice:shipped"]);
     assert_eq!(flaky.attempts(&"alice:paid"), 2);
-    let [dead_letter] = &group.dead_letters()[..] else {
+    let [dead_letter] = &group.dead_letters().unwrap()[..] else {
         panic!("expected one dead letter")
     };
     assert_eq!(
         (dead_letter.attempts(), dead_letter.payload()),
         (3, Some(&"bob:cancelled"))
     );
-    assert_eq!((group.stats().counters.dead_lettered, group.lag()), (1, 0));
+    assert_eq!(
+        (group.stats().counters.dead_lettered, group.lag().unwrap()),
+        (1, 0)
+    );
     Ok(())
 }
 

@@ -112,7 +112,7 @@ fn leaving_during_a_backoff_commits_nothing() {
         f.publish(&topic, [7]);
         f.run();
         first.leave();
-        assert_eq!((f.simulator.now().as_nanos(), group.lag()), (0, 1));
+        assert_eq!((f.simulator.now().as_nanos(), group.lag().unwrap()), (0, 1));
 
         let second = f.join(&group, "m");
         f.advance(5);
@@ -120,7 +120,10 @@ fn leaving_during_a_backoff_commits_nothing() {
             (first.calls(), second.calls()),
             (vec![(7, 1)], vec![(7, 2)])
         );
-        assert_eq!((group.stats().counters.retried, group.lag()), (1, 0));
+        assert_eq!(
+            (group.stats().counters.retried, group.lag().unwrap()),
+            (1, 0)
+        );
         Ok(())
     });
 }
@@ -248,7 +251,7 @@ fn unsubscribe_drains_and_stop_does_not() {
             Err(Error::TimedOut)
         ));
         simulator.run_until_idle();
-        assert_eq!((group.stats().members.len(), group.lag()), (0, 1));
+        assert_eq!((group.stats().members.len(), group.lag().unwrap()), (0, 1));
         Ok(())
     });
 }

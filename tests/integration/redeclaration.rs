@@ -81,7 +81,13 @@ fn same_settings_return_the_group_whatever_the_start() -> TestResult {
         topic.group("g", config.clone())?;
         topic.publish(1)?;
 
-        assert_eq!(topic.group("g", config.start(StartAt::Earliest))?.lag(), 1);
+        assert_eq!(
+            topic
+                .group("g", config.start(StartAt::Earliest))?
+                .lag()
+                .unwrap(),
+            1
+        );
     }
     Ok(())
 }

@@ -178,7 +178,7 @@ impl World {
         }
         while self.receive(|batch| batch.ack().unwrap()) {}
         if self.consumer.take().is_some() && self.topic.find_group("pull").is_ok() {
-            assert_eq!(self.pull.lag(), 0);
+            assert_eq!(self.pull.lag().unwrap(), 0);
         }
         for stats in [self.pull.stats(), self.push.stats()] {
             assert!(stats.is_consistent(), "{stats:?}");
@@ -397,7 +397,7 @@ fn record_whose_hook_seeks_back_is_dead_lettered_once() {
         assert_eq!(member.calls(), [(7, 1), (7, 1)]);
         assert_eq!(
             (
-                group.dead_letters().len(),
+                group.dead_letters().unwrap().len(),
                 group.stats().counters.dead_lettered
             ),
             (1, 1)

@@ -247,7 +247,10 @@ fn handles_of_a_deleted_group_do_not_affect_its_successor() -> TestResult {
     old.pause();
     assert!(matches!(old.seek(0, StartAt::Latest), Err(Error::Closed)));
     assert_eq!(
-        (old.delete().unwrap().unacked, old.dead_letters().len()),
+        (
+            old.delete().unwrap().unacked,
+            old.dead_letters().unwrap().len()
+        ),
         (2, 0)
     );
     drop(old_consumer);

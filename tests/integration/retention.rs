@@ -139,7 +139,10 @@ fn drop_oldest_overwrites_one_record_per_publish_and_the_slow_group_skips() {
         let member = f.join(&group, "m");
         f.run();
         assert_eq!(member.values(), Vec::from_iter(3..f.capacity + 3));
-        assert_eq!((group.stats().counters.skipped, group.lag()), (3, 0));
+        assert_eq!(
+            (group.stats().counters.skipped, group.lag().unwrap()),
+            (3, 0)
+        );
         Ok(())
     });
 }
@@ -375,7 +378,7 @@ fn dead_letter_of_an_overwritten_record_never_has_the_payload_of_another() -> Te
             topic.publish_batch(&mut (1..published).collect())?;
             receipt.nack(Failure::reject("malformed"))?;
 
-            let payload = group.dead_letters()[0].payload().copied();
+            let payload = group.dead_letters().unwrap()[0].payload().copied();
             assert!(payload == Some(0) || (payload.is_none() && published > capacity));
             let retained = published.saturating_sub(capacity).max(1)..published;
             assert_eq!(consume(&mut consumer), Vec::from_iter(retained));

@@ -43,14 +43,17 @@ fn failures_are_retried_and_then_dead_lettered() {
             (counters.acked, counters.retried, counters.dead_lettered),
             (3, 3, 1)
         );
-        let [dead_letter] = &group.dead_letters()[..] else {
+        let [dead_letter] = &group.dead_letters().unwrap()[..] else {
             panic!("expected one dead letter")
         };
         assert_eq!(
             (dead_letter.payload(), dead_letter.attempts()),
             (Some(&2), 3)
         );
-        assert_eq!((group.lag(), healthy.dead_letters().len()), (0, 0));
+        assert_eq!(
+            (group.lag().unwrap(), healthy.dead_letters().unwrap().len()),
+            (0, 0)
+        );
         Ok(())
     });
 }
@@ -80,7 +83,10 @@ fn attempts_follow_the_backoff_schedule() {
                 f.advance(1);
                 assert_eq!(member.calls().len(), attempts + 1);
             }
-            assert_eq!(group.dead_letters()[0].failed_at(), f.simulator.now());
+            assert_eq!(
+                group.dead_letters().unwrap()[0].failed_at(),
+                f.simulator.now()
+            );
             Ok(())
         });
     }
@@ -99,7 +105,7 @@ fn failure_can_reject_or_choose_its_delay() {
         f.publish(&topic, 0..3);
         f.advance(2);
         assert_eq!(
-            (member.values(), group.dead_letters().len()),
+            (member.values(), group.dead_letters().unwrap().len()),
             (vec![0, 1], 1)
         );
         f.advance(1);
@@ -118,7 +124,7 @@ fn dead_letter_keeps_the_record_and_the_error() {
         topic.publish_to(1, 256)?;
         f.advance(3);
 
-        let dead_letter = &group.dead_letters()[0];
+        let dead_letter = &group.dead_letters().unwrap()[0];
         assert_eq!(
             (dead_letter.topic(), dead_letter.group()),
             ("events", "billing")
@@ -242,6 +248,7 @@ fn hook_sees_dead_letters_that_a_full_queue_evicts() {
 fn dead_payloads(group: &Group<u64>) -> Vec<u64> {
     group
         .dead_letters()
+        .unwrap()
         .iter()
         .filter_map(|dead_letter| dead_letter.payload().copied())
         .collect()
@@ -274,7 +281,7 @@ fn group_redrive_keeps_the_dead_letters_that_fail_again() -> TestResult {
         })?,
         2
     );
-    let [without_payload, failed] = &group.dead_letters()[..] else {
+    let [without_payload, failed] = &group.dead_letters().unwrap()[..] else {
         panic!("expected two")
     };
     assert_eq!(
@@ -311,8 +318,8 @@ fn topic_redrive_republishes_until_the_topic_is_full() -> TestResult {
             .map(|d| d.payload())
             .eq([None, Some(&3)])
     );
-    assert_eq!((consume(&mut other), group.lag()), (vec![1, 2], 2));
-    assert!(group.dead_letters().is_empty());
+    assert_eq!((consume(&mut other), group.lag().unwrap()), (vec![1, 2], 2));
+    assert!(group.dead_letters().unwrap().is_empty());
     Ok(())
 }
 

@@ -158,14 +158,17 @@ fn handler_that_hangs_through_a_seek_or_a_commit_loses_its_partition_after_a_lea
         assert!(move_group(&group));
         if !hangs {
             stuck.release();
-            wait_until(|| group.lag() == 0);
+            wait_until(|| group.lag().unwrap() == 0);
         }
 
         simulator.advance(secs(29));
         assert!(second.is_empty());
         simulator.advance(secs(1));
         assert_eq!(group.stats().members[0].stalled, hangs);
-        assert_eq!((second.len(), group.lag()), (usize::from(hangs), 0));
+        assert_eq!(
+            (second.len(), group.lag().unwrap()),
+            (usize::from(hangs), 0)
+        );
 
         stuck.release();
         wait_until(|| !group.stats().members[0].stalled);
@@ -200,7 +203,7 @@ fn commit_is_a_compare_and_set_within_the_log() {
                 format!("offset {outside} is out of range: {log}")
             );
         }
-        assert_eq!(group.lag(), 3);
+        assert_eq!(group.lag().unwrap(), 3);
         assert!(group.commit(0, 2, 4)?);
         assert_eq!(group.stats().counters.acked, 2);
         assert_eq!(consume(&mut group.consumer("m")?), [4]);
@@ -314,6 +317,6 @@ fn new_group_cannot_start_beyond_the_end_of_a_partition() -> TestResult {
 
     // The start does not apply to an existing group.
     topic.group("g", GroupConfig::earliest())?;
-    assert_eq!(topic.group("g", config)?.lag(), 1);
+    assert_eq!(topic.group("g", config)?.lag().unwrap(), 1);
     Ok(())
 }

@@ -221,11 +221,12 @@ fn inspect(broker: &Broker, topic: &Topic<Tracked>) {
                 partition: 0,
                 offset,
             }),
-            group.lag(),
+            group.lag().unwrap(),
         );
         let _ = group.diagnose(0);
         let _ = group
             .dead_letters()
+            .unwrap()
             .last()
             .and_then(|last| last.payload().map(Tracked::id));
     }
@@ -499,7 +500,7 @@ fn check_group(
     ids: &BTreeMap<Position, usize>,
     disruption: Disruption,
 ) {
-    let (stats, dead_letters) = (group.stats(), group.dead_letters());
+    let (stats, dead_letters) = (group.stats(), group.dead_letters().unwrap());
     let count = |outcome| history.iter().filter(|d| d.outcome == outcome).count() as u64;
     let is_lossy = matches!(disruption, Disruption::DropOldest | Disruption::AgeExpiry);
     println!(
@@ -661,7 +662,10 @@ fn gauges_stay_within_the_capacity_while_publishing() {
                 while !done.load(Relaxed) {
                     let stats = topic.stats();
                     check_gauges(&stats);
-                    assert!(stats.groups[0].lag <= 4 && group.lag() <= 4, "{stats:?}");
+                    assert!(
+                        stats.groups[0].lag <= 4 && group.lag().unwrap() <= 4,
+                        "{stats:?}"
+                    );
                     thread::yield_now();
                 }
             });

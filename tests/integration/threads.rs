@@ -490,7 +490,7 @@ fn stuck_handler_delays_only_its_partition_and_every_close_reports_it() -> TestR
     group.subscribe_with("m", |_| handlers.next().unwrap())?;
     topic.publish_batch(&mut (0..6).collect())?;
     assert_eq!(started.recv_timeout(WATCHDOG), Ok(0));
-    wait_until(|| group.lag() == 3);
+    wait_until(|| group.lag().unwrap() == 3);
 
     thread::scope(|scope| {
         let first = scope.spawn(|| broker.close_timeout(secs(1)));

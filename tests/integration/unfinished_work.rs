@@ -424,7 +424,7 @@ fn undecodable_record_stops_only_its_partition() {
 
         group.seek(0, StartAt::Offset(1))?;
         fixture.run();
-        assert_eq!(group.lag(), 0);
+        assert_eq!(group.lag().unwrap(), 0);
         Ok(())
     });
 }

@@ -125,7 +125,10 @@ fn handler_survives_panics_whose_payloads_panic_on_drop() -> TestResult {
     topic.publish_batch(&mut vec![0, 1])?;
     subscription.unsubscribe(WATCHDOG)?;
     assert_eq!(
-        (group.stats().counters.acked, group.dead_letters()[0].kind()),
+        (
+            group.stats().counters.acked,
+            group.dead_letters().unwrap()[0].kind()
+        ),
         (1, "Panic")
     );
     counts.assert_all_dropped_once();
@@ -202,7 +205,13 @@ fn panicking_clone_and_hook_still_produce_a_dead_letter() -> TestResult {
     topic.publish_batch(&mut vec![panicking(), panicking()])?;
     assert!(simulator.broker().close().is_drained());
     assert_eq!(
-        Vec::from_iter(group.dead_letters().iter().map(|d| d.payload().is_none())),
+        Vec::from_iter(
+            group
+                .dead_letters()
+                .unwrap()
+                .iter()
+                .map(|d| d.payload().is_none())
+        ),
         [true; 2]
     );
     Ok(())

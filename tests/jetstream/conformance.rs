@@ -226,8 +226,8 @@ impl AnyGroup {
     async_methods! {
         fn seek(partition: u32, to: StartAt) -> u64 = std::convert::identity;
         fn replay(from: StartAt) -> () = std::convert::identity;
-        fn lag() -> u64 = Ok;
-        fn dead_letters() -> Vec<DeadLetter<Event>> = Ok;
+        fn lag() -> u64 = std::convert::identity;
+        fn dead_letters() -> Vec<DeadLetter<Event>> = std::convert::identity;
         fn take_dead_letters() -> Vec<DeadLetter<Event>> = std::convert::identity;
         fn redrive(handler: impl Handler) -> usize = std::convert::identity;
     }

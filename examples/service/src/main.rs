@@ -264,12 +264,10 @@ async fn find_order(State(app): State<Arc<App>>, Path(offset): Path<u64>) -> imp
 }
 
 async fn dead_letters(State(app): State<Arc<App>>, Path(name): Path<String>) -> Response {
-    match app.orders.find_group(&name) {
-        Ok(group) => {
-            let lines = group
-                .dead_letters()
-                .into_iter()
-                .map(|dead| format!("{dead}\n"));
+    let group = app.orders.find_group(&name);
+    match group.and_then(|group| group.dead_letters()) {
+        Ok(dead_letters) => {
+            let lines = dead_letters.iter().map(|dead| format!("{dead}\n"));
             lines.collect::<String>().into_response()
         }
         Err(error) => (StatusCode::NOT_FOUND, format!("{error}\n")).into_response(),

@@ -143,7 +143,12 @@ fn single_producer_end_implies_a_readable_record() {
         let (group, mut consumer) = fixture.consumer("group");
         race(
             || fixture.publish(0),
-            || (group.lag(), consumer.try_recv(1).map(consume).is_ok()),
+            || {
+                (
+                    group.lag().unwrap(),
+                    consumer.try_recv(1).map(consume).is_ok(),
+                )
+            },
         )
         .1
     });
@@ -162,7 +167,10 @@ fn single_producer_end_implies_a_readable_record_during_the_next_publish() {
         }
         let publish = || (fixture.publish(2), fixture.publish(3));
         race(publish, || {
-            (group.lag() > 0, consumer.try_recv(1).map(consume).is_ok())
+            (
+                group.lag().unwrap() > 0,
+                consumer.try_recv(1).map(consume).is_ok(),
+            )
         })
         .1
     });

@@ -92,7 +92,7 @@ fn ack_against_seek_and_redelivery_to_another_member() {
                     .unwrap()
             },
         );
-        assert_eq!(group.lag(), 1);
+        assert_eq!(group.lag().unwrap(), 1);
         assert_eq!(consume(redelivered), [0]);
         ack
     });

@@ -480,7 +480,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
     /// workers.save_offsets()?;
     /// workers.delete();
     ///
-    /// assert_eq!(jobs.group("workers", config)?.lag(), 1);
+    /// assert_eq!(jobs.group("workers", config)?.lag()?, 1);
     /// # Ok::<(), Error>(())
     /// ```
     pub fn offset_store(mut self, store: impl OffsetStore) -> Self {

@@ -48,6 +48,7 @@ impl Run {
     fn payloads(&self) -> Vec<u64> {
         self.group
             .dead_letters()
+            .unwrap()
             .iter()
             .map(|dead| *dead.payload().unwrap())
             .collect()
@@ -124,7 +125,11 @@ fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
         .broker()
         .create_topic("t", TopicConfig::new().durable_with(FirstByte))?;
     assert_eq!(
-        topic.group("g", GroupConfig::earliest())?.dead_letters()[0].payload(),
+        topic
+            .group("g", GroupConfig::earliest())?
+            .dead_letters()
+            .unwrap()[0]
+            .payload(),
         Some(&1)
     );
     script.broker().close();
@@ -134,7 +139,7 @@ fn declaring_with_fewer_fields_keeps_the_stored_payloads() -> TestResult {
         .broker()
         .create_topic("t", TopicConfig::<(u8, u8)>::new().durable())?;
     let group = topic.group("g", GroupConfig::earliest())?;
-    assert_eq!(group.dead_letters()[0].payload(), Some(&(1, 2)));
+    assert_eq!(group.dead_letters().unwrap()[0].payload(), Some(&(1, 2)));
     Ok(())
 }
 
@@ -176,7 +181,7 @@ fn removing_dead_letters_fails_after_a_close() {
             .iter()
             .all(|error| matches!(error, Error::Closed))
     );
-    assert_eq!(run.group.dead_letters().len(), 2);
+    assert_eq!(run.group.dead_letters().unwrap().len(), 2);
 }
 
 #[test]
@@ -192,7 +197,7 @@ fn removing_dead_letters_fails_after_a_write_error() -> TestResult {
     for error in removal_errors(&run.group) {
         assert_eq!(storage_kind::<()>(Err(error)), StorageErrorKind::DiskFull);
     }
-    assert_eq!(run.group.dead_letters().len(), 2);
+    assert_eq!(run.group.dead_letters().unwrap().len(), 2);
     Ok(())
 }
 
@@ -237,6 +242,9 @@ fn redrive_fails_if_the_broker_closes_during_its_last_call() {
     });
 
     assert!(matches!(result, Err(Error::Closed)));
-    assert_eq!(run.group.dead_letters().len(), 1);
-    assert_eq!(Run::start(&disk, None).group.dead_letters().len(), 1);
+    assert_eq!(run.group.dead_letters().unwrap().len(), 1);
+    assert_eq!(
+        Run::start(&disk, None).group.dead_letters().unwrap().len(),
+        1
+    );
 }

@@ -152,7 +152,7 @@ fn write_error_stops_every_driver_of_a_stored_group() {
 
         group.resume();
         fixture.run();
-        assert_eq!((member.values(), group.lag()), (vec![], 4));
+        assert_eq!((member.values(), group.lag().unwrap()), (vec![], 4));
 
         let drained = fixture.simulator.broker().drain(secs(1));
         assert_eq!(storage_kind(drained), StorageErrorKind::Encode);
@@ -213,7 +213,13 @@ fn encode_error_keeps_earlier_records_and_no_acknowledgement() -> TestResult {
         let restarted = simulator_on(&disk.restart());
         let [input, output] =
             ["input", "output"].map(|n| restarted.broker().create_topic(n, config()));
-        assert_eq!(input?.group("stage", GroupConfig::earliest())?.lag(), 5);
+        assert_eq!(
+            input?
+                .group("stage", GroupConfig::earliest())?
+                .lag()
+                .unwrap(),
+            5
+        );
         assert_eq!(
             consume(
                 &mut output?
@@ -274,7 +280,10 @@ fn undecodable_record_stops_the_group_until_a_seek() {
         group.seek(0, StartAt::Offset(4))?;
         fixture.join(&group, "second");
         fixture.run();
-        assert_eq!((group.lag(), group.stats().counters.skipped), (0, 1));
+        assert_eq!(
+            (group.lag().unwrap(), group.stats().counters.skipped),
+            (0, 1)
+        );
         Ok(())
     });
 }
@@ -322,7 +331,7 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
 
     let (group, _, simulator) = open_group(config().durable_with(Checked(accept, refuse_3)));
     let group = group?;
-    let dead_letter = &group.dead_letters()[0];
+    let dead_letter = &group.dead_letters().unwrap()[0];
     assert_eq!(dead_letter.payload(), None);
     assert_eq!(
         dead_letter.error().to_string(),
@@ -331,7 +340,7 @@ fn undecodable_dead_letter_stays_on_disk() -> TestResult {
     assert_eq!(group.redrive(|_| Ok(()))?, 0);
     simulator.broker().close();
     assert_eq!(
-        open_group(config()).0?.dead_letters()[0].payload(),
+        open_group(config()).0?.dead_letters().unwrap()[0].payload(),
         Some(&3)
     );
     Ok(())
@@ -427,7 +436,7 @@ fn member_continues_when_an_undecodable_record_expires() -> TestResult {
     let group = topic.group("g", GroupConfig::earliest())?;
     group.subscribe("m", |_| Ok(()))?;
     simulator.advance(secs(6));
-    assert_eq!((group.stats().counters.acked, group.lag()), (6, 0));
+    assert_eq!((group.stats().counters.acked, group.lag().unwrap()), (6, 0));
     Ok(())
 }
 

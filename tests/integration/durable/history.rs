@@ -63,7 +63,10 @@ fn old_records_are_filtered_retried_and_dead_lettered() {
 
         assert_eq!(sorted(member.values()), [1, 2, 4, 4, 5, 7, 8, 10, 11]);
         assert_eq!(
-            (group.dead_letters()[0].payload(), group.lag()),
+            (
+                group.dead_letters().unwrap()[0].payload(),
+                group.lag().unwrap()
+            ),
             (Some(&4), 0)
         );
         Ok(())
@@ -201,7 +204,7 @@ fn waiting_records_share_a_sync_and_an_idle_broker_makes_none() -> TestResult {
     simulator.advance(millis(1));
     let restarted = simulator_on(&disk.restart());
     let topic = restarted.broker().create_topic("a", config())?;
-    assert_eq!(topic.group("g", GroupConfig::earliest())?.lag(), 0);
+    assert_eq!(topic.group("g", GroupConfig::earliest())?.lag().unwrap(), 0);
     Ok(())
 }
 
@@ -248,7 +251,7 @@ fn age_retention_removes_records_of_an_idle_topic() -> TestResult {
     simulator.advance(secs(5));
     store(&topic, 3..5);
     simulator.advance(secs(5));
-    assert_eq!(group.lag(), 5);
+    assert_eq!(group.lag().unwrap(), 5);
     simulator.advance(millis(1));
     assert_eq!(
         (
@@ -295,7 +298,7 @@ fn acknowledgement_is_saved_only_with_all_output_of_a_split_round() -> TestResul
         let restarted = simulator_on(&disk.restart());
         let (stage, _, output) = declare(&restarted)?;
         let stored = output.stats().partitions[0].end;
-        assert_eq!(stage.lag() == 0, stored == 4);
+        assert_eq!(stage.lag().unwrap() == 0, stored == 4);
         partial += u32::from((1..4).contains(&stored));
         complete += u32::from(stored == 4);
     }

@@ -63,7 +63,13 @@ fn acknowledgement_is_saved_only_with_output_to_a_new_topic() -> TestResult {
 
     let restarted = simulator_on(&disk.restart());
     let [input, output] = ["input", "output"].map(|n| restarted.broker().create_topic(n, config()));
-    assert_eq!(input?.group("stage", GroupConfig::earliest())?.lag(), 0);
+    assert_eq!(
+        input?
+            .group("stage", GroupConfig::earliest())?
+            .lag()
+            .unwrap(),
+        0
+    );
     assert_eq!(
         consume(&mut output?.consumer(GroupConfig::earliest())?),
         [7]
@@ -104,7 +110,7 @@ fn group_created_during_a_deletion_starts_afresh() -> TestResult {
     let new = topic.group("g", GroupConfig::earliest());
     disk.resume_syncs();
     deletion.join().unwrap();
-    assert_eq!(new?.lag(), 3);
+    assert_eq!(new?.lag().unwrap(), 3);
     topic.flush()?;
 
     let broker = crash(broker, &mut disk);
@@ -112,7 +118,8 @@ fn group_created_during_a_deletion_starts_afresh() -> TestResult {
         broker
             .create_topic("t", config())?
             .group("g", GroupConfig::latest())?
-            .lag(),
+            .lag()
+            .unwrap(),
         3
     );
     Ok(())
@@ -140,7 +147,10 @@ fn wildcard_group_is_saved_when_it_unsubscribes() -> TestResult {
         let restarted = simulator_on(&disk);
         let topic = restarted.broker().create_topic("t", config())?;
         let group = topic.group("g", GroupConfig::earliest())?;
-        assert_eq!((group.lag(), group.dead_letters().len()), (0, 3));
+        assert_eq!(
+            (group.lag().unwrap(), group.dead_letters().unwrap().len()),
+            (0, 3)
+        );
     }
     Ok(())
 }
@@ -217,7 +227,7 @@ fn settling_after_the_close_is_fenced() {
 
         let restarted = simulator_on(&disk);
         let topic = restarted.broker().create_topic("t", config())?;
-        assert_eq!(topic.group("g", GroupConfig::earliest())?.lag(), 4);
+        assert_eq!(topic.group("g", GroupConfig::earliest())?.lag().unwrap(), 4);
         Ok(())
     });
 }
@@ -233,7 +243,7 @@ fn seek_and_commit_fail_after_the_close() -> TestResult {
     assert!(matches!(group.commit(0, 0, 1), Err(Error::Closed)));
     assert!(matches!(group.seek(0, StartAt::Latest), Err(Error::Closed)));
     assert!(matches!(group.replay(StartAt::Latest), Err(Error::Closed)));
-    assert_eq!(group.lag(), 3);
+    assert_eq!(group.lag().unwrap(), 3);
     Ok(())
 }
 
@@ -274,7 +284,7 @@ fn delete_erases_a_stopped_wildcard_group_unless_it_has_a_successor() -> TestRes
 
         let restarted = simulator_on(&disk.restart());
         let topic = restarted.broker().create_topic("t", config())?;
-        let lag = topic.group("g", GroupConfig::earliest())?.lag();
+        let lag = topic.group("g", GroupConfig::earliest())?.lag().unwrap();
         assert_eq!(lag, if has_successor { 0 } else { 3 });
     }
     Ok(())

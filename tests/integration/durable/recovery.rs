@@ -173,7 +173,7 @@ fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
             .nack(Failure::reject("x".parse::<u8>().unwrap_err()))?;
     }
     let describe = |group: &ringlog::Group<u64>| -> Vec<_> {
-        let all = group.dead_letters().into_iter();
+        let all = group.dead_letters().unwrap().into_iter();
         all.map(|dead| (dead.to_string(), dead.payload().copied(), dead.failed_at()))
             .collect()
     };
@@ -184,7 +184,7 @@ fn dead_letters_are_restored_until_they_are_taken() -> TestResult {
         broker = crash(broker, &mut disk);
         let topic = broker.create_topic("t", config())?;
         let group = topic.group("g", GroupConfig::earliest())?;
-        assert_eq!((describe(&group), group.lag()), (expected, 0));
+        assert_eq!((describe(&group), group.lag().unwrap()), (expected, 0));
         topic.flush()?;
         match step {
             0 => {
@@ -224,7 +224,7 @@ fn crash_during_redrive_keeps_the_dead_letter() -> TestResult {
     let group = broker
         .create_topic("t", config())?
         .group("g", GroupConfig::earliest())?;
-    assert_eq!(group.dead_letters()[0].payload(), Some(&7));
+    assert_eq!(group.dead_letters().unwrap()[0].payload(), Some(&7));
     Ok(())
 }
 
@@ -276,8 +276,11 @@ fn deleted_and_unnamed_groups_are_not_restored() -> TestResult {
 
     let broker = crash(broker, &mut disk);
     let topic = broker.create_topic("t", config())?;
-    assert_eq!(topic.group("g", GroupConfig::earliest())?.lag(), 3);
-    assert_eq!(topic.group(&name, GroupConfig::earliest())?.lag(), 3);
+    assert_eq!(topic.group("g", GroupConfig::earliest())?.lag().unwrap(), 3);
+    assert_eq!(
+        topic.group(&name, GroupConfig::earliest())?.lag().unwrap(),
+        3
+    );
     Ok(())
 }
 

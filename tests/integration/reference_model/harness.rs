@@ -1259,7 +1259,7 @@ impl Harness {
             assert_eq!(partitions, group.partitions_of(member.id));
         }
 
-        let mut actual = self.groups[index].dead_letters();
+        let mut actual = self.groups[index].dead_letters().unwrap();
         let mut expected = Vec::from_iter(&group.dead_letters);
         actual.sort_by_key(|dead_letter| dead_letter.position().partition);
         expected.sort_by_key(|dead_letter| dead_letter.partition);
