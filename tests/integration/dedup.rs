@@ -19,7 +19,7 @@ fn runs<K: Hash + Eq>(deduplicator: &Deduplicator<K>, key: K) -> bool {
     deduplicator.run(key, || Ok(())).unwrap()
 }
 
-// A-E2
+// A-E2, C-E7
 #[test]
 fn retry_and_replay_to_another_member_repeat_no_effect() {
     each_driver(|fixture| {

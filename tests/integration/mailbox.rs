@@ -75,7 +75,7 @@ fn wait_for_blocked(topic: &Topic<u64>, publishers: u64) {
     wait_until(|| topic.stats().partitions[0].blocked == publishers);
 }
 
-// C-5, C-20, C-T1
+// B-E6, C-5, C-20, C-T1
 #[test]
 fn every_subscriber_gets_every_record_in_order() {
     with_orders(|broker, orders| {

@@ -49,6 +49,7 @@ mod redeclaration;
 mod reentrancy;
 mod reference_model;
 mod registry;
+mod requirements;
 mod retention;
 mod retry;
 mod routing;

@@ -160,7 +160,7 @@ fn member_config_overrides_the_default_executor() -> TestResult {
     Ok(())
 }
 
-// C-30
+// B-E9, C-30
 #[test]
 fn subscriptions_see_one_order_and_never_run_on_two_threads_at_once() -> TestResult {
     for capacity in [1, 3, 1000] {

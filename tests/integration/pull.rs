@@ -34,7 +34,7 @@ fn cursor(group: &Group<u64>) -> (u64, u64) {
     (stats.committed, stats.next)
 }
 
-// A-49, B-5, B-33
+// A-49, B-5, B-33, C-E9
 #[test]
 fn recv_waits_only_while_there_is_no_record() {
     each_order(|order| {
@@ -84,7 +84,7 @@ fn ack_through_is_cumulative_and_range_checked() {
     });
 }
 
-// A-9, B-31, X8
+// A-9, A-E8, B-31, X8
 #[test]
 fn receipts_settle_on_any_thread_and_in_any_order() {
     each_order(|order| {

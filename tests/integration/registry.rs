@@ -193,7 +193,7 @@ fn deleting_a_topic_fails_a_blocked_publisher_and_refuses_groups_and_members() {
     });
 }
 
-// C-21, X15
+// A-16, C-21, X15
 #[test]
 fn injected_generator_names_messages_and_subscriptions() -> TestResult {
     struct Fixed;

@@ -121,7 +121,7 @@ fn unacked_retention_drops_a_payload_at_the_last_ack() -> TestResult {
     Ok(())
 }
 
-// A-T14, X18, X27
+// A-T14, B-E3, X18, X27
 #[test]
 fn drop_oldest_overwrites_one_record_per_publish_and_the_slow_group_skips() {
     each_driver_order_and_capacity(|f| {
@@ -147,7 +147,7 @@ fn drop_oldest_overwrites_one_record_per_publish_and_the_slow_group_skips() {
     });
 }
 
-// A-T15, X18, X21
+// A-T15, B-E3, X18, X21
 #[test]
 fn records_expire_once_they_are_older_than_the_maximum_age() {
     each_driver_and_order(|f| {

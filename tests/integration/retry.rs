@@ -58,7 +58,7 @@ fn failures_are_retried_and_then_dead_lettered() {
     });
 }
 
-// C-28, X7, X30
+// A-E9, C-28, X7, X30
 #[test]
 fn attempts_follow_the_backoff_schedule() {
     let with = |retry| GroupConfig::earliest().retry(retry);
@@ -92,6 +92,7 @@ fn attempts_follow_the_backoff_schedule() {
     }
 }
 
+// A-E9
 #[test]
 fn failure_can_reject_or_choose_its_delay() {
     each_driver(|f| {

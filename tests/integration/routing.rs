@@ -93,7 +93,7 @@ fn records_without_a_key_take_the_partitions_in_turn() {
     assert_eq!(route(config, 3, &[Some("alice"); 4]), [0, 1, 2, 0]);
 }
 
-// A-41, A-T22
+// A-41, A-E10, A-T22
 #[test]
 fn sticky_partitioner_moves_on_after_16_records() {
     let sticky = || handbook::topic().partitioner(Sticky::new());

@@ -123,7 +123,7 @@ fn every_wait_strategy_wakes_publishers_and_handlers() -> TestResult {
     Ok(())
 }
 
-// B-6, B-24, B-26, B-37, X31
+// B-6, B-24, B-26, B-37, B-E8, X31
 #[test]
 fn each_ack_admits_one_blocked_publisher_and_other_partitions_proceed() -> TestResult {
     let broker = threaded_broker();
