@@ -128,6 +128,8 @@
 //! subscriber globally. The timer thread passes its events to another thread, so that a slow
 //! subscriber cannot delay leases and timeouts. It discards an event if 1,024 are waiting.
 #![deny(unsafe_code)]
+// On docs.rs, this marks each item with the features and platforms that it needs.
+#![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(ringlog_loom))))]
 
 mod backend;
 mod broker;
