@@ -68,7 +68,8 @@
 //!
 //! # Failures
 //!
-//! Every failure has a [`StorageError`] with a specific [kind](crate::StorageErrorKind).
+//! Every failure has a [`StorageError`](crate::StorageError) with a specific
+//! [kind](crate::StorageErrorKind).
 //!
 //! - **Writing.** If a transaction fails or a value cannot be encoded, the broker closes the
 //!   directory. All of its durable topics then fail each publish with
