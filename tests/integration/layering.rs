@@ -48,11 +48,9 @@ const KNOWN_CYCLES: &[&str] = &[
     "backend",
     "broker",
     "delivery",
-    "executor",
     "group",
     "log",
     "ring",
-    "types",
 ];
 
 /// The modules that do not know where records are stored.
