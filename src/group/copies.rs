@@ -61,7 +61,10 @@ impl Copies {
     ) -> Arc<Self> {
         Arc::new_cyclic(|this: &Weak<Self>| {
             let (committed, role) = (cursor.sequence(), GatingRole::Copies(this.clone()));
-            let (offset, group) = (committed.offset(), committed.group.clone());
+            let (offset, group) = (
+                committed.offset(),
+                committed.group.clone().expect("a cursor has a group"),
+            );
             let sequence = GatingSequence::new(role, group, offset, ring.capacity());
             Self {
                 sequence,

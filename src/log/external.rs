@@ -17,19 +17,15 @@
 //!
 //! All records of a remote topic are in the external log. Its ring only tracks the end, and its
 //! high watermark is the end of the records that the process has fetched and may deliver.
-#![cfg_attr(
-    not(feature = "durable"),
-    allow(dead_code, reason = "only storage creates one")
-)]
+#![allow(dead_code, reason = "only the optional backends create one")]
 
 use std::sync::{Arc, OnceLock};
 
-use crate::ring::{CopiedRecords, GatingRole, GatingSequence};
+use crate::ring::{CopiedRecords, GatingSequence};
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::time::Timestamp;
 use crate::types::LogStart;
-use crate::types::stats::PartitionStatus;
 use crate::types::storage::StorageError;
 use crate::wait::WaitList;
 
@@ -78,16 +74,10 @@ impl ExternalLog {
         end: u64,
         ring_capacity: usize,
     ) -> Box<Self> {
-        let role = GatingRole::Committed {
-            depth: 0,
-            settled: None,
-        };
-        let high_watermark = GatingSequence::new(role, "".into(), end, ring_capacity as u64);
-        high_watermark.set_status(PartitionStatus::WaitingForStorage);
         Box::new(Self {
             source,
             is_remote: false,
-            high_watermark,
+            high_watermark: GatingSequence::high_watermark(end, ring_capacity as u64),
             waiters: Arc::default(),
             awaited_end: AtomicU64::new(0),
             failure: OnceLock::new(),

@@ -695,7 +695,7 @@ impl Log {
             }
             let limit = offset + sequence.capacity;
             match &sequence.role {
-                GatingRole::Committed { .. } => oldest = oldest.min(offset),
+                role if role.is_reader() => oldest = oldest.min(offset),
                 GatingRole::Copies(owner) | GatingRole::Queue(Some(owner)) if limit <= end => {
                     *to_advance = Some((owner.clone(), end))
                 }
@@ -829,10 +829,8 @@ impl Log {
         let oldest = self
             .gating
             .min_or_floor(start, &self.commit_scan, |sequence| {
-                let retains = matches!(
-                    sequence.role,
-                    GatingRole::Committed { .. } | GatingRole::Target
-                );
+                let retains =
+                    sequence.role.is_reader() || matches!(sequence.role, GatingRole::Target);
                 retains.then(|| sequence.offset())
             });
         oldest.unwrap_or(end).max(start)
@@ -930,12 +928,10 @@ impl Log {
         let first_needed = self
             .gating
             .min_or_floor(floor, &self.commit_scan, |sequence| {
-                match sequence.role {
+                match &sequence.role {
                     // A group that applies backpressure loses only expired records.
-                    GatingRole::Committed { .. } if sequence.capacity != UNLIMITED => {
-                        Some(u64::MAX)
-                    }
-                    GatingRole::Committed { .. } => Some(sequence.offset()),
+                    role if role.is_reader() && sequence.capacity != UNLIMITED => Some(u64::MAX),
+                    role if role.is_reader() => Some(sequence.offset()),
                     _ => None,
                 }
             });
@@ -955,7 +951,7 @@ impl Log {
     fn min_committed(&self, floor: u64) -> Option<u64> {
         self.gating
             .min_or_floor(floor, &self.commit_scan, |sequence| {
-                matches!(sequence.role, GatingRole::Committed { .. }).then(|| sequence.offset())
+                sequence.role.is_reader().then(|| sequence.offset())
             })
     }
 
@@ -997,7 +993,7 @@ impl Log {
                 .filter(|_| !lacks_bytes || sequence.retains_bytes())
         });
         slowest.map(|((.., name), capacity, status)| GatingGroup {
-            name: Some(name).filter(|name| !name.is_empty()),
+            name,
             capacity,
             status: PartitionStatus::from_index(status),
         })
@@ -1049,9 +1045,9 @@ impl Log {
     /// retention, or `u64::MAX` if there is no such group.
     fn first_unremovable(&self) -> u64 {
         let first = self.gating.min(|sequence| {
-            let is_group = matches!(sequence.role, GatingRole::Committed { .. });
+            let is_reader = sequence.role.is_reader();
             let retains = self.config.max_bytes.is_none() || sequence.retains_bytes();
-            (is_group && retains).then(|| sequence.offset())
+            (is_reader && retains).then(|| sequence.offset())
         });
         first.unwrap_or(u64::MAX)
     }
@@ -1102,10 +1098,9 @@ impl Log {
         let backlog = end.saturating_sub(oldest.max(start));
         self.record_backlog(backlog);
         // The backlog includes the records that are not stored, but the high watermark is no group.
-        let min_committed = self.external().map_or(min_committed, |external| {
+        let min_committed = self.external().map_or(min_committed, |_| {
             self.gating.min(|sequence| {
-                let is_group = matches!(sequence.role, GatingRole::Committed { .. })
-                    && !std::ptr::eq(sequence, &*external.high_watermark);
+                let is_group = matches!(sequence.role, GatingRole::Committed { .. });
                 is_group.then(|| sequence.offset().min(end))
             })
         });

@@ -45,7 +45,8 @@ use crate::types::stats::PartitionStatus;
 pub(crate) struct GatingSequence {
     pub(crate) word: AtomicU64,
     pub(crate) role: GatingRole,
-    pub(crate) group: Arc<str>,
+    /// The group that owns the sequence. The high watermark belongs to none.
+    pub(crate) group: Option<Arc<str>>,
     /// How far producers may get ahead of the offset, or [`UNLIMITED`](super::UNLIMITED).
     pub(crate) capacity: u64,
     /// A [`PartitionStatus`] for error messages, which publishers read without a lock.
@@ -60,6 +61,8 @@ pub(crate) enum GatingRole {
         depth: usize,
         settled: Option<Box<SettledRecords>>,
     },
+    /// The end of the records that are in storage, which the ring may therefore overwrite.
+    HighWatermark,
     /// The target of a join or a seek that is in progress.
     Target,
     /// The start of the queue of a group that has its own blocking capacity. It has an owner if the
@@ -67,6 +70,14 @@ pub(crate) enum GatingRole {
     Queue(Option<Weak<dyn AdvanceSequence>>),
     /// The oldest record that a group which keeps copies may need and has no copy of.
     Copies(Weak<dyn AdvanceSequence>),
+}
+
+impl GatingRole {
+    /// Returns `true` if the offset is the progress of something that reads every record in order:
+    /// a group, or the writer of a durable topic.
+    pub(crate) fn is_reader(&self) -> bool {
+        matches!(self, Self::Committed { .. } | Self::HighWatermark)
+    }
 }
 
 /// How producers get past the records that a group has settled, but cannot commit until it skips an
@@ -115,6 +126,22 @@ impl GatingSequence {
     pub(crate) const FLAG_BITS: u32 = 2;
 
     pub(crate) fn new(role: GatingRole, group: Arc<str>, offset: u64, capacity: u64) -> Arc<Self> {
+        Self::with_owner(role, Some(group), offset, capacity)
+    }
+
+    /// Creates the high watermark of a log whose stored records end at `offset`.
+    pub(crate) fn high_watermark(offset: u64, capacity: u64) -> Arc<Self> {
+        let sequence = Self::with_owner(GatingRole::HighWatermark, None, offset, capacity);
+        sequence.set_status(PartitionStatus::WaitingForStorage);
+        sequence
+    }
+
+    fn with_owner(
+        role: GatingRole,
+        group: Option<Arc<str>>,
+        offset: u64,
+        capacity: u64,
+    ) -> Arc<Self> {
         let word = AtomicU64::new(offset << Self::FLAG_BITS);
         let status = AtomicU8::new(PartitionStatus::NoMember as u8);
         Arc::new(Self {
@@ -129,7 +156,7 @@ impl GatingSequence {
     /// Returns `true` if producers must wait for bytes rather than remove the record at the offset.
     pub(crate) fn retains_bytes(&self) -> bool {
         self.capacity != super::UNLIMITED
-            && matches!(self.role, GatingRole::Committed { .. } | GatingRole::Target)
+            && (self.role.is_reader() || matches!(self.role, GatingRole::Target))
     }
 
     pub(crate) fn settled(&self) -> Option<&SettledRecords> {
