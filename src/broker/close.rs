@@ -304,7 +304,9 @@ pub(super) async fn close(
         if is_in_hook || group.storage_error(partition).is_some() {
             return true;
         } else if readers.is_empty() && wait_for_consumers {
-            let holders: Vec<_> = group.cursor(partition).inspect(|w| w.holders().collect());
+            let holders: Vec<_> = group
+                .cursor(partition)
+                .inspect(|progress| progress.window.holders().collect());
             let members = group.membership.members();
             return !members
                 .iter()

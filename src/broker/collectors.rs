@@ -97,7 +97,7 @@ impl ConsumerState {
         group.partitions().any(|partition| {
             let undelivered = group
                 .cursor(partition)
-                .inspect(|window| window.first_undelivered());
+                .inspect(|progress| progress.window.first_undelivered());
             undelivered < group.log(partition).ring().end()
         })
     }

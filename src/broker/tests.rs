@@ -204,7 +204,7 @@ fn withheld_ranges_do_not_grow_with_a_durable_log() {
         groups.map(|group| {
             group
                 .cursor(0)
-                .inspect(|window| window.checkpoint().withheld.len())
+                .inspect(|progress| progress.checkpoint().withheld.len())
         })
     };
     let first = ranges_after_round();

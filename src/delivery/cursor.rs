@@ -63,16 +63,16 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use rustc_hash::FxHashSet;
 
-use crate::delivery::window::{
-    Acquired, Available, DeliveryId, ExpiredLease, FailedAttempts, Moment, Window, WindowConfig,
-};
+use crate::delivery::acquire::{Acquired, Available};
+use crate::delivery::config::WindowConfig;
+use crate::delivery::progress::Progress;
+use crate::delivery::window::{DeliveryId, ExpiredLease, FailedAttempts, Moment, Window};
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, SettledRecords, UNLIMITED};
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 use crate::sync::{ArcCell, Mutex, preemption_point};
 use crate::time::Timestamp;
 use crate::trace;
-use crate::types::policy::Overflow;
 use crate::types::stats::PartitionStatus;
 use crate::types::{LogStart, MemberId};
 
@@ -134,9 +134,9 @@ pub(crate) enum UpstreamState {
 /// What publishers know about a group's own queue. It is updated under the lock.
 enum QueueLimit {
     None,
-    /// The gating sequence of [`Overflow::Block`].
+    /// The gating sequence of [`Overflow::Block`](crate::Overflow::Block).
     Block(Arc<GatingSequence>),
-    /// With [`Overflow::DropNewest`], the group can accept no record from `end + capacity` on.
+    /// A group that drops the newest records can accept none from `end + capacity` on.
     DropNewest {
         end: AtomicU64,
         capacity: u64,
@@ -144,7 +144,7 @@ enum QueueLimit {
 }
 
 struct State {
-    window: Window,
+    progress: Progress,
     /// The delivery id and the member of the fast path, while `fast` is set.
     fast_path: Option<(DeliveryId, MemberId)>,
     permit_taken: bool,
@@ -348,24 +348,24 @@ impl Cursor {
         });
 
         let sequence = |role, capacity| GatingSequence::new(role, group.clone(), start, capacity);
-        let queue = match config.overflow {
-            Some(Overflow::Block(n)) => {
-                QueueLimit::Block(sequence(GatingRole::Queue(selector), n as u64))
-            }
-            Some(Overflow::DropNewest(n)) => QueueLimit::DropNewest {
+        let queue = if let Some(capacity) = config.blocking_capacity() {
+            QueueLimit::Block(sequence(GatingRole::Queue(selector), capacity))
+        } else if let Some(capacity) = config.max_queued() {
+            QueueLimit::DropNewest {
                 end: AtomicU64::new(start),
-                capacity: n as u64,
-            },
-            _ => QueueLimit::None,
+                capacity,
+            }
+        } else {
+            QueueLimit::None
         };
         let depths = upstream.iter().map(|cursor| cursor.depth() + 1);
         let role = GatingRole::Committed {
             depth: depths.max().unwrap_or(0),
             settled,
         };
-        let window = Window::new(config, start);
+        let progress = Progress::new(config, start);
         let state = State {
-            window,
+            progress,
             fast_path: None,
             permit_taken: false,
             timer: Timestamp::MAX,
@@ -408,7 +408,7 @@ impl Cursor {
     /// every uncommitted record that the group could have accepted.
     pub(crate) fn needed_records(&self, end: u64) -> Vec<Range<u64>> {
         match (self.state.try_lock(), &self.queue) {
-            (Some(state), _) => state.window.needed_records(end),
+            (Some(state), _) => state.progress.needed_records(end),
             (None, QueueLimit::DropNewest { end, capacity }) => {
                 std::iter::once(self.sequence.offset()..end.load(Relaxed) + capacity).collect()
             }
@@ -479,7 +479,7 @@ impl Cursor {
                 let state = upstream.state.lock();
                 // A seek may have moved the group back, which also forgets withheld records.
                 end = end.min(upstream.sequence.offset());
-                match state.window.next_withheld(offset) {
+                match state.progress.withheld.next(offset) {
                     Some(next) if next.start <= offset => withheld_end = withheld_end.max(next.end),
                     Some(next) => end = end.min(next.start),
                     None => {}
@@ -540,7 +540,7 @@ impl Cursor {
     /// gating sequence may have moved, and there are no other effects.
     #[inline(always)]
     pub(crate) fn try_ack(&self, id: DeliveryId, offset: u64) -> bool {
-        let window = &mut self.state.lock().window;
+        let window = &mut self.state.lock().progress.window;
         let is_acked = window.try_ack(id, offset);
         if is_acked && window.committed() > offset {
             self.sequence.set(offset + 1);
@@ -569,11 +569,11 @@ impl Cursor {
         state.permit_taken &= !had_permit;
         if committed < log_start.offset {
             // Trimming keeps the records in flight, so overdue deliveries must end first.
-            state.window.expire(moment);
-            state.window.trim(log_start);
+            state.progress.window.expire(moment);
+            state.progress.skip_to(log_start);
         }
         if !(had_permit || state.permit_taken || caller.detached || max == 0) {
-            caller.permit = state.window.reserve_fast_path(caller.member);
+            caller.permit = state.progress.reserve_fast_path(caller.member);
         }
         let Some(id) = caller.permit else {
             let has_new_keys = std::mem::take(&mut caller.has_new_keys);
@@ -587,7 +587,7 @@ impl Cursor {
             };
             let acquired =
                 state
-                    .window
+                    .progress
                     .acquire(caller.member, &mut source, max, moment, &mut caller.failed);
             if let Acquired::Records { gap, .. } = acquired {
                 (caller.detached, caller.gap) = (false, gap);
@@ -604,7 +604,7 @@ impl Cursor {
             self.update_holdings(&state);
         }
         // The fast path sets no timer, so one check is scheduled now for the first possible expiry.
-        let deadline = state.window.deadline(moment.now);
+        let deadline = state.progress.window.deadline(moment.now);
         effects.timer = state.schedule(deadline);
         (None, effects)
     }
@@ -623,16 +623,16 @@ impl Cursor {
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);
 
-        state.window.mark_collected(member);
+        state.progress.window.mark_collected(member);
         state.begin_close();
         self.finish(&mut state, committed)
     }
 
     /// Runs an operation on the up-to-date window.
-    pub(crate) fn update<R>(&self, operation: impl FnOnce(&mut Window) -> R) -> (R, Effects) {
+    pub(crate) fn update<R>(&self, operation: impl FnOnce(&mut Progress) -> R) -> (R, Effects) {
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);
-        let result = operation(&mut state.window);
+        let result = operation(&mut state.progress);
         (result, self.finish(&mut state, committed))
     }
 
@@ -655,7 +655,7 @@ impl Cursor {
         let Some(holdings) = self.holdings.get() else {
             return;
         };
-        let holders: FxHashSet<_> = state.window.holders().collect();
+        let holders: FxHashSet<_> = state.progress.window.holders().collect();
 
         for holding in holdings {
             let new = match state.fast_path {
@@ -684,26 +684,30 @@ impl Cursor {
     }
 
     /// Reads the up-to-date window without revoking the fast path.
-    pub(crate) fn inspect<R>(&self, read: impl FnOnce(&Window) -> R) -> R {
+    pub(crate) fn inspect<R>(&self, read: impl FnOnce(&Progress) -> R) -> R {
         let state = self.state.lock();
         read(
             self.fast_path_view(&state)
                 .as_ref()
-                .unwrap_or(&state.window),
+                .unwrap_or(&state.progress),
         )
     }
 
     /// While the fast path is in use, returns the window that a revoke would produce.
-    fn fast_path_view(&self, state: &State) -> Option<Window> {
+    fn fast_path_view(&self, state: &State) -> Option<Progress> {
         let fast_path = state.fast_path?;
         // Acquire: a busy word makes the batch visible. Pairs with `try_acquire`.
         let batch = self.batch(self.sequence.word.load(Acquire));
         // The holder may have moved on, so that `batch` mixes two batches. Loading the word again
         // drops the records that it has acknowledged since.
         let committed = self.sequence.offset();
-        let mut window = state.window.clone();
-        self.resume(&mut window, fast_path, committed..batch.end.max(committed));
-        Some(window)
+        let mut progress = state.progress.clone();
+        self.resume(
+            &mut progress.window,
+            fast_path,
+            committed..batch.end.max(committed),
+        );
+        Some(progress)
     }
 
     /// Expires overdue deliveries, or schedules the next check. Only the timer calls this.
@@ -718,7 +722,7 @@ impl Cursor {
         state.timer = Timestamp::MAX;
         let deadline = self
             .fast_path_view(&state)
-            .map(|window| window.next_deadline());
+            .map(|progress| progress.window.next_deadline());
         if let Some(deadline) = deadline.filter(|&time| moment.now < time && time < Timestamp::MAX)
         {
             return Effects {
@@ -727,7 +731,7 @@ impl Cursor {
             };
         }
         let committed = self.revoke(&mut state);
-        state.window.expire(moment);
+        state.progress.window.expire(moment);
         self.finish(&mut state, committed)
     }
 
@@ -736,9 +740,9 @@ impl Cursor {
         if let Some(fast_path) = state.fast_path.take() {
             // Acquire: a busy word makes the batch visible. Pairs with `try_acquire`.
             let word = self.sequence.word.fetch_and(!(FAST | BUSY), Acquire);
-            self.resume(&mut state.window, fast_path, self.batch(word));
+            self.resume(&mut state.progress.window, fast_path, self.batch(word));
         }
-        state.window.committed()
+        state.progress.window.committed()
     }
 
     /// Returns the offsets in flight on the fast path, which start at the committed offset.
@@ -763,7 +767,7 @@ impl Cursor {
     #[cold]
     fn share_state(&self, state: &mut State) -> bool {
         if let Some(SettledRecords::Listed(list)) = self.sequence.settled() {
-            let settled = || state.window.settled_behind_waiting();
+            let settled = || state.progress.window.settled_behind_waiting();
             if !list.read(|listed| listed.iter().cloned().eq(settled())) {
                 list.update(|_| (settled().collect(), ()));
             }
@@ -779,12 +783,13 @@ impl Cursor {
     /// Copies the window's offsets to the gating sequences, and collects the effects.
     #[inline(always)]
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
-        let window = &state.window;
+        let progress = &state.progress;
+        let window = &progress.window;
         let mut sequence_moved = window.committed() != previous;
         if sequence_moved {
-            if window.withheld_end() > self.withheld_end.load(Relaxed) {
+            if progress.withheld.end() > self.withheld_end.load(Relaxed) {
                 // The next line releases this store. Pairs with `upstream_state`.
-                self.withheld_end.store(window.withheld_end(), Relaxed);
+                self.withheld_end.store(progress.withheld.end(), Relaxed);
             }
             self.sequence.set(window.committed());
         }
@@ -795,7 +800,7 @@ impl Cursor {
                 let offset = if window.is_sealed() {
                     UNLIMITED
                 } else {
-                    window.queue_start()
+                    progress.accepted_end() - progress.queued()
                 };
                 if offset != sequence.offset() {
                     sequence.set(offset);
@@ -803,18 +808,18 @@ impl Cursor {
                 }
                 sequence.set_status(self.refine_status(window.status(), window.committed()));
             }
-            QueueLimit::DropNewest { end, .. } => end.store(window.accepted_end(), Relaxed),
+            QueueLimit::DropNewest { end, .. } => end.store(progress.accepted_end(), Relaxed),
         }
         if state.shares_state {
             sequence_moved |= self.share_state(state);
         }
-        let notifications = state.window.take_notifications();
+        let notifications = state.progress.window.take_notifications();
         Effects {
             sequence_moved,
             wake: notifications.wake,
             stalled: notifications.stalled,
             expired: notifications.expired,
-            timer: state.schedule(state.window.next_deadline()),
+            timer: state.schedule(state.progress.window.next_deadline()),
         }
     }
 }
@@ -828,7 +833,10 @@ impl State {
     /// Returns `true` if `collected_end` has changed.
     #[cold]
     fn update_collected_end(&mut self) -> bool {
-        let previous = std::mem::replace(&mut self.collected_end, self.window.collected_end());
+        let previous = std::mem::replace(
+            &mut self.collected_end,
+            self.progress.window.collected_end(),
+        );
         self.collected_end != previous
     }
 

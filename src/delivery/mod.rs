@@ -1,9 +1,29 @@
 //! The delivery state of one group in one partition.
 //!
-//! The [`window`] is a pure state machine. The [`cursor`] has its lock, and the word that lets a
-//! healthy member bypass that lock. An acquire that finds nothing states what will end the wait; see
-//! [`wake_on`].
+//! ```text
+//!            +------------- Progress, under the cursor's lock -------------+
+//!            |                                                             |
+//!   log ---------> Intake ---------------> Window ------------> Withheld --------> stages
+//!            |     overflow, filters,      spans, leases,       records    |
+//!            |     conflation, gaps        fencing              to skip    |
+//!            +-------------------------------------------------------------+
+//! ```
+//!
+//! The [`intake`] decides which new records enter the [`window`], and the window tracks them until
+//! they are settled. [`progress`] holds those parts, and [`acquire`] chooses a delivery from them.
+//! All of that is pure. Any other structure that holds unsettled records belongs beside them, as a
+//! field of `Progress`.
+//!
+//! The [`cursor`] has the lock, and the word that lets a healthy member bypass it. An acquire that
+//! finds nothing states what will end the wait; see [`wake_on`].
 
+pub(crate) mod acquire;
+pub(crate) mod checkpoint;
+pub(crate) mod config;
 pub(crate) mod cursor;
+pub(crate) mod intake;
+pub(crate) mod progress;
+mod stats;
 pub(crate) mod wake_on;
 pub(crate) mod window;
+pub(crate) mod withheld;

@@ -662,7 +662,7 @@ impl Receipt {
         let cursor = self.group().cursor(self.delivery.partition);
         let now = self.group().runtime().clock.now();
         cursor
-            .inspect(|window| window.deadline_of(self.delivery.id, now))
+            .inspect(|progress| progress.window.deadline_of(self.delivery.id, now))
             .unwrap_or_default()
     }
 

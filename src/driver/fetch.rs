@@ -16,9 +16,10 @@ use super::caller;
 use super::in_flight::InFlightBatch;
 use super::presence::Presence;
 use super::priorities::FairQueue;
+use crate::delivery::acquire::Acquired;
 use crate::delivery::cursor::{Cursor, MemberState, UpstreamState};
+use crate::delivery::intake::Check;
 use crate::delivery::wake_on::WakeOn;
-use crate::delivery::window::{Acquired, Check};
 use crate::executor::{Scheduler, Waiter};
 use crate::group::{Action, GroupState, GroupWorker, Member, MemberKind, Worker};
 use crate::log::Log;
@@ -460,7 +461,7 @@ impl Fetcher {
 
             let is_deleted = group
                 .cursor(partition)
-                .inspect(|window| window.is_deleted());
+                .inspect(|progress| progress.window.is_deleted());
             let is_cut_short = is_deleted
                 || member.stopping.is_cancelled()
                 || group.has_abandoned_upstream(partition);
@@ -713,8 +714,8 @@ impl PartitionReader {
             let moment = self.group.membership.moment(self.partition);
             self.delivery.close();
             self.release();
-            self.group.update(self.partition, |window| {
-                window.skip_expired(id, expired, self.member.gap, moment);
+            self.group.update(self.partition, |progress| {
+                progress.take_back_expired(id, expired, self.member.gap, moment);
             });
 
             // Return at records that are newer than this call, so that a publisher whose records

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::record::Record;
 use crate::delivery::cursor::UpstreamState;
-use crate::delivery::window::{FilterResult, Window};
+use crate::delivery::intake::FilterResult;
+use crate::delivery::progress::Progress;
 use crate::group::GroupState;
 use crate::ring::Reader;
 use crate::types::Position;
@@ -22,7 +23,7 @@ pub(crate) fn visit_partition<T: 'static>(
     if let Some(external) = log.external().filter(|_| log.is_remote()) {
         end = end.min(external.high_watermark.offset());
     }
-    let window = group.cursor(partition).inspect(Window::clone);
+    let progress = group.cursor(partition).inspect(Progress::clone);
 
     let mut borrow = Borrow {
         group,
@@ -31,7 +32,7 @@ pub(crate) fn visit_partition<T: 'static>(
     };
     let mut result = Ok(());
     let mut next = 0;
-    for offsets in window.needed_records(end) {
+    for offsets in progress.needed_records(end) {
         next = next.max(offsets.start);
         while next < offsets.end.min(end) {
             let offset = next;
@@ -46,7 +47,7 @@ pub(crate) fn visit_partition<T: 'static>(
                     continue;
                 }
             }
-            if offset >= window.accepted_end() && borrow.would_be_skipped(offset) {
+            if offset >= progress.accepted_end() && borrow.would_be_skipped(offset) {
                 continue;
             }
 
@@ -59,7 +60,7 @@ pub(crate) fn visit_partition<T: 'static>(
                 value,
                 topic: &group.topic.name,
                 position: Position { partition, offset },
-                attempt: window.failed_attempts(offset).saturating_add(1),
+                attempt: progress.window.failed_attempts(offset).saturating_add(1),
                 gap: 0,
                 timestamp,
             });

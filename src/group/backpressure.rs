@@ -93,7 +93,7 @@ impl GroupState {
     /// Returns the member of a delivery, if that member is stopping or its broker is closing.
     fn holder_in_shutdown(&self, partition: u32, id: DeliveryId) -> Option<Arc<Member>> {
         let cursor = self.cursor(partition);
-        let holder = cursor.inspect(|window| window.holder_of(id))?;
+        let holder = cursor.inspect(|progress| progress.window.holder_of(id))?;
         let member = self.membership.find_member(holder)?;
 
         let is_shutdown = self.runtime().closing.is_cancelled() || member.is_stopping();
@@ -226,8 +226,9 @@ impl WaitingDeliveries<'_> {
             Self::All => true,
         };
 
-        group.cursor(partition).inspect(|window| {
-            window
+        group.cursor(partition).inspect(|progress| {
+            progress
+                .window
                 .deliveries()
                 .filter(|&(id, member, _)| is_included(id, member))
                 .map(|(id, _, last_offset)| (id, last_offset))
@@ -294,8 +295,9 @@ impl SuspendedPartition {
         ids.sort_unstable();
 
         let moment = group.membership.moment(partition);
-        let suspensions =
-            group.update(partition, |window| window.suspend_leases(&ids, how, moment));
+        let suspensions = group.update(partition, |progress| {
+            progress.window.suspend_leases(&ids, how, moment)
+        });
 
         // A consumer cannot ask for records while it waits for the publish.
         let holders: Vec<_> = suspensions.iter().map(|lease| lease.member).collect();
@@ -313,8 +315,8 @@ impl SuspendedPartition {
         let group = &self.group;
         let now = group.runtime().clock.now();
 
-        group.update(self.partition, |window| {
-            window.resume_leases(&self.suspensions, now);
+        group.update(self.partition, |progress| {
+            progress.window.resume_leases(&self.suspensions, now);
         });
         group.membership.resume_poll_deadlines(&self.consumers, now);
     }

@@ -29,11 +29,12 @@ pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, ReadOnly};
 pub(crate) use membership::{Member, MemberKind, Worker};
 pub(crate) use selector::{AnyFilter, BatchFilter};
 
+use crate::delivery::config::WindowConfig;
 use crate::delivery::cursor::{Cursor, Effects, KeyHashes, LogLimits, UpstreamState};
-use crate::delivery::window::{
-    Check, DeliveryId, Exhausted, FilterResult, Outcome, SettleErrorKind, Settled, Window,
-    WindowConfig, Withheld,
-};
+use crate::delivery::intake::{Check, FilterResult, SkipReason};
+use crate::delivery::progress::Progress;
+use crate::delivery::window::{DeliveryId, Exhausted, Outcome, SettleErrorKind, Settled};
+use crate::delivery::withheld::Withheld;
 use crate::executor::Runtime;
 use crate::log::{Log, expiry};
 use crate::ring::{Reader, UNLIMITED};
@@ -199,10 +200,8 @@ impl GroupSettings {
 
     /// Returns how far publishers may get ahead of the target of a join or a seek.
     fn target_capacity(&self, log: &Log) -> u64 {
-        match self.window.overflow {
-            Some(Overflow::Block(capacity)) => capacity as u64,
-            _ => self.gating_capacity(log),
-        }
+        let own_capacity = self.window.blocking_capacity();
+        own_capacity.unwrap_or_else(|| self.gating_capacity(log))
     }
 }
 
@@ -279,11 +278,11 @@ impl GroupPartition {
             let expired_end = history
                 .as_ref()
                 .map_or(0, |_| log.bounds().0.expired_end.min(offset));
-            let _ = cursor.update(|window| {
+            let _ = cursor.update(|progress| {
                 resumed
                     .into_iter()
-                    .for_each(|withheld| window.resume_withheld(withheld));
-                window.trim(LogStart {
+                    .for_each(|withheld| progress.resume_withheld(withheld));
+                progress.skip_to(LogStart {
                     offset,
                     expired_end,
                 });
@@ -336,7 +335,7 @@ pub(crate) enum Action {
     Extend(Duration),
 }
 
-/// Consecutive records of one delivery that a consumer has [collected](Window::mark_collected).
+/// Consecutive records of one delivery that a consumer has [collected](Cursor::mark_collected).
 #[derive(PartialEq)]
 pub(crate) struct Collected {
     partition: u32,
@@ -572,7 +571,7 @@ impl GroupState {
         Some(
             selector
                 .cursor
-                .inspect(|window| window.unfiltered(u64::MAX).start),
+                .inspect(|progress| progress.unfiltered(u64::MAX).start),
         )
     }
 
@@ -598,8 +597,8 @@ impl GroupState {
                     FilterResult::Failed(message) => Failure::panicked(&message),
                     result => {
                         let is_accepted = result != FilterResult::Filtered;
-                        self.update(partition, |window| {
-                            window.pass_check(id, offset, is_accepted)
+                        self.update(partition, |progress| {
+                            progress.pass_check(id, offset, is_accepted)
                         });
                         return false;
                     }
@@ -655,17 +654,19 @@ impl GroupState {
     pub(crate) fn is_abandoned(&self, partition: u32) -> bool {
         self.membership.is_abandoned(partition)
             || self.has_abandoned_upstream(partition)
-            || self.cursor(partition).inspect(Window::is_deleted)
+            || self
+                .cursor(partition)
+                .inspect(|progress| progress.window.is_deleted())
     }
 
-    /// [Marks](Window::mark_collected) the records that a member has in flight. Returns `false` if
+    /// [Marks](Cursor::mark_collected) the records that a member has in flight. Returns `false` if
     /// there are none.
     pub(crate) fn mark_collected(&self, member: MemberId) -> bool {
         let mut has_records = false;
 
         for partition in self.partitions() {
             let cursor = self.cursor(partition);
-            if cursor.inspect(|window| window.holders().any(|holder| holder == member)) {
+            if cursor.inspect(|progress| progress.window.holders().any(|holder| holder == member)) {
                 self.apply(partition, cursor.mark_collected(member));
                 has_records = true;
             }
@@ -680,7 +681,7 @@ impl GroupState {
         for partition in self.partitions() {
             let spans = self
                 .cursor(partition)
-                .inspect(|window| window.collected_by(member))?;
+                .inspect(|progress| progress.window.collected_by(member))?;
             records.extend(
                 spans
                     .into_iter()
@@ -694,7 +695,10 @@ impl GroupState {
     /// sealed, and commits no more until consumers settle the records that they have collected.
     pub(crate) fn waits_for_seal(&self, partition: u32) -> bool {
         let ring = self.log(partition).ring();
-        let Some(collected_end) = self.cursor(partition).inspect(Window::collected_end) else {
+        let Some(collected_end) = self
+            .cursor(partition)
+            .inspect(|progress| progress.window.collected_end())
+        else {
             return false;
         };
 
@@ -710,7 +714,7 @@ impl GroupState {
     /// fails.
     pub(crate) fn has_delivered_all(&self, partition: u32) -> bool {
         let cursor = self.cursor(partition);
-        if cursor.inspect(Window::has_delivered_all) {
+        if cursor.inspect(|progress| progress.window.has_delivered_all()) {
             return true;
         }
 
@@ -720,7 +724,8 @@ impl GroupState {
         };
         self.settings.upstream.iter().any(|upstream| {
             has_stopped(upstream)
-                && cursor.inspect(Window::first_undelivered) >= upstream.committed(partition)
+                && cursor.inspect(|progress| progress.window.first_undelivered())
+                    >= upstream.committed(partition)
         })
     }
 
@@ -739,7 +744,9 @@ impl GroupState {
         let (start, _) = self.log_bounds(partition);
         match self.cursor(partition).upstream_state(offset) {
             UpstreamState::Withheld(end) if offset >= start.offset => {
-                self.update(partition, |window| window.withhold(offset..end));
+                self.update(partition, |progress| {
+                    progress.skip(offset..end, SkipReason::Withheld)
+                });
                 return Some(start);
             }
             _ => {}
@@ -753,7 +760,9 @@ impl GroupState {
             None => needs_copy && !self.load_copy(partition, offset, reader),
         };
         if needs_copy && is_missing {
-            self.update(partition, |window| window.drop_record(offset));
+            self.update(partition, |progress| {
+                progress.skip(offset..offset + 1, SkipReason::Dropped)
+            });
         }
         Some(start)
     }
@@ -778,7 +787,11 @@ impl GroupState {
     }
 
     /// Runs an operation on a partition's window, and then its effects.
-    pub(crate) fn update<R>(&self, partition: u32, operation: impl FnOnce(&mut Window) -> R) -> R {
+    pub(crate) fn update<R>(
+        &self,
+        partition: u32,
+        operation: impl FnOnce(&mut Progress) -> R,
+    ) -> R {
         let (result, effects) = self.cursor(partition).update(operation);
         self.apply(partition, effects);
         result
@@ -802,8 +815,8 @@ impl GroupState {
         };
 
         let moment = self.membership.moment(partition);
-        let result = self.update(partition, |window| {
-            window.settle(id, offsets, outcome, moment)
+        let result = self.update(partition, |progress| {
+            progress.window.settle(id, offsets, outcome, moment)
         });
 
         if matches!(outcome, Outcome::Release) {
@@ -831,12 +844,12 @@ impl GroupState {
 
         let moment = self.membership.moment(partition);
         let mut receiver = None;
-        let result = self.update(partition, |window| {
+        let result = self.update(partition, |progress| {
             // A member cannot receive while its reader is in use, which a hook's publish must know.
             if reader.is_some() {
-                receiver = window.holder_of(id);
+                receiver = progress.window.holder_of(id);
             }
-            window.settle(id, offsets, outcome, moment)
+            progress.window.settle(id, offsets, outcome, moment)
         });
 
         if let Some(member) = member_to_stop {
@@ -874,8 +887,8 @@ impl GroupState {
         let Position { partition, offset } = position;
         let ack = |partition| {
             let moment = self.membership.moment(partition);
-            self.update(partition, |window| {
-                window.ack_through(member, offset, moment)
+            self.update(partition, |progress| {
+                progress.window.ack_through(member, offset, moment)
             })
         };
         if self.partitions().contains(&partition) && ack(partition) {
@@ -886,7 +899,11 @@ impl GroupState {
 
     pub(crate) fn not_in_flight(&self, Position { partition, offset }: Position) -> SettleError {
         let state = self.partitions.get(partition as usize);
-        let in_flight = state.and_then(|state| state.cursor.inspect(Window::in_flight_bounds));
+        let in_flight = state.and_then(|state| {
+            state
+                .cursor
+                .inspect(|progress| progress.window.in_flight_bounds())
+        });
         SettleError::NotInFlight {
             offset,
             group: self.name.clone(),
@@ -943,7 +960,7 @@ impl GroupState {
             // The dead letter is stored in the critical section that commits the record, so a
             // thread that sees the commit also finds the dead letter.
             let (is_stored, discarded) =
-                self.update(partition, |window| match window.dead_letter(record) {
+                self.update(partition, |progress| match progress.dead_letter(record) {
                     true => (true, self.dead_letters.push(dead_letter)),
                     false => (false, Some(dead_letter)),
                 });
@@ -1013,9 +1030,9 @@ impl GroupState {
             start.offset
         };
         if self.is_lossy() && self.committed(partition) < horizon {
-            self.update(partition, |window| {
-                window.trim(start);
-                window.drop_overflow(end.min(self.cursor(partition).upstream_limit()));
+            self.update(partition, |progress| {
+                progress.skip_to(start);
+                progress.drop_overflow(end.min(self.cursor(partition).upstream_limit()));
             });
         }
         end
@@ -1027,7 +1044,7 @@ impl GroupState {
         &self,
         partition: u32,
         target: StartAt,
-        operation: impl FnOnce(&mut Window, u64, (u64, u64)) -> Result<R, Error>,
+        operation: impl FnOnce(&mut Progress, u64, (u64, u64)) -> Result<R, Error>,
     ) -> Result<R, Error> {
         self.check_partition(partition)?;
         let reason = match self.settings.window.overflow {
@@ -1048,9 +1065,9 @@ impl GroupState {
         let (result, effects) =
             log.with_retained(&self.name, capacity, resolve, |offset, bounds| {
                 self.cursor(partition)
-                    .update(|window| match window.is_deleted() {
+                    .update(|progress| match progress.window.is_deleted() {
                         true => Err(Error::Closed),
-                        false => operation(window, offset, bounds),
+                        false => operation(progress, offset, bounds),
                     })
             });
         self.apply(partition, effects);
@@ -1058,8 +1075,8 @@ impl GroupState {
     }
 
     pub(crate) fn seek(&self, partition: u32, target: StartAt) -> Result<u64, Error> {
-        let offset = self.reposition(partition, target, |window, offset, _| {
-            window.seek(offset, false);
+        let offset = self.reposition(partition, target, |progress, offset, _| {
+            progress.seek(offset, false);
             Ok(offset)
         })?;
 
@@ -1075,9 +1092,9 @@ impl GroupState {
             .history
             .iter()
             .for_each(|history| history.clear());
-        self.update(partition, |window| match is_seek {
-            true => window.seek(offset, false),
-            false => window.relocate(offset),
+        self.update(partition, |progress| match is_seek {
+            true => progress.seek(offset, false),
+            false => progress.relocate(offset),
         });
         self.membership.start_poll_deadlines(partition);
     }
@@ -1088,8 +1105,8 @@ impl GroupState {
         Error::require(self.settings.upstream.is_empty(), "commit", reason)?;
 
         let target = StartAt::Offset(new);
-        let has_moved = self.reposition(partition, target, |window, clamped, (start, end)| {
-            if window.committed() != expected {
+        let has_moved = self.reposition(partition, target, |progress, clamped, (start, end)| {
+            if progress.window.committed() != expected {
                 return Ok(false);
             }
             if clamped != new {
@@ -1098,7 +1115,7 @@ impl GroupState {
                     valid: start..=end,
                 });
             }
-            window.seek(new, true);
+            progress.seek(new, true);
             Ok(true)
         })?;
 
@@ -1112,8 +1129,8 @@ impl GroupState {
         self.paused.store(paused, Relaxed);
         for partition in self.partitions() {
             // Reading the flag under each lock makes concurrent calls agree on the final state.
-            self.update(partition, |window| {
-                window.set_paused(self.paused.load(Relaxed))
+            self.update(partition, |progress| {
+                progress.window.set_paused(self.paused.load(Relaxed))
             });
         }
     }
@@ -1169,7 +1186,9 @@ impl GroupState {
             .partitions()
             .filter(|&partition| worker.covers(partition))
         {
-            self.update(partition, |window| window.leave(worker.member.id));
+            self.update(partition, |progress| {
+                progress.window.leave(worker.member.id)
+            });
         }
         worker.set_waker(None);
         if self.membership.remove(worker) {
@@ -1220,7 +1239,7 @@ impl GroupState {
     /// Tells the members that the partitions end permanently at these offsets.
     pub(crate) fn seal(&self, ends: &[u64]) {
         for (partition, &end) in (0..).zip(ends) {
-            self.update(partition, |window| window.seal(end));
+            self.update(partition, |progress| progress.seal(end));
         }
         self.membership.close(false);
         // If the group has no members, its downstream groups can now finish.
@@ -1237,7 +1256,7 @@ impl GroupState {
 
         for partition in self.partitions() {
             let end = self.trim(partition);
-            self.update(partition, |window| window.delete(end));
+            self.update(partition, |progress| progress.delete(end));
 
             // A drain must stop waiting for the group.
             self.log(partition).wake_commit_waiters();
@@ -1286,7 +1305,7 @@ impl GroupState {
         let mut all_effects = Vec::new();
         for (state, log) in self.partitions.iter().zip(self.topic.logs.iter()) {
             let end = log.ring().end();
-            let ((), effects) = state.cursor.update(|window| window.delete(end));
+            let ((), effects) = state.cursor.update(|progress| progress.delete(end));
             all_effects.push(effects);
 
             log.remove_group(iter::once(state.committed_key).chain(state.overflow_key));
@@ -1332,7 +1351,7 @@ impl GroupState {
         }
         let state = self
             .cursor(partition)
-            .inspect(|window| window.delivery_state(offset));
+            .inspect(|progress| progress.delivery_state(offset));
         let is_dead = || {
             self.dead_letters
                 .snapshot()
@@ -1352,7 +1371,7 @@ impl GroupState {
         self.check_partition(partition)?;
         let end = self.trim(partition);
         let cursor = self.cursor(partition);
-        let (mut diagnosis, id) = cursor.inspect(|window| window.diagnose(end));
+        let (mut diagnosis, id) = cursor.inspect(|progress| progress.diagnose(end));
         diagnosis.storage_error = self.storage_error(partition);
         diagnosis.status = match diagnosis.storage_error {
             Some(_) => PartitionStatus::StorageFailed,
@@ -1372,7 +1391,7 @@ impl GroupState {
     pub(crate) fn partition_stats(&self, partition: u32) -> GroupPartitionStats {
         let (end, now) = (self.trim(partition), self.runtime().clock.now());
         self.cursor(partition)
-            .inspect(|window| window.stats(end, now))
+            .inspect(|progress| progress.stats(end, now))
     }
 
     /// Returns the timestamp of a record, or of a later one if it has been overwritten.

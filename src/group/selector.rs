@@ -23,7 +23,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use super::history::{History, Loaded};
 use super::membership::Membership;
 use crate::delivery::cursor::{Cursor, Effects, UpstreamState};
-use crate::delivery::window::{FilterResult, Window};
+use crate::delivery::intake::FilterResult;
+use crate::delivery::progress::Progress;
 use crate::log::Log;
 use crate::ring::{Advance, AdvanceSequence, Reader};
 use crate::sync::unwind;
@@ -102,8 +103,8 @@ impl Selector {
             .history
             .as_ref()
             .map_or(u64::MAX, |_| self.log.ring().capacity());
-        let unfiltered = |window: &Window| match window.queued() < max_queued {
-            true => window.unfiltered(end),
+        let unfiltered = |progress: &Progress| match progress.queued() < max_queued {
+            true => progress.unfiltered(end),
             false => u64::MAX..u64::MAX,
         };
         let mut offsets = self.cursor.inspect(unfiltered);
@@ -137,9 +138,9 @@ impl Selector {
             *budget = budget.saturating_sub(results.len() as u64);
 
             let effects;
-            (offsets, effects) = self.cursor.update(|window| {
-                window.apply_filter_results(first, results.drain(..));
-                unfiltered(window)
+            (offsets, effects) = self.cursor.update(|progress| {
+                progress.apply_filter_results(first, results.drain(..));
+                unfiltered(progress)
             });
             apply(effects);
         }
@@ -175,7 +176,7 @@ impl Selector {
         let (start, _) = self.log.bounds_for(self.cursor.sequence());
         if self.cursor.sequence().offset() < start.offset {
             self.log.count_dropped(start.offset);
-            apply(self.cursor.update(|window| window.trim(start)).1);
+            apply(self.cursor.update(|progress| progress.skip_to(start)).1);
         }
     }
 
@@ -215,7 +216,7 @@ impl Selector {
     pub(super) fn needed_records(&self, end: u64) -> (u64, Vec<Range<u64>>) {
         let end = end.min(self.filter_as_publisher(end));
         self.cursor
-            .inspect(|window| (end, window.needed_records(window.accepted_end())))
+            .inspect(|progress| (end, progress.needed_records(progress.accepted_end())))
     }
 }
 

@@ -417,11 +417,11 @@ impl Partition {
         );
         self.buffer
             .set_handing_over(self.log(), state.handover_start.is_some());
-        let (is_idle, committed) = group.cursor(self.index).inspect(|window| {
-            let is_busy = window.status() == PartitionStatus::InFlight;
+        let (is_idle, committed) = group.cursor(self.index).inspect(|progress| {
+            let is_busy = progress.window.status() == PartitionStatus::InFlight;
             (
-                !is_busy && window.in_flight_bounds().is_none(),
-                window.committed(),
+                !is_busy && progress.window.in_flight_bounds().is_none(),
+                progress.window.committed(),
             )
         });
         let checkpoint = self.checkpoint(own, committed).await;

@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use super::format::{DeadLetterRow, GroupField, Key, corrupt, parse};
 use super::store::{Change, Store};
 use crate::backend::codec::AnyCodec;
-use crate::delivery::window::{Checkpoint, Withheld};
+use crate::delivery::checkpoint::Checkpoint;
+use crate::delivery::withheld::Withheld;
 use crate::group::{DeadLetterIds, GroupState, RestoredGroup, TopicLogs};
 use crate::sync::unwind;
 use crate::time::Timestamp;
@@ -266,7 +267,7 @@ impl GroupWriter {
         let read = |partition| {
             let checkpoint = group
                 .cursor(partition)
-                .inspect(|window| window.checkpoint());
+                .inspect(|progress| progress.checkpoint());
             let withheld = &checkpoint.withheld;
             // No stage can read the records that retention has removed.
             let mut end = group.log(partition).bounds().0.offset;
@@ -279,7 +280,7 @@ impl GroupWriter {
                 .nth(1)
                 .is_some_and(|first| first.end <= end)
             {
-                group.update(partition, |window| window.withhold_below(end));
+                group.update(partition, |progress| progress.withhold_below(end));
             }
             checkpoint
         };

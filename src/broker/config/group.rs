@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use super::checks::validate_capacity;
 use crate::broker::publish::DigestKey;
-use crate::delivery::window::{FilterResult, WindowConfig};
+use crate::delivery::config::WindowConfig;
+use crate::delivery::intake::FilterResult;
 use crate::group::{AnyFilter, BatchFilter, CopyPayload, DeadLetterConfig, GroupSettings};
 use crate::log::LogConfig;
 use crate::ring::{CopiedRecords, Reader};

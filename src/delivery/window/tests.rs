@@ -1,4 +1,4 @@
-//! Tests of the window on its own: examples, and random operations over all of its inputs.
+//! Tests of the window and its intake: examples, and random operations over all of their inputs.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -10,10 +10,11 @@ use proptest::test_runner::RngSeed;
 use proptest::{collection, option};
 
 use super::spans::State;
-use super::{
-    Acquired, Available, DeliveryId, Exhausted, FilterResult, Moment, Outcome, SettleErrorKind,
-    Window, WindowConfig,
-};
+use super::{DeliveryId, Exhausted, Moment, Outcome, SettleErrorKind, Window};
+use crate::delivery::acquire::{Acquired, Available};
+use crate::delivery::config::WindowConfig;
+use crate::delivery::intake::{FilterResult, SkipReason};
+use crate::delivery::progress::Progress;
 use crate::time::Timestamp;
 use crate::types::policy::{Order, Overflow};
 use crate::types::retry::RetryPolicy;
@@ -66,24 +67,24 @@ impl Available for FakeLog {
     }
 }
 
-/// A window with its log and its clock.
+/// A group's progress with its log and its clock.
 #[derive(Clone)]
 struct Fixture {
-    window: Window,
+    progress: Progress,
     log: FakeLog,
     moment: Moment,
 }
 
 impl Fixture {
     fn new(config: WindowConfig, keys: impl IntoIterator<Item = u64>) -> Self {
-        let mut window = Window::new(config.into(), 0);
-        window.assign(Some(A));
+        let mut progress = Progress::new(config.into(), 0);
+        progress.window.assign(Some(A));
         let log = FakeLog {
             keys: keys.into_iter().collect(),
             ..FakeLog::default()
         };
         Self {
-            window,
+            progress,
             log,
             moment: Moment {
                 now: Timestamp::ZERO,
@@ -93,7 +94,7 @@ impl Fixture {
     }
 
     fn acquire(&mut self, member: MemberId, max: u64) -> Acquired {
-        self.window
+        self.progress
             .acquire(member, &mut self.log, max, self.moment, &mut Vec::new())
     }
 
@@ -116,7 +117,8 @@ impl Fixture {
         id: DeliveryId,
         outcome: Outcome,
     ) -> Result<Vec<Exhausted>, SettleErrorKind> {
-        self.window
+        self.progress
+            .window
             .settle(id, 0..u64::MAX, outcome, self.moment)
             .map(|settled| settled.exhausted)
     }
@@ -127,24 +129,21 @@ impl Fixture {
 
     /// Returns the state and the failed attempts of every published record.
     fn records(&self) -> Vec<(State, u32)> {
-        let mut records = vec![(State::Done, 0); self.window.committed() as usize];
-        for span in self.window.spans.iter() {
+        let mut records = vec![(State::Done, 0); self.progress.window.committed() as usize];
+        for span in self.progress.window.spans.iter() {
             records.extend(span.offsets.clone().map(|_| (span.state, span.attempts)));
         }
         for offset in records.len() as u64..self.log.end() {
-            let is_dropped = self
-                .window
-                .queue
-                .as_ref()
-                .is_some_and(|q| q.has_settled(offset));
-            records.push((
-                if is_dropped {
-                    State::Done
-                } else {
-                    State::Pending
-                },
-                0,
-            ));
+            let is_settled = self
+                .progress
+                .intake
+                .is_settled(&self.progress.window, offset);
+            let state = if is_settled {
+                State::Done
+            } else {
+                State::Pending
+            };
+            records.push((state, 0));
         }
         records
     }
@@ -182,7 +181,10 @@ fn key_order_acks_a_long_queue_after_its_first_record_fails() {
         ..Counters::default()
     };
     assert_eq!(
-        (fixture.window.committed(), fixture.window.counters),
+        (
+            fixture.progress.window.committed(),
+            fixture.progress.window.counters
+        ),
         (8000, expected)
     );
 }
@@ -202,7 +204,7 @@ fn key_order_reports_a_lost_record() {
     let mut fixture = Fixture::new(config(Order::Key), [1, 2]);
     fixture.log.start.offset = 1;
     assert_eq!(fixture.acquire(A, 10), Acquired::Lost(0));
-    fixture.window.trim(fixture.log.start);
+    fixture.progress.skip_to(fixture.log.start);
     fixture.receive(A, 10, 1..2);
 }
 
@@ -219,7 +221,7 @@ fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
     for order in [Order::Shared, Order::Key] {
         let mut fixture = Fixture::new(config(order), 0..6);
         let (first, second) = (fixture.receive(A, 3, 0..3), fixture.receive(B, 3, 3..6));
-        let window = &mut fixture.window;
+        let window = &mut fixture.progress.window;
         assert_eq!(
             [3, 4, 5].map(|offset| window.try_ack(second, offset)),
             [true, true, false]
@@ -240,12 +242,12 @@ fn shared_order_delivers_past_a_retry() {
     fixture.settle(failed, Outcome::Nack(None)).unwrap();
     let later = fixture.receive(B, 10, 1..3);
     fixture.settle(later, Outcome::Ack).unwrap();
-    assert_eq!(fixture.window.committed(), 0);
+    assert_eq!(fixture.progress.window.committed(), 0);
 
     fixture.advance(10);
     let retry = fixture.receive(B, 10, 0..1);
     fixture.settle(retry, Outcome::Ack).unwrap();
-    assert_eq!(fixture.window.committed(), 3);
+    assert_eq!(fixture.progress.window.committed(), 3);
 }
 
 #[test]
@@ -268,7 +270,7 @@ fn failed_batch_is_redelivered_one_record_at_a_time() {
         attempts: 2,
     };
     assert_eq!(fixture.settle(id, Outcome::Nack(None)), Ok(vec![exhausted]));
-    assert!(fixture.window.dead_letter(exhausted));
+    assert!(fixture.progress.dead_letter(exhausted));
     fixture.receive(A, 10, 1..2);
 }
 
@@ -276,12 +278,12 @@ fn failed_batch_is_redelivered_one_record_at_a_time() {
 fn handover_wakes_the_new_member_after_the_last_ack() {
     let mut fixture = Fixture::new(config(Order::Partition), 0..2);
     let id = fixture.receive(A, 1, 0..1);
-    fixture.window.assign(Some(B));
+    fixture.progress.window.assign(Some(B));
     assert!(fixture.is_empty_for(B));
-    assert!(!fixture.window.take_notifications().wake);
+    assert!(!fixture.progress.window.take_notifications().wake);
 
     fixture.settle(id, Outcome::Ack).unwrap();
-    assert!(fixture.window.take_notifications().wake);
+    assert!(fixture.progress.window.take_notifications().wake);
     fixture.receive(B, 1, 1..2);
 }
 
@@ -299,12 +301,15 @@ fn lease_ends_when_its_expiry_is_detected() {
 
     let detected = fixture.receive(A, 1, 1..2);
     fixture.advance(5);
-    fixture.window.expire(fixture.moment);
+    fixture.progress.window.expire(fixture.moment);
     assert_eq!(
         fixture.settle(detected, Outcome::Ack),
         Err(SettleErrorKind::Fenced)
     );
-    assert_eq!(fixture.window.take_notifications().stalled, Some(A));
+    assert_eq!(
+        fixture.progress.window.take_notifications().stalled,
+        Some(A)
+    );
 }
 
 #[test]
@@ -315,7 +320,7 @@ fn drop_oldest_drops_the_oldest_new_records() {
     };
     let mut fixture = Fixture::new(config, 0..5);
     fixture.receive(A, 10, 3..5);
-    assert_eq!(fixture.window.counters.dropped, 3);
+    assert_eq!(fixture.progress.window.counters.dropped, 3);
 }
 
 #[derive(Clone, Debug)]
@@ -326,7 +331,7 @@ enum Operation {
         count: u64,
         by_age: bool,
     },
-    Trim,
+    SkipLost,
     /// Offers the filter's results for up to this many new records, as a publisher or a member does.
     Offer(u64),
     /// An upstream group withholds `len` records, which start `ahead` after the committed offset.
@@ -423,7 +428,7 @@ fn operations() -> impl Strategy<Value = Operation> {
         40 => collection::vec(0..4_u64, 1..6).prop_map(Operation::Publish),
         8 => (1..6_u64, any::<bool>())
             .prop_map(|(count, by_age)| Operation::Lose { count, by_age }),
-        8 => Just(Operation::Trim),
+        8 => Just(Operation::SkipLost),
         10 => (1..6_u64).prop_map(Operation::Offer),
         5 => (0..3_u64, 1..4_u64).prop_map(|(ahead, len)| Operation::Withhold { ahead, len }),
         100 => (member(), select(vec![0, 1, 1, 2, 4, u64::MAX]))
@@ -494,7 +499,8 @@ impl Checker {
 
     /// Checks that `try_ack` does either nothing or exactly what `settle` does.
     fn check_try_ack(&self) {
-        let Fixture { window, moment, .. } = &self.fixture;
+        let window = &self.fixture.progress.window;
+        let moment = &self.fixture.moment;
         let state = |window: &Window| {
             let spans = window
                 .spans
@@ -539,12 +545,14 @@ impl Checker {
 
     fn apply(&mut self, operation: &Operation) {
         let Fixture {
-            window,
+            progress,
             log,
             moment,
         } = &mut self.fixture;
         match *operation {
-            Operation::Publish(ref keys) if window.final_end.is_none() => log.keys.extend(keys),
+            Operation::Publish(ref keys) if progress.window.final_end.is_none() => {
+                log.keys.extend(keys)
+            }
             Operation::Publish(_) => {}
             Operation::Lose { count, by_age } => {
                 log.start.offset = log.end().min(log.start.offset + count);
@@ -552,22 +560,22 @@ impl Checker {
                     log.start.expired_end = log.start.offset;
                 }
             }
-            Operation::Trim => window.trim(log.start),
+            Operation::SkipLost => progress.skip_to(log.start),
             Operation::Offer(count) if self.config.has_filter => {
-                let new = window.unfiltered(log.end());
+                let new = progress.unfiltered(log.end());
                 // Another thread may have offered the first result already.
                 let first = new.start.saturating_sub(count % 2);
                 let end = new.end.min(log.end()).min(new.start.saturating_add(count));
                 let results = Vec::from_iter((first..end).map(|offset| self.filter_result(offset)));
                 if first < end {
                     self.fixture
-                        .window
+                        .progress
                         .apply_filter_results(first, results.into_iter());
                 }
             }
             Operation::Withhold { ahead, len } if !self.config.keeps_copies() => {
-                let first = window.committed() + ahead;
-                window.withhold(first..log.end().min(first + len));
+                let first = progress.window.committed() + ahead;
+                progress.skip(first..log.end().min(first + len), SkipReason::Withheld);
             }
             Operation::Offer(_) | Operation::Withhold { .. } => {}
             Operation::Acquire { member, max } => self.acquire(MemberId(member), max),
@@ -586,57 +594,64 @@ impl Checker {
                 }
             }
             Operation::AckThrough { member, ahead } => {
-                let (member, last) = (MemberId(member), window.committed() + ahead);
-                let own = |window: &Window| -> Vec<u64> {
-                    let own = window.spans.in_flight().filter(|(_, d)| d.member == member);
+                let (member, last) = (MemberId(member), progress.window.committed() + ahead);
+                let own = |progress: &Progress| -> Vec<u64> {
+                    let own = progress.window.spans.of_member(member);
                     own.flat_map(|(offsets, _)| offsets).collect()
                 };
-                let mut expected = own(window);
+                let mut expected = own(progress);
                 let is_own = expected.contains(&last);
                 expected.retain(|&offset| !is_own || offset > last);
-                assert_eq!(window.ack_through(member, last, *moment), is_own);
-                assert_eq!(own(window), expected);
+                assert_eq!(progress.window.ack_through(member, last, *moment), is_own);
+                assert_eq!(own(progress), expected);
             }
             Operation::DeadLetter(index) if !self.exhausted.is_empty() => {
                 let record = self.exhausted.remove(index.index(self.exhausted.len()));
-                let is_live =
-                    window.spans.state_of(record.offset) == Some(State::Exhausted(Some(record.id)));
-                assert_eq!(window.dead_letter(record), is_live);
-                assert!(!window.dead_letter(record), "a record has two dead letters");
+                let is_live = progress.window.spans.state_of(record.offset)
+                    == Some(State::Exhausted(Some(record.id)));
+                assert_eq!(progress.dead_letter(record), is_live);
+                assert!(
+                    !progress.dead_letter(record),
+                    "a record has two dead letters"
+                );
             }
             Operation::DeadLetter(_) => {}
             Operation::Advance(millis) => self.fixture.advance(millis),
             Operation::Expire => {
-                window.expire(*moment);
-                assert!(window.next_deadline() > moment.now);
+                progress.window.expire(*moment);
+                assert!(progress.window.next_deadline() > moment.now);
             }
             Operation::Assign(member) => {
-                window.assign(member.map(MemberId));
+                progress.window.assign(member.map(MemberId));
                 // The group, not the window, wakes a member whose assignment changes.
                 self.sleepers
-                    .retain(|sleeper| Some(sleeper.0) != window.assigned);
+                    .retain(|sleeper| Some(sleeper.0) != progress.window.assigned);
             }
             Operation::Leave(member) => {
-                window.leave(MemberId(member));
+                progress.window.leave(MemberId(member));
                 assert!(
-                    window
+                    progress
+                        .window
                         .spans
                         .in_flight()
                         .all(|(_, d)| d.member != MemberId(member))
                 );
             }
-            Operation::SetPaused(paused) => window.set_paused(paused),
+            Operation::SetPaused(paused) => progress.window.set_paused(paused),
             Operation::Seek { .. } if self.config.keeps_copies() => {}
             Operation::Seek { to, acknowledge } => {
                 let to =
                     log.start.offset + to.index((log.end() - log.start.offset) as usize + 1) as u64;
-                window.seek(to, acknowledge);
-                assert!(window.deleted || (window.committed(), window.spans.next()) == (to, to));
+                progress.seek(to, acknowledge);
+                assert!(
+                    progress.window.deleted
+                        || (progress.window.committed(), progress.window.spans.next()) == (to, to)
+                );
             }
-            Operation::Seal => window.seal(log.end()),
+            Operation::Seal => progress.seal(log.end()),
             Operation::Delete => {
-                window.delete(log.end());
-                assert_eq!(window.spans.in_flight().count(), 0);
+                progress.delete(log.end());
+                assert_eq!(progress.window.spans.in_flight().count(), 0);
             }
         }
     }
@@ -645,17 +660,17 @@ impl Checker {
         self.sleepers.retain(|sleeper| sleeper.0 != member);
         // An acquire begins by expiring leases, so compare with the state after that.
         let mut before = self.fixture.clone();
-        before.window.expire(before.moment);
+        before.progress.window.expire(before.moment);
         let has_records = !matches!(before.clone().acquire(member, 1), Acquired::Empty(_));
         let Fixture {
-            window,
+            progress,
             log,
             moment,
         } = &mut self.fixture;
         let mut failed = Vec::new();
-        let acquired = window.acquire(member, log, max, *moment, &mut failed);
+        let acquired = progress.acquire(member, log, max, *moment, &mut failed);
         assert_eq!(has_records, !matches!(acquired, Acquired::Empty(_)));
-        if window.take_notifications().wake {
+        if progress.window.take_notifications().wake {
             self.sleepers.clear();
         }
         match acquired {
@@ -665,9 +680,9 @@ impl Checker {
                     "an id is reused"
                 );
                 assert!((1..=max).contains(&(offsets.end - offsets.start)));
-                assert!(!window.paused && offsets.start >= log.start.offset);
+                assert!(!progress.window.paused && offsets.start >= log.start.offset);
                 let is_partition_order = self.config.order == Order::Partition;
-                assert!(!is_partition_order || window.assigned == Some(member));
+                assert!(!is_partition_order || progress.window.assigned == Some(member));
                 let records = before.records();
                 for offset in offsets.clone() {
                     let (state, attempts) = records[offset as usize];
@@ -683,12 +698,17 @@ impl Checker {
                     if let Some(Overflow::DropOldest(capacity)) = self.config.overflow {
                         assert!(
                             self.config.has_filter
-                                || offset < before.window.spans.next()
+                                || offset < before.progress.window.spans.next()
                                 || offset + capacity as u64 >= log.end()
                         );
                     }
                 }
-                for (_, delivery) in window.spans.in_flight().filter(|(_, d)| d.id == id) {
+                for (_, delivery) in progress
+                    .window
+                    .spans
+                    .in_flight()
+                    .filter(|(_, d)| d.id == id)
+                {
                     let lease = self.config.lease.unwrap_or(Duration::MAX);
                     assert!(delivery.deadline >= moment.now.saturating_add(lease));
                 }
@@ -710,15 +730,18 @@ impl Checker {
             }
             Acquired::NeedsKeys => panic!("the fake log supplies every key"),
             Acquired::Lost(offset) => {
-                let unacked = window.stats(log.end(), moment.now).unacked;
-                window.trim(log.start);
+                let unacked = progress.stats(log.end(), moment.now).unacked;
+                progress.skip_to(log.start);
                 if self.config.keeps_copies() {
-                    window.drop_record(offset);
+                    progress.skip(offset..offset + 1, SkipReason::Dropped);
                 }
-                assert!(window.stats(log.end(), moment.now).unacked < unacked);
+                assert!(progress.stats(log.end(), moment.now).unacked < unacked);
             }
             Acquired::Closed => {
-                assert!(window.deleted || window.final_end == Some(window.committed()))
+                assert!(
+                    progress.window.deleted
+                        || progress.window.final_end == Some(progress.window.committed())
+                )
             }
             Acquired::Unchecked { .. } => unreachable!("no filter or key function fails"),
         }
@@ -728,6 +751,7 @@ impl Checker {
     fn settle(&mut self, id: DeliveryId, offsets: Range<u64>, outcome: Outcome) {
         let before = self.fixture.clone();
         let own = before
+            .progress
             .window
             .spans
             .in_flight()
@@ -740,6 +764,7 @@ impl Checker {
             .collect();
         let result = self
             .fixture
+            .progress
             .window
             .settle(id, offsets, outcome, before.moment);
         if chosen.is_empty() {
@@ -750,8 +775,8 @@ impl Checker {
             };
             assert_eq!(result.unwrap_err(), reason);
             assert_eq!(
-                format!("{:?}", self.fixture.window),
-                format!("{:?}", before.window)
+                format!("{:?}", self.fixture.progress),
+                format!("{:?}", before.progress)
             );
             return;
         }
@@ -799,18 +824,18 @@ impl Checker {
         self.exhausted.extend(exhausted);
     }
 
-    /// Invariants 1, 5 and 6.
+    /// Invariants 1 and 5, and the equation of the counters.
     fn check_structure(&self) {
         let Fixture {
-            window,
+            progress,
             log,
             moment,
         } = &self.fixture;
-        let (mut next, mut follows_done, mut unsettled) = (window.committed(), true, 0);
-        for span in window.spans.iter() {
+        let (mut next, mut follows_done, mut unsettled) = (progress.window.committed(), true, 0);
+        for span in progress.window.spans.iter() {
             assert!(
                 span.offsets.start == next && !span.offsets.is_empty(),
-                "{window:?}"
+                "{progress:?}"
             );
             let is_done = span.state == State::Done;
             assert!(
@@ -823,7 +848,7 @@ impl Checker {
         assert!(next <= log.end());
         assert!(unsettled <= self.config.max_in_flight);
 
-        let stats = window.stats(log.end(), moment.now);
+        let stats = progress.stats(log.end(), moment.now);
         let Counters {
             acked,
             dead_lettered,
@@ -848,8 +873,8 @@ impl Checker {
             records.iter().filter(|r| r.0 != State::Done).count() as u64
         );
         assert!(stats.committed <= stats.next && stats.next <= stats.end);
-        if let (Some(queue), true) = (&window.queue, self.config.keeps_copies()) {
-            assert!(Some(queue.len()) <= self.config.overflow.map(Overflow::capacity));
+        if self.config.keeps_copies() {
+            assert!(Some(progress.queued()) <= self.config.overflow.map(Overflow::capacity));
         }
     }
 
@@ -882,21 +907,19 @@ impl Checker {
 
     /// Invariants 1 and 4: what an operation other than a seek may do to each record.
     fn check_transitions(&self, before: &Fixture, operation: &Operation) {
-        use Operation::{AckThrough, Acquire, DeadLetter, Expire, Offer, Settle, Trim, Withhold};
+        use Operation::{
+            AckThrough, Acquire, DeadLetter, Expire, Offer, Settle, SkipLost, Withhold,
+        };
         let Fixture {
-            window,
+            progress,
             log,
             moment,
         } = &self.fixture;
-        assert!(window.committed() >= before.window.committed());
-        assert!(window.spans.next() >= before.window.spans.next());
+        assert!(progress.window.committed() >= before.progress.window.committed());
+        assert!(progress.window.spans.next() >= before.progress.window.spans.next());
         let may_expire = matches!(operation, Acquire { .. } | Expire);
-        let offered = before.window.accepted_end()..window.accepted_end();
-        let is_withheld = |offset| {
-            window
-                .next_withheld(offset)
-                .is_some_and(|w| w.start <= offset)
-        };
+        let offered = before.progress.accepted_end()..progress.accepted_end();
+        let is_withheld = |offset| progress.withheld.contains(offset);
         let is_excluded = |offset| match self.filter_result(offset) {
             FilterResult::Accept => false,
             FilterResult::Filtered => offered.contains(&offset),
@@ -908,9 +931,9 @@ impl Checker {
         let droppable = match self.config.overflow {
             _ if self.config.has_filter && !matches!(operation, Offer(_)) => 0..0,
             Some(Overflow::DropOldest(n)) => {
-                before.window.spans.next()..log.end().saturating_sub(n as u64)
+                before.progress.window.spans.next()..log.end().saturating_sub(n as u64)
             }
-            Some(Overflow::DropNewest(_)) => before.window.accepted_end()..log.end(),
+            Some(Overflow::DropNewest(_)) => before.progress.accepted_end()..log.end(),
             _ => 0..0,
         };
         for (offset, (old, new)) in
@@ -927,7 +950,7 @@ impl Checker {
                         old.0.is_waiting() && (is_excluded(offset) || droppable.contains(&offset))
                     }
                     Withhold { .. } => old.0.is_waiting() && is_withheld(offset),
-                    Trim | Acquire { .. } => {
+                    SkipLost | Acquire { .. } => {
                         let is_lost =
                             offset < log.start.offset && (old.0.is_waiting() || is_overdue);
                         is_lost || droppable.contains(&offset)
@@ -953,16 +976,16 @@ impl Checker {
     /// Checks that no member sleeps while it could acquire.
     fn check_sleepers(&mut self) {
         let Fixture {
-            window,
+            progress,
             log,
             moment,
         } = &mut self.fixture;
-        let wake = window.take_notifications().wake;
+        let wake = progress.window.take_notifications().wake;
         self.sleepers.retain(|&(_, awaiting, until)| {
             !wake && until > moment.now && awaiting.is_none_or(|offset| offset >= log.end())
         });
         // If a lease is overdue, the timer is about to call `expire`.
-        if window.next_deadline() > moment.now {
+        if progress.window.next_deadline() > moment.now {
             for &(member, ..) in &self.sleepers {
                 let acquired = self.fixture.clone().acquire(member, 1);
                 assert!(
@@ -982,19 +1005,19 @@ impl Checker {
         self.step(&Operation::Leave(B.0));
         let limit = 3 * self.fixture.log.end() + 3;
         for _ in 0..limit {
-            let in_flight: Vec<_> = self.fixture.window.spans.in_flight().collect();
+            let in_flight: Vec<_> = self.fixture.progress.window.spans.in_flight().collect();
             for (offsets, delivery) in in_flight {
                 self.settle(delivery.id, offsets, Outcome::Ack);
             }
             for record in self.exhausted.drain(..) {
-                self.fixture.window.dead_letter(record);
+                self.fixture.progress.dead_letter(record);
             }
             self.check_sleepers();
             if let Some(&(_, _, until)) = self.sleepers.iter().find(|sleeper| sleeper.0 == A) {
                 assert!(
                     until < Timestamp::MAX,
                     "deadlock: {:?}",
-                    self.fixture.window
+                    self.fixture.progress
                 );
                 self.fixture.moment.now = until;
             }
@@ -1006,7 +1029,10 @@ impl Checker {
                 max: u64::MAX,
             });
         }
-        panic!("the records are never finished: {:?}", self.fixture.window);
+        panic!(
+            "the records are never finished: {:?}",
+            self.fixture.progress
+        );
     }
 }
 

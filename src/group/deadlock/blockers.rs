@@ -120,8 +120,9 @@ impl<'a> HeldPartition<'a> {
         let stages = self.group.stages();
         let has_free_reader = self.has_free_reader();
 
-        self.group.cursor(self.partition).inspect(|window| {
-            let needed = call.needs_from(self.group, window, &stages);
+        self.group.cursor(self.partition).inspect(|progress| {
+            let window = &progress.window;
+            let needed = call.needs_from(self.group, progress, &stages);
 
             // First, a single call can hold the very record that the group is waiting for.
             let direct = self.direct_blockers(needed, window);
@@ -229,7 +230,7 @@ impl<'a> HeldPartition<'a> {
             // The end of a lease drops the handler, which lets the worker start another.
             let cursor = self.group.cursor(call.record.position.partition);
             let will_expire = self.group.settings.window.lease.is_some()
-                && cursor.inspect(|window| window.is_lease_running(call.record.id));
+                && cursor.inspect(|progress| progress.window.is_lease_running(call.record.id));
 
             if !will_expire && !records.contains(&call.record) {
                 records.push(call.record);

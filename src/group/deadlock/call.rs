@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::hold::Hold;
-use crate::delivery::window::Window;
+use crate::delivery::progress::Progress;
 use crate::group::blocked_calls::address;
 use crate::group::membership::Member;
 use crate::group::{GroupState, TopicLogs};
@@ -93,17 +93,17 @@ impl BlockedCall {
     /// Returns what `group` must do before this call can proceed. `stages` are the groups that run
     /// after it.
     ///
-    /// The caller has locked the group's `window`, so the gating sequences are consistent with it.
+    /// The caller has locked the group's `progress`, so the gating sequences are consistent with it.
     pub(super) fn needs_from(
         &self,
         group: &Arc<GroupState>,
-        window: &Window,
+        progress: &Progress,
         stages: &[Arc<GroupState>],
     ) -> Needed {
         match self.awaited {
             Awaited::Capacity { weight, queue } => Needed {
-                commit: self.capacity_needs_commit(weight, group, window, stages),
-                acquire: self.capacity_needs_acquire(queue, group, window),
+                commit: self.capacity_needs_commit(weight, group, progress, stages),
+                acquire: self.capacity_needs_acquire(queue, group, progress),
             },
             Awaited::Commit { group: target, end } => {
                 // A stage cannot commit past `group`, so a call that waits for it needs `group` too.
@@ -112,7 +112,7 @@ impl BlockedCall {
                 let is_behind = target.is_some_and(|target| target.committed(self.partition) < end);
 
                 Needed {
-                    commit: is_behind && window.committed() < end,
+                    commit: is_behind && progress.window.committed() < end,
                     acquire: false,
                 }
             }
@@ -125,7 +125,7 @@ impl BlockedCall {
         &self,
         weight: Option<u64>,
         group: &GroupState,
-        window: &Window,
+        progress: &Progress,
         stages: &[Arc<GroupState>],
     ) -> bool {
         let log = group.log(self.partition);
@@ -136,7 +136,7 @@ impl BlockedCall {
         let stage_limit = stages
             .iter()
             .map(|stage| stage.committed(self.partition))
-            .fold(window.committed(), u64::max);
+            .fold(progress.window.committed(), u64::max);
 
         if log.is_limited_by(sequence) || log.lacks_bytes(sequence, weight) {
             return true;
@@ -155,7 +155,7 @@ impl BlockedCall {
         &self,
         needed_queue: Option<QueueId>,
         group: &GroupState,
-        window: &Window,
+        progress: &Progress,
     ) -> bool {
         let log = group.log(self.partition);
 
@@ -167,7 +167,7 @@ impl BlockedCall {
         }
 
         // The publisher can filter new records itself, which may make room in the queue.
-        if group.settings.window.has_filter && !window.unfiltered(log.ring().end()).is_empty() {
+        if group.settings.window.has_filter && !progress.unfiltered(log.ring().end()).is_empty() {
             return false;
         }
 

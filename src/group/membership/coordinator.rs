@@ -293,7 +293,7 @@ impl Membership {
         for moved in &moves {
             let member = moved.to.as_ref().map(|worker| worker.member.id);
             let cursor = &self.cursors[moved.partition as usize];
-            let ((), effects) = cursor.update(|window| window.assign(member));
+            let ((), effects) = cursor.update(|progress| progress.window.assign(member));
 
             all_effects.push((moved.partition, effects));
             changed.extend(moved.from.iter().chain(&moved.to).cloned());

@@ -39,6 +39,7 @@ impl Unchecked {
             return offsets.end;
         }
 
+        // An unchecked record is delivered alone.
         match self.0.range(offsets.clone()).next() {
             None => offsets.end,
             Some((&offset, _)) if offset == offsets.start => offset + 1,
@@ -52,14 +53,17 @@ impl Unchecked {
         let stored = self.0.get_mut(&offset)?;
         let check = stored.clone();
 
+        // The stored failure was the first attempt. Each later one calls the filter again.
         if matches!(check, Check::Fail(_)) {
             *stored = Check::Repeat;
         }
+
         Some(check)
     }
 
     /// Forgets the settled records, if they clearly outnumber the `unsettled` ones.
     pub(super) fn prune(&mut self, unsettled: u64, is_settled: impl Fn(u64) -> bool) {
+        // Each pass removes at least half of the entries, so the cost per record is constant.
         if self.0.len() as u64 > 2 * unsettled {
             self.0.retain(|&offset, _| !is_settled(offset));
         }

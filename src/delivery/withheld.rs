@@ -1,9 +1,10 @@
-//! The records that a group has committed without processing them.
+//! The records that a group withholds from its stages.
 //!
-//! These are its dead letters, the records that a seek or its start passed over, the records that
-//! the log has lost, and those that an upstream group withheld from it. Its downstream groups skip
-//! them.
+//! A record is *withheld* if a stage skips it because an upstream group did not process it. A group
+//! withholds its dead letters, the records that a seek or its start passed over, the records that
+//! the log has lost, and those that were withheld from the group itself.
 
+use std::iter;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -13,11 +14,13 @@ use rangemap::RangeSet;
 pub(crate) struct Withheld {
     /// Every record below this offset is withheld.
     start: u64,
-    /// Shared, because reading the stats clones the window.
+    /// The withheld records from `start` on. They are shared, because reading the stats can clone
+    /// this set.
     ranges: Option<Arc<RangeSet<u64>>>,
 }
 
 impl Withheld {
+    /// Creates a set of the records below `start`.
     pub(crate) fn new(start: u64) -> Self {
         Self {
             start,
@@ -27,21 +30,24 @@ impl Withheld {
 
     /// Returns the offset after the last withheld record.
     pub(super) fn end(&self) -> u64 {
-        let last = self.ranges.as_ref().and_then(|all| all.last());
-        last.map_or(0, |last| last.end).max(self.start)
+        match self.ranges.as_ref().and_then(|ranges| ranges.last()) {
+            Some(last) => last.end.max(self.start),
+            None => self.start,
+        }
     }
 
     /// Returns the number of separate ranges.
-    #[cfg(feature = "durable")]
+    #[allow(dead_code, reason = "only a backend that stores groups calls this")]
     pub(crate) fn len(&self) -> usize {
         self.ranges.as_ref().map_or(0, |ranges| ranges.len())
     }
 
     /// Returns all withheld records in order.
-    #[cfg(feature = "durable")]
+    #[allow(dead_code, reason = "only a backend that stores groups calls this")]
     pub(crate) fn ranges(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
         let ranges = self.ranges.iter().flat_map(|ranges| ranges.iter().cloned());
-        std::iter::once(0..self.start).chain(ranges)
+
+        iter::once(0..self.start).chain(ranges)
     }
 
     /// Returns the first withheld records that end after `offset`.
@@ -49,11 +55,13 @@ impl Withheld {
         if offset < self.start {
             return Some(0..self.start);
         }
-        self.ranges
-            .as_ref()?
-            .overlapping(offset..u64::MAX)
-            .next()
-            .cloned()
+
+        let ranges = self.ranges.as_ref()?;
+        ranges.overlapping(offset..u64::MAX).next().cloned()
+    }
+
+    pub(super) fn contains(&self, offset: u64) -> bool {
+        self.next(offset).is_some_and(|next| next.contains(&offset))
     }
 
     /// Adds records. To bound the memory, it also withholds everything below `log_start`.
@@ -61,17 +69,23 @@ impl Withheld {
         if offsets.is_empty() {
             return;
         }
-        Arc::make_mut(self.ranges.get_or_insert_default()).insert(offsets);
+
+        let ranges = self.ranges.get_or_insert_default();
+        Arc::make_mut(ranges).insert(offsets);
+
         self.insert_below(log_start);
     }
 
     /// Adds every record below `end`.
     pub(super) fn insert_below(&mut self, end: u64) {
         self.start = self.start.max(end);
-        let overlaps = |ranges: &&mut Arc<RangeSet<u64>>| {
-            ranges.first().is_some_and(|first| first.start < self.start)
+
+        let Some(ranges) = &mut self.ranges else {
+            return;
         };
-        if let Some(ranges) = self.ranges.as_mut().filter(overlaps) {
+
+        // `make_mut` copies a shared set, so call it only if there is something to remove.
+        if ranges.first().is_some_and(|first| first.start < self.start) {
             Arc::make_mut(ranges).remove(0..self.start);
         }
     }
@@ -79,8 +93,9 @@ impl Withheld {
     /// Removes the records from `offset` on, because the group will receive them again.
     pub(super) fn truncate(&mut self, offset: u64) {
         self.start = self.start.min(offset);
-        self.ranges
-            .iter_mut()
-            .for_each(|ranges| Arc::make_mut(ranges).remove(offset..u64::MAX));
+
+        if let Some(ranges) = &mut self.ranges {
+            Arc::make_mut(ranges).remove(offset..u64::MAX);
+        }
     }
 }

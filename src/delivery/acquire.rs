@@ -1,0 +1,278 @@
+//! Choosing the records of the next delivery.
+//!
+//! Three parties limit a delivery. The window knows which of its records are eligible and how much
+//! room it has, the intake knows which new records may follow them, and the log knows which records
+//! can be read together.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::intake::Check;
+use super::progress::Progress;
+use super::wake_on::WakeOn;
+use super::window::{DeliveryId, Eligible, Exhausted, FailedAttempts, Moment};
+use crate::time::Timestamp;
+use crate::types::MemberId;
+
+/// The fewest key hashes to ask for at once, because the caller must lock again for each request.
+const MIN_KEYS: u64 = 32;
+
+/// The records that the log can supply.
+pub(crate) trait Available {
+    /// Returns the end of the log.
+    fn end(&self) -> u64;
+
+    /// Returns how many consecutive records from `offset` can be delivered together, at most `max`,
+    /// or `None` if the record at `offset` no longer exists or an upstream group withholds it.
+    fn fetch(&mut self, offset: u64, max: u64) -> Option<u64>;
+
+    /// Keeps only the fetched records below `end`. Fetching them again could fail, because a
+    /// publisher may have overwritten them in the meantime.
+    fn truncate(&mut self, end: u64);
+
+    /// Returns `true` if the caller is trying again after [`Acquired::NeedsKeys`].
+    fn has_new_keys(&self) -> bool {
+        false
+    }
+
+    /// Returns the key hash of a record, if the caller has computed it. Only key order calls this.
+    fn key_hash(&self, offset: u64) -> Option<u64>;
+
+    /// Returns the message with which the key function has panicked for a record, if it has.
+    fn key_failure(&self, _offset: u64) -> Option<Arc<str>> {
+        None
+    }
+}
+
+/// The result of [`Progress::acquire`].
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Acquired {
+    Records {
+        id: DeliveryId,
+        offsets: Range<u64>,
+        /// The number of earlier records that were lost and that no delivery has reported.
+        gap: u64,
+    },
+    /// The caller must compute the key hashes of the records that were fetched, and try again.
+    NeedsKeys,
+    /// The caller has one record in flight that it must not pass to a handler. It must either fail
+    /// the record or call [`Progress::pass_check`], and try again.
+    Unchecked {
+        id: DeliveryId,
+        offset: u64,
+        check: Check,
+    },
+    /// The caller asked for no records, and at least one could be delivered.
+    Ready,
+    /// The caller must build the dead letter of a record whose last lease expired.
+    Exhausted(Exhausted),
+    /// There is nothing to deliver until one of these events, or until the window wakes the member.
+    Empty(WakeOn),
+    /// This record cannot be fetched. The caller must supply a copy of it or
+    /// [skip](Progress::skip) it, and try again.
+    Lost(u64),
+    /// The group is deleted, or the log is sealed and every record is settled.
+    Closed,
+}
+
+impl Progress {
+    /// Delivers the lowest eligible consecutive records, at most `max`, to `member`. It puts their
+    /// earlier attempts in `failed`, which must be empty. A `max` of zero only checks whether there
+    /// are any.
+    pub(super) fn acquire(
+        &mut self,
+        member: MemberId,
+        available: &mut impl Available,
+        max: u64,
+        moment: Moment,
+        failed: &mut FailedAttempts,
+    ) -> Acquired {
+        debug_assert!(failed.is_empty());
+
+        if self.window.is_deleted() {
+            return Acquired::Closed;
+        }
+
+        self.window.expire(moment);
+        if self.intake.drops_on_acquire(available.has_new_keys()) {
+            self.drop_overflow(available.end());
+        }
+
+        // This comes after the overflow policy, which may have dropped the last records.
+        if self.window.is_finished() {
+            return Acquired::Closed;
+        }
+
+        if !self.window.request_turn(member) {
+            // If the last records of a sealed log expire, even a paused member is finished.
+            return Acquired::Empty(WakeOn {
+                removal: self.window.is_sealed(),
+                ..WakeOn::WINDOW
+            });
+        }
+
+        if let Some(exhausted) = self.window.claim_exhausted() {
+            return Acquired::Exhausted(exhausted);
+        }
+
+        // The retries that have just had a turn go again only if nothing else can be delivered.
+        let first_retry = self.window.next_retry();
+        match self.acquire_from(first_retry, member, available, max, moment.now, failed) {
+            Acquired::Empty(_) if first_retry > 0 => {
+                self.acquire_from(0, member, available, max, moment.now, failed)
+            }
+            acquired => acquired,
+        }
+    }
+
+    /// Does the work of [`acquire`](Self::acquire), passing over the retries below `first_retry`.
+    fn acquire_from(
+        &mut self,
+        first_retry: u64,
+        member: MemberId,
+        available: &mut impl Available,
+        max: u64,
+        now: Timestamp,
+        failed: &mut FailedAttempts,
+    ) -> Acquired {
+        let mut eligible = self.window.eligible(first_retry, now);
+
+        // In key order, a delivery of new records must start with one whose key is known and free.
+        let mut needs_keys = false;
+        if eligible.offsets.is_empty() && self.window.is_key_order() {
+            eligible.room -= self.admit_blocked(available, eligible.room);
+
+            let next = self.window.next();
+            eligible.offsets = next..next;
+            needs_keys = available.key_hash(next).is_none();
+        }
+
+        let first = eligible.offsets.start;
+        let new = eligible.room.min(self.intake.admissible(&self.window));
+        let wanted = eligible.offsets.end - first + new;
+
+        // Even a `max` of zero must fetch a record, to find out whether there is one.
+        let min_fetch = if needs_keys { MIN_KEYS } else { 1 };
+        let fetched = if wanted == 0 {
+            Some(0)
+        } else {
+            available.fetch(first, wanted.min(max.max(min_fetch)))
+        };
+
+        let count = match fetched {
+            None => return Acquired::Lost(first),
+            Some(0) => return Acquired::Empty(self.begin_wait(&eligible, wanted > 0)),
+            Some(count) => count,
+        };
+        if needs_keys && available.key_failure(first).is_none() {
+            return Acquired::NeedsKeys;
+        }
+        if max == 0 {
+            return Acquired::Ready;
+        }
+
+        let end = if needs_keys {
+            // The record enters the window without a key, so it holds up no other record.
+            let message = available.key_failure(first);
+            let check = Check::Reject(message.expect("the key function has failed"));
+            self.intake.add_unchecked(&self.window, first, check);
+            first + 1
+        } else {
+            let end = self.intake.end_of_delivery(first..first + count);
+            let key_hash = |offset| available.key_hash(offset);
+            self.window.reserve_free_keys(end, key_hash)
+        };
+        available.truncate(end);
+
+        self.deliver(first..end, member, now, failed)
+    }
+
+    /// In key order, admits up to `max` new records whose keys are busy, so that the records after
+    /// them can be delivered. Returns their number.
+    fn admit_blocked(&mut self, available: &impl Available, max: u64) -> u64 {
+        let mut count = 0;
+
+        while count < max && self.intake.admissible(&self.window) > 0 {
+            let offset = self.window.next();
+            let Some(key) = available.key_hash(offset) else {
+                break;
+            };
+            if !self.window.admit_if_busy(key) {
+                break;
+            }
+
+            self.intake.remove_admitted(&mut self.window, offset + 1);
+            count += 1;
+        }
+
+        count
+    }
+
+    /// Returns what will end the wait of a member that has found nothing to deliver. `has_asked_log`
+    /// is set if the group could have delivered a record, but the log had none.
+    fn begin_wait(&mut self, eligible: &Eligible, has_asked_log: bool) -> WakeOn {
+        let is_sealed = self.window.is_sealed();
+        let awaits_record = has_asked_log || (eligible.room > 0 && !is_sealed);
+        let has_blocked = self.window.has_blocked_records();
+
+        // An ack can make room in the window, or free a key.
+        if !awaits_record || has_blocked {
+            self.window.wake_on_ack();
+        }
+
+        // Retention can remove a record that is holding others back, which ends the wait.
+        let waits_for_retry = !awaits_record && eligible.next_due != Timestamp::MAX;
+        let is_held_back = has_blocked || waits_for_retry;
+
+        // A sealed partition also finishes if its last records are removed.
+        let is_finishing = is_sealed && (has_asked_log || self.window.config().has_filter);
+
+        WakeOn {
+            record: awaits_record.then_some(eligible.offsets.start),
+            at: eligible.next_due,
+            removal: is_held_back || is_finishing,
+            ..WakeOn::WINDOW
+        }
+    }
+
+    /// Puts the chosen records in flight.
+    fn deliver(
+        &mut self,
+        offsets: Range<u64>,
+        member: MemberId,
+        now: Timestamp,
+        failed: &mut FailedAttempts,
+    ) -> Acquired {
+        // An unchecked record reaches no handler, so a later record must report the gap.
+        let check = self.intake.next_check(offsets.start);
+        let gap = match check {
+            None => self.intake.take_gap(offsets.start),
+            Some(_) => 0,
+        };
+
+        // This can add the records after the delivery to the gap, so it comes after `take_gap`.
+        let id = self.window.deliver(offsets.clone(), member, now, failed);
+        self.intake.remove_admitted(&mut self.window, offsets.end);
+        self.debug_assert_invariants();
+
+        match check {
+            None => Acquired::Records { id, offsets, gap },
+            Some(check) => Acquired::Unchecked {
+                id,
+                offset: offsets.start,
+                check,
+            },
+        }
+    }
+
+    /// Reserves a delivery id for the cursor's fast path, if `member` could be served by it: the
+    /// window is empty, and nothing but the committed offset decides what comes next.
+    pub(super) fn reserve_fast_path(&mut self, member: MemberId) -> Option<DeliveryId> {
+        // The fast path applies no policy, and reports no gap.
+        if !self.window.config().is_plain() || self.intake.has_gap() {
+            return None;
+        }
+
+        self.window.reserve_fast_path(member)
+    }
+}

@@ -1,0 +1,36 @@
+//! The settings of a group that decide which records are delivered, and when.
+
+use std::time::Duration;
+
+use crate::types::policy::{Order, Overflow};
+use crate::types::retry::RetryPolicy;
+
+/// The settings that the windows and the intakes of a group share.
+///
+/// The methods that interpret `overflow` are in `intake/overflow.rs`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WindowConfig {
+    pub(crate) order: Order,
+    pub(crate) overflow: Option<Overflow>,
+    pub(crate) lease: Option<Duration>,
+    pub(crate) retry: RetryPolicy,
+    pub(crate) max_in_flight: u64,
+    /// Whether the group filters or conflates. A new record then waits until its
+    /// [`FilterResult`](super::intake::FilterResult) has been applied.
+    pub(crate) has_filter: bool,
+    pub(crate) conflates: bool,
+    /// How far below the committed offset a record can still be read from the log.
+    pub(crate) history: u64,
+}
+
+impl WindowConfig {
+    pub(crate) fn is_partition_order(&self) -> bool {
+        self.order == Order::Partition
+    }
+
+    /// Returns `true` in partition order without an overflow policy, filter or conflation. The
+    /// committed offset alone then determines which records are delivered next.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.is_partition_order() && self.overflow.is_none() && !self.has_filter
+    }
+}

@@ -1,0 +1,33 @@
+//! The lost records that a group has yet to report.
+
+use std::mem;
+
+/// Lost records that no delivery has reported yet. They need not be consecutive.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Gap {
+    pub(super) count: u64,
+    /// The offset after the last of them.
+    pub(super) end: u64,
+}
+
+impl Gap {
+    pub(super) fn add(&mut self, other: Self) {
+        // An empty gap has no last record, so its end means nothing.
+        if other.count == 0 {
+            return;
+        }
+
+        self.count += other.count;
+        self.end = self.end.max(other.end);
+    }
+
+    /// Empties the gap and returns its count, if all of its records are below `offset`.
+    pub(super) fn take_before(&mut self, offset: u64) -> u64 {
+        // The retry of an older record leaves the gap to a delivery that follows it.
+        if offset < self.end {
+            return 0;
+        }
+
+        mem::take(self).count
+    }
+}

@@ -1,0 +1,434 @@
+//! Which new records enter a window, and the account of those that never reach a handler.
+//!
+//! ```text
+//!                  accepted                         acquire
+//!   new records ---------------> queue --------------------------> window
+//!        |                         |
+//!        | filtered, withheld,     | replaced by a newer record,
+//!        v dropped as the newest   v dropped as the oldest
+//! ```
+//!
+//! Only a group that filters, conflates or drops the newest records has a [`queue`]. In any other
+//! group, all records from the end of the window on are waiting to enter it. The [`overflow`] policy
+//! limits how many may wait.
+//!
+//! A record that is dropped, or that the log loses, is added to the [`gap`], which the next delivery
+//! reports. A record that is filtered, replaced or withheld is only counted.
+//!
+//! Like the window, the intake has no atomics, clock, payloads or user code. The caller runs the
+//! filter, and passes in the results.
+//!
+//! # Invariants
+//!
+//! 1. Each new record is offered once, in offset order, unless a seek moves the window back.
+//! 2. A record that the intake settles before it enters the window is counted at once. It leaves a
+//!    hole in the queue, which the window later passes over without counting it again.
+//! 3. A record whose filter or key function has failed reaches no handler until a later check has
+//!    succeeded; see [`unchecked`].
+
+mod conflation;
+mod gap;
+mod overflow;
+mod queue;
+mod unchecked;
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::config::WindowConfig;
+use super::window::{DeliveryId, Window};
+use conflation::{Conflation, Newest};
+use gap::Gap;
+use queue::Queue;
+pub(crate) use unchecked::Check;
+use unchecked::Unchecked;
+
+/// What a group that filters or conflates does with a new record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum FilterResult {
+    Accept,
+    /// Accepts the record in place of a waiting one with the same key digest.
+    Conflate(u128),
+    /// The record does not match the filter.
+    Filtered,
+    /// The record is [withheld](super::withheld), so the filter was not called.
+    Withheld,
+    /// The filter or the key function has panicked or could not be called, for this reason.
+    Failed(Arc<str>),
+}
+
+/// The reason why records are settled without a delivery. Each has its own counter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SkipReason {
+    /// They are older than the topic's `max_age`.
+    Expired,
+    /// The log has removed them to make room.
+    Overwritten,
+    /// The overflow policy has dropped them, or they were overwritten and the group has no copy.
+    Dropped,
+    /// They are [withheld](super::withheld).
+    Withheld,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Intake {
+    config: Arc<WindowConfig>,
+    /// Present if the group drops the newest records, filters or conflates.
+    queue: Option<Box<Queue>>,
+    /// Present once a record has been accepted with a conflation key.
+    conflation: Option<Box<Conflation>>,
+    unchecked: Unchecked,
+    gap: Gap,
+}
+
+impl Intake {
+    pub(super) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
+        let has_queue = config.has_filter || config.keeps_copies();
+
+        Self {
+            config,
+            queue: has_queue.then(|| Box::new(Queue::new(start))),
+            conflation: None,
+            unchecked: Unchecked::default(),
+            gap: Gap::default(),
+        }
+    }
+
+    /// Forgets every record, and starts again at `offset`.
+    pub(super) fn reset(&mut self, offset: u64) {
+        *self = Self::new(self.config.clone(), offset);
+    }
+
+    /// Returns the first offset that has not been offered.
+    pub(super) fn end(&self, window: &Window) -> u64 {
+        match &self.queue {
+            Some(queue) => queue.end(),
+            None => window.next(),
+        }
+    }
+
+    /// Returns the number of accepted records that have not entered the window.
+    pub(super) fn queued(&self) -> u64 {
+        self.queue.as_ref().map_or(0, |queue| queue.len())
+    }
+
+    /// If there is a queue, returns the offset of its oldest record, or its end if it is empty.
+    pub(super) fn first_queued(&self) -> Option<u64> {
+        self.queue.as_ref().map(|queue| queue.front().start)
+    }
+
+    /// Returns `true` if a record is settled, whether or not it has entered the window.
+    pub(super) fn is_settled(&self, window: &Window, offset: u64) -> bool {
+        is_settled(window, self.queue.as_deref(), offset)
+    }
+
+    /// Returns the records after the window that the group needs if the log ends at `end`, in order.
+    pub(super) fn needed_records(
+        &self,
+        window: &Window,
+        end: u64,
+    ) -> impl Iterator<Item = Range<u64>> {
+        let first_new = self.end(window);
+        let new = match (&self.queue, self.config.max_queued()) {
+            (Some(queue), Some(capacity)) => queue.acceptable(end.min(window.limit()), capacity),
+            _ => first_new..end.max(first_new),
+        };
+
+        let queued = self.queue.iter().flat_map(|queue| queue.ranges());
+        queued.chain([new])
+    }
+
+    // Accepting new records.
+
+    /// Returns `true` if an acquire must begin with [`drop_overflow`](Self::drop_overflow).
+    /// `has_new_keys` is set if it continues one that stopped to compute key hashes.
+    pub(super) fn drops_on_acquire(&self, has_new_keys: bool) -> bool {
+        // Drop-oldest was applied before the caller computed the keys. Applying it again would let
+        // a fast publisher drop those records every time, so that none is ever delivered.
+        self.config.drops_records() && (self.queue.is_some() || !has_new_keys)
+    }
+
+    /// Applies the overflow policy to the new records below `end`.
+    pub(super) fn drop_overflow(&mut self, window: &mut Window, end: u64) {
+        // A record that the filter rejects uses no capacity, so with a filter the policy is applied
+        // in `offer`.
+        if window.is_deleted() || self.config.has_filter {
+            return;
+        }
+
+        self.accept(window, end.min(window.limit()));
+        self.pass_holes(window);
+    }
+
+    /// Applies the filter's result for the next new record. The caller must end a series of offers
+    /// with [`finish_offers`](Self::finish_offers).
+    pub(super) fn offer(&mut self, window: &mut Window, offset: u64, result: FilterResult) {
+        debug_assert_eq!(offset, self.end(window), "invariant 1");
+
+        match result {
+            FilterResult::Accept => self.accept(window, offset + 1),
+            FilterResult::Conflate(key) => self.conflate(window, offset, key),
+            FilterResult::Filtered => {
+                self.queue_mut().pass();
+                window.counters.filtered += 1;
+            }
+            FilterResult::Withheld => {
+                self.queue_mut().pass();
+                window.counters.withheld += 1;
+            }
+            FilterResult::Failed(message) => {
+                self.add_unchecked(window, offset, Check::Fail(message));
+                self.accept(window, offset + 1);
+            }
+        }
+    }
+
+    /// Does the work that need not be repeated for each [`offer`](Self::offer).
+    pub(super) fn finish_offers(&mut self, window: &mut Window) {
+        self.pass_holes(window);
+
+        let queued = self.queued();
+        if let Some(conflation) = &mut self.conflation {
+            let queue = self.queue.as_deref();
+            let unsettled = window.unsettled() + queued;
+            conflation.prune(unsettled, |offset| is_settled(window, queue, offset));
+        }
+    }
+
+    /// Accepts the new records below `end`, and drops what exceeds the group's capacity.
+    fn accept(&mut self, window: &mut Window, end: u64) {
+        if let Some(queue) = &mut self.queue {
+            let capacity = self.config.max_queued().unwrap_or(u64::MAX);
+            window.counters.dropped += queue.offer(end, capacity);
+        }
+
+        if let Some(oldest) = self.config.oldest_to_keep(self.queue.as_deref(), end) {
+            self.discard(window, window.next()..oldest, SkipReason::Dropped);
+        }
+    }
+
+    /// Accepts a record in place of the previous record of its key, if that is waiting.
+    fn conflate(&mut self, window: &mut Window, offset: u64, key: u128) {
+        // This comes first, so that the overflow policy does not count both records.
+        let replaced = self.replace_newest(window, key);
+        self.accept(window, offset + 1);
+
+        let queued = self.queued();
+        let conflation = self.conflation.get_or_insert_default();
+        conflation.insert(key, offset, replaced, queued);
+    }
+
+    /// Settles and returns the newest record of `key`, if it is waiting and may be replaced.
+    fn replace_newest(&mut self, window: &mut Window, key: u128) -> Option<Newest> {
+        let conflation = self.conflation.as_ref()?;
+        let mut old = conflation.newest(key)?;
+
+        if window.waits_for_key_or_retry(old.offset) {
+            // Such a record does not wait for other keys, because its key has had a turn.
+            old = conflation.restart(old);
+        } else if conflation.is_starving(old) {
+            return None;
+        }
+
+        let was_waiting = if old.offset < window.next() {
+            let finished = self.finish_waiting(window, old.offset..old.offset + 1);
+            finished.count > 0
+        } else {
+            self.queue_mut().remove(old.offset)
+        };
+        if !was_waiting {
+            return None;
+        }
+
+        window.counters.conflated += 1;
+        Some(old)
+    }
+
+    fn queue_mut(&mut self) -> &mut Queue {
+        let queue = self.queue.as_mut();
+        queue.expect("a group that filters or conflates has a queue")
+    }
+
+    // Moving records to the window.
+
+    /// Returns how many consecutive new records may enter the window, published or not.
+    pub(super) fn admissible(&self, window: &Window) -> u64 {
+        let end = match &self.queue {
+            Some(queue) => queue.front().end.min(window.limit()),
+            None => window.limit(),
+        };
+
+        end.saturating_sub(window.next())
+    }
+
+    /// Removes the records below `end` from the queue, after they have entered the window.
+    pub(super) fn remove_admitted(&mut self, window: &mut Window, end: u64) {
+        let Some(queue) = &mut self.queue else {
+            return;
+        };
+
+        let admitted = queue.remove_below(end);
+        if let Some(conflation) = &mut self.conflation {
+            conflation.count_admitted(admitted);
+        }
+
+        self.pass_holes(window);
+    }
+
+    /// Moves the end of the window to the oldest queued record.
+    fn pass_holes(&mut self, window: &mut Window) {
+        if let Some(first) = self.first_queued() {
+            let finished = self.finish_waiting(window, window.next()..first);
+            debug_assert_eq!(finished.count, 0, "invariant 2");
+        }
+    }
+
+    // Skipping records.
+
+    /// Settles the waiting and the new records among `offsets`, which must not start after the end
+    /// of the window.
+    pub(super) fn skip(&mut self, window: &mut Window, offsets: Range<u64>, reason: SkipReason) {
+        self.discard(window, offsets, reason);
+        self.pass_holes(window);
+    }
+
+    /// Returns the reason for skipping the records that the log has overwritten, or `None` if the
+    /// group has copies of those that it needs.
+    pub(super) fn reason_for_overwritten(&self, window: &Window) -> Option<SkipReason> {
+        // A record is not copied before the filter has seen it.
+        let has_no_copies = self.config.has_filter && window.committed() == self.end(window);
+        if self.config.keeps_copies() && !has_no_copies {
+            return None;
+        }
+
+        if self.config.drops_overwritten() {
+            Some(SkipReason::Dropped)
+        } else {
+            Some(SkipReason::Overwritten)
+        }
+    }
+
+    /// Does what [`skip`](Self::skip) does, but leaves the holes that follow the records.
+    fn discard(&mut self, window: &mut Window, offsets: Range<u64>, reason: SkipReason) {
+        let finished = self.finish_waiting(window, offsets);
+
+        let counter = match reason {
+            SkipReason::Expired => &mut window.counters.expired,
+            SkipReason::Overwritten => &mut window.counters.skipped,
+            SkipReason::Dropped => &mut window.counters.dropped,
+            SkipReason::Withheld => &mut window.counters.withheld,
+        };
+        *counter += finished.count;
+
+        // A stage is not meant to receive a withheld record, so that is no loss.
+        if reason != SkipReason::Withheld {
+            self.gap.add(finished);
+        }
+    }
+
+    /// Removes the waiting and the new records among `offsets` from the queue and the window.
+    /// Returns those that the caller must count, which excludes the holes in the queue.
+    fn finish_waiting(&mut self, window: &mut Window, offsets: Range<u64>) -> Gap {
+        let end = offsets.end.min(window.limit());
+        if offsets.start >= end {
+            return Gap::default();
+        }
+
+        let mut holes = 0;
+        if let Some(queue) = &mut self.queue {
+            // The records that a full queue has dropped join the gap only when the window passes
+            // them, so that the delivery which follows them reports them.
+            queue.take_gaps(end, &mut self.gap);
+
+            let new = end.saturating_sub(window.next());
+            holes = new - queue.remove_below(end);
+        }
+
+        let skipped = window.skip(offsets.start..end);
+        Gap {
+            count: skipped.count - holes,
+            end: skipped.end,
+        }
+    }
+
+    // Reporting the gap.
+
+    pub(super) fn has_gap(&self) -> bool {
+        self.gap.count > 0
+    }
+
+    /// Returns the number of lost records that a delivery which starts at `first` must report.
+    pub(super) fn take_gap(&mut self, first: u64) -> u64 {
+        self.gap.take_before(first)
+    }
+
+    /// Undoes [`take_gap`](Self::take_gap) for a delivery that has reached no handler.
+    pub(super) fn restore_gap(&mut self, count: u64, first: u64) {
+        self.gap.add(Gap { count, end: first });
+    }
+
+    /// Returns how far before `committed` a restarted group must resume to find the gap again.
+    pub(super) fn gap_to_find_again(&self, committed: u64) -> u64 {
+        // A drop-newest group would accept the records that it has dropped, instead of new ones.
+        let drops_newest = self.config.max_queued().is_some();
+
+        if self.gap.end == committed && !drops_newest {
+            self.gap.count
+        } else {
+            0
+        }
+    }
+
+    // Records whose filter or key function has failed.
+
+    /// Keeps a record from reaching a handler until `check` has succeeded.
+    #[cold]
+    pub(super) fn add_unchecked(&mut self, window: &Window, offset: u64, check: Check) {
+        // An ack or a dead letter does not remove its record from the set, so that is done here.
+        let unsettled = window.unsettled() + self.queued();
+        let queue = self.queue.as_deref();
+        self.unchecked
+            .prune(unsettled, |offset| is_settled(window, queue, offset));
+
+        self.unchecked.insert(offset, check);
+    }
+
+    /// Returns the end of the longest prefix of `offsets` that may be delivered together.
+    pub(super) fn end_of_delivery(&self, offsets: Range<u64>) -> u64 {
+        self.unchecked.end_of_delivery(offsets)
+    }
+
+    /// Returns the check for this attempt of a record, or `None` if a handler may receive it.
+    pub(super) fn next_check(&mut self, offset: u64) -> Option<Check> {
+        self.unchecked.next_check(offset)
+    }
+
+    /// Ends the delivery of an unchecked record whose filter has now returned.
+    pub(super) fn pass_check(
+        &mut self,
+        window: &mut Window,
+        id: DeliveryId,
+        offset: u64,
+        is_accepted: bool,
+    ) {
+        if !window.take_back(id, offset) {
+            // The delivery is fenced, so the record will be checked again.
+            return;
+        }
+
+        self.unchecked.remove(offset);
+
+        if !is_accepted {
+            window.counters.filtered += window.skip(offset..offset + 1).count;
+        }
+    }
+}
+
+/// Does what [`Intake::is_settled`] does, for a caller that is changing another field of the intake.
+fn is_settled(window: &Window, queue: Option<&Queue>, offset: u64) -> bool {
+    if offset < window.next() {
+        window.is_done(offset)
+    } else {
+        queue.is_some_and(|queue| queue.has_settled(offset))
+    }
+}

@@ -1,0 +1,71 @@
+//! What each overflow policy does.
+//!
+//! The intake, the cursor and the group do not match on the policy. They ask the questions below,
+//! and every match here is exhaustive, so the compiler lists the questions that a new policy must
+//! answer.
+
+use super::queue::Queue;
+use crate::delivery::config::WindowConfig;
+use crate::types::policy::Overflow::{Block, DropNewest, DropOldest};
+
+impl WindowConfig {
+    /// Returns the number of waiting records at which publishers wait, if the group has its own
+    /// limit for that.
+    pub(crate) fn blocking_capacity(&self) -> Option<u64> {
+        match self.overflow? {
+            Block(capacity) => Some(capacity as u64),
+            DropOldest(_) | DropNewest(_) => None,
+        }
+    }
+
+    /// Returns `true` if the group drops records instead of making publishers wait.
+    pub(crate) fn drops_records(&self) -> bool {
+        match self.overflow {
+            Some(DropOldest(_) | DropNewest(_)) => true,
+            Some(Block(_)) | None => false,
+        }
+    }
+
+    /// Returns `true` if publishers clone the group's records before they overwrite them.
+    pub(crate) fn keeps_copies(&self) -> bool {
+        match self.overflow {
+            Some(DropNewest(_)) => true,
+            // The newest records that pass a filter can be older than any record in the log.
+            Some(DropOldest(_)) => self.has_filter,
+            Some(Block(_)) | None => false,
+        }
+    }
+
+    /// Returns the number of waiting records at which new ones are dropped, if they ever are.
+    pub(crate) fn max_queued(&self) -> Option<u64> {
+        match self.overflow? {
+            DropNewest(capacity) => Some(capacity as u64),
+            Block(_) | DropOldest(_) => None,
+        }
+    }
+
+    /// Returns the offset below which records that have not entered the window are dropped, once
+    /// the group has accepted the records below `end`.
+    pub(super) fn oldest_to_keep(&self, queue: Option<&Queue>, end: u64) -> Option<u64> {
+        let capacity = match self.overflow? {
+            DropOldest(capacity) => capacity as u64,
+            Block(_) | DropNewest(_) => return None,
+        };
+
+        let Some(queue) = queue else {
+            return Some(end.saturating_sub(capacity));
+        };
+
+        // The holes in a queue use no capacity, so offsets alone do not give the answer.
+        let excess = queue.len().saturating_sub(capacity);
+        (excess > 0).then(|| queue.end_of_oldest(excess))
+    }
+
+    /// Returns `true` if a record that the log overwrites counts as dropped instead of as skipped.
+    pub(super) fn drops_overwritten(&self) -> bool {
+        match self.overflow {
+            Some(DropOldest(_)) => true,
+            Some(Block(_) | DropNewest(_)) | None => false,
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The records that a group has accepted, and that have not entered its window yet.
+//!
+//! A group has a queue if it chooses among the new records: it drops the newest, filters or
+//! conflates. A publish does not update the queue. No record leaves it between two window
+//! operations, so the second operation offers it all new records at once. That has the same result
+//! as offering each record when it is published.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use rangemap::RangeSet;
+
+use super::gap::Gap;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Queue {
+    /// The accepted records. Those in the holes between the ranges are settled and counted.
+    accepted: RangeSet<u64>,
+    /// The number of records in `accepted`.
+    len: u64,
+    /// The first offset that has not been offered.
+    end: u64,
+    /// The records in each hole that were dropped because the queue was full, in offset order.
+    gaps: VecDeque<Gap>,
+}
+
+impl Queue {
+    pub(super) fn new(start: u64) -> Self {
+        Self {
+            end: start,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Returns the first offset that has not been offered.
+    pub(super) fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// Returns the oldest consecutive records, or an empty range at the end.
+    pub(super) fn front(&self) -> Range<u64> {
+        self.accepted.first().cloned().unwrap_or(self.end..self.end)
+    }
+
+    pub(super) fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.accepted.iter().cloned()
+    }
+
+    /// Returns `true` if a record that has not entered the window is already settled.
+    pub(super) fn has_settled(&self, offset: u64) -> bool {
+        offset < self.end && !self.accepted.contains(&offset)
+    }
+
+    /// Returns the offset after the oldest `count` records. There must be that many.
+    pub(super) fn end_of_oldest(&self, mut count: u64) -> u64 {
+        for range in self.ranges() {
+            let len = range.end - range.start;
+            if count <= len {
+                return range.start + count;
+            }
+
+            count -= len;
+        }
+
+        unreachable!("the queue has enough records")
+    }
+
+    /// Returns the new records below `end` that fit in `capacity`.
+    pub(super) fn acceptable(&self, end: u64, capacity: u64) -> Range<u64> {
+        debug_assert!(self.len <= capacity);
+
+        let limit = self.end.saturating_add(capacity - self.len);
+        self.end..end.clamp(self.end, limit)
+    }
+
+    /// Accepts the new records below `end` that fit in `capacity`, and drops the others. Returns
+    /// the number of dropped records.
+    pub(super) fn offer(&mut self, end: u64, capacity: u64) -> u64 {
+        let accepted = self.acceptable(end, capacity);
+        self.end = self.end.max(end);
+
+        let dropped = Gap {
+            count: self.end - accepted.end,
+            end: self.end,
+        };
+
+        // A `RangeSet` panics on an empty range.
+        if !accepted.is_empty() {
+            self.len += accepted.end - accepted.start;
+            self.accepted.insert(accepted);
+        }
+        if dropped.count > 0 {
+            self.push_gap(dropped);
+        }
+
+        dropped.count
+    }
+
+    fn push_gap(&mut self, dropped: Gap) {
+        let accepted_end = self.accepted.last().map_or(0, |last| last.end);
+
+        // Each hole has one entry, so a queue that stays full does not grow.
+        match self.gaps.back_mut() {
+            Some(last) if last.end > accepted_end => last.add(dropped),
+            _ => self.gaps.push_back(dropped),
+        }
+    }
+
+    /// Passes over the next new record, which the caller has counted.
+    pub(super) fn pass(&mut self) {
+        self.end += 1;
+    }
+
+    /// Removes one record, and returns `true` if it was in the queue.
+    pub(super) fn remove(&mut self, offset: u64) -> bool {
+        if !self.accepted.contains(&offset) {
+            return false;
+        }
+
+        self.accepted.remove(offset..offset + 1);
+        self.len -= 1;
+        true
+    }
+
+    /// Removes the records below `end`, including those that have not been offered. Returns their
+    /// number, which excludes the holes.
+    pub(super) fn remove_below(&mut self, end: u64) -> u64 {
+        let mut count = end.saturating_sub(self.end);
+        self.end = self.end.max(end);
+
+        while let Some(first) = self.accepted.first() {
+            if first.start >= end {
+                break;
+            }
+
+            let removed = first.start..first.end.min(end);
+            let len = removed.end - removed.start;
+            self.accepted.remove(removed);
+            self.len -= len;
+            count += len;
+        }
+
+        count
+    }
+
+    /// Moves the dropped records below `end` to `gap`.
+    pub(super) fn take_gaps(&mut self, end: u64, gap: &mut Gap) {
+        let count = self.gaps.partition_point(|gap| gap.end <= end);
+
+        for dropped in self.gaps.drain(..count) {
+            gap.add(dropped);
+        }
+    }
+}

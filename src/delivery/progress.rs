@@ -1,0 +1,265 @@
+//! A group's progress through one partition: its window and its intake together.
+//!
+//! An operation that concerns only the window, such as a settle, is called on
+//! [`Progress::window`]. One that also concerns new or withheld records is a method of [`Progress`].
+//!
+//! # Invariants
+//!
+//! 1. The window ends where the intake's queue begins, so the next record to enter the window is
+//!    one that the intake has accepted or has not seen.
+//! 2. Every settled record is counted once, so the equation given for [`Counters`] holds.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::config::WindowConfig;
+use super::intake::{FilterResult, Intake, SkipReason};
+use super::window::{DeliveryId, Exhausted, Moment, Window};
+use super::withheld::Withheld;
+use crate::types::LogStart;
+use crate::types::stats::Counters;
+
+/// Everything that a cursor's lock covers. It has no atomics, clock, payloads or user code.
+#[derive(Clone, Debug)]
+pub(crate) struct Progress {
+    /// The offset at which the group was created.
+    pub(super) start: u64,
+    pub(crate) window: Window,
+    pub(super) intake: Intake,
+    pub(super) withheld: Withheld,
+}
+
+impl Progress {
+    pub(super) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
+        Self {
+            start,
+            window: Window::new(config.clone(), start),
+            intake: Intake::new(config, start),
+            withheld: Withheld::new(start),
+        }
+    }
+
+    /// Returns the first offset that the intake has neither accepted nor passed over. A queue of
+    /// the group's own capacity from here covers every new record that the group could accept.
+    pub(crate) fn accepted_end(&self) -> u64 {
+        self.intake.end(&self.window)
+    }
+
+    /// Returns the number of accepted records that have not entered the window.
+    pub(crate) fn queued(&self) -> u64 {
+        self.intake.queued()
+    }
+
+    /// Returns the records that the group still needs if the log ends at `end`, in order.
+    pub(crate) fn needed_records(&self, end: u64) -> Vec<Range<u64>> {
+        let unsettled = self.window.unsettled_records();
+        let new = self.intake.needed_records(&self.window, end);
+
+        unsettled.chain(new).collect()
+    }
+
+    /// Applies the overflow policy to the new records below `end`, unless the group has a filter.
+    pub(crate) fn drop_overflow(&mut self, end: u64) {
+        self.intake.drop_overflow(&mut self.window, end);
+    }
+
+    /// Returns the records below `end` that the filter has yet to see. The start is `u64::MAX` if
+    /// it will see no more.
+    pub(crate) fn unfiltered(&self, end: u64) -> Range<u64> {
+        let first = self.accepted_end();
+        let limit = self.window.limit();
+
+        if self.window.is_deleted() || first >= limit {
+            return u64::MAX..u64::MAX;
+        }
+        first..end.min(limit)
+    }
+
+    /// Applies the filter's results for consecutive records, which start at `first`.
+    pub(crate) fn apply_filter_results(
+        &mut self,
+        first: u64,
+        results: impl Iterator<Item = FilterResult>,
+    ) {
+        for (offset, result) in (first..).zip(results) {
+            // The filter runs without the lock, so another thread may have applied a result for
+            // this record, or moved the window.
+            if offset != self.unfiltered(u64::MAX).start {
+                continue;
+            }
+
+            if matches!(result, FilterResult::Withheld) {
+                self.withhold(offset..offset + 1);
+            }
+            self.intake.offer(&mut self.window, offset, result);
+        }
+
+        self.intake.finish_offers(&mut self.window);
+        self.debug_assert_invariants();
+    }
+
+    /// Ends the delivery of an unchecked record whose filter has now returned. The record is
+    /// delivered again if it `is_accepted`, and is otherwise counted as filtered.
+    pub(crate) fn pass_check(&mut self, id: DeliveryId, offset: u64, is_accepted: bool) {
+        self.intake
+            .pass_check(&mut self.window, id, offset, is_accepted);
+    }
+
+    /// Settles the waiting and the new records among `offsets` without delivering them.
+    ///
+    /// Records in flight stay, because their member is still borrowing them or has finished
+    /// reading them.
+    pub(crate) fn skip(&mut self, offsets: Range<u64>, reason: SkipReason) {
+        // A seek may have moved the window back since the caller found these records.
+        if self.window.is_deleted() || offsets.start > self.window.next() {
+            return;
+        }
+
+        self.intake.skip(&mut self.window, offsets.clone(), reason);
+        if reason == SkipReason::Withheld {
+            self.withhold(offsets);
+        }
+
+        self.debug_assert_invariants();
+    }
+
+    /// [Skips](Self::skip) the records below the start of the log, for the reasons that it gives.
+    pub(crate) fn skip_to(&mut self, start: LogStart) {
+        if self.window.is_deleted() || start.offset <= self.window.committed() {
+            return;
+        }
+
+        // A stage that has read an earlier start could still find these records in their slots.
+        self.withheld.insert_below(start.offset);
+
+        if start.expired_end > 0 {
+            self.skip(0..start.expired_end, SkipReason::Expired);
+        }
+        if let Some(reason) = self.intake.reason_for_overwritten(&self.window) {
+            self.skip(0..start.offset, reason);
+        }
+    }
+
+    /// Takes back a delivery that has reached no handler, because its first records, `expired`, are
+    /// too old, and [skips](Self::skip) those. `gap` is the gap that it would have reported.
+    pub(crate) fn take_back_expired(
+        &mut self,
+        id: DeliveryId,
+        expired: Range<u64>,
+        gap: u64,
+        moment: Moment,
+    ) {
+        if !self.window.release(id, moment) {
+            // The delivery is fenced, so the next one will check the records again.
+            return;
+        }
+
+        self.intake.restore_gap(gap, expired.start);
+        self.skip(expired.clone(), SkipReason::Expired);
+        self.withhold(expired);
+    }
+
+    /// Finishes an exhausted record. Returns `true` if the caller must store its dead letter, and
+    /// `false` if a seek or the group's deletion has discarded the record in the meantime.
+    pub(crate) fn dead_letter(&mut self, record: Exhausted) -> bool {
+        if !self.window.is_claimed(record) {
+            return false;
+        }
+
+        self.withhold(record.offset..record.offset + 1);
+        self.window.dead_letter(record);
+        true
+    }
+
+    /// Restarts delivery at `offset`, which fences every delivery. The unsettled records that this
+    /// passes over count as acknowledged if `acknowledge` is set, and as skipped otherwise.
+    pub(crate) fn seek(&mut self, offset: u64, acknowledge: bool) {
+        if self.window.is_deleted() {
+            return;
+        }
+
+        self.withheld.truncate(offset);
+
+        // Count the unsettled records on each side of the target.
+        let end = self.accepted_end().max(offset);
+        let mut passed = 0;
+        let mut ahead = 0;
+        for unsettled in self.needed_records(end) {
+            let split = offset.clamp(unsettled.start, unsettled.end);
+            passed += split - unsettled.start;
+            ahead += unsettled.end - split;
+
+            if !acknowledge {
+                self.withhold(unsettled.start..split);
+            }
+        }
+
+        let counters = &mut self.window.counters;
+        if acknowledge {
+            counters.acked += passed;
+        } else {
+            counters.skipped += passed;
+        }
+
+        // The other records from the target on were settled, and will be delivered again.
+        counters.replayed += end - offset - ahead;
+
+        self.window.reset(offset);
+        self.intake.reset(offset);
+        self.debug_assert_invariants();
+    }
+
+    /// Makes the group receive no new records from `end` on. It keeps those that it has accepted.
+    pub(crate) fn seal(&mut self, end: u64) {
+        self.window.seal(end.max(self.accepted_end()));
+    }
+
+    /// Ends all delivery and fences every delivery, because the group is deleted or can no longer
+    /// store its offsets.
+    pub(crate) fn delete(&mut self, end: u64) {
+        self.window.delete(end.max(self.accepted_end()));
+    }
+
+    fn withhold(&mut self, offsets: Range<u64>) {
+        // No stage can read the records below this offset, so their ranges need not be kept.
+        let history = self.window.config().history;
+        let log_start = self.window.committed().saturating_sub(history);
+
+        self.withheld.insert(offsets, log_start);
+    }
+
+    pub(super) fn debug_assert_invariants(&self) {
+        if !(cfg!(debug_assertions) && self.window.is_cheap_to_check()) {
+            return;
+        }
+
+        let first_queued = self.intake.first_queued();
+        let next = self.window.next();
+        assert!(
+            first_queued.is_none_or(|first| first == next),
+            "invariant 1"
+        );
+
+        let Counters {
+            acked,
+            dead_lettered,
+            skipped,
+            expired,
+            dropped,
+            filtered,
+            conflated,
+            withheld,
+            replayed,
+            ..
+        } = self.window.counters;
+        let lost = skipped + expired + dropped;
+        let excluded = filtered + conflated + withheld;
+        let unsettled = self.window.unsettled() + self.queued();
+
+        assert_eq!(
+            self.accepted_end() + replayed,
+            self.start + acked + dead_lettered + lost + excluded + unsettled,
+            "invariant 2"
+        );
+    }
+}

@@ -1,0 +1,67 @@
+//! What a group reports about its progress. Nothing here changes any state.
+
+use super::progress::Progress;
+use crate::time::Timestamp;
+use crate::types::MemberId;
+use crate::types::stats::{DeliveryState, Diagnosis, GroupPartitionStats};
+
+impl Progress {
+    /// Returns the stats, given an end of the log that was read before the cursor was locked.
+    pub(crate) fn stats(&self, log_end: u64, now: Timestamp) -> GroupPartitionStats {
+        self.debug_assert_invariants();
+
+        let committed = self.window.committed();
+        let end = self.end(log_end);
+        let not_offered = end - self.accepted_end();
+
+        GroupPartitionStats {
+            start: self.start,
+            committed,
+            next: self.window.first_waiting(),
+            end,
+            lag: end - committed,
+            unacked: self.window.unsettled() + self.queued() + not_offered,
+            in_flight: self.window.in_flight(),
+            oldest_unacked_age: self.window.oldest_delivery_age(now),
+            counters: self.window.counters,
+        }
+    }
+
+    /// Returns a diagnosis without the member's name, and the id of that member.
+    pub(crate) fn diagnose(&self, log_end: u64) -> (Diagnosis, Option<MemberId>) {
+        self.window.diagnose(self.end(log_end))
+    }
+
+    /// Returns the end of the group's records, given an earlier end of the log.
+    fn end(&self, log_end: u64) -> u64 {
+        let end = self.window.final_end().unwrap_or(log_end);
+
+        end.max(self.accepted_end())
+    }
+
+    pub(crate) fn delivery_state(&self, offset: u64) -> DeliveryState {
+        if let Some(state) = self.window.delivery_state(offset) {
+            return state;
+        }
+
+        if !self.intake.is_settled(&self.window, offset) {
+            DeliveryState::Pending
+        } else if self.is_known_acked(offset) {
+            DeliveryState::Acked
+        } else {
+            DeliveryState::Passed
+        }
+    }
+
+    /// Returns `true` if a settled record cannot have been settled by anything but an ack.
+    fn is_known_acked(&self, offset: u64) -> bool {
+        // These records are only counted, so any settled record could be one of them.
+        let counters = &self.window.counters;
+        if counters.dropped + counters.filtered + counters.conflated > 0 {
+            return false;
+        }
+
+        // The counters do not cover what the group did before it resumed from a stored offset.
+        offset >= self.start && !self.withheld.contains(offset)
+    }
+}

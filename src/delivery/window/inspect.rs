@@ -1,0 +1,269 @@
+//! Questions about a window, for the stats, the diagnosis, a close and the detection of deadlocks.
+//! Nothing here changes the window.
+
+use std::ops::{Range, RangeInclusive};
+use std::time::Duration;
+
+use super::Window;
+use super::spans::{DeliveryId, InFlight, State};
+use crate::time::Timestamp;
+use crate::types::MemberId;
+use crate::types::stats::{DeliveryState, Diagnosis, PartitionStatus};
+
+/// The records and the deliveries.
+impl Window {
+    /// Returns the id, the member and the last offset of each span in flight.
+    pub(crate) fn deliveries(&self) -> impl Iterator<Item = (DeliveryId, MemberId, u64)> {
+        self.spans
+            .in_flight()
+            .map(|(offsets, delivery)| (delivery.id, delivery.member, offsets.end - 1))
+    }
+
+    /// Returns the member of each span in flight.
+    pub(crate) fn holders(&self) -> impl Iterator<Item = MemberId> {
+        self.spans.in_flight().map(|(_, delivery)| delivery.member)
+    }
+
+    /// Returns the member that has the records of a delivery, unless it has been settled or fenced.
+    pub(crate) fn holder_of(&self, id: DeliveryId) -> Option<MemberId> {
+        let (_, delivery) = self.spans.of_delivery(id).next()?;
+
+        Some(delivery.member)
+    }
+
+    /// Returns the delivery that has a record in flight, or is building its dead letter.
+    pub(crate) fn delivery_of(&self, offset: u64) -> Option<DeliveryId> {
+        match self.spans.state_of(offset)? {
+            State::InFlight(delivery) => Some(delivery.id),
+            State::Exhausted(id) => id,
+            _ => None,
+        }
+    }
+
+    /// Returns the lowest and the highest offset in flight.
+    pub(crate) fn in_flight_bounds(&self) -> Option<RangeInclusive<u64>> {
+        let (first, _) = self.spans.in_flight().next()?;
+        let (last, _) = self.spans.in_flight().last()?;
+
+        Some(first.start..=last.end - 1)
+    }
+
+    /// Returns the number of failed attempts of a record that is not settled.
+    pub(crate) fn failed_attempts(&self, offset: u64) -> u32 {
+        self.spans.span_of(offset).map_or(0, |span| span.attempts)
+    }
+
+    /// Returns the records that are not Done, in order.
+    pub(in crate::delivery) fn unsettled_records(&self) -> impl Iterator<Item = Range<u64>> {
+        self.spans
+            .iter()
+            .filter(|span| span.state != State::Done)
+            .map(|span| span.offsets.clone())
+    }
+
+    /// Returns the settled records that a skip could commit, in order: those that only waiting
+    /// records precede.
+    pub(in crate::delivery) fn settled_behind_waiting(&self) -> impl Iterator<Item = Range<u64>> {
+        self.spans
+            .iter()
+            .take_while(|span| span.state.is_waiting() || span.state == State::Done)
+            .filter(|span| span.state == State::Done)
+            .map(|span| span.offsets.clone())
+    }
+}
+
+/// The leases.
+impl Window {
+    /// Returns the earliest time at which the lease of a delivery can expire, unless the delivery
+    /// has been settled or fenced.
+    #[cfg(feature = "async")]
+    pub(crate) fn deadline_of(&self, id: DeliveryId, now: Timestamp) -> Option<Timestamp> {
+        let (_, delivery) = self.spans.of_delivery(id).next()?;
+
+        // The deadline of a suspended lease may have passed, and moves when the suspension ends.
+        if self.leases.is_suspended(id) {
+            return Some(delivery.deadline.max(self.deadline(now)));
+        }
+        Some(delivery.deadline)
+    }
+
+    /// Returns `true` if a lease of `member` will expire unless it settles the records.
+    pub(crate) fn has_running_lease(&self, member: MemberId) -> bool {
+        let mut own = self.spans.of_member(member);
+
+        own.any(|(_, delivery)| self.is_lease_running(delivery.id))
+    }
+
+    /// Returns `true` if the group has a lease, and that of this delivery is not suspended.
+    pub(crate) fn is_lease_running(&self, id: DeliveryId) -> bool {
+        self.leases.is_enabled() && !self.leases.is_suspended(id)
+    }
+}
+
+/// What a close waits for.
+impl Window {
+    /// If there are records in flight and all of them are [collected](Self::mark_collected), returns
+    /// [`first_undelivered`](Self::first_undelivered).
+    pub(crate) fn collected_end(&self) -> Option<u64> {
+        let mut in_flight = self.spans.in_flight().peekable();
+        let has_in_flight = in_flight.peek().is_some();
+        let are_collected = in_flight.all(|(_, delivery)| delivery.is_collected);
+
+        (has_in_flight && are_collected).then(|| self.first_undelivered())
+    }
+
+    /// Returns the id and the length of each span that `member` has in flight, or `None` if one of
+    /// them is not collected.
+    pub(crate) fn collected_by(&self, member: MemberId) -> Option<Vec<(DeliveryId, u64)>> {
+        let mut collected = Vec::new();
+
+        for (offsets, delivery) in self.spans.of_member(member) {
+            if !delivery.is_collected {
+                return None;
+            }
+            collected.push((delivery.id, offsets.end - offsets.start));
+        }
+
+        Some(collected)
+    }
+
+    /// Returns the lowest offset that a member has yet to acquire, if no delivery fails.
+    pub(crate) fn first_undelivered(&self) -> u64 {
+        // An acquire also claims the records that an expired lease has exhausted.
+        self.first_where(|state| state.is_waiting() || state == State::Exhausted(None))
+    }
+
+    /// Returns `true` if the window is sealed, and has no record left unless a delivery fails.
+    pub(crate) fn has_delivered_all(&self) -> bool {
+        self.final_end
+            .is_some_and(|end| self.first_undelivered() >= end)
+    }
+
+    /// Returns the lowest offset whose state matches, or the end of the window.
+    fn first_where(&self, matches: impl Fn(State) -> bool) -> u64 {
+        let first = self.spans.iter().find(|span| matches(span.state));
+
+        first.map_or(self.next(), |span| span.offsets.start)
+    }
+}
+
+/// Which member the window waits for.
+impl Window {
+    /// Returns `true` if the committed offset cannot advance until `member` settles its records.
+    pub(crate) fn commit_waits_for(&self, member: MemberId) -> bool {
+        let Some((lowest, _)) = self.spans.of_member(member).next() else {
+            return false;
+        };
+
+        self.config.is_partition_order() || lowest.start == self.committed()
+    }
+
+    /// Returns `true` if no other member can acquire until `member` settles its records.
+    pub(crate) fn acquire_waits_for(&self, member: MemberId) -> bool {
+        let has_partition = self.config.is_partition_order() && self.commit_waits_for(member);
+
+        has_partition || self.is_filled_by(|_, holder| holder == member)
+    }
+
+    /// Returns `true` if no record can enter the window until one of the deliveries for which
+    /// `is_held` returns `true` is settled.
+    pub(crate) fn is_filled_by(&self, is_held: impl Fn(DeliveryId, MemberId) -> bool) -> bool {
+        if self.unsettled() < self.config.max_in_flight {
+            return false;
+        }
+
+        self.spans.iter().all(|span| match span.state {
+            State::InFlight(delivery) => is_held(delivery.id, delivery.member),
+            State::Blocked | State::Done => true,
+            // Another member could settle these records, which would make room.
+            State::Pending | State::Retry(_) | State::Exhausted(_) => false,
+        })
+    }
+}
+
+/// The stats and the diagnosis.
+impl Window {
+    /// Returns what the oldest unsettled record is waiting for, assuming that there is one.
+    pub(crate) fn status(&self) -> PartitionStatus {
+        let oldest = self.spans.iter().next().map(|span| span.state);
+
+        match oldest {
+            Some(State::InFlight(_) | State::Exhausted(Some(_))) => PartitionStatus::InFlight,
+            _ if self.paused => PartitionStatus::Paused,
+            _ if self.assigned.is_none() || self.deleted => PartitionStatus::NoMember,
+            Some(State::Retry(_)) => PartitionStatus::RetryScheduled,
+            _ => PartitionStatus::Pending,
+        }
+    }
+
+    /// Returns a diagnosis without the member's name, and the id of that member. The group's
+    /// records end at `end`.
+    pub(in crate::delivery) fn diagnose(&self, end: u64) -> (Diagnosis, Option<MemberId>) {
+        let oldest = self.spans.iter().next();
+        let state = oldest.map(|span| span.state);
+
+        let lag = end - self.committed();
+        let status = if lag == 0 {
+            PartitionStatus::CaughtUp
+        } else {
+            self.status()
+        };
+
+        let retry_at = match state {
+            Some(State::Retry(due)) => Some(due),
+            _ => None,
+        };
+        let member = match state {
+            Some(State::InFlight(InFlight { member, .. })) => Some(member),
+            // In the other orders, any member could receive the record.
+            _ if self.config.is_partition_order() => self.assigned,
+            _ => None,
+        };
+
+        let diagnosis = Diagnosis {
+            offset: self.committed(),
+            lag,
+            status,
+            member: None,
+            failed_attempts: oldest.map_or(0, |span| span.attempts),
+            was_deferred: oldest.is_some_and(|span| span.was_deferred),
+            retry_at,
+            storage_error: None,
+        };
+        (diagnosis, member)
+    }
+
+    /// Returns the state of a record that is in flight, waits for a retry or is exhausted.
+    pub(in crate::delivery) fn delivery_state(&self, offset: u64) -> Option<DeliveryState> {
+        match self.spans.state_of(offset)? {
+            State::InFlight(_) => Some(DeliveryState::InFlight),
+            State::Retry(_) => Some(DeliveryState::RetryScheduled),
+            State::Exhausted(_) => Some(DeliveryState::DeadLettered),
+            State::Pending | State::Blocked | State::Done => None,
+        }
+    }
+
+    /// Returns the lowest offset that waits for a delivery, or the end of the window.
+    pub(in crate::delivery) fn first_waiting(&self) -> u64 {
+        self.first_where(State::is_waiting)
+    }
+
+    /// Returns the number of records in flight.
+    pub(in crate::delivery) fn in_flight(&self) -> u64 {
+        self.spans
+            .in_flight()
+            .map(|(offsets, _)| offsets.end - offsets.start)
+            .sum()
+    }
+
+    /// Returns how long the oldest delivery has been in flight, if the group has a lease.
+    pub(in crate::delivery) fn oldest_delivery_age(&self, now: Timestamp) -> Option<Duration> {
+        // Without a lease, the fast path does not read the clock.
+        if !self.leases.is_enabled() {
+            return None;
+        }
+
+        let times = self.spans.in_flight().map(|(_, delivery)| delivery.since);
+        Some(now.saturating_duration_since(times.min()?))
+    }
+}

@@ -1,0 +1,91 @@
+//! The arguments and the results of settling a delivery.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use super::spans::DeliveryId;
+use crate::time::Timestamp;
+use crate::trace;
+use crate::types::MemberId;
+
+/// What a member does with records that it has in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Ack,
+    /// Uses an attempt. A delay replaces the retry policy's backoff.
+    Nack(Option<Duration>),
+    /// Uses an attempt, and exhausts the records even if they have more.
+    Reject,
+    /// Returns the records without using an attempt.
+    Release,
+    /// Retries after this delay without using an attempt.
+    Defer(Duration),
+    /// Moves the deadline to at least this long from now.
+    Extend(Duration),
+}
+
+/// The time and the random number for an operation that may schedule a retry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Moment {
+    pub(crate) now: Timestamp,
+    pub(crate) jitter: u64,
+}
+
+/// The result of a settle that was accepted.
+#[derive(Debug, Default)]
+pub(crate) struct Settled {
+    /// Whether any record of the delivery is still in flight.
+    pub(crate) has_remaining: bool,
+    /// Whether the member should give back the records that it has not started, because the group
+    /// is paused or the partition is being handed over.
+    pub(crate) interrupted: bool,
+    pub(crate) exhausted: Vec<Exhausted>,
+}
+
+/// The reason why a settle was refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SettleErrorKind {
+    /// No record is in flight with this id.
+    Fenced,
+    /// The delivery is live, but none of these offsets is in flight with it.
+    NotInFlight,
+}
+
+/// A record that needs a dead letter. It stays unsettled until the caller has built that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Exhausted {
+    pub(crate) id: DeliveryId,
+    pub(crate) offset: u64,
+    pub(crate) attempts: u32,
+}
+
+/// The number of failed attempts of each run of redelivered records in a delivery.
+pub(crate) type FailedAttempts = Vec<(Range<u64>, u32)>;
+
+/// The records that a skip has marked as Done. They need not be consecutive.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Skipped {
+    pub(crate) count: u64,
+    /// The offset after the last of them.
+    pub(crate) end: u64,
+}
+
+/// What the caller must do after it has unlocked the window.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Notifications {
+    /// A member that found nothing to acquire should try again.
+    pub(crate) wake: bool,
+    /// This member let a lease expire, so its partitions should go to other members.
+    pub(crate) stalled: Option<MemberId>,
+    pub(crate) expired: trace::List<ExpiredLease>,
+}
+
+/// A delivery whose lease has expired.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExpiredLease {
+    pub(crate) member: MemberId,
+    /// The lowest offset that was still in flight.
+    pub(crate) offset: u64,
+    /// The number of records that were still in flight.
+    pub(crate) count: u64,
+}
