@@ -1,13 +1,13 @@
 //! What happens to the records of a group whose handlers cannot publish.
 //!
-//! A record whose handler meets backpressure is *deferred*: it is delivered again after a delay, and
-//! uses no attempt. While a handler waits in a publish, its leases are suspended.
+//! A record whose handler meets backpressure is *deferred*: it is delivered again after a delay,
+//! and uses no attempt. While a handler waits in a publish, its leases are suspended.
 //!
 //! # Cycles
 //!
 //! Either could last forever if the full topic is waiting for the record's own group. Each group
-//! therefore [lists](super::awaited_topics) the topics that it waits for. If a group finds itself by
-//! following those lists, it treats the backpressure as an ordinary failure, and lets its leases
+//! therefore [lists](super::awaited_topics) the topics that it waits for. If a group finds itself
+//! by following those lists, it treats the backpressure as an ordinary failure, and lets its leases
 //! run. A group extends its list before it searches, so the last one to join a cycle finds it.
 //!
 //! The search for a deferral also follows the publishes that are [blocked](super::deadlock). If one
@@ -70,8 +70,8 @@ impl GroupState {
         (Outcome::Nack(delay), None)
     }
 
-    /// Decides what happens to a delivery that is dropped after a close has refused a publish of the
-    /// same thread. `first` is its first record.
+    /// Decides what happens to a delivery that is dropped after a close has refused a publish of
+    /// the same thread. `first` is its first record.
     ///
     /// The refused publish may have been that of another task on the thread. The records are
     /// therefore only released, and the member stops if the same record is dropped like this again.

@@ -106,7 +106,8 @@ impl BlockedCall {
                 acquire: self.capacity_needs_acquire(queue, group, progress),
             },
             Awaited::Commit { group: target, end } => {
-                // A stage cannot commit past `group`, so a call that waits for it needs `group` too.
+                // A stage cannot commit past `group`, so a call that waits for it needs `group`
+                // too.
                 let mut dependents = stages.iter().chain([group]);
                 let target = dependents.find(|dependent| address(dependent) == target);
                 let is_behind = target.is_some_and(|target| target.committed(self.partition) < end);

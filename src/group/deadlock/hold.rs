@@ -118,7 +118,8 @@ impl Hold {
         }
     }
 
-    /// Returns `true` if this is a dead-letter hook that keeps the consumer `worker` from receiving.
+    /// Returns `true` if this is a dead-letter hook that keeps the consumer `worker` from
+    /// receiving.
     pub(super) fn is_hook_of(&self, worker: &Worker) -> bool {
         let HoldKind::DeadLetter { receiver, .. } = self.kind else {
             return false;

@@ -4,8 +4,9 @@
 //! one that the partition waits for, directly or through other waiting handlers. Only a call that
 //! has already failed to proceed gets here, so a publish that finds capacity is not affected.
 //!
-//! A [`BlockedCall`] describes what a call waits for, and its [`Hold`]s describe what it *holds up*.
-//! [`blockers`] works out which calls wait for which others, and [`Blocked`] runs the protocol.
+//! A [`BlockedCall`] describes what a call waits for, and its [`Hold`]s describe what it *holds
+//! up*. [`blockers`] works out which calls wait for which others, and [`Blocked`] runs the
+//! protocol.
 //!
 //! # Protocol
 //!

@@ -50,8 +50,8 @@ pub(crate) struct Membership {
     pub(crate) runtime: Arc<Runtime>,
     jitter_seed: u64,
 
-    /// The group's entries in the timer, which are removed when this is dropped. Otherwise the timer
-    /// would keep those of a deleted group for a whole lease.
+    /// The group's entries in the timer, which are removed when this is dropped. Otherwise the
+    /// timer would keep those of a deleted group for a whole lease.
     alarms: AlarmSet,
 
     state: Mutex<State>,
@@ -276,8 +276,8 @@ impl Membership {
 
     /// Runs `change` under the lock, reassigns the partitions, and wakes the affected workers.
     ///
-    /// The workers that gain or lose a partition are made to ask for their assignment again. `change`
-    /// can add others to the list that it receives.
+    /// The workers that gain or lose a partition are made to ask for their assignment again.
+    /// `change` can add others to the list that it receives.
     fn rebalance<R>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut State, &mut Vec<Arc<Worker>>) -> R,
@@ -438,8 +438,8 @@ impl Membership {
         });
     }
 
-    /// Gives the push members of a partition one lease in which to ask for records. A seek has ended
-    /// their deliveries, so no lease would detect a handler that hangs.
+    /// Gives the push members of a partition one lease in which to ask for records. A seek has
+    /// ended their deliveries, so no lease would detect a handler that hangs.
     pub(crate) fn start_poll_deadlines(self: &Arc<Self>, partition: u32) {
         let Some(time) = self.poll_deadline_from_now() else {
             return;
