@@ -1,13 +1,15 @@
 //! Finding the consumers that keep a close waiting because they wait for their own acks.
 //!
-//! A consumer that collects records settles them only when it has enough, or when it is closed. It
-//! gets no more if the next record needs one of those acks, as in key order, at `max_in_flight` or
-//! in a full topic. Nor does it continue if its task also waits for a consumer of another topic.
+//! A consumer that *collects* records settles them only when it has enough, or when it is closed.
+//! It is stuck if its next record needs one of those acks, as can happen in key order, at
+//! `max_in_flight` or in a full topic. It is also stuck if its task is waiting for a consumer of
+//! another topic too.
 //!
-//! A consumer whose records are being processed on other tasks makes exactly the same calls, and
-//! must receive its whole backlog. Only time distinguishes the two, so a close compares two
-//! snapshots, and stops the consumers that have settled nothing between them. `run` and
-//! `until_settled` declare that a consumer collects nothing, so such a consumer is never stopped.
+//! A consumer whose records are being processed on other tasks makes exactly the same calls, but
+//! must be allowed to receive its whole backlog. Only time distinguishes the two. A close therefore
+//! takes a snapshot, waits, and stops the consumers that have settled nothing since then.
+//!
+//! `run` and `until_settled` declare that a consumer collects nothing, so it is never stopped.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -30,13 +32,17 @@ struct ConsumerState {
 }
 
 impl Snapshot {
+    /// Records the state of the consumers of `topics`.
     pub(super) fn take(topics: &[Arc<TopicState>]) -> Self {
         let mut consumers = Vec::new();
 
         for topic in topics {
             for group in topic.groups() {
-                let members = group.membership.members();
-                for member in members.into_iter().filter(|m| m.may_collect()) {
+                for member in group.membership.members() {
+                    if !member.may_collect() {
+                        continue;
+                    }
+
                     consumers.push(ConsumerState {
                         topic: topic.clone(),
                         group: group.clone(),
@@ -47,6 +53,7 @@ impl Snapshot {
                 }
             }
         }
+
         Self(consumers)
     }
 
@@ -58,55 +65,68 @@ impl Snapshot {
             return;
         }
 
-        // A stalled task may have merged any idle consumer, except one that receives its output.
-        let inputs = HashSet::from_iter(stalled.iter().map(|c| c.group.topic.log_id));
+        // The task of a stalled consumer may also be waiting for an idle one, for example if it has
+        // merged their streams. Those are stopped too, except where the stalled consumers publish,
+        // because they have yet to process what they have collected.
+        let inputs: HashSet<_> = stalled.iter().map(|consumer| consumer.log_id()).collect();
         let outputs = context.stages.downstream_of(&inputs);
-        let mut idle = others;
-        idle.retain(|c| c.is_idle() && !outputs.contains(&c.group.topic.log_id));
 
-        for ConsumerState { group, member, .. } in stalled.iter().chain(&idle) {
-            // Handlers can still publish. If an ephemeral group ended with its consumer, their
-            // records would be missing from the report.
-            group.membership.outlive_members();
-            group.stop_member(member);
+        let mut idle = others;
+        idle.retain(|consumer| consumer.is_idle() && !outputs.contains(&consumer.log_id()));
+
+        for consumer in stalled.iter().chain(&idle) {
+            consumer.stop();
         }
     }
 
     /// Stops the stalled consumers that sealing their topics would not close, because they have yet
     /// to receive some records.
     pub(super) fn stop_stalled_with_backlog(self) {
-        for consumer in self.0.iter().filter(|c| c.is_stalled() && c.has_backlog()) {
-            consumer.group.membership.outlive_members();
-            consumer.group.stop_member(&consumer.member);
+        for consumer in &self.0 {
+            if consumer.is_stalled() && consumer.has_backlog() {
+                consumer.stop();
+            }
         }
     }
 }
 
 impl ConsumerState {
-    fn is_stalled(&self) -> bool {
-        let has_collected = self
-            .collected
-            .as_ref()
-            .is_some_and(|records| !records.is_empty());
-        has_collected && self.collected == self.group.collected_by(self.member.id)
+    fn log_id(&self) -> u64 {
+        self.group.topic.log_id
     }
 
-    fn has_backlog(&self) -> bool {
-        let group = &self.group;
+    /// Returns `true` if the consumer had collected records, and still has exactly those.
+    fn is_stalled(&self) -> bool {
+        let Some(collected) = &self.collected else {
+            return false;
+        };
 
-        group.partitions().any(|partition| {
-            let undelivered = group
-                .cursor(partition)
-                .inspect(|progress| progress.window.first_undelivered());
-            undelivered < group.log(partition).ring().end()
+        !collected.is_empty() && self.collected == self.group.collected_by(self.member.id)
+    }
+
+    /// Returns `true` if the group has records that it has not delivered.
+    fn has_backlog(&self) -> bool {
+        self.group.partitions().any(|partition| {
+            let cursor = self.group.cursor(partition);
+            let undelivered = cursor.inspect(|progress| progress.window.first_undelivered());
+
+            undelivered < self.group.log(partition).ring().end()
         })
     }
 
     /// Returns `true` if the group has committed everything, and its topic has not grown.
     fn is_idle(&self) -> bool {
         let group = &self.group;
-        let is_caught_up = |p| group.committed(p) >= group.log(p).ring().end();
+        let is_caught_up =
+            |partition| group.committed(partition) >= group.log(partition).ring().end();
 
         group.partitions().all(is_caught_up) && self.topic.published() == self.published
+    }
+
+    fn stop(&self) {
+        // Handlers can still publish. If an ephemeral group ended with its consumer, their records
+        // would be missing from the close's report.
+        self.group.membership.outlive_members();
+        self.group.stop_member(&self.member);
     }
 }
