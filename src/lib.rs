@@ -159,8 +159,9 @@ pub use broker::confirmed::{ConfirmError, ConfirmedPublisher};
 pub use broker::group::{Group, Subscription};
 pub use broker::topic::{Producer, Topic};
 pub use broker::wildcard::WildcardSubscription;
-pub use driver::batch::{Batch, BatchIter, Receipt};
+pub use driver::batch::{Batch, BatchIter};
 pub use driver::consumer::Consumer;
+pub use driver::receipt::Receipt;
 pub use driver::record::Record;
 #[cfg(feature = "async")]
 pub use driver::stream::Delivery;
@@ -215,7 +216,8 @@ pub mod config {
 #[cfg(feature = "async")]
 pub mod future {
     pub use crate::broker::publish_async::Publish;
-    pub use crate::driver::stream::{Deliveries, OwnedRecord};
+    pub use crate::driver::owned_record::OwnedRecord;
+    pub use crate::driver::stream::Deliveries;
 }
 
 /// Topics on a NATS JetStream server, with consumer groups that span processes.

@@ -1,12 +1,18 @@
-//! Finds the records that the caller of a publish is processing.
+//! Finding the records that the caller of a publish is processing.
 //!
 //! Such a caller may publish while the broker drains, and keeps its leases while it waits for
-//! capacity. The library calls push handlers and the handlers of `run`, so it knows them. A pull
-//! consumer is recognized by the thread that receives its records, or by the waker of its task.
-//! The calls of `Deliveries::for_each_concurrent` have their own wakers, and identify themselves.
+//! capacity. How it is recognized depends on its driver:
 //!
-//! Each receive notes the thread if the group has a lease. Otherwise the thread matters only to a
-//! close, and is noted only by a receive that takes a lock, as the first one during a close does.
+//! - The library calls push handlers and the handlers of `run`, and notes their worker as the
+//!   [current](super::current) one.
+//! - A blocking consumer is recognized by the thread that receives its records.
+//! - An async consumer is recognized by the waker of its task.
+//! - The calls of `Deliveries::for_each_concurrent` have wakers of their own, so each notes its
+//!   record while it is polled.
+//!
+//! If the group has a lease, each receive notes its thread. Otherwise the thread matters only to a
+//! close, so only a receive that takes a lock notes it. The first receive during a close always
+//! does.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering::Relaxed;
@@ -19,9 +25,7 @@ use loom::thread_local;
 
 use crate::executor::Runtime;
 use crate::group::deadlock::HeldRecord;
-use crate::group::{
-    GroupState, GroupWorker, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock,
-};
+use crate::group::{GroupState, GroupWorker, SuspendedLeases, WaitingDeliveries, Worker, deadlock};
 use crate::sync::ArcCell;
 use crate::types::publish_error::PublishErrorKind;
 use crate::types::refusal::{Backpressure, Closed};
@@ -29,8 +33,9 @@ use crate::types::refusal::{Backpressure, Closed};
 /// The id that no thread has.
 const NO_THREAD: usize = 0;
 
+/// What a thread knows about the consumers that it runs.
 struct ThreadState {
-    /// It is assigned when the thread first receives records.
+    /// The thread's id, or [`NO_THREAD`] until it first receives records.
     id: Cell<usize>,
     /// The address of the runtime whose close has refused a publish since the last receive.
     refused_by: Cell<Option<usize>>,
@@ -77,12 +82,15 @@ pub(super) fn note_receive(worker: &Worker) {
         if thread.id.get() == NO_THREAD {
             thread.id.set(NEXT_ID.fetch_add(1, Relaxed));
         }
+
+        // An earlier refusal has nothing to do with the records that follow.
         thread.refused_by.set(None);
         worker.thread.store(thread.id.get(), Relaxed);
     });
 }
 
-/// Notes that a task has received for `worker`. Its thread also runs unrelated tasks.
+/// Notes that a task has received for `worker`. The thread does not identify that task, because it
+/// also runs others.
 #[cfg(feature = "async")]
 #[inline]
 pub(super) fn note_async_receive(worker: &Worker) {
@@ -109,7 +117,9 @@ pub(super) fn while_processing<R>(
         worker: Arc::as_ptr(worker).addr(),
         record,
     };
-    let _restore = Restore(THREAD.with(|thread| thread.stream_call.replace(Some(call))));
+    let outer = THREAD.with(|thread| thread.stream_call.replace(Some(call)));
+    let _restore = Restore(outer);
+
     poll()
 }
 
@@ -130,6 +140,45 @@ pub(super) fn was_refused(runtime: &Arc<Runtime>) -> bool {
     THREAD.with(|thread| thread.refused_by.get() == Some(Arc::as_ptr(runtime).addr()))
 }
 
+/// What is known about the caller of a publish.
+struct Caller<'a> {
+    /// The id of its thread, or [`NO_THREAD`] if that has never received records.
+    thread: usize,
+    /// The waker of its task, if the publish is async.
+    waker: Option<&'a Waker>,
+    stream_call: Option<StreamCall>,
+}
+
+impl<'a> Caller<'a> {
+    fn current(waker: Option<&'a Waker>) -> Self {
+        Self {
+            thread: THREAD.with(|thread| thread.id.get()),
+            waker,
+            stream_call: StreamCall::current(),
+        }
+    }
+
+    /// Returns `false` if the caller is certainly not a consumer.
+    fn may_be_consumer(&self) -> bool {
+        self.thread != NO_THREAD || self.waker.is_some() || self.stream_call.is_some()
+    }
+
+    /// Returns `true` if the caller processes the records of the consumer `worker`.
+    fn is_consumer(&self, worker: &Arc<Worker>) -> bool {
+        if self.stream_call.is_some_and(|call| call.is_of(worker)) {
+            return true;
+        }
+
+        let receiving_thread = worker.thread.load(Relaxed);
+        if receiving_thread != NO_THREAD {
+            return receiving_thread == self.thread;
+        }
+
+        // The consumer receives on a task.
+        self.waker.is_some_and(|waker| worker.is_woken_by(waker))
+    }
+}
+
 /// A pull consumer, which may have been dropped.
 #[derive(Clone)]
 struct WeakConsumer {
@@ -144,6 +193,10 @@ impl WeakConsumer {
             worker: Arc::downgrade(worker),
         }
     }
+
+    fn is_alive(&self) -> bool {
+        self.worker.strong_count() > 0
+    }
 }
 
 /// The pull consumers that a publish must recognize: those that have a lease, and all of them once
@@ -151,7 +204,8 @@ impl WeakConsumer {
 #[derive(Default)]
 pub(crate) struct Consumers {
     list: ArcCell<Vec<WeakConsumer>>,
-    /// Whether a close has begun to list the consumers. The locks of the groups order it.
+    /// Whether a close has begun to list the consumers. It needs no ordering of its own, because a
+    /// close and a joining consumer both take the group's membership lock.
     is_closing: AtomicBool,
 }
 
@@ -160,12 +214,11 @@ impl Consumers {
     pub(crate) fn add(&self, group: &Arc<GroupState>, workers: &[Arc<Worker>]) {
         let consumers = workers
             .iter()
-            .filter(|worker| worker.member.kind == MemberKind::Pull);
-        self.extend(
-            consumers
-                .map(|worker| WeakConsumer::new(group, worker))
-                .collect(),
-        );
+            .filter(|worker| worker.member.is_consumer())
+            .map(|worker| WeakConsumer::new(group, worker))
+            .collect();
+
+        self.extend(consumers);
     }
 
     fn extend(&self, added: Vec<WeakConsumer>) {
@@ -173,11 +226,12 @@ impl Consumers {
             return;
         }
 
+        // A consumer does not remove itself, so this discards those that have been dropped.
         self.list.update(|old| {
-            let live = old
-                .iter()
-                .filter(|consumer| consumer.worker.strong_count() > 0);
-            (live.chain(&added).cloned().collect(), ())
+            let alive = old.iter().filter(|consumer| consumer.is_alive());
+            let new = alive.chain(&added).cloned().collect();
+
+            (new, ())
         });
     }
 
@@ -199,9 +253,11 @@ impl Consumers {
                 group.cursor(partition).begin_close(&members);
             }
 
-            // The others were added when they joined.
+            // Consumers with a lease were added when they joined.
             if group.settings.window.lease.is_none() {
-                without_lease.extend(consumers.iter().map(|w| WeakConsumer::new(&group, w)));
+                for worker in &consumers {
+                    without_lease.push(WeakConsumer::new(&group, worker));
+                }
             }
         }
 
@@ -219,42 +275,47 @@ impl Consumers {
         self.list.update(|_| (Vec::new(), ()));
     }
 
-    /// Returns the consumers that receive on this thread, or on the task of `waker`.
+    /// Returns the consumers whose records the caller processes. `waker` is present if its publish
+    /// is async.
     fn of_caller(&self, waker: Option<&Waker>) -> Vec<GroupWorker> {
-        let thread = THREAD.with(|thread| thread.id.get());
-        let call = StreamCall::current();
-        if thread == NO_THREAD && waker.is_none() && call.is_none() {
+        let caller = Caller::current(waker);
+        if !caller.may_be_consumer() {
             return Vec::new();
         }
 
-        let is_caller = |worker: &Arc<Worker>| match worker.thread.load(Relaxed) {
-            _ if call.is_some_and(|call| call.is_of(worker)) => true,
-            NO_THREAD => waker.is_some_and(|waker| worker.is_woken_by(waker)),
-            receiver => receiver == thread,
-        };
-        let if_caller = |consumer: &WeakConsumer| {
-            let worker = consumer.worker.upgrade().filter(is_caller)?;
-            Some(GroupWorker {
-                group: consumer.group.clone(),
-                worker,
-            })
-        };
-        self.list
-            .read(|consumers| consumers.iter().filter_map(if_caller).collect())
+        self.list.read(|consumers| {
+            let mut found = Vec::new();
+
+            for consumer in consumers {
+                let Some(worker) = consumer.worker.upgrade() else {
+                    continue;
+                };
+
+                if caller.is_consumer(&worker) {
+                    let group = consumer.group.clone();
+                    found.push(GroupWorker { group, worker });
+                }
+            }
+
+            found
+        })
     }
 
     /// Returns `true` if the caller is a consumer that has records in flight during a close.
     pub(crate) fn caller_has_records(&self, waker: Option<&Waker>) -> bool {
-        self.of_caller(waker)
-            .iter()
-            .any(|GroupWorker { group, worker }| {
-                let Some(group) = group.upgrade() else {
-                    return false;
-                };
-                group
-                    .partitions()
-                    .any(|p| group.cursor(p).may_have_in_flight(worker.member.id))
-            })
+        for GroupWorker { group, worker } in self.of_caller(waker) {
+            let Some(group) = group.upgrade() else {
+                continue;
+            };
+
+            for partition in group.partitions() {
+                if group.cursor(partition).may_have_in_flight(worker.member.id) {
+                    return true;
+                }
+            }
+        }
+
+        false
     }
 
     /// Suspends the leases of a caller that is about to wait for capacity in `topic`.
@@ -268,30 +329,52 @@ impl Consumers {
         output: Option<Arc<GroupState>>,
         topic: &Backpressure,
     ) -> SuspendedLeases {
-        // A blocking wait stops every call of a task, and an async one stops only its own.
-        let polled = waker.and_then(|_| deadlock::polled_record());
-        let stream_call = waker.and_then(|_| StreamCall::current());
-        let workers = handler.map_or_else(|| self.of_caller(waker), |worker| vec![worker]);
+        let workers = match handler {
+            Some(worker) => vec![worker],
+            None => self.of_caller(waker),
+        };
 
         let mut leases = SuspendedLeases::default();
         let mut unattributed_output = output;
+
         for GroupWorker { group, worker } in &workers {
             let Some(group) = group.upgrade() else {
                 continue;
             };
-            let own_call = stream_call.filter(|call| call.is_of(worker));
-            let deliveries = match own_call.map(|call| call.record).or(polled) {
-                Some(record) => WaitingDeliveries::One(record.position.partition, record.id),
-                None => WaitingDeliveries::Of(worker),
-            };
-            leases.add(&group, deliveries, topic);
-            unattributed_output.take_if(|output| Arc::ptr_eq(output, &group));
+
+            leases.add(&group, waiting_deliveries(worker, waker.is_some()), topic);
+
+            let is_same_group = |output: &Arc<GroupState>| Arc::ptr_eq(output, &group);
+            if unattributed_output.as_ref().is_some_and(is_same_group) {
+                unattributed_output = None;
+            }
         }
 
-        // The record has been passed to another thread or task, so it could be any of the group's.
+        // The caller uses the output of a group without being one of its members. Its record has
+        // been passed to another thread or task, and could be any of the group's.
         if let Some(group) = unattributed_output {
             leases.add(&group, WaitingDeliveries::All, topic);
         }
+
         leases
+    }
+}
+
+/// Returns the deliveries of `worker` that cannot be settled while the caller waits.
+fn waiting_deliveries(worker: &Arc<Worker>, is_async_wait: bool) -> WaitingDeliveries<'_> {
+    // A blocking wait stops everything on its thread.
+    if !is_async_wait {
+        return WaitingDeliveries::Of(worker);
+    }
+
+    // An async wait stops only its own call, if the worker runs several at once.
+    let record = match StreamCall::current() {
+        Some(call) if call.is_of(worker) => Some(call.record),
+        _ => deadlock::polled_record(),
+    };
+
+    match record {
+        Some(record) => WaitingDeliveries::One(record.position.partition, record.id),
+        None => WaitingDeliveries::Of(worker),
     }
 }

@@ -12,7 +12,31 @@ use crate::executor::Alarm;
 use crate::time::Clock;
 use crate::types::Position;
 use crate::types::error::{RecvError, SettleError};
-use crate::wait::{CancellationToken, Interrupted, Parker, Wait, WaitStrategy};
+use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrategy};
+
+/// The `max` of a fetch that checks whether there are records, and acquires none.
+const CHECK_ONLY: u64 = 0;
+
+/// What a receive does after a fetch. Blocking, async and polling receives differ only in how they
+/// carry this out.
+enum NextStep<R> {
+    Return(Result<R, RecvError>),
+    /// The fetch has filtered only part of a backlog, and nothing will wake the caller.
+    FetchAgain,
+    /// There are no records. If the fetch had a waker, that will be woken when there may be.
+    Sleep(Sleep),
+}
+
+impl<R> NextStep<R> {
+    fn after(fetched: Result<R, NoRecords>) -> Self {
+        match fetched {
+            Ok(records) => Self::Return(Ok(records)),
+            Err(NoRecords::Unfinished) => Self::FetchAgain,
+            Err(NoRecords::Empty(sleep)) => Self::Sleep(sleep),
+            Err(reason) => Self::Return(Err(reason.into())),
+        }
+    }
+}
 
 /// A member of a group that asks for records and settles them itself.
 ///
@@ -65,6 +89,7 @@ pub struct Consumer<T> {
 impl<T: Send + Sync + 'static> Consumer<T> {
     pub(crate) fn new(fetcher: Fetcher, own_strategy: Option<WaitStrategy>) -> Self {
         let strategy = own_strategy.unwrap_or(fetcher.group.runtime().strategy);
+
         Self {
             fetcher,
             strategy,
@@ -83,11 +108,31 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// Makes receives fail with [`RecvError::Cancelled`] instead of waiting, once `token` is
     /// cancelled. Records that are available are still returned, except by a stream or by `run`,
     /// which stop at once.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// let token = CancellationToken::new();
+    /// let mut consumer = workers.consumer("worker")?.with_cancellation(token.clone());
+    /// jobs.publish(7)?;
+    /// token.cancel();
+    ///
+    /// consumer.recv(1)?.ack()?;
+    /// assert_eq!(consumer.recv(1).unwrap_err(), RecvError::Cancelled);
+    /// # Ok::<(), Error>(())
+    /// ```
     #[must_use]
     pub fn with_cancellation(mut self, token: CancellationToken) -> Self {
         self.token = Some(token);
+
+        // An existing registration belongs to the previous token.
         #[cfg(feature = "async")]
         self.registration.take();
+
         self
     }
 
@@ -223,44 +268,66 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         if self.fetcher.trails_publisher(max) {
             self.strategy.let_publisher_advance();
         }
+
+        // A receive that finds records need not set up a wait. If this fetch fails for another
+        // reason than that there are none, the wait's first fetch reports that.
         let index = match self.fetcher.fetch(max, None) {
             Ok(index) => index,
             Err(_) => self.wait_for_records(max, timeout)?,
         };
+
         Ok(Batch::new(&mut self.fetcher.partitions[index]))
     }
 
+    /// Blocks until a fetch succeeds, and returns the index of its partition.
     fn wait_for_records(&mut self, max: u64, timeout: Duration) -> Result<usize, RecvError> {
         let group = self.fetcher.group.clone();
-        let wait = Wait::new(&*group.runtime().clock, self.strategy, timeout);
+        let worker = self.fetcher.worker().clone();
+
         let wait = Wait {
             tokens: [self.token.as_ref(), None, None],
-            ..wait
+            ..Wait::new(&*group.runtime().clock, self.strategy, timeout)
         };
-        let worker = self.fetcher.worker().clone();
-        let result = group.membership.while_blocked(&worker, || {
-            wait.block_on_steps(&mut self.parker, |waker| {
-                let fetched = if timeout.is_zero() {
-                    self.fetcher.fetch_without_yielding(max, waker)
-                } else {
-                    self.fetcher.fetch(max, waker)
-                };
 
-                match fetched {
-                    Err(NoRecords::Unfinished) => None,
-                    Err(NoRecords::Empty(sleep)) => Some(Err(sleep)),
-                    result => Some(Ok(result.map_err(RecvError::from))),
-                }
-            })
-        });
-        result.unwrap_or_else(|interrupted| match interrupted {
-            Interrupted::TimedOut => Err(RecvError::TimedOut),
-            // A record that was published before the cancellation may have missed the last check.
-            Interrupted::Cancelled => self
-                .fetcher
-                .fetch_without_yielding(max, None)
-                .or(Err(RecvError::Cancelled)),
-        })
+        let step = |waker: Option<&Waker>| {
+            // A timeout of zero allows only one step, which must filter the whole backlog.
+            let fetched = if timeout.is_zero() {
+                self.fetcher.fetch_without_yielding(max, waker)
+            } else {
+                self.fetcher.fetch(max, waker)
+            };
+
+            match NextStep::after(fetched) {
+                NextStep::Return(result) => Some(Ok(result)),
+                NextStep::FetchAgain => None,
+                NextStep::Sleep(sleep) => Some(Err(sleep)),
+            }
+        };
+
+        let block = || wait.block_on_steps(&mut self.parker, step);
+        match group.membership.while_blocked(&worker, block) {
+            Ok(result) => result,
+            Err(Interrupted::TimedOut) => Err(RecvError::TimedOut),
+            Err(Interrupted::Cancelled) => {
+                self.fetch_after_cancellation(|fetcher| fetcher.fetch(max, None))
+            }
+        }
+    }
+
+    /// Ends a receive that has been cancelled. It still returns a record that was published before
+    /// the cancellation, but too late for the previous fetch.
+    fn fetch_after_cancellation(
+        &mut self,
+        fetch: impl Fn(&mut Fetcher) -> Result<usize, NoRecords>,
+    ) -> Result<usize, RecvError> {
+        let fetched = self.fetcher.finish_fetch(fetch);
+        fetched.map_err(|_| RecvError::Cancelled)
+    }
+
+    /// Makes the timer wake `waker` at the end of `sleep`, for a caller that cannot park.
+    fn set_alarm(&mut self, sleep: Sleep, waker: &Waker) {
+        let runtime = self.fetcher.group.runtime();
+        runtime.set_alarm(&mut self.alarm, sleep, waker);
     }
 
     /// Returns `Ready` if [`try_recv`](Self::try_recv) would now return records or `Closed`, and
@@ -271,43 +338,59 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// for example by a seek; poll again if `try_recv` returns `Empty`. The waker may be called on
     /// a publisher's thread or on the broker's timer thread, so it should return quickly.
     ///
-    /// This is for event loops; see `select::EventFd` for an example. Async code should use
+    /// This is for event loops, for example with a `select::EventFd`. Async code should use
     /// `recv_async`, from the `async` feature, which also yields to other tasks.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// use std::task::{Context, Waker};
+    ///
+    /// let mut cx = Context::from_waker(Waker::noop());
+    /// assert!(consumer.poll_ready(&mut cx).is_pending());
+    ///
+    /// jobs.publish(7)?;
+    /// assert!(consumer.poll_ready(&mut cx).is_ready());
+    /// consumer.try_recv(1)?.ack()?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let fetched = self.fetcher.fetch(0, Some(cx.waker()));
+        let fetched = self.fetcher.fetch(CHECK_ONLY, Some(cx.waker()));
         self.readiness(fetched, cx.waker()).map(drop)
     }
 
-    /// Does what [`poll_ready`](Self::poll_ready) does, but is pending only if there are no records.
-    /// `Ready(false)` means closed.
+    /// Returns `Ready(true)` if a receive would not wait, and `Ready(false)` if the consumer is
+    /// closed. Unlike [`poll_ready`](Self::poll_ready), this filters the whole backlog, so it is
+    /// pending only if there are no records.
     pub(crate) fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool> {
-        let fetched = self.fetcher.fetch_without_yielding(0, Some(waker));
+        let fetched = self.fetcher.fetch_without_yielding(CHECK_ONLY, Some(waker));
         self.readiness(fetched, waker)
     }
 
-    /// Does what [`poll_has_records`](Self::poll_has_records) does, but returns `None` after a part
-    /// of a long backlog. Nothing then wakes `waker`.
+    /// Does what [`poll_has_records`](Self::poll_has_records) does, but returns `None` after
+    /// filtering part of a long backlog. The caller must then poll again, because nothing will wake
+    /// `waker`.
     pub(crate) fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<bool>> {
-        match self.fetcher.fetch(0, Some(waker)) {
+        match self.fetcher.fetch(CHECK_ONLY, Some(waker)) {
             Err(NoRecords::Unfinished) => None,
             fetched => Some(self.readiness(fetched, waker)),
         }
     }
 
-    /// Converts the result of a fetch of no records, and arranges for a wake-up if it is pending.
+    /// Converts the result of a fetch that has only checked for records. If that is `Pending`,
+    /// `waker` will be woken.
     fn readiness(&mut self, fetched: Result<usize, NoRecords>, waker: &Waker) -> Poll<bool> {
-        let sleep = match fetched {
-            Err(NoRecords::Unfinished) => {
-                waker.wake_by_ref();
-                return Poll::Pending;
-            }
-            Err(NoRecords::Empty(sleep)) => sleep,
-            result => return Poll::Ready(result != Err(NoRecords::Closed)),
-        };
-        self.fetcher
-            .group
-            .runtime()
-            .set_alarm(&mut self.alarm, sleep, waker);
+        match NextStep::after(fetched) {
+            NextStep::Return(result) => return Poll::Ready(result != Err(RecvError::Closed)),
+            NextStep::FetchAgain => waker.wake_by_ref(),
+            NextStep::Sleep(sleep) => self.set_alarm(sleep, waker),
+        }
+
         Poll::Pending
     }
 
@@ -347,9 +430,8 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn ack_through(&self, position: Position) -> Result<(), SettleError> {
-        self.fetcher
-            .group
-            .ack_through(self.fetcher.member().id, position)
+        let member = self.fetcher.member().id;
+        self.fetcher.group.ack_through(member, position)
     }
 }
 
@@ -402,12 +484,16 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// ```
     pub async fn recv_async(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
         let max = check_max(max)?;
+
+        // Yield to a publisher that is just ahead, which would otherwise have to wake this task for
+        // every few records.
         if self.receives > 0 && self.fetcher.trails_publisher(max) {
-            // Otherwise the publisher would have to wake this task for every few records.
             self.receives = Self::RECEIVES_PER_TURN;
         }
+
         let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch(max, Some(waker));
         let index = std::future::poll_fn(|cx| self.poll_fetch(cx.waker(), fetch)).await?;
+
         Ok(Batch::new(&mut self.fetcher.partitions[index]))
     }
 
@@ -417,46 +503,61 @@ impl<T: Send + Sync + 'static> Consumer<T> {
         waker: &Waker,
         fetch: impl Fn(&mut Fetcher, &Waker) -> Result<usize, NoRecords>,
     ) -> Poll<Result<usize, RecvError>> {
+        // The count restarts whenever this returns `Pending`, because the task then yields.
         let receives = std::mem::take(&mut self.receives);
         if receives == Self::RECEIVES_PER_TURN {
             waker.wake_by_ref();
             return Poll::Pending;
         }
-        let fetch = |fetcher: &mut Fetcher, waker| {
+
+        let fetch = |fetcher: &mut Fetcher| {
             let result = fetch(fetcher, waker);
+
+            // The fetch may have noted this thread as the receiver, which is wrong for a task.
             super::caller::note_async_receive(fetcher.worker());
             result
         };
-        let result = match fetch(&mut self.fetcher, waker) {
-            Err(NoRecords::Unfinished) if !self.is_cancelled() => {
-                waker.wake_by_ref();
-                return Poll::Pending;
-            }
-            Err(NoRecords::Unfinished) => {
-                let fetched = self.fetcher.finish_fetch(|fetcher| fetch(fetcher, waker));
-                fetched.or(Err(RecvError::Cancelled))
-            }
-            Err(NoRecords::Empty(sleep)) => {
-                let token = self.token.as_ref();
-                if !token.is_some_and(|token| token.check(&mut self.registration, Some(waker))) {
-                    self.fetcher
-                        .group
-                        .runtime()
-                        .set_alarm(&mut self.alarm, sleep, waker);
-                    // A task cannot spin without blocking its thread, so it asks for another poll.
-                    if self.own_strategy.is_some_and(WaitStrategy::never_parks) {
-                        waker.wake_by_ref();
-                    }
+
+        let result = match NextStep::after(fetch(&mut self.fetcher)) {
+            NextStep::Return(result) => result,
+            NextStep::FetchAgain => {
+                if !self.is_cancelled() {
+                    waker.wake_by_ref();
                     return Poll::Pending;
                 }
-                // A record that was published before the cancellation may have missed the fetch.
-                let fetched = self.fetcher.finish_fetch(|fetcher| fetch(fetcher, waker));
-                fetched.or(Err(RecvError::Cancelled))
+
+                self.fetch_after_cancellation(fetch)
             }
-            result => result.map_err(RecvError::from),
+            NextStep::Sleep(sleep) => {
+                if self.try_sleep(sleep, waker) {
+                    return Poll::Pending;
+                }
+
+                self.fetch_after_cancellation(fetch)
+            }
         };
+
         self.receives = receives + 1;
         Poll::Ready(result)
+    }
+
+    /// Arranges for `waker` to be woken at the end of `sleep`, or by a cancellation. Returns
+    /// `false` if the consumer is already cancelled.
+    fn try_sleep(&mut self, sleep: Sleep, waker: &Waker) -> bool {
+        if let Some(token) = &self.token {
+            if token.check(&mut self.registration, Some(waker)) {
+                return false;
+            }
+        }
+
+        self.set_alarm(sleep, waker);
+
+        // A task cannot spin without blocking its thread, so it asks for another poll instead.
+        if self.own_strategy.is_some_and(WaitStrategy::never_parks) {
+            waker.wake_by_ref();
+        }
+
+        true
     }
 
     pub(super) fn is_cancelled(&self) -> bool {

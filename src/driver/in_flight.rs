@@ -16,6 +16,15 @@ use crate::types::Position;
 use crate::types::error::SettleError;
 use crate::types::failure::{Disposition, Failure};
 
+impl From<Result<(), Failure>> for Action {
+    fn from(result: Result<(), Failure>) -> Self {
+        match result {
+            Ok(()) => Self::Ack,
+            Err(failure) => Self::Fail(failure),
+        }
+    }
+}
+
 /// Consecutive records that a member has acquired.
 pub(super) struct InFlightBatch {
     pub(super) partition: u32,
@@ -23,28 +32,32 @@ pub(super) struct InFlightBatch {
     pub(super) offsets: Range<u64>,
     /// Whether some records may still need settling.
     is_open: AtomicBool,
-    /// The end of the records that no nack has given back.
+    /// The end of the records that the member still has. In partition order a nack releases all
+    /// later records, which lowers this.
     kept_end: AtomicU64,
 }
 
 impl InFlightBatch {
     /// Returns a delivery without records.
     pub(super) fn new(partition: u32) -> Self {
-        let (is_open, kept_end) = (AtomicBool::new(false), AtomicU64::new(0));
         Self {
             partition,
             id: DeliveryId::default(),
             offsets: 0..0,
-            is_open,
-            kept_end,
+            is_open: AtomicBool::new(false),
+            kept_end: AtomicU64::new(0),
         }
     }
 
     /// Starts over with newly acquired records.
     #[inline(always)]
     pub(super) fn open(&mut self, id: DeliveryId, offsets: Range<u64>) {
-        (*self.is_open.get_mut(), *self.kept_end.get_mut()) = (true, offsets.end);
-        (self.id, self.offsets) = (id, offsets);
+        debug_assert!(!offsets.is_empty());
+
+        *self.is_open.get_mut() = true;
+        *self.kept_end.get_mut() = offsets.end;
+        self.id = id;
+        self.offsets = offsets;
     }
 
     /// Records that nothing is left to settle.
@@ -53,12 +66,14 @@ impl InFlightBatch {
         self.is_open.store(false, Relaxed);
     }
 
+    /// Returns the end of the records that no nack has released.
     #[inline(always)]
     pub(super) fn kept_end(&self) -> u64 {
         self.kept_end.load(Relaxed)
     }
 
-    /// Settles records under the lock. Returns `false` if the member should give the rest back.
+    /// Settles records under the lock. Returns `false` if none remain, or if the member should
+    /// release the rest. `reader` is the reader that is borrowing the records, if there is one.
     #[inline(never)]
     pub(super) fn settle(
         &self,
@@ -67,22 +82,47 @@ impl InFlightBatch {
         offsets: Range<u64>,
         action: Action,
     ) -> Result<bool, SettleError> {
-        let last = Position {
-            partition: self.partition,
-            offset: offsets.end - 1,
+        debug_assert!(self.offsets.start <= offsets.start && offsets.end <= self.offsets.end);
+
+        let end = offsets.end;
+        let is_nack = match &action {
+            Action::Fail(failure) => failure.disposition() != Disposition::Reject,
+            _ => false,
         };
-        let is_nack = matches!(&action, Action::Fail(f) if f.disposition() != Disposition::Reject);
-        match group.settle(self.partition, self.id, offsets, action, reader) {
-            Ok(settled) => {
-                self.is_open.fetch_and(settled.has_remaining, Relaxed);
-                if is_nack && group.settings.window.is_partition_order() {
-                    self.kept_end.fetch_min(last.offset + 1, Relaxed);
-                }
-                Ok(settled.has_remaining && !settled.interrupted)
-            }
-            Err(SettleErrorKind::Fenced) if self.is_open.load(Relaxed) => Err(SettleError::Fenced),
-            Err(_) if last.offset >= self.kept_end() => Err(SettleError::Fenced),
-            Err(_) => Err(group.not_in_flight(last)),
+
+        let settled = match group.settle(self.partition, self.id, offsets, action, reader) {
+            Ok(settled) => settled,
+            Err(kind) => return Err(self.settle_error(group, kind, end - 1)),
+        };
+
+        if !settled.has_remaining {
+            self.close();
+        }
+        if is_nack && group.settings.window.is_partition_order() {
+            self.kept_end.fetch_min(end, Relaxed);
+        }
+
+        Ok(settled.has_remaining && !settled.interrupted)
+    }
+
+    /// Returns the error for a settle that the window has refused. `last` is its last offset.
+    fn settle_error(&self, group: &GroupState, kind: SettleErrorKind, last: u64) -> SettleError {
+        // The window forgets a delivery when its last record is settled, and then cannot tell a
+        // repeated settle from a fenced one.
+        let is_fenced = kind == SettleErrorKind::Fenced && self.is_open.load(Relaxed);
+        let was_released_by_nack = last >= self.kept_end();
+
+        if is_fenced || was_released_by_nack {
+            SettleError::Fenced
+        } else {
+            group.not_in_flight(self.position(last))
+        }
+    }
+
+    fn position(&self, offset: u64) -> Position {
+        Position {
+            partition: self.partition,
+            offset,
         }
     }
 
@@ -95,26 +135,29 @@ impl InFlightBatch {
         action: Action,
     ) -> Result<(), SettleError> {
         if !self.is_open.load(Relaxed) {
+            // A failure has the user's error, whose destructor may panic.
             unwind::drop_contained(action);
             return Ok(());
         }
+
         let is_final = !matches!(action, Action::Extend(_));
         let result = self.settle(group, reader, self.offsets.clone(), action);
+
+        // Even if the delivery was fenced, nothing is left for a destructor to nack.
         if is_final {
             self.close();
         }
+
         result.map(drop)
     }
 
     /// Returns `offset + 1` if `offset` is part of the delivery.
     #[inline(always)]
     pub(super) fn end_after(&self, group: &GroupState, offset: u64) -> Result<u64, SettleError> {
-        match self.offsets.contains(&offset) {
-            true => Ok(offset + 1),
-            false => Err(group.not_in_flight(Position {
-                partition: self.partition,
-                offset,
-            })),
+        if self.offsets.contains(&offset) {
+            Ok(offset + 1)
+        } else {
+            Err(group.not_in_flight(self.position(offset)))
         }
     }
 
@@ -128,17 +171,16 @@ impl InFlightBatch {
 
     #[cold]
     fn nack_unsettled(&self, group: &GroupState, reader: Option<&Reader>) {
-        // A consumer that returns the error of a publish with `?` drops its records.
+        // A consumer that returns the error of a publish with `?` drops its records. If a close has
+        // caused that error, they should not use an attempt.
         let action = if caller::was_refused(group.runtime()) {
-            let first = Position {
-                partition: self.partition,
-                offset: self.offsets.start,
-            };
-            group.action_after_refusal(first)
+            group.action_after_refusal(self.position(self.offsets.start))
         } else {
             let message = "the record was dropped without being settled";
             Action::Fail(Failure::internal("Unsettled", message))
         };
+
+        // If the delivery is fenced, the group has already taken its records back.
         let _ = self.settle_rest(group, reader, action);
     }
 }

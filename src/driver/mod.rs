@@ -1,17 +1,27 @@
 //! The push, pull and async drivers.
 //!
-//! All take batches from a [`Fetcher`] and settle them through [`Batch`](batch::Batch), so they
-//! share every delivery rule. A push task is a pull loop that calls a handler. The async drivers
-//! are a consumer that waits with a waker, and they detach a batch of one record for each delivery.
+//! All of them take batches from a [`Fetcher`] and settle them through [`Batch`](batch::Batch), so
+//! they share every delivery rule.
+//!
+//! - A [`Consumer`](consumer::Consumer) returns each batch to its caller. It waits by parking the
+//!   thread or with a task's waker.
+//! - A [`push`] job is a loop that an executor runs, and that passes each batch to a handler.
+//! - A stream and `Consumer::run` are built on a consumer. They receive one record at a time, clone
+//!   it, and settle it later through a [`Receipt`](receipt::Receipt).
 
 pub(crate) mod batch;
 pub(crate) mod caller;
 pub(crate) mod consumer;
+pub(crate) mod current;
 mod fetch;
+pub(crate) mod handler;
 mod in_flight;
+#[cfg(feature = "async")]
+pub(crate) mod owned_record;
 mod presence;
 mod priorities;
 pub(crate) mod push;
+pub(crate) mod receipt;
 pub(crate) mod record;
 pub(crate) mod redrive;
 #[cfg(feature = "async")]

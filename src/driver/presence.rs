@@ -9,8 +9,10 @@ use portable_atomic::AtomicBool;
 
 use crate::group::{GroupState, Worker};
 
-/// Makes a worker leave its group when it is dropped. A fetcher shares it with its receipts,
-/// because leaving fences them.
+/// Makes a worker leave its group when it is dropped.
+///
+/// Leaving fences the worker's receipts. A fetcher therefore shares this guard with them, so that
+/// it can let the worker stay until they are settled.
 pub(super) struct Presence {
     pub(super) group: Arc<GroupState>,
     pub(super) worker: Arc<Worker>,
@@ -35,7 +37,9 @@ impl Presence {
 
     /// Makes the worker leave now, unless it has left.
     pub(super) fn leave(&self) {
-        if !self.has_left.swap(true, Relaxed) {
+        let has_left = self.has_left.swap(true, Relaxed);
+
+        if !has_left {
             self.group.leave(&self.worker);
         }
     }

@@ -14,6 +14,7 @@ struct Level {
     partition: u32,
     /// The virtual time of one record.
     cost: u64,
+    /// The virtual time until the level's next turn.
     start: u64,
 }
 
@@ -27,6 +28,7 @@ impl FairQueue {
             cost: UNIT / u64::from(weight),
             start: 0,
         };
+
         Self((0..).zip(weights).map(level).collect())
     }
 
@@ -42,11 +44,16 @@ impl FairQueue {
 
     /// Charges the level at `rank` for a batch of `len` records.
     pub(super) fn charge(&mut self, rank: usize, len: u64) {
+        // Advance the current time to the start of this level.
         let now = self.0[rank].start;
-        self.0
-            .iter_mut()
-            .for_each(|level| level.start = level.start.saturating_sub(now));
-        self.0[rank].start = self.0[rank].cost.saturating_mul(len);
+        for level in &mut self.0 {
+            level.start = level.start.saturating_sub(now);
+        }
+
+        // The level's next turn begins when this batch ends.
+        let level = &mut self.0[rank];
+        level.start = level.cost.saturating_mul(len);
+
         self.0
             .sort_unstable_by_key(|level| (level.start, level.partition));
     }

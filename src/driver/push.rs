@@ -1,126 +1,32 @@
 //! The push driver: a task that fetches batches and calls a handler.
 
-use std::cell::Cell;
 use std::marker::PhantomData;
-use std::mem::ManuallyDrop;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::Waker;
 
 use super::batch::Batch;
+use super::current::Scope;
+pub(crate) use super::current::{current_member, current_worker, running_worker};
 use super::fetch::{Fetcher, NoRecords};
+pub(crate) use super::handler::call;
+use super::handler::{action_for, describe};
 use super::record::Record;
-use crate::executor::{Alarm, Job, Runtime, Scheduler, Step, Turn};
-use crate::group::{Action, GroupState, GroupWorker, Member, Worker};
-use crate::sync::atomic::Ordering::Relaxed;
+use crate::executor::{Alarm, Job, Scheduler, Step, Turn};
+use crate::group::{Action, GroupState, GroupWorker, Member};
 use crate::sync::unwind;
-use crate::trace::{self, Origin};
+use crate::trace;
 use crate::types::failure::Failure;
 use crate::wait::Sleep;
-
-/// A worker, or none. It has no destructor, so using it in a thread-local variable needs no checks.
-type Slot = Cell<ManuallyDrop<Option<Arc<GroupWorker>>>>;
-
-#[cfg(not(ringlog_loom))]
-thread_local! {
-    /// The worker whose handler is running on this thread.
-    static CURRENT: Slot = const { Cell::new(ManuallyDrop::new(None)) };
-}
-#[cfg(ringlog_loom)]
-loom::thread_local! {
-    static CURRENT: Slot = Cell::default();
-}
-
-#[inline(always)]
-fn replace_current(worker: Option<Arc<GroupWorker>>) -> Option<Arc<GroupWorker>> {
-    ManuallyDrop::into_inner(CURRENT.with(|current| current.replace(ManuallyDrop::new(worker))))
-}
-
-/// Returns the worker of any broker whose handler is running on the calling thread, if any.
-pub(crate) fn running_worker() -> Option<GroupWorker> {
-    let worker = replace_current(None);
-    let copy = worker.as_deref().cloned();
-
-    replace_current(worker);
-    copy
-}
-
-/// Returns the worker of this broker whose handler is running on the calling thread, if any.
-pub(crate) fn current_worker(runtime: &Arc<Runtime>) -> Option<Arc<Worker>> {
-    let worker = running_worker()?.worker;
-    Arc::ptr_eq(&worker.member.runtime, runtime).then_some(worker)
-}
-
-/// Returns the member of the [current worker](current_worker).
-pub(crate) fn current_member(runtime: &Arc<Runtime>) -> Option<Arc<Member>> {
-    current_worker(runtime).map(|worker| worker.member.clone())
-}
-
-/// Makes a worker the current one for as long as it lives.
-pub(super) struct Scope<'a>(&'a mut Option<Arc<GroupWorker>>);
-
-impl<'a> Scope<'a> {
-    #[inline(always)]
-    pub(super) fn enter(worker: &'a mut Option<Arc<GroupWorker>>) -> Self {
-        *worker = replace_current(worker.take());
-        Self(worker)
-    }
-}
-
-impl Drop for Scope<'_> {
-    #[inline(always)]
-    fn drop(&mut self) {
-        *self.0 = replace_current(self.0.take());
-    }
-}
-
-/// Calls a handler, and turns a panic into a failure.
-#[inline(always)]
-pub(crate) fn call<R>(handler: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
-    catch_unwind(AssertUnwindSafe(handler)).unwrap_or_else(|payload| {
-        let failure = Failure::from_panic(&*payload);
-        unwind::drop_panic(payload);
-        Err(failure)
-    })
-}
-
-/// Returns the fields for the span of a handler call with `count` records.
-pub(super) fn describe<'a, T>(
-    member: &'a Member,
-    first: Record<'a, T>,
-    count: usize,
-) -> trace::Call<'a> {
-    let origin = Origin {
-        topic: first.topic,
-        group: &member.group,
-        partition: first.partition(),
-    };
-    let (offset, attempt) = (first.offset(), first.attempt);
-    trace::Call {
-        origin,
-        member: &member.name,
-        offset,
-        count,
-        attempt,
-    }
-}
-
-/// Polls a handler's future, and turns a panic into a failure.
-#[cfg(feature = "async")]
-pub(crate) fn poll_call(
-    future: std::pin::Pin<&mut impl Future<Output = Result<(), Failure>>>,
-    cx: &mut std::task::Context<'_>,
-) -> std::task::Poll<Result<(), Failure>> {
-    call(|| Ok(future.poll(cx))).unwrap_or_else(|panic| Err(panic).into())
-}
 
 /// Processes and settles a batch.
 pub(crate) trait Handler<T>: Send + 'static {
     /// Whether the handler is called once for each record.
     const PER_RECORD: bool;
 
-    /// `on_failure` decides what happens to records for which the handler fails. On a pool, the
-    /// records that remain when the `turn` is over are released.
+    /// Passes the records to the handler and settles them. `on_failure` decides what happens to
+    /// those for which it fails.
+    ///
+    /// `turn` is present on a pool. The records that remain when it is over are released.
     fn handle(
         &mut self,
         batch: Batch<'_, T>,
@@ -130,6 +36,7 @@ pub(crate) trait Handler<T>: Send + 'static {
     );
 }
 
+/// A handler that is called for each record.
 pub(crate) struct PerRecord<F>(pub(crate) F);
 
 impl<T: 'static, F> Handler<T> for PerRecord<F>
@@ -150,8 +57,10 @@ where
         if turn.is_some() || trace::Span::may_be_enabled() {
             return handle_with_checks(&mut self.0, batch, member, turn, on_failure);
         }
-        batch.settle_each(|record| {
-            call(|| (self.0)(record)).map_or_else(&on_failure, |()| Action::Ack)
+
+        batch.settle_each(|record| match call(|| (self.0)(record)) {
+            Ok(()) => Action::Ack,
+            Err(failure) => on_failure(failure),
         });
     }
 }
@@ -183,10 +92,15 @@ fn handle_with_checks<T: 'static>(
         } else {
             call(|| handler(record))
         };
-        result.map_or_else(&on_failure, |()| Action::Ack)
+
+        match result {
+            Ok(()) => Action::Ack,
+            Err(failure) => on_failure(failure),
+        }
     });
 }
 
+/// A handler that is called for each batch.
 pub(crate) struct PerBatch<F>(pub(crate) F);
 
 impl<T: 'static, F> Handler<T> for PerBatch<F>
@@ -203,12 +117,15 @@ where
         turn: Option<&mut Turn<'_>>,
         on_failure: impl Fn(Failure) -> Action,
     ) {
+        // A pool limits each turn by time, so it must know how long the call takes.
         let timed_turn = turn.map(|turn| (turn, member.runtime.clock.now()));
 
         let first = || batch.iter().next().expect("a batch has a record");
         let span = trace::Span::new(|| describe(member, first(), batch.len()));
+        let result = span.in_scope(|| call(|| (self.0)(&batch)));
+
         // If the batch is fenced, the group has already decided what happens to its records.
-        let _ = match span.in_scope(|| call(|| (self.0)(&batch))) {
+        let _ = match result {
             Ok(()) => batch.ack(),
             Err(failure) => batch.settle_rest(on_failure(failure)),
         };
@@ -219,21 +136,10 @@ where
     }
 }
 
-/// Nacks a failure, unless the handler failed because its member or the broker is stopping. Then
-/// the record is not to blame, so it is released and the member stops.
-#[cold]
-pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) -> Action {
-    if !member.interrupted.load(Relaxed) {
-        return Action::Fail(failure);
-    }
-    unwind::drop_contained(failure);
-    group.stop_member(member);
-    Action::Release
-}
-
 /// Returns the step of a job that has more to do, but lets the other tasks of its thread run first.
 #[cold]
 fn yield_step(waker: Option<&Waker>) -> Step {
+    // Without a waker, the job can ask for another poll only by reporting progress.
     let Some(waker) = waker else {
         return Step::Progress;
     };
@@ -242,37 +148,58 @@ fn yield_step(waker: Option<&Waker>) -> Step {
     Step::Idle(Sleep::UNTIL_WOKEN)
 }
 
+/// Returns the most records that a push worker acquires at once, if its member does not set that.
+/// `None` lets the fetcher choose by the number of partitions.
+fn default_prefetch(group: &GroupState, is_per_record: bool) -> Option<u64> {
+    if let Some(prefetch) = group.settings.prefetch {
+        return Some(prefetch as u64);
+    }
+    if !is_per_record {
+        return Some(u64::MAX);
+    }
+
+    // Prefetched records would stay in memory after the byte limit has removed them.
+    let log = group.log(0);
+    if log.is_lossy() && log.config().max_bytes.is_some() {
+        return Some(1);
+    }
+
+    // A prefetched record would use up its lease, escape the overflow policy, or wait while another
+    // member is idle.
+    let window = &group.settings.window;
+    if window.lease.is_some() || !window.is_plain() {
+        return Some(1);
+    }
+
+    None
+}
+
+/// The job of one worker of a push member.
 pub(crate) struct PushJob<T, H> {
     /// `None` only while the job is being dropped.
     handler: Option<H>,
     fetcher: Fetcher,
+    /// The group and the member are also in the fetcher, but a batch borrows that mutably.
     group: Arc<GroupState>,
     member: Arc<Member>,
-    /// The worker, to be swapped with the current one without changing a reference count.
+    /// The worker, which [`Scope`] moves into a thread-local variable during each poll.
     scope: Option<Arc<GroupWorker>>,
     payload: PhantomData<fn(&T)>,
 }
 
 impl<T: 'static, H: Handler<T>> PushJob<T, H> {
     pub(crate) fn new(mut fetcher: Fetcher, handler: H, prefetch: Option<usize>) -> Self {
-        let (settings, log) = (&fetcher.group.settings, fetcher.group.log(0));
-        fetcher.prefetch = match prefetch.or(settings.prefetch) {
+        fetcher.prefetch = match prefetch {
             Some(prefetch) => Some(prefetch as u64),
-            None if !H::PER_RECORD => Some(u64::MAX),
-            // Prefetched records would stay in memory after the byte limit has removed them.
-            None if log.is_lossy() && log.config().max_bytes.is_some() => Some(1),
-            // A prefetched record would use up its lease, escape the overflow policy, or wait while
-            // another member is idle.
-            None => (settings.window.lease.is_some() || !settings.window.is_plain()).then_some(1),
+            None => default_prefetch(&fetcher.group, H::PER_RECORD),
         };
-        let (group, member) = (fetcher.group.clone(), fetcher.member().clone());
-        let scope = Some(fetcher.group_worker());
+
         Self {
             handler: Some(handler),
+            group: fetcher.group.clone(),
+            member: fetcher.member().clone(),
+            scope: Some(fetcher.group_worker()),
             fetcher,
-            group,
-            member,
-            scope,
             payload: PhantomData,
         }
     }
@@ -283,17 +210,22 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
         let Some(handler) = &mut self.handler else {
             return Step::Done;
         };
-        // Fetching can run a dead-letter hook, which must not wait for its own member either.
+
+        // The scope includes the fetch, which can run a dead-letter hook. Like the handler, that
+        // must not wait for its own member.
         let _scope = Scope::enter(&mut self.scope);
+
         let index = match self.fetcher.fetch(u64::MAX, waker) {
             Ok(index) => index,
             Err(NoRecords::Empty(sleep)) => return Step::Idle(sleep),
             Err(NoRecords::Unfinished) => return yield_step(waker),
             Err(_) => return Step::Done,
         };
+
         let batch = Batch::new(&mut self.fetcher.partitions[index]);
         let on_failure = |failure| action_for(failure, &self.group, &self.member);
         handler.handle(batch, &self.member, turn, on_failure);
+
         Step::Progress
     }
 }

@@ -64,6 +64,22 @@ impl<'a, T> Record<'a, T> {
 
     /// Returns the number of this attempt, starting at 1. A seek, a restart or a move to another
     /// process starts the count again.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// workers.subscribe("worker", |job| {
+    ///     if job.attempt() > 1 {
+    ///         println!("retrying job {}", job.value());
+    ///     }
+    ///     Ok(())
+    /// })?;
+    /// # Ok::<(), Error>(())
+    /// ```
     pub fn attempt(&self) -> u32 {
         self.attempt
     }
@@ -77,6 +93,24 @@ impl<'a, T> Record<'a, T> {
     /// gap is reported once, by the first delivery after it, and not again if that record is
     /// retried. The [counters](crate::stats::Counters) also include a gap that no record has
     /// followed yet.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let config = TopicConfig::<u32>::new().capacity(2).drop_oldest();
+    /// let prices = broker.create_topic("prices", config)?;
+    /// let mut consumer = prices.group("chart", GroupConfig::earliest())?.consumer("chart")?;
+    /// for price in [10, 11, 12, 13, 14] {
+    ///     prices.publish(price)?;
+    /// }
+    ///
+    /// let batch = consumer.recv(1)?;
+    /// let record = batch.iter().next().unwrap();
+    /// assert_eq!((*record, record.gap()), (13, 3));
+    /// # Ok::<(), Error>(())
+    /// ```
     #[doc(alias = "lagged")]
     pub fn gap(&self) -> u64 {
         self.gap

@@ -2,29 +2,22 @@
 
 use super::record::Record;
 use crate::group::{GroupState, ReadOnly};
-use crate::types::dead_letter::{AnyDeadLetter, Details};
+use crate::sync::unwind;
+use crate::types::dead_letter::AnyDeadLetter;
 use crate::types::failure::Failure;
 
 /// Returns the record for the next attempt, unless the dead letter has no payload.
 pub(crate) fn record_of<T: 'static>(dead_letter: &AnyDeadLetter) -> Option<Record<'_, T>> {
-    let Details {
-        ref topic,
-        position,
-        timestamp,
-        attempts,
-        ..
-    } = dead_letter.details;
-    let (value, attempt) = (
-        dead_letter.payload()?.downcast_ref()?,
-        attempts.saturating_add(1),
-    );
+    let value = dead_letter.payload()?.downcast_ref()?;
+    let details = &dead_letter.details;
+
     Some(Record {
         value,
-        topic,
-        position,
-        attempt,
+        topic: &details.topic,
+        position: details.position,
+        attempt: details.attempts.saturating_add(1),
         gap: 0,
-        timestamp,
+        timestamp: details.timestamp,
     })
 }
 
@@ -33,9 +26,11 @@ pub(crate) fn record_of<T: 'static>(dead_letter: &AnyDeadLetter) -> Option<Recor
 pub(crate) async fn call_async(
     call: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
+    // The future is boxed so that it can be moved, to contain a panic in its destructor.
     let mut call = Box::pin(call);
-    let result = std::future::poll_fn(|cx| super::push::poll_call(call.as_mut(), cx)).await;
-    crate::sync::unwind::drop_contained(call);
+    let result = std::future::poll_fn(|cx| super::handler::poll_call(call.as_mut(), cx)).await;
+
+    unwind::drop_contained(call);
     result
 }
 
@@ -53,6 +48,7 @@ impl<'a> Redrive<'a> {
         let Some((id, dead_letter)) = group.dead_letters.begin_redrive()? else {
             return Ok(None);
         };
+
         Ok(Some(Self {
             group,
             id,
@@ -60,34 +56,38 @@ impl<'a> Redrive<'a> {
         }))
     }
 
+    /// Returns the record for the next attempt, unless the dead letter has no payload.
     pub(crate) fn record<T: 'static>(&self) -> Option<Record<'_, T>> {
         record_of(self.dead_letter.as_ref()?)
     }
 
     /// Records the result of the attempt, and returns `true` if it has succeeded.
     pub(crate) fn finish(mut self, result: Result<(), Failure>) -> Result<bool, ReadOnly> {
-        let has_succeeded = result.is_ok();
-        if let Err(failure) = result {
-            self.record_failure(failure);
-        }
+        let Err(failure) = result else {
+            drop(self.dead_letter.take());
+            self.end(None)?;
+            return Ok(true);
+        };
 
-        let failed = self.dead_letter.take().filter(|_| !has_succeeded);
+        self.record_failure(failure);
+
+        let failed = self.dead_letter.take();
         self.end(failed)?;
-        Ok(has_succeeded)
+        Ok(false)
     }
 
+    /// Updates the dead letter with the failure of this attempt.
     fn record_failure(&mut self, failure: Failure) {
+        // The record has not caused a refused publish, so its dead letter keeps its attempts and
+        // its error.
         if failure.refusal().is_some() {
-            // The record is not to blame, so its dead letter keeps its attempts and its error.
-            crate::sync::unwind::drop_contained(failure);
+            unwind::drop_contained(failure);
             return;
         }
 
-        let details = &mut self
-            .dead_letter
-            .as_mut()
-            .expect("the redrive is running")
-            .details;
+        let dead_letter = self.dead_letter.as_mut().expect("the redrive is running");
+        let details = &mut dead_letter.details;
+
         let (kind, error) = failure.into_parts();
         details.kind = kind;
         details.error = error.into();
@@ -95,6 +95,7 @@ impl<'a> Redrive<'a> {
         details.failed_at = self.group.runtime().clock.now();
     }
 
+    /// Ends the redrive, and queues the dead letter again if it has `failed`.
     fn end(&self, failed: Option<AnyDeadLetter>) -> Result<(), ReadOnly> {
         self.group.dead_letters.end_redrive(self.id, failed)?;
         self.group.notify_storage();

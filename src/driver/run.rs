@@ -1,7 +1,8 @@
 //! Running async handlers concurrently on one task.
 //!
-//! The window already delivers one record per key in key order. In partition order it would deliver
-//! further records of a partition, so the loop passes over partitions whose handler is running.
+//! In key order, the window already delivers only one record of each key at a time. In partition
+//! order it would deliver further records of a partition, so the loop skips each partition for
+//! which a call is running.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -9,19 +10,23 @@ use std::task::{Context, Poll, ready};
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
-use super::batch::Receipt;
 use super::consumer::Consumer;
-use super::push::{self, Scope, action_for};
-use super::stream::{Delivery, OwnedRecord};
+use super::current::Scope;
+use super::handler::{action_for, call, describe, poll_call};
+use super::owned_record::OwnedRecord;
+use super::receipt::Receipt;
+use super::stream::Delivery;
 use crate::executor::Alarm;
-use crate::group::Action;
-use crate::group::deadlock;
+use crate::group::{Action, deadlock};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
 use crate::types::error::Error;
 use crate::types::failure::Failure;
 use crate::wait::Sleep;
+
+/// The deadline of a call in a group without a lease.
+const NO_DEADLINE: Timestamp = Timestamp::MAX;
 
 impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     /// Calls an async `handler` for each record, with up to `concurrency` calls running at once.
@@ -101,67 +106,35 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         Fut: Future<Output = Result<(), Failure>>,
     {
         Error::require(concurrency > 0, "concurrency", "must be at least 1")?;
-        self.fetcher.settle_while_waiting();
 
-        let group = self.fetcher.group.clone();
-        let worker = self.fetcher.worker().clone();
-        let window = &group.settings.window;
+        self.fetcher.settle_while_waiting();
+        self.fetcher.ends_at_failure = true;
 
         let mut scope = Some(self.fetcher.group_worker());
-        let mut is_busy = vec![false; group.partitions().len()];
-        let mut calls = FuturesUnordered::<Call<Fut>>::new();
+        let mut calls = Calls::new(concurrency, self.fetcher.group.partitions().len());
+
+        // The reason why the consumer receives no more records, once there is one.
         let mut end = None;
-        self.fetcher.ends_at_failure = true;
-        let on_failure = |failure| action_for(failure, &group, &worker.member);
 
         let end = poll_fn(|cx| {
             let _scope = Scope::enter(&mut scope);
+
             loop {
-                while let Poll::Ready(Some((receipt, result, is_overdue))) =
-                    calls.poll_next_unpin(cx)
-                {
-                    // If the receipt is fenced, the group has already decided what happens.
-                    let settled =
-                        receipt.settle_rest(result.map_or_else(on_failure, |()| Action::Ack));
-                    // The window has not seen this lease expire, so it has not reported that.
-                    if is_overdue && settled.is_ok() {
-                        let origin = group.membership.origin(receipt.partition());
-                        let member = Some(&*worker.member.name);
-                        trace::lease_expired(origin, member, receipt.offsets().start, 1);
-                    }
-                    is_busy[receipt.partition() as usize] = false;
-                }
+                // This also polls a call that the previous iteration has started. Each remaining
+                // call will wake the task.
+                calls.settle_finished(cx);
 
                 match end {
                     Some(end) if calls.is_empty() => return Poll::Ready(end),
-                    None if calls.len() < concurrency => {}
-                    _ => return Poll::Pending,
+                    Some(_) => return Poll::Pending,
+                    None if calls.is_full() => return Poll::Pending,
+                    None => {}
                 }
 
-                let next = ready!(self.poll_delivery(cx.waker(), |p| is_busy[p as usize]));
-                let Delivery { record, receipt } = match next {
-                    Ok(delivery) => delivery,
-                    Err(error) => {
-                        end = Some(error);
-                        continue;
-                    }
-                };
-                let deadline = window.lease.map_or(Timestamp::MAX, |_| receipt.deadline());
-                let span =
-                    trace::Span::new(|| push::describe(&worker.member, record.as_record(), 1));
-                match span.in_scope(|| push::call(|| Ok(Box::pin(handler(record))))) {
-                    Ok(future) => {
-                        is_busy[receipt.partition() as usize] = window.is_partition_order();
-                        let running = Some((future, receipt));
-                        calls.push(Call {
-                            running,
-                            deadline,
-                            alarm: Alarm::default(),
-                            span,
-                            concurrency,
-                        });
-                    }
-                    Err(failure) => _ = receipt.settle_rest(on_failure(failure)),
+                let is_busy = |partition| calls.is_busy(partition);
+                match ready!(self.poll_delivery(cx.waker(), is_busy)) {
+                    Ok(delivery) => calls.start(delivery, &mut handler),
+                    Err(error) => end = Some(error),
                 }
             }
         })
@@ -171,15 +144,158 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
     }
 }
 
-/// One call of the handler. It completes with the receipt and the handler's result.
+/// The calls of a handler that are running.
+struct Calls<Fut> {
+    running: FuturesUnordered<Call<Fut>>,
+    /// The most calls that run at once.
+    concurrency: usize,
+    /// For each partition, whether its next record must wait for a running call.
+    is_busy: Vec<bool>,
+}
+
+impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
+    fn new(concurrency: usize, partition_count: usize) -> Self {
+        Self {
+            running: FuturesUnordered::new(),
+            concurrency,
+            is_busy: vec![false; partition_count],
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+
+    fn is_full(&self) -> bool {
+        self.running.len() >= self.concurrency
+    }
+
+    fn is_busy(&self, partition: u32) -> bool {
+        self.is_busy[partition as usize]
+    }
+
+    /// Passes a record to `handler`, and adds the future that it returns.
+    fn start<T>(&mut self, delivery: Delivery<T>, handler: impl FnOnce(OwnedRecord<T>) -> Fut) {
+        let Delivery { record, receipt } = delivery;
+        debug_assert!(!self.is_full() && !self.is_busy(receipt.partition()));
+
+        let config = &receipt.group().settings.window;
+        let deadline = match config.lease {
+            Some(_) => receipt.deadline(),
+            None => NO_DEADLINE,
+        };
+
+        let member = &receipt.worker().member;
+        let span = trace::Span::new(|| describe(member, record.as_record(), 1));
+
+        // The handler can panic before it returns its future.
+        let future = match span.in_scope(|| call(|| Ok(Box::pin(handler(record))))) {
+            Ok(future) => future,
+            Err(failure) => {
+                settle(&receipt, Err(failure));
+                return;
+            }
+        };
+
+        self.is_busy[receipt.partition() as usize] = config.is_partition_order();
+        self.running.push(Call {
+            running: Some((future, receipt)),
+            deadline,
+            alarm: Alarm::default(),
+            span,
+            concurrency: self.concurrency,
+        });
+    }
+
+    /// Polls the calls that have been woken, and settles the records of those that finish.
+    fn settle_finished(&mut self, cx: &mut Context<'_>) {
+        while let Poll::Ready(Some((receipt, end))) = self.running.poll_next_unpin(cx) {
+            match end {
+                CallEnd::Returned(result) => {
+                    settle(&receipt, result);
+                }
+                CallEnd::LeaseExpired => settle_expired(&receipt),
+            }
+
+            self.is_busy[receipt.partition() as usize] = false;
+        }
+    }
+}
+
+/// Settles a record with the result of its call. Returns `false` if the receipt is fenced, in which
+/// case the group has already decided what happens to the record.
+fn settle(receipt: &Receipt, result: Result<(), Failure>) -> bool {
+    let action = match result {
+        Ok(()) => Action::Ack,
+        Err(failure) => action_for(failure, receipt.group(), &receipt.worker().member),
+    };
+
+    receipt.settle_rest(action).is_ok()
+}
+
+/// Fails the record of a call that has been dropped at the end of its lease.
+fn settle_expired(receipt: &Receipt) {
+    let was_in_flight = settle(receipt, Err(Failure::lease_expired()));
+
+    // The window reports an expiry only if it notices that first, and then fences the receipt.
+    if was_in_flight {
+        let origin = receipt.group().membership.origin(receipt.partition());
+        let member = &*receipt.worker().member.name;
+
+        trace::lease_expired(origin, Some(member), receipt.offsets().start, 1);
+    }
+}
+
+/// How a call has ended.
+enum CallEnd {
+    /// The handler has returned this result, or has panicked.
+    Returned(Result<(), Failure>),
+    LeaseExpired,
+}
+
+/// One call of the handler.
 struct Call<Fut> {
+    /// `None` once the call has ended.
     running: Option<(Pin<Box<Fut>>, Receipt)>,
-    /// The end of the lease, or `Timestamp::MAX`.
+    /// The earliest time at which the lease can end, or [`NO_DEADLINE`].
     deadline: Timestamp,
+    /// Wakes the call at its deadline.
     alarm: Alarm,
     span: trace::Span,
     /// The most calls that the member runs at once.
     concurrency: usize,
+}
+
+impl<Fut: Future<Output = Result<(), Failure>>> Call<Fut> {
+    /// Polls the handler's future, unless its lease has expired.
+    fn poll_handler(&mut self, cx: &mut Context<'_>) -> Poll<CallEnd> {
+        let (future, receipt) = self.running.as_mut().expect("the call has not ended");
+        let runtime = receipt.group().runtime();
+
+        if self.deadline != NO_DEADLINE {
+            let now = runtime.clock.now();
+
+            // A wait for capacity may have suspended or renewed the lease.
+            if now >= self.deadline {
+                self.deadline = receipt.deadline();
+            }
+            if now >= self.deadline {
+                return Poll::Ready(CallEnd::LeaseExpired);
+            }
+        }
+
+        // A publish that waits must be able to find out which record it holds up.
+        let record = receipt.first_record();
+        let progress = self.span.in_scope(|| {
+            deadlock::while_polling(record, self.concurrency, || poll_call(future.as_mut(), cx))
+        });
+
+        if progress.is_pending() {
+            runtime.set_alarm(&mut self.alarm, Sleep::until(self.deadline), cx.waker());
+        }
+
+        progress.map(CallEnd::Returned)
+    }
 }
 
 impl<Fut> Call<Fut> {
@@ -187,52 +303,27 @@ impl<Fut> Call<Fut> {
     fn finish(&mut self) -> Option<Receipt> {
         let (future, receipt) = self.running.take()?;
         unwind::drop_contained(future);
+
         Some(receipt)
     }
 }
 
 impl<Fut: Future<Output = Result<(), Failure>>> Future for Call<Fut> {
-    /// The last field is `true` if the call was ended by its deadline.
-    type Output = (Receipt, Result<(), Failure>, bool);
+    type Output = (Receipt, CallEnd);
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.get_mut();
-        let (future, receipt) = this.running.as_mut().expect("the call has not completed");
-        let runtime = receipt.group().runtime();
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let end = ready!(self.poll_handler(cx));
+        let receipt = self.finish().expect("the call was running");
 
-        let mut is_overdue = false;
-        if this.deadline != Timestamp::MAX {
-            let now = runtime.clock.now();
-            if now >= this.deadline {
-                // A wait for capacity may have suspended or renewed the lease.
-                this.deadline = receipt.deadline();
-                is_overdue = now >= this.deadline;
-            }
-        }
-
-        let progress = if is_overdue {
-            Poll::Ready(Err(Failure::lease_expired()))
-        } else {
-            let poll = || push::poll_call(future.as_mut(), cx);
-            let record = receipt.first_record();
-            this.span
-                .in_scope(|| deadlock::while_polling(record, this.concurrency, poll))
-        };
-        let Poll::Ready(result) = progress else {
-            runtime.set_alarm(&mut this.alarm, Sleep::until(this.deadline), cx.waker());
-            return Poll::Pending;
-        };
-        Poll::Ready((
-            this.finish().expect("the call was running"),
-            result,
-            is_overdue,
-        ))
+        Poll::Ready((receipt, end))
     }
 }
 
 impl<Fut> Drop for Call<Fut> {
     fn drop(&mut self) {
-        // Cancelling the loop must not use an attempt, so release the record.
-        let _ = self.finish().map(Receipt::release);
+        // Cancelling `run` must not use an attempt, which dropping the receipt would.
+        if let Some(receipt) = self.finish() {
+            let _ = receipt.release();
+        }
     }
 }

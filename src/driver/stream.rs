@@ -4,20 +4,18 @@ use std::fmt;
 use std::future::poll_fn;
 use std::ops::Deref;
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_util::stream::{FusedStream, Stream, StreamExt};
 
-use super::batch::{Batch, Receipt};
+use super::batch::Batch;
 use super::caller;
 use super::consumer::Consumer;
 use super::fetch::Fetcher;
-use super::push;
-use super::record::Record;
-use crate::time::Timestamp;
-use crate::types::Position;
+use super::handler;
+pub(crate) use super::owned_record::OwnedRecord;
+use super::receipt::Receipt;
 use crate::types::error::{Error, RecvError, SettleError};
 use crate::types::failure::Failure;
 
@@ -74,6 +72,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         // `for_each_concurrent` drops a stream while its last items are being processed.
         self.fetcher.keeps_receipts = true;
         self.fetcher.ends_at_failure = true;
+
         Deliveries {
             consumer: Some(self),
             error: None,
@@ -86,37 +85,28 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         waker: &Waker,
         is_busy: impl Fn(u32) -> bool,
     ) -> Poll<Result<Delivery<T>, RecvError>> {
+        let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch_one(waker, &is_busy);
+
+        // Unlike a receive, this stops at a cancellation even if records are available.
         while !self.is_cancelled() {
-            let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch_one(waker, &is_busy);
             let index = ready!(self.poll_fetch(waker, fetch))?;
+
             let topic = self.fetcher.group.topic.name.clone();
             let batch = Batch::<T>::new(&mut self.fetcher.partitions[index]);
-            let Record {
-                value,
-                position,
-                attempt,
-                gap,
-                timestamp,
-                ..
-            } = batch.iter().next().expect("a batch is never empty");
-            match push::call(|| Ok(value.clone())) {
-                Ok(value) => {
-                    let record = OwnedRecord {
-                        value,
-                        topic,
-                        position,
-                        attempt,
-                        gap,
-                        timestamp,
-                    };
-                    return Poll::Ready(Ok(Delivery {
-                        record,
-                        receipt: batch.detach(),
-                    }));
+            let borrowed = batch.iter().next().expect("a batch is never empty");
+
+            // A panic in `T::clone` fails the record, as a panic in a handler does.
+            match handler::call(|| Ok(OwnedRecord::new(borrowed, topic))) {
+                Ok(record) => {
+                    let receipt = batch.detach();
+                    return Poll::Ready(Ok(Delivery { record, receipt }));
                 }
-                Err(failure) => _ = batch.nack(failure),
+                Err(failure) => {
+                    let _ = batch.nack(failure);
+                }
             }
         }
+
         Poll::Ready(Err(RecvError::Cancelled))
     }
 }
@@ -124,6 +114,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
 /// The stream of [`Consumer::into_stream`].
 #[must_use = "streams do nothing unless they are polled"]
 pub struct Deliveries<T> {
+    /// `None` once the stream has ended.
     consumer: Option<Consumer<T>>,
     error: Option<Error>,
 }
@@ -166,10 +157,32 @@ impl<T> Deliveries<T> {
     /// This suits `for_each_concurrent`, as in the example of [`Consumer::into_stream`]. An adapter
     /// that holds deliveries until the stream ends, such as `chunks`, would make the close time
     /// out.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use futures::StreamExt;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// let mut deliveries = workers.consumer("worker")?.into_stream().until_settled();
+    /// jobs.publish_async(7).await?;
+    /// let job = deliveries.next().await.unwrap();
+    ///
+    /// broker.close_timeout_async(std::time::Duration::ZERO).await;
+    /// job.ack()?;
+    /// assert!(deliveries.next().await.is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn until_settled(mut self) -> Self {
         if let Some(consumer) = &mut self.consumer {
             consumer.fetcher.settle_while_waiting();
         }
+
         self
     }
 }
@@ -215,6 +228,8 @@ impl<T: Clone + Send + Sync + 'static> Deliveries<T> {
         StreamExt::for_each_concurrent(self, limit, move |delivery| {
             let worker = delivery.receipt.worker().clone();
             let record = delivery.receipt.first_record();
+
+            // `process` can publish both before it returns its future and while that is polled.
             let call = caller::while_processing(&worker, record, || process(delivery));
 
             async move {
@@ -238,6 +253,8 @@ impl<T: Clone + Send + Sync + 'static> Stream for Deliveries<T> {
             Ok(delivery) => Poll::Ready(Some(delivery)),
             Err(end) => {
                 self.error = consumer.fetcher.outcome(end).err();
+
+                // This stops the member even if the caller keeps the stream.
                 self.consumer = None;
                 Poll::Ready(None)
             }
@@ -306,6 +323,26 @@ impl<T> Delivery<T> {
 
     /// [Acknowledges](Self::ack) the record if `result` is `Ok`, and otherwise
     /// [fails](Self::nack) it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use futures::StreamExt;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut deliveries = workers.consumer("worker")?.into_stream();
+    /// jobs.publish_async(0).await?;
+    /// let job = deliveries.next().await.unwrap();
+    /// let result = if *job.value() > 0 { Ok(()) } else { Err(Failure::reject("zero")) };
+    /// job.settle(result)?;
+    /// assert_eq!(workers.stats().dead_letters, 1);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn settle(self, result: Result<(), Failure>) -> Result<(), SettleError> {
         self.receipt.settle_rest(result.into())
     }
@@ -322,7 +359,7 @@ impl<T> Delivery<T> {
 
     /// Separates the value from the right to settle it.
     pub fn split(self) -> (T, Receipt) {
-        (self.record.value, self.receipt)
+        (self.record.into_value(), self.receipt)
     }
 }
 
@@ -331,123 +368,5 @@ impl<T> Deref for Delivery<T> {
 
     fn deref(&self) -> &OwnedRecord<T> {
         &self.record
-    }
-}
-
-/// A [`Record`] that has its own clone of the value, so that a future can keep it.
-///
-/// It dereferences to its value, and displays as `topic/partition@offset value`. See
-/// [`Consumer::run`] for an example.
-#[derive(Clone, Debug)]
-pub struct OwnedRecord<T> {
-    value: T,
-    topic: Arc<str>,
-    position: Position,
-    attempt: u32,
-    gap: u64,
-    timestamp: Option<Timestamp>,
-}
-
-impl<T> OwnedRecord<T> {
-    /// Returns the value.
-    pub fn value(&self) -> &T {
-        &self.value
-    }
-
-    /// Consumes the record and returns the value.
-    pub fn into_value(self) -> T {
-        self.value
-    }
-
-    /// Borrows the record, for code that also serves push handlers and batches.
-    pub fn as_record(&self) -> Record<'_, T> {
-        let Self {
-            ref value,
-            ref topic,
-            position,
-            attempt,
-            gap,
-            timestamp,
-        } = *self;
-        Record {
-            value,
-            topic,
-            position,
-            attempt,
-            gap,
-            timestamp,
-        }
-    }
-
-    /// Returns the topic's name.
-    pub fn topic(&self) -> &str {
-        &self.topic
-    }
-
-    /// Returns the partition and the offset; see [`Record::position`].
-    pub fn position(&self) -> Position {
-        self.position
-    }
-
-    /// Returns the partition.
-    pub fn partition(&self) -> u32 {
-        self.position.partition
-    }
-
-    /// Returns the offset in the partition.
-    pub fn offset(&self) -> u64 {
-        self.position.offset
-    }
-
-    /// Returns the number of this attempt, starting at 1; see [`Record::attempt`].
-    pub fn attempt(&self) -> u32 {
-        self.attempt
-    }
-
-    /// Returns the number of records that were lost before this one; see [`Record::gap`].
-    pub fn gap(&self) -> u64 {
-        self.gap
-    }
-
-    /// Returns the time at which the publish began; see [`Record::timestamp`].
-    pub fn timestamp(&self) -> Option<Timestamp> {
-        self.timestamp
-    }
-}
-
-impl<T: Clone> From<Record<'_, T>> for OwnedRecord<T> {
-    /// Clones the record's value.
-    fn from(
-        Record {
-            value,
-            topic,
-            position,
-            attempt,
-            gap,
-            timestamp,
-        }: Record<'_, T>,
-    ) -> Self {
-        Self {
-            value: value.clone(),
-            topic: topic.into(),
-            position,
-            attempt,
-            gap,
-            timestamp,
-        }
-    }
-}
-
-impl<T> Deref for OwnedRecord<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.value
-    }
-}
-
-impl<T: fmt::Display> fmt::Display for OwnedRecord<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.as_record().fmt(f)
     }
 }

@@ -19,10 +19,9 @@ pub(crate) fn visit_partition<T: 'static>(
     visit: &mut impl FnMut(Record<'_, T>),
 ) -> Result<(), StorageError> {
     let log = group.log(partition);
-    let mut end = group.partition_stats(partition).end;
-    if let Some(external) = log.external().filter(|_| log.is_remote()) {
-        end = end.min(external.high_watermark.offset());
-    }
+    let end = readable_end(group, partition);
+
+    // `visit` is user code, so this works on a copy of the progress instead of holding its lock.
     let progress = group.cursor(partition).inspect(Progress::clone);
 
     let mut borrow = Borrow {
@@ -32,8 +31,10 @@ pub(crate) fn visit_partition<T: 'static>(
     };
     let mut result = Ok(());
     let mut next = 0;
+
     for offsets in progress.needed_records(end) {
         next = next.max(offsets.start);
+
         while next < offsets.end.min(end) {
             let offset = next;
             next += 1;
@@ -42,31 +43,36 @@ pub(crate) fn visit_partition<T: 'static>(
                 Ok(true) => {}
                 Ok(false) => continue,
                 Err(error) => {
+                    // Keep the first error, and continue with the records that are in memory.
                     result = result.and(Err(error));
                     next = next.max(log.ring().start(log.ring().end()));
                     continue;
                 }
             }
+
+            // The group has not looked at this record yet, and may turn out not to need it.
             if offset >= progress.accepted_end() && borrow.would_be_skipped(offset) {
                 continue;
             }
 
-            let records = borrow
-                .reader
-                .records::<T>()
-                .expect("the record is borrowed");
-            let (value, timestamp) = records.get(offset).expect("the record is borrowed");
-            visit(Record {
-                value,
-                topic: &group.topic.name,
-                position: Position { partition, offset },
-                attempt: progress.window.failed_attempts(offset).saturating_add(1),
-                gap: 0,
-                timestamp,
-            });
+            let attempt = progress.window.failed_attempts(offset).saturating_add(1);
+            visit(borrow.record(offset, attempt));
         }
     }
+
     result
+}
+
+/// Returns the end of the records of a partition that this process can read.
+fn readable_end(group: &GroupState, partition: u32) -> u64 {
+    let log = group.log(partition);
+    let end = group.partition_stats(partition).end;
+
+    match log.external() {
+        // The records beyond the high watermark have not been fetched from the server.
+        Some(external) if log.is_remote() => end.min(external.high_watermark.offset()),
+        _ => end,
+    }
 }
 
 /// A reader that borrows one record at a time.
@@ -84,20 +90,39 @@ impl Borrow<'_> {
         }
 
         let log = self.group.log(self.partition);
-        match log.external() {
+        if let Some(external) = log.external() {
+            let (start, _) = log.bounds();
+            if offset < start.offset {
+                return Ok(false);
+            }
+
             // This bypasses the group's history, in which a failed read would stop delivery.
-            Some(external) if offset >= log.bounds().0.offset => {
-                self.reader
-                    .set_copies(external.source.read(offset)?.map(Arc::new));
-            }
-            Some(_) => return Ok(false),
-            None => {
-                _ = self
-                    .group
-                    .load_copy(self.partition, offset, &mut self.reader)
-            }
+            let copies = external.source.read(offset)?;
+            self.reader.set_copies(copies.map(Arc::new));
+        } else {
+            self.group
+                .load_copy(self.partition, offset, &mut self.reader);
         }
+
         Ok(self.reader.fetch_with_copies(offset, 1) == Some(1))
+    }
+
+    /// Returns the record that [`fetch`](Self::fetch) has borrowed.
+    fn record<T: 'static>(&self, offset: u64, attempt: u32) -> Record<'_, T> {
+        let records = self.reader.records::<T>().expect("the record is borrowed");
+        let (value, timestamp) = records.get(offset).expect("the record is borrowed");
+
+        Record {
+            value,
+            topic: &self.group.topic.name,
+            position: Position {
+                partition: self.partition,
+                offset,
+            },
+            attempt,
+            gap: 0,
+            timestamp,
+        }
     }
 
     /// Returns `true` if the group will pass over the borrowed record when it gets that far.
@@ -110,8 +135,10 @@ impl Borrow<'_> {
         let Some(select) = &self.group.settings.select else {
             return false;
         };
+
         let mut results = Vec::new();
         select(&self.reader, &mut results);
+
         matches!(results[..], [FilterResult::Filtered])
     }
 }

@@ -1,0 +1,75 @@
+//! Calling the user's handlers, for push members, `Consumer::run` and redrives.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+#[cfg(feature = "async")]
+use std::pin::Pin;
+#[cfg(feature = "async")]
+use std::task::{Context, Poll};
+
+use super::record::Record;
+use crate::group::{Action, GroupState, Member};
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::unwind;
+use crate::trace::{self, Origin};
+use crate::types::failure::Failure;
+
+/// Calls a handler, and turns a panic into a failure.
+#[inline(always)]
+pub(crate) fn call<R>(handler: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
+    catch_unwind(AssertUnwindSafe(handler)).unwrap_or_else(|payload| {
+        let failure = Failure::from_panic(&*payload);
+        unwind::drop_panic(payload);
+
+        Err(failure)
+    })
+}
+
+/// Polls a handler's future, and turns a panic into a failure.
+#[cfg(feature = "async")]
+pub(super) fn poll_call(
+    future: Pin<&mut impl Future<Output = Result<(), Failure>>>,
+    cx: &mut Context<'_>,
+) -> Poll<Result<(), Failure>> {
+    match call(|| Ok(future.poll(cx))) {
+        Ok(progress) => progress,
+        Err(panic) => Poll::Ready(Err(panic)),
+    }
+}
+
+/// Returns the fields for the span of a handler call with `count` records.
+pub(super) fn describe<'a, T>(
+    member: &'a Member,
+    first: Record<'a, T>,
+    count: usize,
+) -> trace::Call<'a> {
+    let origin = Origin {
+        topic: first.topic(),
+        group: &member.group,
+        partition: first.partition(),
+    };
+
+    trace::Call {
+        origin,
+        member: &member.name,
+        offset: first.offset(),
+        count,
+        attempt: first.attempt(),
+    }
+}
+
+/// Decides what happens to the records for which a handler has failed.
+///
+/// They are nacked, unless a publish of the handler has been interrupted because its member or the
+/// broker is stopping. The records have not caused that failure, so they are released and the
+/// member stops.
+#[cold]
+pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) -> Action {
+    if !member.interrupted.load(Relaxed) {
+        return Action::Fail(failure);
+    }
+
+    unwind::drop_contained(failure);
+    group.stop_member(member);
+
+    Action::Release
+}

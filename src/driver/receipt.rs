@@ -1,0 +1,217 @@
+//! Settling records after their borrow has ended.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::in_flight::InFlightBatch;
+use super::presence::Presence;
+use crate::group::{Action, GroupState};
+#[cfg(feature = "async")]
+use crate::group::{Worker, deadlock::HeldRecord};
+#[cfg(feature = "async")]
+use crate::time::Timestamp;
+#[cfg(feature = "async")]
+use crate::types::Position;
+use crate::types::error::SettleError;
+use crate::types::failure::Failure;
+
+/// The right to settle the records of a [detached](crate::Batch::detach) batch, on any thread.
+///
+/// The methods behave as those of [`Batch`](crate::Batch) do. An ack covers only the receipt's own
+/// records, so receipts can be settled in any order. **Dropping a receipt nacks the records that
+/// are not settled.** Dropping the consumer releases them, which fences the receipt, unless the
+/// consumer has been [closed](crate::RecvError::Closed).
+///
+/// In partition order, a nack or a release fences every later receipt of the partition, and their
+/// unsettled records are redelivered. To process receipts concurrently without that, choose another
+/// [`Order`](crate::Order).
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, GroupConfig, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// let workers = jobs.group("workers", GroupConfig::earliest())?;
+/// let mut consumer = workers.consumer("dispatcher")?;
+/// jobs.publish(7)?;
+///
+/// let batch = consumer.recv(10)?;
+/// let values: Vec<u32> = batch.iter().map(|record| *record).collect();
+/// let receipt = batch.detach();
+/// let worker = std::thread::spawn(move || {
+///     println!("processing {values:?}");
+///     receipt.ack()
+/// });
+/// worker.join().unwrap()?;
+/// assert_eq!(workers.lag()?, 0);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[must_use = "dropping a receipt nacks its records"]
+pub struct Receipt {
+    presence: Arc<Presence>,
+    delivery: InFlightBatch,
+}
+
+impl Receipt {
+    pub(super) fn new(presence: Arc<Presence>, delivery: InFlightBatch) -> Self {
+        Self { presence, delivery }
+    }
+
+    pub(super) fn group(&self) -> &GroupState {
+        &self.presence.group
+    }
+
+    /// Applies `action` to all records that are not settled yet.
+    pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
+        self.delivery.settle_rest(self.group(), None, action)
+    }
+
+    /// Returns the partition of the records.
+    pub fn partition(&self) -> u32 {
+        self.delivery.partition
+    }
+
+    /// Returns the offsets of the records.
+    pub fn offsets(&self) -> Range<u64> {
+        self.delivery.offsets.clone()
+    }
+
+    /// Acknowledges all records that are not settled yet.
+    pub fn ack(self) -> Result<(), SettleError> {
+        self.settle_rest(Action::Ack)
+    }
+
+    /// Acknowledges this receipt's records up to `offset`; see
+    /// [`Batch::ack_through`](crate::Batch::ack_through).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_batch(&mut vec![1, 2, 3])?;
+    /// let receipt = consumer.recv(10)?.detach();
+    /// receipt.ack_through(1)?;
+    /// assert_eq!(workers.stats().counters.acked, 2);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn ack_through(&self, offset: u64) -> Result<(), SettleError> {
+        let end = self.delivery.end_after(self.group(), offset)?;
+        let offsets = self.delivery.offsets.start..end;
+
+        self.delivery
+            .settle(self.group(), None, offsets, Action::Ack)?;
+        Ok(())
+    }
+
+    /// Acknowledges, nacks or rejects one record; see [`Batch::settle`](crate::Batch::settle).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_batch(&mut vec![1, 2])?;
+    /// let receipt = consumer.recv(10)?.detach();
+    /// for offset in receipt.offsets() {
+    ///     receipt.settle(offset, Ok(()))?;
+    /// }
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn settle(&self, offset: u64, result: Result<(), Failure>) -> Result<(), SettleError> {
+        let end = self.delivery.end_after(self.group(), offset)?;
+
+        self.delivery
+            .settle(self.group(), None, offset..end, result.into())?;
+        Ok(())
+    }
+
+    /// Fails all records that are not settled yet; see [`Batch::nack`](crate::Batch::nack).
+    pub fn nack(self, failure: impl Into<Failure>) -> Result<(), SettleError> {
+        self.settle_rest(Action::Fail(failure.into()))
+    }
+
+    /// Releases the unsettled records without using an attempt. In partition order this also
+    /// releases every later record that is in flight.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish(7)?;
+    /// consumer.recv(1)?.detach().release()?;
+    /// assert_eq!(consumer.recv(1)?.offsets(), 0..1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn release(self) -> Result<(), SettleError> {
+        self.settle_rest(Action::Release)
+    }
+
+    /// Moves the lease's deadline to at least `by` from now. It does nothing without a lease.
+    pub fn extend(&self, by: Duration) -> Result<(), SettleError> {
+        self.settle_rest(Action::Extend(by))?;
+
+        // The consumer may not ask for records while it works on these.
+        self.presence.extend(by);
+        Ok(())
+    }
+}
+
+#[cfg(feature = "async")]
+impl Receipt {
+    pub(super) fn worker(&self) -> &Arc<Worker> {
+        &self.presence.worker
+    }
+
+    pub(super) fn first_record(&self) -> HeldRecord {
+        let position = Position {
+            partition: self.partition(),
+            offset: self.offsets().start,
+        };
+
+        HeldRecord {
+            position,
+            id: self.delivery.id,
+        }
+    }
+
+    /// Returns the earliest time at which the lease can end. It is in the past if the receipt is
+    /// fenced.
+    pub(super) fn deadline(&self) -> Timestamp {
+        let cursor = self.group().cursor(self.delivery.partition);
+        let now = self.group().runtime().clock.now();
+
+        cursor
+            .inspect(|progress| progress.window.deadline_of(self.delivery.id, now))
+            .unwrap_or(Timestamp::ZERO)
+    }
+}
+
+impl Drop for Receipt {
+    fn drop(&mut self) {
+        self.delivery.abandon(self.group(), None);
+    }
+}
+
+impl fmt::Debug for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Receipt")
+            .field("partition", &self.delivery.partition)
+            .field("offsets", &self.delivery.offsets)
+            .finish()
+    }
+}
