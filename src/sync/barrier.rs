@@ -22,7 +22,7 @@
 
 use std::sync::atomic::compiler_fence;
 
-use crate::sync::atomic::{Ordering, fence};
+use super::primitives::atomic::{Ordering, fence};
 
 /// A pair of barriers that orders a store before a later load. See the module documentation.
 #[derive(Clone, Copy, Debug)]

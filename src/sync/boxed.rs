@@ -12,10 +12,12 @@ pub(crate) fn try_box<T>(create: impl FnOnce() -> T) -> Option<Box<T>> {
 
     // SAFETY: The size is not zero.
     let memory = NonNull::new(unsafe { alloc::alloc(Layout::new::<T>()) })?;
+
     // SAFETY: The global allocator has just returned this memory, with the layout of `T`.
     let mut boxed = unsafe { Box::from_raw(memory.cast::<MaybeUninit<T>>().as_ptr()) };
 
     MaybeUninit::write(&mut boxed, create());
+
     // SAFETY: The value has just been written.
     Some(unsafe { boxed.assume_init() })
 }

@@ -47,6 +47,7 @@ mod linux {
                 tv_sec: i32::try_from(timeout.as_secs()).unwrap_or(i32::MAX).into(),
                 tv_nsec: timeout.subsec_nanos() as _,
             });
+
             // The errors report a changed value, a timeout or a signal. The caller checks its
             // condition again in each case.
             let _ = futex::wait(&self.value, Flags::PRIVATE, expected, timeout.as_ref());
@@ -92,11 +93,11 @@ mod portable {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use crate::sync::ArcCell;
-    use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
-    use crate::sync::atomic::{AtomicBool, fence};
-    use crate::sync::imp::sync::atomic::AtomicU32;
-    use crate::sync::imp::thread::{self, Thread};
+    use crate::sync::primitives::AtomicU32;
+    use crate::sync::primitives::atomic::Ordering::{Relaxed, SeqCst};
+    use crate::sync::primitives::atomic::{AtomicBool, fence};
+    use crate::sync::primitives::thread::{self, Thread};
+    use crate::sync::snapshot::ArcCell;
 
     pub struct Futex {
         value: AtomicU32,
@@ -105,6 +106,7 @@ mod portable {
 
     struct Sleeper {
         thread: Thread,
+        /// Whether a wake-up has been spent on this sleeper, or it is leaving and needs none.
         is_claimed: AtomicBool,
     }
 
@@ -118,10 +120,9 @@ mod portable {
 
         /// Sleeps if the value equals `expected`, for at most `timeout`. May return spuriously.
         pub fn wait(&self, expected: u32, timeout: Option<Duration>) {
-            let is_claimed = AtomicBool::new(false);
             let sleeper = Arc::new(Sleeper {
                 thread: thread::current(),
-                is_claimed,
+                is_claimed: AtomicBool::new(false),
             });
             self.change_sleepers(|sleepers| sleepers.push(sleeper.clone()));
 
@@ -135,6 +136,7 @@ mod portable {
                 }
             }
 
+            // A waker that still has the old list must go on to another sleeper.
             sleeper.is_claimed.swap(true, Relaxed);
             self.change_sleepers(|sleepers| sleepers.retain(|other| !Arc::ptr_eq(other, &sleeper)));
         }
@@ -148,7 +150,8 @@ mod portable {
                 for sleeper in sleepers {
                     let was_claimed = sleeper.is_claimed.swap(true, Relaxed);
 
-                    // Another waker that has claimed this sleeper may be suspended.
+                    // Unpark a claimed sleeper too, because the waker that has claimed it may be
+                    // suspended before doing so.
                     sleeper.thread.unpark();
                     if !was_claimed {
                         return;
@@ -206,7 +209,8 @@ mod model {
         pub(crate) fn wait(&self, expected: u32, timeout: Option<Duration>) {
             // Loom does not model time, so a timeout expires as soon as other threads have run.
             if timeout.is_some() {
-                return loom::thread::yield_now();
+                loom::thread::yield_now();
+                return;
             }
 
             let guard = self.lock.lock().unwrap_or_else(PoisonError::into_inner);

@@ -38,9 +38,10 @@ use std::sync::Arc;
 use crossbeam_queue::SegQueue;
 use crossbeam_utils::Backoff;
 
-use super::atomic::Ordering::{Acquire, Relaxed, Release};
-use super::atomic::{AtomicIsize, AtomicPtr};
-use super::{Futex, spin_loop};
+use super::futex::Futex;
+use super::primitives::atomic::Ordering::{Acquire, Relaxed, Release};
+use super::primitives::atomic::{AtomicIsize, AtomicPtr};
+use super::primitives::spin_loop;
 
 /// A value with the link that a [`BlockingQueue`] needs.
 pub(crate) struct Node<T> {
@@ -97,6 +98,7 @@ impl<T> BlockingQueue<T> {
     ///
     /// May panic unless this call happens after the `pop` that last returned the item.
     pub(crate) fn push(&self, item: Arc<Node<T>>) {
+        // Invariant 1 must not depend on the caller, because this function is safe.
         let claimed = item
             .next
             .compare_exchange(Node::UNLINKED, ptr::null_mut(), Relaxed, Relaxed);
@@ -127,6 +129,7 @@ impl<T> BlockingQueue<T> {
         self.count_item();
     }
 
+    /// Counts a new item, and wakes a consumer if one is waiting.
     fn count_item(&self) {
         if self.balance.fetch_add(1, Relaxed) < 0 {
             self.permits.fetch_add(1, Relaxed);
@@ -145,6 +148,8 @@ impl<T> BlockingQueue<T> {
         while cfg!(not(ringlog_loom)) && !backoff.is_completed() && !self.has_backlog() {
             backoff.snooze();
         }
+
+        // Ask for an item, and sleep if there is none that another consumer has not asked for.
         if self.balance.fetch_sub(1, Relaxed) <= 0 {
             self.take_permit();
         }
@@ -158,6 +163,7 @@ impl<T> BlockingQueue<T> {
             if self.move_incoming() {
                 continue;
             }
+
             if cfg!(ringlog_loom) {
                 spin_loop();
             } else {
@@ -179,6 +185,7 @@ impl<T> BlockingQueue<T> {
         while !newest.is_null() {
             // SAFETY: This thread has swapped the stack out, and so owns its nodes (invariant 1).
             let older = unsafe { &*newest }.next.swap(oldest, Relaxed);
+            debug_assert_ne!(older, Node::UNLINKED, "invariant 1");
             oldest = newest;
             newest = older;
         }
@@ -189,9 +196,11 @@ impl<T> BlockingQueue<T> {
             oldest = item.next.swap(Node::UNLINKED, Relaxed);
             self.ready.push(Some(item));
         }
+
         true
     }
 
+    /// Sleeps until there is a permit, and takes it.
     fn take_permit(&self) {
         let mut permits = self.permits.load(Relaxed);
         loop {
@@ -200,6 +209,7 @@ impl<T> BlockingQueue<T> {
                 permits = self.permits.load(Relaxed);
                 continue;
             }
+
             match self
                 .permits
                 .compare_exchange(permits, permits - 1, Relaxed, Relaxed)
@@ -213,12 +223,12 @@ impl<T> BlockingQueue<T> {
 
 /// Loom cannot see inside crossbeam-queue.
 #[cfg(ringlog_loom)]
-struct SegQueue<T>(super::Mutex<std::collections::VecDeque<T>>);
+struct SegQueue<T>(super::primitives::Mutex<std::collections::VecDeque<T>>);
 
 #[cfg(ringlog_loom)]
 impl<T> SegQueue<T> {
     fn new() -> Self {
-        Self(super::Mutex::new(Default::default()))
+        Self(super::primitives::Mutex::new(Default::default()))
     }
 
     fn push(&self, item: T) {

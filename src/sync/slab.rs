@@ -6,7 +6,9 @@ use rpds::{RedBlackTreeSetSync, VectorSync};
 ///
 /// Iterating takes time in proportion to the highest key in use, so low keys are reused first.
 pub(crate) struct Slab<T> {
+    /// The values by key. The last entry is never vacant.
     entries: VectorSync<Option<T>>,
+    /// The keys of the entries that are `None`.
     vacant: RedBlackTreeSetSync<usize>,
 }
 
@@ -22,35 +24,39 @@ impl<T> Default for Slab<T> {
 impl<T> Slab<T> {
     /// Returns a set that also contains `value`, and the key of that value.
     pub(crate) fn insert(&self, value: T) -> (Self, usize) {
-        let Some(&key) = self.vacant.first() else {
-            let entries = self.entries.push_back(Some(value));
-            return (
-                Self {
-                    entries,
-                    vacant: self.vacant.clone(),
-                },
-                self.entries.len(),
-            );
-        };
-        (
-            Self {
+        if let Some(&key) = self.vacant.first() {
+            let slab = Self {
                 entries: self.replace(key, Some(value)),
                 vacant: self.vacant.remove(&key),
-            },
-            key,
-        )
+            };
+            return (slab, key);
+        }
+
+        let key = self.entries.len();
+        let slab = Self {
+            entries: self.entries.push_back(Some(value)),
+            vacant: self.vacant.clone(),
+        };
+        (slab, key)
     }
 
     /// Returns a set without the value at `key`, which must be occupied.
     pub(crate) fn remove(&self, key: usize) -> Self {
-        if self.vacant.size() + 1 == self.entries.len() {
+        debug_assert!(self.entries[key].is_some(), "the key is vacant");
+
+        if self.len() == 1 {
             return Self::default();
         }
-        let (mut entries, mut vacant) = (self.replace(key, None), self.vacant.insert(key));
-        while entries.last().is_some_and(Option::is_none) {
+
+        let mut entries = self.replace(key, None);
+        let mut vacant = self.vacant.insert(key);
+
+        // Vacant entries at the end would slow down every iteration.
+        while let Some(None) = entries.last() {
             entries.drop_last_mut();
             vacant.remove_mut(&entries.len());
         }
+
         Self { entries, vacant }
     }
 
@@ -71,13 +77,14 @@ impl<T> Slab<T> {
     /// Visits every key and value once, starting at key `first` modulo the length and wrapping
     /// around.
     pub(crate) fn iter_from(&self, first: usize) -> impl Iterator<Item = (usize, &T)> {
-        // Indexing is slower than the vector's own iterator, but that iterator allocates.
         let len = self.entries.len();
         let first = if first < len {
             first
         } else {
             first % len.max(1)
         };
+
+        // Indexing is slower than the vector's own iterator, but that iterator allocates.
         (first..len)
             .chain(0..first)
             .filter_map(|key| Some((key, self.entries[key].as_ref()?)))

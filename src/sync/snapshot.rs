@@ -25,15 +25,19 @@ mod imp {
             Self(ArcSwapOption::from_pointee(value))
         }
 
+        /// Calls `f` with the current value.
         pub(crate) fn read<R>(&self, f: impl FnOnce(&T) -> R) -> R {
             with_value(&self.0.load(), f)
         }
 
+        /// Replaces the value with the first result of `f`, and returns the second.
         pub(crate) fn update<R>(&self, mut f: impl FnMut(&T) -> (T, R)) -> R {
             let address = |value: &Option<Arc<T>>| value.as_ref().map(Arc::as_ptr);
+
             loop {
                 let current = self.0.load();
                 let (new, result) = with_value(&current, &mut f);
+
                 let previous = self.0.compare_and_swap(&current, Some(Arc::new(new)));
                 if address(&previous) == address(&current) {
                     return result;
@@ -56,7 +60,7 @@ mod imp {
 mod imp {
     use std::sync::{Arc, Mutex};
 
-    use crate::sync::atomic::{AtomicUsize, Ordering};
+    use crate::sync::primitives::atomic::{AtomicUsize, Ordering};
 
     pub(crate) struct ArcCell<T> {
         versions: Mutex<Vec<Arc<T>>>,
@@ -90,16 +94,19 @@ mod imp {
             loop {
                 let (index, current) = self.load();
                 let (new, result) = f(&current);
+
                 let mut versions = self.versions.lock().unwrap();
                 let new_index = versions.len();
                 versions.push(Arc::new(new));
                 drop(versions);
-                let (success, failure) = (Ordering::Release, Ordering::Relaxed);
-                if self
-                    .current
-                    .compare_exchange(index, new_index, success, failure)
-                    .is_ok()
-                {
+
+                let exchanged = self.current.compare_exchange(
+                    index,
+                    new_index,
+                    Ordering::Release,
+                    Ordering::Relaxed,
+                );
+                if exchanged.is_ok() {
                     return result;
                 }
             }

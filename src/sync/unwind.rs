@@ -9,7 +9,13 @@ use std::sync::Arc;
 /// Runs `f` and returns `None` if it panics. The panic hook has already reported the panic.
 #[inline]
 pub(crate) fn contain<R>(f: impl FnOnce() -> R) -> Option<R> {
-    catch_unwind(AssertUnwindSafe(f)).map_err(drop_panic).ok()
+    match catch_unwind(AssertUnwindSafe(f)) {
+        Ok(result) => Some(result),
+        Err(payload) => {
+            drop_panic(payload);
+            None
+        }
+    }
 }
 
 /// Runs `f` and returns the message of its panic, for a caller that reports it as an error.
