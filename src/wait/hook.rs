@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
 
+/// What a thread's owner does before the thread blocks.
 pub(crate) trait BlockingHook {
     /// Prepares for the calling thread to block. Returns `false` if it must not.
     fn before_block(self: Arc<Self>) -> bool;
@@ -23,7 +24,8 @@ loom::thread_local! {
 
 /// Replaces the calling thread's hook. The thread must remove its hook before it exits.
 pub(crate) fn replace(hook: Option<Arc<dyn BlockingHook>>) -> Option<Arc<dyn BlockingHook>> {
-    ManuallyDrop::into_inner(HOOK.with(|slot| slot.replace(ManuallyDrop::new(hook))))
+    let old = HOOK.with(|slot| slot.replace(ManuallyDrop::new(hook)));
+    ManuallyDrop::into_inner(old)
 }
 
 /// Returns `true` if the calling thread has a hook. A pool thread loses its hook when it blocks.
@@ -37,8 +39,14 @@ pub(crate) fn is_set() -> bool {
 /// Returns `true` if the calling thread may block. A hook that allows it is removed.
 #[cold]
 pub(super) fn may_block() -> bool {
-    let refusing = replace(None).filter(|hook| !hook.clone().before_block());
-    let may_block = refusing.is_none();
-    replace(refusing);
-    may_block
+    let Some(hook) = replace(None) else {
+        return true;
+    };
+    if hook.clone().before_block() {
+        return true;
+    }
+
+    // The thread does not block, so it must ask again the next time.
+    replace(Some(hook));
+    false
 }

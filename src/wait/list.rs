@@ -9,9 +9,9 @@
 //!    checks the condition.
 //! 2. Such a thread changes the condition and calls [`WaitList::wake`].
 //!
-//! The list relies on the synchronization in step 1: a
-//! read-modify-write on the word that the other thread modifies, a `SeqCst` fence on both sides, or
-//! an asymmetric barrier.
+//! The list itself provides no synchronization for step 1. The waiter uses a read-modify-write on
+//! the word that the other thread modifies, a `SeqCst` fence on both sides, or an asymmetric
+//! barrier.
 //!
 //! An entry is disarmed after its waker has been woken, not before. If the waking thread is
 //! suspended halfway, the next one still finds the entry armed. Each arming has its own generation,
@@ -25,8 +25,10 @@ use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use crate::sync::atomic::{AtomicU64, AtomicUsize, fence};
 use crate::sync::{ArcCell, Slab, preemption_point, unwind};
 
+/// The generation of an entry that wants no wake-up. Armings count from 1.
 const DISARMED: u64 = 0;
 
+/// The waiters for one condition.
 #[derive(Default)]
 pub(crate) struct WaitList {
     /// At least the number of armed entries.
@@ -57,6 +59,7 @@ impl WaitList {
             waker,
         });
         let key = self.entries.update(|entries| entries.insert(entry.clone()));
+
         Registration {
             list: self.clone(),
             entry,
@@ -73,9 +76,9 @@ impl WaitList {
         waker: &Waker,
     ) {
         registration.take_if(|registration| !registration.entry.waker.will_wake(waker));
-        registration
-            .get_or_insert_with(|| self.register(waker.clone()))
-            .arm();
+        let registration = registration.get_or_insert_with(|| self.register(waker.clone()));
+        registration.arm();
+
         // Pairs with the fence in `fence_and_wake`.
         fence(SeqCst);
     }
@@ -106,6 +109,7 @@ impl WaitList {
     fn wake_armed(&self) {
         let first = self.first.load(Relaxed);
         self.first.store(first.wrapping_add(1), Relaxed);
+
         self.entries.read(|entries| {
             for (_, entry) in entries.iter_from(first) {
                 // Acquire: the waker sees what the waiter did before this arming, even if the
@@ -115,13 +119,16 @@ impl WaitList {
                 if generation == DISARMED {
                     continue;
                 }
+
                 unwind::contain(|| entry.waker.wake_by_ref());
                 preemption_point();
-                if entry
+
+                // This fails if the entry has been armed again, or another thread has disarmed it
+                // and lowered the count.
+                let disarmed = entry
                     .generation
-                    .compare_exchange(generation, DISARMED, Relaxed, Relaxed)
-                    .is_ok()
-                {
+                    .compare_exchange(generation, DISARMED, Relaxed, Relaxed);
+                if disarmed.is_ok() {
                     self.armed.fetch_sub(1, Relaxed);
                 }
             }
@@ -134,6 +141,7 @@ pub(crate) struct Registration {
     list: Arc<WaitList>,
     entry: Arc<Entry>,
     key: usize,
+    /// The generation of the latest arming.
     generation: u64,
 }
 
@@ -141,6 +149,7 @@ impl Registration {
     /// Asks for one wake-up. The caller must then synchronize and check its condition.
     pub(crate) fn arm(&mut self) {
         self.generation += 1;
+
         // Count the entry first, so that the count never hides another armed entry.
         self.list.armed.fetch_add(1, Relaxed);
         self.replace_generation(self.generation);
@@ -149,7 +158,10 @@ impl Registration {
     fn replace_generation(&self, generation: u64) {
         // Release: a thread that sees this arming also sees the increment in `arm`, and the waker
         // that the entry forwards to. Pairs with `wake_armed`.
-        if self.entry.generation.swap(generation, Release) != DISARMED {
+        let old = self.entry.generation.swap(generation, Release);
+
+        // The old arming was still counted, and no waking thread can disarm it now.
+        if old != DISARMED {
             self.list.armed.fetch_sub(1, Relaxed);
         }
     }

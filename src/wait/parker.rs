@@ -7,38 +7,54 @@ use std::time::Duration;
 use crate::sync::Futex;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
+/// The state without flags.
+const EMPTY: u32 = 0;
+/// Set by a wake-up, and cleared when `park` returns.
 const NOTIFIED: u32 = 1;
-/// Only the parked thread clears this flag. A waker that is suspended before its system call
-/// therefore does not keep other wakers from making theirs.
+/// Set while the thread is in `park`. Only that thread clears it, so a waker that is suspended
+/// before its system call does not keep other wakers from making theirs.
 const PARKED: u32 = 2;
 
 /// Parks a thread until its [`Waker`] is woken. It allocates when it is first used.
 #[derive(Default)]
-pub(crate) struct Parker(Option<(Arc<State>, Waker)>);
+pub(crate) struct Parker(Option<Allocated>);
 
-struct State(Futex);
+struct Allocated {
+    state: Arc<State>,
+    /// The waker of `state`.
+    waker: Waker,
+}
+
+struct State {
+    flags: Futex,
+}
 
 impl Parker {
-    fn parts(&mut self) -> &(Arc<State>, Waker) {
+    fn allocated(&mut self) -> &Allocated {
         self.0.get_or_insert_with(|| {
-            let state = Arc::new(State(Futex::new(0)));
-            (state.clone(), state.into())
+            let state = Arc::new(State {
+                flags: Futex::new(EMPTY),
+            });
+            let waker = Waker::from(state.clone());
+            Allocated { state, waker }
         })
     }
 
     pub(crate) fn waker(&mut self) -> &Waker {
-        &self.parts().1
+        &self.allocated().waker
     }
 
     /// Blocks until the waker is woken or the timeout passes, and may return earlier. Returns
     /// `true` if the waker has been woken since the last call.
     pub(crate) fn park(&mut self, timeout: Option<Duration>) -> bool {
-        let futex = &self.parts().0.0;
-        if futex.fetch_or(PARKED, Relaxed) & NOTIFIED == 0 {
-            futex.wait(PARKED, timeout);
+        let flags = &self.allocated().state.flags;
+        if flags.fetch_or(PARKED, Relaxed) & NOTIFIED == 0 {
+            // A wake-up in between sets `NOTIFIED`, which makes this return at once.
+            flags.wait(PARKED, timeout);
         }
+
         // Acquire: this thread sees the change that it was woken for. Pairs with `wake_by_ref`.
-        futex.swap(0, Acquire) & NOTIFIED != 0
+        flags.swap(EMPTY, Acquire) & NOTIFIED != 0
     }
 }
 
@@ -49,8 +65,8 @@ impl Wake for State {
 
     fn wake_by_ref(self: &Arc<Self>) {
         // Release: the woken thread sees what this thread has changed. Pairs with `Parker::park`.
-        if self.0.fetch_or(NOTIFIED, Release) & PARKED != 0 {
-            self.0.wake_one();
+        if self.flags.fetch_or(NOTIFIED, Release) & PARKED != 0 {
+            self.flags.wake_one();
         }
     }
 }

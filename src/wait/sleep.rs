@@ -1,0 +1,30 @@
+//! How long a waiter may sleep.
+
+use std::time::Duration;
+
+use crate::time::Timestamp;
+
+/// When a waiter must check its condition again even if nothing wakes it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Sleep {
+    /// A time on the broker's clock, or [`Timestamp::MAX`] if there is none.
+    pub until: Timestamp,
+    /// Whether to check again after [`Sleep::RECHECK_INTERVAL`] of real time. This is set while a
+    /// publish is in progress that began too early to notice the waiter.
+    pub recheck: bool,
+}
+
+impl Sleep {
+    /// The longest sleep while [`recheck`](Self::recheck) is set.
+    pub const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
+
+    pub(crate) const UNTIL_WOKEN: Self = Self::until(Timestamp::MAX);
+
+    pub(crate) const fn until(until: Timestamp) -> Self {
+        Self {
+            until,
+            recheck: false,
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Spinning, yielding or parking between two checks of a condition.
+
+use crate::sync::{spin_loop, yield_now};
+
+/// How a thread waits when it has nothing to do.
+///
+/// The strategies are those of the LMAX Disruptor. They trade CPU time for latency.
+///
+/// With `Yield` and `Adaptive`, a member that reads one partition also spins for under a
+/// microsecond after a short batch of several records. A publisher that is still writing then gets
+/// ahead, so the two threads stop competing for the same cache lines.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::Broker;
+/// use ringlog::config::{BrokerConfig, WaitStrategy};
+///
+/// let broker = Broker::with_config(BrokerConfig::new().wait_strategy(WaitStrategy::Park));
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WaitStrategy {
+    /// Spins and never yields. This has the lowest latency and needs a core for each waiting
+    /// thread. Publishers never have to wake such a thread.
+    BusySpin,
+    /// Spins briefly, then yields to the scheduler between checks. The thread never parks, so
+    /// publishers never have to wake it.
+    Yield,
+    /// Spins and yields for some microseconds, then parks.
+    #[default]
+    Adaptive,
+    /// Parks at once. This uses the least CPU time, but each wake-up costs a system call.
+    Park,
+}
+
+impl WaitStrategy {
+    /// The number of pauses that are spin-loop hints. Together they take about as long as one
+    /// yield, which bounds the waste if the awaited thread needs this core.
+    const SPINS: u32 = 32;
+    /// The number of later pauses, which are yields, before `Adaptive` parks.
+    const YIELDS: u32 = 8;
+    /// The number of pauses after which a wait is no longer brief.
+    pub(super) const BRIEF_PAUSES: u32 = Self::SPINS + Self::YIELDS;
+
+    /// Returns `true` if a thread keeps checking for as long as it waits.
+    #[cfg(feature = "async")]
+    pub(crate) fn never_parks(self) -> bool {
+        !self.parks_after(u32::MAX)
+    }
+
+    /// Returns whichever of the two strategies notices a change sooner.
+    pub(crate) fn faster(self, other: Self) -> Self {
+        for strategy in [Self::BusySpin, Self::Yield, Self::Adaptive] {
+            if self == strategy || other == strategy {
+                return strategy;
+            }
+        }
+        Self::Park
+    }
+
+    /// Returns `true` if a thread should park after this many pauses.
+    pub(super) fn parks_after(self, pauses: u32) -> bool {
+        match self {
+            Self::BusySpin | Self::Yield => false,
+            Self::Adaptive => pauses >= Self::BRIEF_PAUSES,
+            Self::Park => true,
+        }
+    }
+
+    /// Waits between two checks, and returns `pauses` plus the spin-loop hints or yields executed.
+    ///
+    /// Each check takes a cache line away from the thread that is about to write it. While `Yield`
+    /// and `Adaptive` spin, they therefore lengthen the interval by a quarter of the hints so far.
+    pub(super) fn pause(self, pauses: u32) -> u32 {
+        let spins = if self == Self::BusySpin {
+            1
+        } else if pauses < Self::SPINS {
+            (1 + pauses / 4).min(Self::SPINS - pauses)
+        } else {
+            yield_now();
+            return pauses.saturating_add(1);
+        };
+
+        for _ in 0..spins {
+            spin_loop();
+        }
+        pauses.saturating_add(spins)
+    }
+
+    /// Pauses a consumer that is reading the cache lines that a publisher is writing, so that the
+    /// publisher gets ahead and the next batch is longer.
+    pub(crate) fn let_publisher_advance(self) {
+        if matches!(self, Self::Yield | Self::Adaptive) {
+            for _ in 0..Self::SPINS / 2 {
+                spin_loop();
+            }
+        }
+    }
+}
