@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::page::{Page, SlotLayout};
-use super::reader::Records;
+use super::records::Records;
 use crate::sync::unwind;
 use crate::time::Timestamp;
 
@@ -26,9 +26,11 @@ impl CopiedRecords {
 
         for offset in offsets {
             let (value, timestamp) = records.get(offset).expect("the record is borrowed");
+
             // Returning the clone from the closure would copy it to several more stack frames.
             unwind::contain(|| copies.insert(offset, value.clone(), timestamp));
         }
+
         Some(copies)
     }
 
@@ -53,9 +55,11 @@ impl CopiedRecords {
         value: T,
         timestamp: Option<Timestamp>,
     ) {
-        assert!(self.page.has_layout(&SlotLayout::of::<T>()) && self.offsets.contains(&offset));
+        assert!(self.page.has_layout(&SlotLayout::of::<T>()));
+        assert!(self.offsets.contains(&offset));
 
         self.page.set_timestamps(offset, 1, timestamp);
+
         // SAFETY: The page stores `T`, and `&mut self` gives this thread all of its slots. A value
         // that this replaces is dropped only after the slot is published.
         unsafe {
@@ -73,6 +77,7 @@ impl CopiedRecords {
         self.page.timestamps(offset).get(0)
     }
 
+    /// Returns `true` if the record at `offset` has been inserted.
     pub(crate) fn contains(&self, offset: u64) -> bool {
         self.page.count_readable(offset, 1) > 0
     }

@@ -1,40 +1,18 @@
-//! Gating sequences, and the claim limit that caches their minimum.
+//! Gating sequences, which keep producers from overwriting the records that a group still needs.
 //!
-//! A producer may claim offsets below every gating sequence plus its capacity. Scanning the
-//! sequences on each publish would be slow, so producers cache the result in a [`ClaimLimit`].
-//!
-//! # Invalidating the limit
-//!
-//! A join or a backward seek lowers the minimum, and no producer may cache the result of an older
-//! scan afterwards. The limit word therefore holds either a limit or a unique token:
-//!
-//! 1. A producer makes sure that the word holds a token, scans the sequences, and replaces that
-//!    token with the new limit by compare-and-swap.
-//! 2. A join or seek adds a gating sequence and then stores a new token.
-//!
-//! If the producer read the new token, its scan includes the new sequence. Otherwise its
-//! compare-and-swap fails or is overwritten. Tokens are never reused, so there is no ABA problem.
-//!
-//! # Permits
-//!
-//! A record that a group's filter rejects need not respect that group's own capacity. The result of
-//! a scan that leaves out such a sequence must not be cached, because other records would use it.
-//! The producer keeps it as a [`Permit`] instead, which is valid only while the tail and the limit
-//! word are what they were during the scan:
-//!
-//! 1. The tail has not moved, so the permit admits one record, which is the producer's own.
-//! 2. The word still holds the scan's token, so a join, a seek or a seal invalidates the permit
-//!    exactly when it would have invalidated a cached limit.
+//! A producer may claim offsets below every gating sequence plus its capacity. The [claim
+//! limit](super::limit) caches the lowest of those sums.
 
 use std::any::Any;
 use std::ops::Range;
-// These atomics hold only hints that order nothing, so loom does not model them.
-use std::sync::atomic::{AtomicU8, AtomicUsize};
+// This atomic holds only a hint that orders nothing, so loom does not model it.
+use std::sync::atomic::AtomicU8;
 use std::sync::{Arc, Weak};
 
+use super::config::UNLIMITED;
+use crate::sync::ArcCell;
 use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
-use crate::sync::{ArcCell, Slab, preemption_point};
 use crate::types::stats::PartitionStatus;
 
 /// An offset that limits producers, stored with two flag bits for its owner's use.
@@ -47,7 +25,7 @@ pub(crate) struct GatingSequence {
     pub(crate) role: GatingRole,
     /// The group that owns the sequence. The high watermark belongs to none.
     pub(crate) group: Option<Arc<str>>,
-    /// How far producers may get ahead of the offset, or [`UNLIMITED`](super::UNLIMITED).
+    /// How far producers may get ahead of the offset, or [`UNLIMITED`].
     pub(crate) capacity: u64,
     /// A [`PartitionStatus`] for error messages, which publishers read without a lock.
     status: AtomicU8,
@@ -80,8 +58,10 @@ impl GatingRole {
     }
 }
 
-/// How producers get past the records that a group has settled, but cannot commit until it skips an
-/// expired record before them. An idle group never skips that record.
+/// How producers learn which records a group has settled but not committed.
+///
+/// If such records follow one that expires, they all stop using capacity. The group commits them
+/// only when it skips the expired record, which an idle group never does.
 pub(crate) enum SettledRecords {
     /// The group lists them in order, so producers need no lock.
     ///
@@ -142,20 +122,18 @@ impl GatingSequence {
         offset: u64,
         capacity: u64,
     ) -> Arc<Self> {
-        let word = AtomicU64::new(offset << Self::FLAG_BITS);
-        let status = AtomicU8::new(PartitionStatus::NoMember as u8);
         Arc::new(Self {
-            word,
+            word: AtomicU64::new(offset << Self::FLAG_BITS),
             role,
             group,
             capacity,
-            status,
+            status: AtomicU8::new(PartitionStatus::NoMember as u8),
         })
     }
 
     /// Returns `true` if producers must wait for bytes rather than remove the record at the offset.
     pub(crate) fn retains_bytes(&self) -> bool {
-        self.capacity != super::UNLIMITED
+        self.capacity != UNLIMITED
             && (self.role.is_reader() || matches!(self.role, GatingRole::Target))
     }
 
@@ -174,11 +152,10 @@ impl GatingSequence {
         let SettledRecords::Listed(list) = self.settled()? else {
             return None;
         };
+
         list.read(|ranges| {
-            ranges
-                .iter()
-                .find(|range| range.contains(&offset))
-                .map(|r| r.end)
+            let range = ranges.iter().find(|range| range.contains(&offset))?;
+            Some(range.end)
         })
     }
 
@@ -189,10 +166,12 @@ impl GatingSequence {
     /// Returns the status that was last set, or `InFlight` if both flags are set. The cursor's fast
     /// path sets both flags while it has a batch in flight, and does not update the status.
     pub(crate) fn status(&self) -> PartitionStatus {
-        match self.word.load(Relaxed).trailing_ones() >= Self::FLAG_BITS {
-            true => PartitionStatus::InFlight,
-            false => PartitionStatus::from_index(self.status.load(Relaxed)),
+        let has_both_flags = self.word.load(Relaxed).trailing_ones() >= Self::FLAG_BITS;
+        if has_both_flags {
+            return PartitionStatus::InFlight;
         }
+
+        PartitionStatus::from_index(self.status.load(Relaxed))
     }
 
     /// Sets the offset and clears the flags.
@@ -223,143 +202,5 @@ impl GatingSequence {
         // pairs with `advance_to`. The caller's fence makes this write a release, which pairs with
         // `FastBatch::try_ack` and `set`.
         self.word.fetch_or(0, Acquire) >> Self::FLAG_BITS
-    }
-}
-
-/// A copy-on-write list that producers can scan without locking or allocating.
-pub(crate) struct SequenceList<S>(ArcCell<Slab<Arc<S>>>);
-
-impl<S> Default for SequenceList<S> {
-    fn default() -> Self {
-        // An empty slab allocates, so a scan must not have to create one.
-        Self(ArcCell::new(Slab::default()))
-    }
-}
-
-impl<S: Send + Sync + 'static> SequenceList<S> {
-    /// Adds a sequence and returns the key with which to remove it.
-    pub(crate) fn insert(&self, sequence: &Arc<S>) -> usize {
-        self.0.update(|list| list.insert(sequence.clone()))
-    }
-
-    pub(crate) fn remove(&self, key: usize) {
-        self.0.update(|list| (list.remove(key), ()));
-    }
-
-    pub(crate) fn for_each(&self, mut f: impl FnMut(&S)) {
-        self.0
-            .read(|list| list.iter().for_each(|sequence| f(sequence)));
-    }
-
-    /// Returns the lowest value that `f` gives for any sequence.
-    pub(crate) fn min<V: Ord>(&self, mut f: impl FnMut(&S) -> Option<V>) -> Option<V> {
-        self.0
-            .read(|list| list.iter().filter_map(|sequence| f(sequence)).min())
-    }
-
-    /// As [`min`](Self::min), but stops early and returns any value that is at most `floor`.
-    ///
-    /// The next scan starts at the sequence that gave that value. While many groups advance past
-    /// the floor one after another, all scans together therefore visit each of them about once.
-    pub(crate) fn min_or_floor(
-        &self,
-        floor: u64,
-        start: &ScanStart,
-        mut f: impl FnMut(&S) -> Option<u64>,
-    ) -> Option<u64> {
-        self.0.read(|list| {
-            let (first, mut min) = (start.0.load(Relaxed), None);
-            for (key, sequence) in list.iter_from(first) {
-                let Some(value) = f(sequence) else { continue };
-                if value <= floor {
-                    if key != first {
-                        start.0.store(key, Relaxed);
-                    }
-                    return Some(value);
-                }
-                min = Some(value.min(min.unwrap_or(value)));
-            }
-            min
-        })
-    }
-}
-
-/// The key at which a scan of a [`SequenceList`] starts. It affects only the speed of the scan.
-#[derive(Default)]
-pub(crate) struct ScanStart(AtomicUsize);
-
-/// The first offset that producers may not claim, or a token while that offset is unknown.
-pub(super) struct ClaimLimit {
-    word: AtomicU64,
-    next_token: AtomicU64,
-}
-
-/// The right to claim one offset, whatever the cached limit is; see the module's documentation.
-pub(crate) struct Permit {
-    pub(super) offset: u64,
-    pub(super) token: u64,
-}
-
-/// Tokens are negative when read as `i64`, so that they compare below every offset.
-const FIRST_TOKEN: u64 = 1 << 63;
-
-impl ClaimLimit {
-    pub(super) fn new() -> Self {
-        Self {
-            word: AtomicU64::new(FIRST_TOKEN),
-            next_token: AtomicU64::new(FIRST_TOKEN + 1),
-        }
-    }
-
-    /// Returns how many offsets from `tail` on may be claimed, or `None` if there are none.
-    #[inline(always)]
-    pub(super) fn available(&self, tail: u64) -> Option<u64> {
-        let limit = self.word.load(Relaxed);
-        (limit as i64 > tail as i64).then(|| limit - tail)
-    }
-
-    /// Does what [`available`](Self::available) does, but by the permit if there is one.
-    #[inline(always)]
-    pub(super) fn available_with(&self, tail: u64, permit: Option<&Permit>) -> Option<u64> {
-        let Some(permit) = permit else {
-            return self.available(tail);
-        };
-
-        // Relaxed: this load takes the place of the one in `available`, and is ordered as that is.
-        let is_valid = tail == permit.offset && self.word.load(Relaxed) == permit.token;
-        is_valid.then_some(1)
-    }
-
-    /// Returns the token that a scan must present to [`set`](Self::set), or `None` if another
-    /// thread has just changed the limit or raised it above `end`.
-    pub(super) fn begin_scan(&self, end: u64) -> Option<u64> {
-        // Acquire: the scan includes the sequence that was added before this token was stored.
-        // Pairs with `invalidate`.
-        let word = self.word.load(Acquire);
-        if word >= FIRST_TOKEN {
-            return Some(word);
-        }
-        if word > end {
-            return None;
-        }
-        let token = self.next_token.fetch_add(1, Relaxed);
-        // Acquire: as above, because the limit may have been invalidated and set to the same value.
-        self.word
-            .compare_exchange(word, token, Acquire, Relaxed)
-            .ok()
-            .map(|_| token)
-    }
-
-    /// Caches the result of a scan, unless the limit has changed since the scan began.
-    pub(super) fn set(&self, token: u64, limit: u64) {
-        preemption_point();
-        let _ = self.word.compare_exchange(token, limit, Relaxed, Relaxed);
-    }
-
-    pub(super) fn invalidate(&self) {
-        // Release: the caller's new gating sequence is visible to later scans. Pairs with
-        // `begin_scan`.
-        self.word
-            .swap(self.next_token.fetch_add(1, Relaxed), Release);
     }
 }

@@ -29,7 +29,10 @@ use crate::sync::atomic::{AtomicU64, AtomicUsize};
 use crate::sync::{CachePadded, prefetch, unwind};
 use crate::time::Timestamp;
 
+/// Set in the sequence word of a slot that contains a value.
 const OCCUPIED: u64 = 1;
+/// The difference between the sequence words of consecutive offsets.
+const SEQUENCE_STEP: u64 = 2;
 
 const CACHE_LINE: usize = 64;
 /// How many bytes ahead of its slot a producer prefetches.
@@ -73,6 +76,7 @@ impl SlotLayout {
             // SAFETY: Guaranteed by the caller.
             unsafe { (*slot.cast::<Slot<T>>().as_ptr()).value.assume_init_drop() }
         }
+
         Self {
             type_id: TypeId::of::<T>(),
             layout: Layout::new::<Slot<T>>(),
@@ -132,13 +136,17 @@ unsafe impl Send for Page {}
 unsafe impl Sync for Page {}
 
 impl Page {
-    /// Allocates a page of `len` slots. Returns `None` if there is not enough memory.
+    /// Allocates a page of `len` slots, which must be a power of two. Returns `None` if there is
+    /// not enough memory.
     pub(super) fn new(layout: SlotLayout, len: usize, timestamps: bool) -> Option<Self> {
+        debug_assert!(len.is_power_of_two(), "`index` relies on this");
+
         let timestamps = zeroed_words(if timestamps { len } else { 0 })?;
 
         let page_layout = layout.page_layout(len);
         // SAFETY: The size is not zero, because every slot contains a sequence word.
         let slots = NonNull::new(unsafe { alloc::alloc(page_layout) })?;
+
         for index in 0..len {
             // SAFETY: The slot is inside the allocation, and `repr(C)` puts its header first.
             unsafe {
@@ -164,7 +172,7 @@ impl Page {
         self.layout.type_id == layout.type_id
     }
 
-    /// The number of slots is a power of two.
+    /// Returns the index of the slot of `offset`.
     #[inline(always)]
     fn index(&self, offset: u64) -> usize {
         offset as usize & (self.len - 1)
@@ -193,41 +201,54 @@ impl Page {
     #[inline(always)]
     fn count(&self, offset: u64, max: u64, ignore: u64) -> u64 {
         let remaining = self.remaining(offset);
-        let (mut slot, stride) = (self.slot(offset), self.layout.size());
+        let mut slot = self.slot(offset);
+        let stride = self.layout.size();
         // A record often ends on the next cache line. A reader that is waiting for the record thus
         // fetches both lines at once.
         prefetch::for_read(slot.addr().get() + stride);
-        let (first, max) = (sequence_of(offset), max.min(remaining));
-        let (mut expected, end) = (first, sequence_of(offset + max));
+
+        // The loop counts in sequence words. `expected` is the word that `slot` must have.
+        let first = sequence_of(offset);
+        let max = max.min(remaining);
+        let end = sequence_of(offset + max);
+        let mut expected = first;
         let load = |slot: NonNull<u8>| {
             // SAFETY: This is the slot of `expected`, which is below `end`, so it is on this page.
             // `new` initialized its header.
             let header: &SlotHeader = unsafe { slot.cast().as_ref() };
+
             // Acquire: the values are written before they are read or dropped. Pairs with
             // `publish`.
             header.sequence.load(Acquire) | ignore
         };
+
         while expected < end {
             // This loop advances by a fixed stride, so the processor loads words in parallel.
             while load(slot) == expected {
-                expected += 2;
+                expected += SEQUENCE_STEP;
                 if expected == end {
                     return max;
                 }
+
                 // SAFETY: The slot of `expected` is on this page.
                 slot = unsafe { slot.add(stride) };
             }
+
             // The slot is unpublished or starts a batch. `later` is the number of the batch's other
-            // records. It is huge if the word is lower than expected or the flags differ.
+            // records. If the word is lower than expected, the subtraction wraps. If the flags
+            // differ, the rotation moves that bit to the top. In both cases `later` is huge.
             let later = load(slot).wrapping_sub(expected).rotate_right(1);
-            let count = (expected - first) / 2;
+            let count = (expected - first) / SEQUENCE_STEP;
             if later >= remaining - count {
                 return count;
             }
-            expected += 2 * (later + 1);
+
+            // Skip the batch without loading its other words.
+            expected += SEQUENCE_STEP * (later + 1);
             // SAFETY: The result is at most one past the end of the allocation.
             slot = unsafe { slot.add((later as usize + 1) * stride) };
         }
+
         max
     }
 
@@ -287,6 +308,8 @@ impl Page {
     /// `T` must be the page's payload type.
     #[inline(always)]
     pub(super) unsafe fn slots<T>(&self, offset: u64) -> SlotPtr<T> {
+        debug_assert_eq!(Layout::new::<Slot<T>>(), self.layout.layout);
+
         // SAFETY: The index is less than the number of slots, which are `Slot<T>`.
         SlotPtr(unsafe { self.slots.cast::<Slot<T>>().add(self.index(offset)) })
     }
@@ -312,12 +335,19 @@ impl Page {
     pub(super) unsafe fn drop_value(&self, offset: u64) {
         let header = self.header(offset);
         let sequence = header.sequence.load(Relaxed);
-        if let Some(drop_value) = self.layout.drop_value.filter(|_| sequence & OCCUPIED != 0) {
-            header.sequence.store(sequence & !OCCUPIED, Relaxed);
-            header.value_accesses.write();
-            // SAFETY: The slot was occupied, and the caller has exclusive access to its value.
-            unwind::contain(|| unsafe { drop_value(self.slot(offset)) });
+        let Some(drop_value) = self.layout.drop_value else {
+            return;
+        };
+        if sequence & OCCUPIED == 0 {
+            return;
         }
+
+        // Clear the flag first, because the destructor is user code and may use the ring.
+        header.sequence.store(sequence & !OCCUPIED, Relaxed);
+        header.value_accesses.write();
+
+        // SAFETY: The slot was occupied, and the caller has exclusive access to its value.
+        unwind::contain(|| unsafe { drop_value(self.slot(offset)) });
     }
 
     /// Drops every value on the page.
@@ -326,9 +356,13 @@ impl Page {
     ///
     /// The caller must have exclusive access to all values.
     pub(super) unsafe fn drop_values(&self) {
-        if self.layout.needs_drop() {
+        if !self.layout.needs_drop() {
+            return;
+        }
+
+        for index in 0..self.len as u64 {
             // SAFETY: Guaranteed by the caller.
-            (0..self.len as u64).for_each(|index| unsafe { self.drop_value(index) });
+            unsafe { self.drop_value(index) };
         }
     }
 }
@@ -337,6 +371,7 @@ impl Drop for Page {
     fn drop(&mut self) {
         // SAFETY: `&mut self` is exclusive access.
         unsafe { self.drop_values() };
+
         // SAFETY: `new` allocated the slots with this layout.
         unsafe { alloc::dealloc(self.slots.as_ptr(), self.layout.page_layout(self.len)) };
     }
@@ -393,9 +428,11 @@ impl<T> SlotPtr<T> {
     #[inline(always)]
     pub(super) unsafe fn replace(&self, value: T) -> Option<T> {
         self.header().value_accesses.write();
+
         let has_old = mem::needs_drop::<T>() && self.is_occupied();
         // SAFETY: The caller owns the slot, and an occupied slot contains a value.
         let old = has_old.then(|| unsafe { self.value().read() });
+
         // SAFETY: The caller owns the slot.
         unsafe { self.value().write(value) };
         old
@@ -412,12 +449,15 @@ impl<T> SlotPtr<T> {
         T: Default,
     {
         self.header().value_accesses.write();
+
         if !self.is_occupied() {
             // SAFETY: The caller owns the slot.
             unsafe { self.value().write(T::default()) };
+
             // This word matches no offset, but makes the page drop the value.
             self.header().sequence.store(OCCUPIED, Relaxed);
         }
+
         // SAFETY: The caller owns the slot, which is now occupied.
         unsafe { &mut *self.value() }
     }
@@ -440,6 +480,7 @@ impl<T> SlotPtr<T> {
     #[inline(always)]
     pub(super) unsafe fn get<'a>(&self) -> &'a T {
         self.header().value_accesses.read();
+
         // SAFETY: Guaranteed by the caller.
         unsafe { &*self.value() }
     }

@@ -22,15 +22,16 @@
 //! out ABA on the entry. It also means that the replaced page never gets its successor's base,
 //! which lets [`PageTable::find`] trust the base of a page without pinning it.
 
-use std::marker::PhantomData;
-use std::mem::ManuallyDrop;
-use std::ops::Deref;
+use std::ops::Range;
 use std::ptr::{self, NonNull};
 // This atomic orders nothing, so loom does not model it.
 use std::sync::atomic::AtomicUsize;
 
+use super::config::RingConfig;
 use super::page::{Page, SlotLayout, UNUSED, zeroed_words};
-use super::{RingConfig, weights};
+use super::pinned::PinnedPage;
+use super::spares::{SparePage, Spares};
+use super::weights;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::atomic::{AtomicPtr, AtomicU64};
 use crate::sync::{CachePadded, preemption_point, try_box};
@@ -63,7 +64,9 @@ pub(super) struct PageTable {
 /// The reason why a page could not be pinned.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Missing {
+    /// No producer has reached the page yet.
     NotInstalled,
+    /// A newer page has taken its place.
     Replaced,
 }
 
@@ -75,6 +78,8 @@ fn dimensions(layout: &SlotLayout, capacity: usize, single_producer: bool) -> (u
         MAX_PAGE_SLOTS
     };
     let max_slots = (MAX_PAGE_BYTES / layout.size()).clamp(1, max_slots);
+
+    // A power of two lets a mask find the slot of an offset.
     let slots = 1 << capacity.next_power_of_two().min(max_slots).ilog2();
 
     (slots, capacity.div_ceil(slots) + 1)
@@ -116,6 +121,7 @@ impl PageTable {
         let mut entries = Vec::new();
         entries.try_reserve_exact(len).ok()?;
         entries.resize_with(len, || AtomicPtr::new(ptr::null_mut()));
+
         let table = Self {
             entries: entries.into(),
             shift,
@@ -129,13 +135,16 @@ impl PageTable {
             failed_allocations: AtomicUsize::new(0),
         };
 
+        // The slots before the first offset are never claimed, but their page must become complete.
         let first_base = table.base_of(first_offset);
         if first_base < first_offset {
             table.install(first_base)?;
             let page = table
                 .find(first_base)
                 .expect("no other thread has the table");
-            (first_base..first_offset).for_each(|offset| page.publish_empty(offset));
+            for offset in first_base..first_offset {
+                page.publish_empty(offset);
+            }
         }
 
         if single_producer {
@@ -145,6 +154,7 @@ impl PageTable {
             }
             table.spares.put(table.allocate()?);
         }
+
         Some(table)
     }
 
@@ -166,14 +176,21 @@ impl PageTable {
         1 << self.shift
     }
 
+    /// Returns the first offset on the page of `offset`.
     #[inline(always)]
     pub(super) fn base_of(&self, offset: u64) -> u64 {
         offset & self.base_mask
     }
 
+    /// Returns the first offset on the page after that of `offset`.
+    pub(super) fn end_of(&self, offset: u64) -> u64 {
+        self.base_of(offset) + self.page_len()
+    }
+
     #[inline(always)]
     fn entry(&self, offset: u64) -> &AtomicPtr<Page> {
-        &self.entries[((offset >> self.shift) % self.entries.len() as u64) as usize]
+        let page_number = offset >> self.shift;
+        &self.entries[(page_number % self.entries.len() as u64) as usize]
     }
 
     #[inline(always)]
@@ -181,6 +198,7 @@ impl PageTable {
         // Acquire: the page is initialized and its earlier users have finished. Pairs with
         // `install`.
         let page = entry.load(Acquire);
+
         // SAFETY: Pages are freed only with the table.
         unsafe { page.as_ref() }
     }
@@ -199,14 +217,16 @@ impl PageTable {
         loop {
             let page = self.load(entry)?;
             preemption_point();
+
             // Acquire: if a producer has removed and unpinned the page, the check below sees that.
             // Pairs with `PinnedPage::drop`.
             page.pins.fetch_add(1, Acquire);
             let pinned = PinnedPage::from_pinned(page);
-            if self
-                .load(entry)
-                .is_some_and(|current| ptr::eq(current, page))
-            {
+
+            // The pin counts only if the page is still in its entry; see the module's
+            // documentation.
+            let current = self.load(entry);
+            if current.is_some_and(|current| ptr::eq(current, page)) {
                 return Some(pinned);
             }
         }
@@ -217,10 +237,29 @@ impl PageTable {
         let page = self
             .pin_entry(self.entry(offset))
             .ok_or(Missing::NotInstalled)?;
+
         match page.base.load(Relaxed) {
             base if base == self.base_of(offset) => Ok(page),
             base if base < offset => Err(Missing::NotInstalled),
             _ => Err(Missing::Replaced),
+        }
+    }
+
+    /// Calls `f` with each page of `offsets`, pinned, and the offsets on it. A page that has been
+    /// replaced is `None`. This stops at a page that is not installed yet.
+    pub(super) fn for_each_page(
+        &self,
+        mut offsets: Range<u64>,
+        mut f: impl FnMut(Option<&Page>, Range<u64>),
+    ) {
+        while !offsets.is_empty() {
+            let end = offsets.end.min(self.end_of(offsets.start));
+            match self.pin(offsets.start) {
+                Ok(page) => f(Some(&page), offsets.start..end),
+                Err(Missing::Replaced) => f(None, offsets.start..end),
+                Err(Missing::NotInstalled) => return,
+            }
+            offsets.start = end;
         }
     }
 
@@ -239,51 +278,78 @@ impl PageTable {
     #[cold]
     #[must_use]
     pub(super) fn install(&self, offset: u64) -> Option<()> {
-        let (entry, base) = (self.entry(offset), self.base_of(offset));
+        let entry = self.entry(offset);
+        let base = self.base_of(offset);
+
+        // The pin lasts until the end of this function, which rules out ABA on the entry.
         let old = self.pin_entry(entry);
-        if old
-            .as_ref()
-            .is_some_and(|old| old.base.load(Relaxed) >= base)
-        {
-            return Some(());
+        if let Some(old) = &old {
+            if old.base.load(Relaxed) >= base {
+                return Some(());
+            }
         }
         preemption_point();
-        if let Some((bytes, old)) = self.bytes().zip(old.as_ref()) {
-            // A sweep cannot find a page once it is replaced.
-            self.drop_spare_values();
-            (0..self.page_len()).for_each(|index| _ = weights::remove(old, index, bytes));
+
+        if let Some(old) = &old {
+            self.refund_page(old);
         }
-        let new = self.spares.take_if(|page| self.is_reusable(page));
-        if let Some(page) = new.as_ref().filter(|_| self.eager_drop) {
-            // A borrow may have delayed dropping these values, and they cannot be found by their
-            // offsets once the page is reused.
-            // SAFETY: This thread owns a reusable spare page (ring invariant 3).
-            unsafe { page.get().drop_values() };
-        }
-        let Some(new) = new.or_else(|| self.allocate()) else {
+
+        let Some(new) = self.reuse_spare().or_else(|| self.allocate()) else {
             self.failed_allocations.fetch_add(1, Relaxed);
             return None;
         };
-        new.get()
-            .weights
-            .iter()
-            .for_each(|word| word.store(0, Relaxed));
+        for word in &new.get().weights {
+            word.store(0, Relaxed);
+        }
         new.get().base.store(base, Relaxed);
         preemption_point();
-        let old = old
-            .as_ref()
-            .map_or(ptr::null_mut(), |old| old.page.as_ptr());
+
         // Release: the new page is ready before another thread finds it. Pairs with `load`.
-        match entry.compare_exchange(old, new.0.as_ptr(), Release, Relaxed) {
-            Ok(old) => NonNull::new(old)
-                .into_iter()
-                .for_each(|old| self.spares.put(SparePage(old))),
+        let expected = old.as_ref().map_or(ptr::null_mut(), PinnedPage::as_ptr);
+        match entry.compare_exchange(expected, new.as_ptr(), Release, Relaxed) {
+            Ok(replaced) => {
+                if let Some(replaced) = NonNull::new(replaced) {
+                    self.spares.put(SparePage::new(replaced));
+                }
+            }
             Err(_) => {
+                // Another producer was faster, so none of this page's slots will be claimed.
                 new.get().base.store(UNUSED, Relaxed);
                 self.spares.put(new);
             }
         }
+
         Some(())
+    }
+
+    /// On a ring with weights, refunds the records of a page that is about to be replaced, because
+    /// a sweep cannot find the page afterwards.
+    fn refund_page(&self, page: &Page) {
+        let Some(bytes) = self.bytes() else {
+            return;
+        };
+
+        // A sweep cannot find the pages that were replaced earlier either, so drop their values
+        // now.
+        self.drop_spare_values();
+
+        for index in 0..self.page_len() {
+            weights::remove(page, index, bytes);
+        }
+    }
+
+    /// Takes a spare page that is reusable, if there is one.
+    fn reuse_spare(&self) -> Option<SparePage> {
+        let page = self.spares.take_if(|page| self.is_reusable(page))?;
+
+        // A borrow may have delayed dropping these values, and they cannot be found by their
+        // offsets once the page is reused.
+        if self.eager_drop {
+            // SAFETY: This thread owns a reusable spare page (ring invariant 3).
+            unsafe { page.get().drop_values() };
+        }
+
+        Some(page)
     }
 
     fn allocate(&self) -> Option<SparePage> {
@@ -294,7 +360,7 @@ impl PageTable {
         }
 
         let page = try_box(|| page)?;
-        Some(SparePage(NonNull::from(Box::leak(page))))
+        Some(SparePage::new(NonNull::from(Box::leak(page))))
     }
 
     /// Returns `true` if no other thread can still access the values of a spare page.
@@ -303,186 +369,31 @@ impl PageTable {
         if page.pins.fetch_add(0, Acquire) != 0 {
             return false;
         }
+
+        // A producer that has claimed a slot holds no pin, so every claimed slot must be published.
         let base = page.base.load(Relaxed);
         self.single_producer || base == UNUSED || page.is_complete(base)
     }
 
     /// Drops the values on every spare page that is reusable.
     pub(super) fn drop_spare_values(&self) {
-        for cell in self.spares.cells() {
-            let Some(page) = cell.take() else { continue };
-            if self.is_reusable(page.get()) {
+        self.spares.for_each(|page| {
+            if self.is_reusable(page) {
                 // SAFETY: This thread owns a reusable spare page (ring invariant 3).
-                unsafe { page.get().drop_values() };
+                unsafe { page.drop_values() };
             }
-            self.spares.put(page);
-        }
+        });
     }
 }
 
 impl Drop for PageTable {
     fn drop(&mut self) {
-        let spares = self.spares.cells().map(|cell| &cell.page);
-        for page in self
-            .entries
-            .iter()
-            .chain(spares)
-            .map(|page| page.load(Relaxed))
-        {
+        for entry in &self.entries {
+            let page = entry.load(Relaxed);
             if !page.is_null() {
                 // SAFETY: `allocate` boxed the page. No producer is running, so each page is in
                 // exactly one entry or one spare cell.
                 drop(unsafe { Box::from_raw(page) });
-            }
-        }
-        let mut next = self.spares.next.load(Relaxed);
-        while !next.is_null() {
-            // SAFETY: `Spares::put` boxed the cell and linked it once.
-            next = unsafe { Box::from_raw(next) }.next.load(Relaxed);
-        }
-    }
-}
-
-/// A page that is not reused until this guard is dropped.
-///
-/// It stores a pointer, because a [`Reader`](super::Reader) keeps a guard beside the `Arc` that
-/// owns the page. A reference would have to stay valid throughout any call that takes the reader by
-/// value, even if that call drops the reader and so frees the page.
-pub(super) struct PinnedPage<'a> {
-    page: NonNull<Page>,
-    lifetime: PhantomData<&'a Page>,
-}
-
-// SAFETY: The guard gives the same access as `&Page`, and `Page` is `Sync`.
-unsafe impl Send for PinnedPage<'_> {}
-// SAFETY: As above.
-unsafe impl Sync for PinnedPage<'_> {}
-
-impl<'a> PinnedPage<'a> {
-    /// Takes over a pin that the caller has added to the page's count.
-    fn from_pinned(page: &'a Page) -> Self {
-        Self {
-            page: NonNull::from(page),
-            lifetime: PhantomData,
-        }
-    }
-
-    /// Pins a page that is in no table, and so is never reused.
-    pub(super) fn detached(page: &'a Page) -> Self {
-        // No thread reads this count. It only balances the decrement when the guard is dropped.
-        page.pins.fetch_add(1, Relaxed);
-        Self::from_pinned(page)
-    }
-
-    /// # Safety
-    ///
-    /// The guard must be dropped before the page.
-    pub(super) unsafe fn extend_lifetime(self) -> PinnedPage<'static> {
-        // The new guard takes over the pin.
-        let page = ManuallyDrop::new(self).page;
-        PinnedPage {
-            page,
-            lifetime: PhantomData,
-        }
-    }
-}
-
-impl Deref for PinnedPage<'_> {
-    type Target = Page;
-
-    #[inline(always)]
-    fn deref(&self) -> &Page {
-        // SAFETY: The page outlives the guard, by its lifetime or by the contract of
-        // `extend_lifetime`.
-        unsafe { self.page.as_ref() }
-    }
-}
-
-impl Drop for PinnedPage<'_> {
-    fn drop(&mut self) {
-        // Release: this thread has finished with the values, and may have removed the page from its
-        // entry. Pairs with `is_reusable` and `pin_entry`.
-        self.pins.fetch_sub(1, Release);
-    }
-}
-
-/// A page that is neither in the table nor in a spare cell. Its holder must put it in one of them.
-struct SparePage(NonNull<Page>);
-
-impl SparePage {
-    fn get(&self) -> &Page {
-        // SAFETY: Pages are freed only with the table.
-        unsafe { self.0.as_ref() }
-    }
-}
-
-/// A list of cells that each hold at most one spare page. The list only grows, and a thread takes a
-/// page by swapping it out of its cell, so there is no ABA problem.
-struct Spares {
-    page: AtomicPtr<Page>,
-    next: AtomicPtr<Spares>,
-}
-
-impl Spares {
-    fn new() -> Self {
-        Self {
-            page: AtomicPtr::new(ptr::null_mut()),
-            next: AtomicPtr::new(ptr::null_mut()),
-        }
-    }
-
-    fn cells(&self) -> impl Iterator<Item = &Self> {
-        std::iter::successors(Some(self), |cell| {
-            // Acquire: the cell is initialized. Pairs with `put`.
-            let next = cell.next.load(Acquire);
-            // SAFETY: Cells are freed only with the list.
-            unsafe { next.as_ref() }
-        })
-    }
-
-    fn take(&self) -> Option<SparePage> {
-        // Acquire: the page's previous holder has finished with it. Pairs with `try_put`.
-        NonNull::new(self.page.swap(ptr::null_mut(), Acquire)).map(SparePage)
-    }
-
-    fn try_put(&self, page: &SparePage) -> bool {
-        // Release: this thread has finished with the page. Pairs with `take`.
-        self.page
-            .compare_exchange(ptr::null_mut(), page.0.as_ptr(), Release, Relaxed)
-            .is_ok()
-    }
-
-    fn take_if(&self, accept: impl Fn(&Page) -> bool) -> Option<SparePage> {
-        self.cells().find_map(|cell| {
-            let page = cell.take()?;
-            if accept(page.get()) {
-                return Some(page);
-            }
-            if !cell.try_put(&page) {
-                self.put(page);
-            }
-            None
-        })
-    }
-
-    fn put(&self, page: SparePage) {
-        if self.cells().any(|cell| cell.try_put(&page)) {
-            return;
-        }
-        let cell = Self {
-            page: AtomicPtr::new(page.0.as_ptr()),
-            ..Self::new()
-        };
-        let cell = Box::into_raw(Box::new(cell));
-        loop {
-            let last = self.cells().last().unwrap_or(self);
-            // Release: the cell is initialized before it is linked. Pairs with `cells`.
-            if last
-                .next
-                .compare_exchange(ptr::null_mut(), cell, Release, Relaxed)
-                .is_ok()
-            {
-                return;
             }
         }
     }

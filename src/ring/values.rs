@@ -3,9 +3,11 @@
 //! Publishing a value may displace an old one from its slot. The old value is kept here until the
 //! publish is complete, because its destructor is user code (ring invariant 1).
 
-use std::ptr;
+use std::{mem, ptr};
 
+use super::page::Page;
 use crate::sync::unwind::drop_contained;
+use crate::time::Timestamp;
 
 /// A queue of values to publish.
 pub(crate) trait Values<T> {
@@ -20,6 +22,44 @@ pub(crate) trait Values<T> {
     fn store(&mut self, count: u64, store: impl FnMut(u64, T) -> Option<T>);
 }
 
+/// Moves `count` values into the slots from `first` on, and publishes them.
+///
+/// # Safety
+///
+/// The caller must have claimed those offsets, and `count` must not be zero. `page` must be their
+/// page, and `T` must be its payload type.
+#[inline(always)]
+pub(super) unsafe fn write<T>(
+    page: &Page,
+    first: u64,
+    count: u64,
+    values: &mut impl Values<T>,
+    timestamp: Option<Timestamp>,
+) {
+    debug_assert!(count > 0);
+    debug_assert!(count <= page.remaining(first), "the claim leaves the page");
+
+    page.set_timestamps(first, count, timestamp);
+    // SAFETY: The caller owns `count` slots of this page, and `Values::store` passes each index
+    // below `count` once. All later slots are therefore published before the first one.
+    unsafe {
+        let slots = page.slots::<T>(first);
+        page.prefetch_after::<T>(first);
+
+        values.store(count, |index, value| {
+            let slot = slots.add(index);
+            let old = slot.replace(value);
+            if index > 0 {
+                slot.publish(first + index);
+            }
+            old
+        });
+
+        // The first slot announces the whole claim.
+        slots.publish(first + count - 1);
+    }
+}
+
 /// One value. After a successful publish the option holds the displaced value, if any.
 impl<T> Values<T> for Option<T> {
     fn first(&mut self) -> &T {
@@ -27,7 +67,8 @@ impl<T> Values<T> for Option<T> {
     }
 
     #[inline(always)]
-    fn store(&mut self, _: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
+    fn store(&mut self, count: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
+        debug_assert_eq!(count, 1, "more slots were claimed than there are values");
         *self = store(0, self.take().expect("a value is published once"));
     }
 }
@@ -52,6 +93,7 @@ impl<'a, T> ValueBatch<'a, T> {
         let len = buffer.len();
         // SAFETY: Shortening a vector is always valid. This type now owns the elements.
         unsafe { buffer.set_len(0) };
+
         Self {
             buffer,
             displaced: 0,
@@ -64,14 +106,18 @@ impl<'a, T> ValueBatch<'a, T> {
     #[inline]
     pub(crate) fn peek(&mut self) -> Option<(&T, u64)> {
         self.drop_displaced();
+        if self.next >= self.len {
+            return None;
+        }
+
         // SAFETY: The elements from `next` to `len` are initialized.
-        let next = (self.next < self.len).then(|| unsafe { &*self.buffer.as_ptr().add(self.next) });
-        Some((next?, (self.len - self.next) as u64))
+        let next = unsafe { &*self.buffer.as_ptr().add(self.next) };
+        Some((next, (self.len - self.next) as u64))
     }
 
     #[inline]
     fn drop_displaced(&mut self) {
-        for index in 0..std::mem::take(&mut self.displaced) {
+        for index in 0..mem::take(&mut self.displaced) {
             // SAFETY: The element is a displaced value, which this type no longer counts.
             drop_contained(unsafe { self.buffer.as_ptr().add(index).read() });
         }
@@ -85,15 +131,20 @@ impl<T> Values<T> for ValueBatch<'_, T> {
 
     #[inline(always)]
     fn store(&mut self, count: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
-        let (elements, first, count) = (self.buffer.as_mut_ptr(), self.next, count as usize);
+        let elements = self.buffer.as_mut_ptr();
+        let first = self.next;
+        let count = count as usize;
         assert!(
             count <= self.len - first,
             "more slots were claimed than there are values"
         );
+
         self.next += count;
         for index in 0..count {
             // SAFETY: The element is initialized, and is now below `next`, so it is read once.
             if let Some(old) = store(index as u64, unsafe { elements.add(first + index).read() }) {
+                debug_assert!(self.displaced <= first + index);
+
                 // SAFETY: No more values are displaced than moved out, so this place is vacant.
                 unsafe { elements.add(self.displaced).write(old) };
                 self.displaced += 1;
@@ -106,7 +157,9 @@ impl<T> Drop for ValueBatch<'_, T> {
     #[inline]
     fn drop(&mut self) {
         self.drop_displaced();
-        let (elements, unpublished) = (self.buffer.as_mut_ptr(), self.len - self.next);
+
+        let elements = self.buffer.as_mut_ptr();
+        let unpublished = self.len - self.next;
         // SAFETY: This moves the initialized elements to the front, and returns them to the vector.
         unsafe {
             ptr::copy(elements.add(self.next), elements, unpublished);

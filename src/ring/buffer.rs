@@ -1,0 +1,392 @@
+//! The ring itself: its tail, claims by multiple producers, and the bounds of its records.
+//!
+//! The [parent module](super) has the invariants and the tail handshake.
+
+use super::config::{RingConfig, UNLIMITED};
+use super::limit::{ClaimLimit, Permit};
+use super::reclaim::{EagerDrop, Reclaimer};
+use super::table::{Missing, PageTable};
+use super::values::{Values, write};
+use super::weights;
+use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use crate::sync::atomic::{AtomicBool, AtomicU64};
+use crate::sync::{AsymmetricBarrier, CachePadded, preemption_point, yield_now};
+use crate::time::Timestamp;
+
+/// Set in the tail of a sealed multi-producer ring. It puts the tail above every claim limit.
+const SEALED: u64 = 1 << 62;
+
+/// Set in the tail while a single producer is publishing.
+pub(super) const BUSY: u64 = 1 << 63;
+
+/// The result of [`Ring::refresh_limit`].
+pub(crate) enum Capacity {
+    /// The caller should try to claim again, with the permit if there is one.
+    Available(Option<Permit>),
+    Full,
+    Sealed,
+}
+
+/// The records of one partition. A single producer and the readers use some fields directly.
+pub(crate) struct Ring {
+    /// The next offset to claim, with the `SEALED` and `BUSY` flags.
+    pub(super) tail: CachePadded<AtomicU64>,
+    pub(super) limit: CachePadded<ClaimLimit>,
+    pub(super) pages: PageTable,
+    capacity: u64,
+    pub(super) first_offset: u64,
+    pub(super) single_producer: Option<AsymmetricBarrier>,
+    /// Whether the single producer has been created.
+    pub(super) producer_taken: AtomicBool,
+    sealed: AtomicBool,
+    /// The offset below which retention has removed all records, overwritten or not.
+    retention_start: AtomicU64,
+    pub(super) eager_drop: Option<EagerDrop>,
+}
+
+impl Ring {
+    /// Returns `None` if there is not enough memory.
+    pub(crate) fn new(config: RingConfig) -> Option<Self> {
+        debug_assert!(config.eager_drop || !config.weights);
+
+        let pages = PageTable::new(&config)?;
+
+        // Without destructors or weights, there is nothing to gain from dropping records early.
+        let drops_eagerly = config.eager_drop && (config.layout.needs_drop() || config.weights);
+        let end = if config.first_offset == UNLIMITED {
+            0
+        } else {
+            config.first_offset
+        };
+
+        Some(Self {
+            tail: CachePadded::new(AtomicU64::new(end)),
+            limit: CachePadded::new(ClaimLimit::new()),
+            pages,
+            capacity: config.capacity as u64,
+            first_offset: config.first_offset,
+            single_producer: config.single_producer,
+            producer_taken: AtomicBool::new(false),
+            sealed: AtomicBool::new(false),
+            retention_start: AtomicU64::new(config.first_offset),
+            eager_drop: drops_eagerly.then(|| EagerDrop::new(config.first_offset)),
+        })
+    }
+
+    pub(crate) fn capacity(&self) -> u64 {
+        self.capacity
+    }
+
+    /// Returns a counter that changes whenever a push fails because it cannot allocate a page.
+    ///
+    /// A push reports this case as it does a full ring, so that the result that every publish
+    /// checks stays small. The caller compares the counter to tell them apart.
+    pub(crate) fn failed_allocations(&self) -> usize {
+        self.pages.failed_allocations()
+    }
+
+    /// Raises the end of a ring that stores no records to at least `end`, unless it is sealed.
+    #[allow(dead_code, reason = "only some backends have such rings")]
+    pub(crate) fn extend(&self, end: u64) {
+        debug_assert_eq!(self.first_offset, UNLIMITED);
+
+        // Relaxed: no slot is published. A sealed tail is greater than any offset.
+        self.tail.fetch_max(end.min(UNLIMITED - 1), Relaxed);
+    }
+
+    pub(crate) fn page_len(&self) -> u64 {
+        self.pages.page_len()
+    }
+
+    /// Returns the offset after the last claimed record.
+    #[inline]
+    pub(crate) fn end(&self) -> u64 {
+        // Acquire: the caller sees what was stored before a `synchronize` that precedes this claim,
+        // and the records of a single producer. Pairs with `synchronized_tail` and
+        // `SingleWriter::claim`.
+        self.tail.load(Acquire) & !(SEALED | BUSY)
+    }
+
+    /// Returns the oldest offset that is retained when the log ends at `end`.
+    #[inline]
+    pub(crate) fn start(&self, end: u64) -> u64 {
+        self.retention_start()
+            .clamp(end.saturating_sub(self.capacity), end)
+    }
+
+    /// Returns `false` if no claim has pushed `offset` out of the ring. Unlike [`end`](Self::end),
+    /// this does not load the tail, whose cache line each publish needs.
+    pub(crate) fn may_have_overwritten(&self, offset: u64) -> bool {
+        // Such a claim installs its page first (invariant 2).
+        !self.pages.has_older_page(offset + self.capacity)
+    }
+
+    #[inline]
+    pub(crate) fn retention_start(&self) -> u64 {
+        self.retention_start.load(Relaxed)
+    }
+
+    pub(crate) fn advance_retention_start(&self, offset: u64) {
+        self.retention_start.fetch_max(offset, Relaxed);
+    }
+
+    /// Claims up to `max` offsets on one page, publishes that many of `values`, and returns the
+    /// first offset. `max` must be from 1 to the number of values. A `permit` replaces the claim
+    /// limit.
+    ///
+    /// Returns `None` at the claim limit, or after a [failed allocation](Self::failed_allocations).
+    ///
+    /// # Panics
+    ///
+    /// Panics on a single-producer ring.
+    #[inline(always)]
+    pub(crate) fn push<T: 'static>(
+        &self,
+        values: &mut impl Values<T>,
+        max: u64,
+        timestamp: Option<Timestamp>,
+        permit: Option<&Permit>,
+    ) -> Option<u64> {
+        self.pages.layout().assert_type::<T>();
+        assert!(
+            self.single_producer.is_none(),
+            "the ring has a single producer"
+        );
+        debug_assert!(max > 0);
+        loop {
+            // Acquire: the page table and the claim limit are at least as recent as this tail.
+            // Pairs with the claim below, `synchronized_tail` and `seal`.
+            let tail = self.tail.load(Acquire);
+            let available = self.limit.available_with(tail, permit)?;
+
+            // Find the page before claiming, because installing one may allocate or run destructors
+            // (invariants 1 and 2).
+            let Some(page) = self.pages.find(tail) else {
+                self.pages.install(tail)?;
+                continue;
+            };
+
+            let count = if max == 1 {
+                1
+            } else {
+                max.min(available).min(page.remaining(tail))
+            };
+            preemption_point();
+
+            // Acquire: the caller sees sleepers that registered earlier. Pairs with
+            // `synchronized_tail`.
+            // Release: later producers see the page that this one found. Pairs with the load above.
+            let claimed = self
+                .tail
+                .compare_exchange_weak(tail, tail + count, AcqRel, Relaxed);
+            if claimed.is_ok() {
+                preemption_point();
+                // SAFETY: The type was checked above. The claim gives this thread `count` slots of
+                // the page (invariants 1 and 2).
+                unsafe { write(page, tail, count, values, timestamp) };
+                return Some(tail);
+            }
+        }
+    }
+
+    /// Recomputes the claim limit after a push has reached it. `scan` receives the end of the log
+    /// and returns the limit that the gating sequences allow.
+    pub(crate) fn refresh_limit(&self, scan: impl FnOnce(u64) -> u64) -> Capacity {
+        self.scan_limit(scan, |permit, limit| {
+            self.limit.set(permit.token, limit);
+            None
+        })
+    }
+
+    /// Does what [`refresh_limit`](Self::refresh_limit) does for a scan whose result holds only for
+    /// the caller's record. It returns a permit instead of raising the limit.
+    pub(crate) fn request_permit(&self, scan: impl FnOnce(u64) -> u64) -> Capacity {
+        self.scan_limit(scan, |permit, _| Some(permit))
+    }
+
+    /// Runs `scan`, and passes its result to `grant` if that allows a claim.
+    fn scan_limit(
+        &self,
+        scan: impl FnOnce(u64) -> u64,
+        grant: impl FnOnce(Permit, u64) -> Option<Permit>,
+    ) -> Capacity {
+        let end = self.end();
+        let Some(token) = self.limit.begin_scan(end) else {
+            return Capacity::Available(None);
+        };
+
+        // This check must follow `begin_scan`, which acquires the flag from the token that `seal`
+        // stores.
+        if self.sealed.load(Relaxed) {
+            return Capacity::Sealed;
+        }
+
+        let limit = scan(end);
+        if limit <= end {
+            return Capacity::Full;
+        }
+
+        Capacity::Available(grant(Permit { offset: end, token }, limit))
+    }
+
+    /// Makes producers scan the gating sequences again, and returns the end of the log.
+    ///
+    /// One claim that starts at the returned offset may still use the old limit. That claim stays
+    /// on one page, so it replaces no page that holds a retained record (invariant 2).
+    pub(crate) fn invalidate_limit(&self) -> u64 {
+        self.limit.invalidate();
+        self.synchronized_tail() & !(SEALED | BUSY)
+    }
+
+    /// Performs the tail handshake. Returns `true` if a producer may have claimed `offset`.
+    pub(crate) fn synchronize(&self, offset: u64) -> bool {
+        // `BUSY` stays set, so a publish in progress counts as a claim of any offset.
+        self.synchronized_tail() & !SEALED > offset
+    }
+
+    /// Performs the tail handshake, and returns the tail with its flags.
+    fn synchronized_tail(&self) -> u64 {
+        match self.single_producer {
+            // Release: later claims see what the caller has stored. Pairs with `push` and `end`.
+            None => self.tail.fetch_or(0, Release),
+            Some(barrier) => {
+                // Pairs with the light barriers in `SingleWriter`, and with the second fence in
+                // `Log::reclaim_committed`.
+                barrier.heavy();
+                self.tail.load(Relaxed)
+            }
+        }
+    }
+
+    /// Returns `true` if a call to [`seal`](Self::seal) has begun. This orders nothing.
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.sealed.load(Relaxed)
+    }
+
+    /// Makes all later claims fail, and returns the final end of the log. Claims that have already
+    /// succeeded are still published.
+    pub(crate) fn seal(&self) -> u64 {
+        // A scan that reads the new token also sees this flag, and then sets no new limit.
+        self.sealed.store(true, Relaxed);
+        self.limit.invalidate();
+
+        if self.single_producer.is_none() {
+            // Release: a producer that sees the flag also sees the token. Pairs with `push`.
+            return self.tail.fetch_or(SEALED, Release) & !SEALED;
+        }
+
+        // Wait for a publish that may have read the old limit. It runs no user code.
+        let mut tail = self.synchronized_tail();
+        while tail & BUSY != 0 {
+            yield_now();
+            tail = self.tail.load(Relaxed);
+        }
+        tail
+    }
+
+    /// Returns the first offset from `offset` on whose timestamp is not before `time`, and that
+    /// timestamp. The search also stops, without a timestamp, at an unpublished slot.
+    pub(crate) fn find_time(&self, mut offset: u64, time: Timestamp) -> (u64, Option<Timestamp>) {
+        loop {
+            let page = match self.pages.pin(offset) {
+                Ok(page) => page,
+                Err(Missing::NotInstalled) => return (offset, None),
+                Err(Missing::Replaced) => {
+                    offset = self.pages.end_of(offset);
+                    continue;
+                }
+            };
+
+            for _ in 0..page.remaining(offset) {
+                if page.count_published(offset, 1) == 0 {
+                    return (offset, None);
+                }
+
+                match page.timestamps(offset).get(0) {
+                    Some(timestamp) if timestamp < time => offset += 1,
+                    timestamp => return (offset, timestamp),
+                }
+            }
+        }
+    }
+
+    /// On an eager-drop ring, drops the published records below the retention start that no reader
+    /// is borrowing. This runs their destructors. Any number of threads may call it at once.
+    ///
+    /// Returns `true` if it has refunded the weight of a record.
+    pub(crate) fn drop_removed_records(&self) -> bool {
+        match self.reclaimer() {
+            Some(reclaimer) => reclaimer.drop_removed(),
+            None => false,
+        }
+    }
+
+    /// Returns `None` unless this is an eager-drop ring.
+    pub(super) fn reclaimer(&self) -> Option<Reclaimer<'_>> {
+        let eager_drop = self.eager_drop.as_ref()?;
+        Some(Reclaimer::new(
+            eager_drop,
+            &self.pages,
+            &self.retention_start,
+        ))
+    }
+}
+
+/// The [weights] of a ring that has a byte limit.
+impl Ring {
+    /// Returns the weight of the retained records and the reservations.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.pages.bytes().map_or(0, |bytes| bytes.load(Relaxed))
+    }
+
+    /// Reserves `weight`, unless that would raise [`bytes`](Self::bytes) above `max`. The caller
+    /// must pass the weight to [`set_weight`](Self::set_weight) or [`refund`](Self::refund).
+    pub(crate) fn reserve(&self, weight: u64, max: u64) -> bool {
+        preemption_point();
+        let Some(bytes) = self.pages.bytes() else {
+            return false;
+        };
+
+        let add = |bytes: u64| bytes.checked_add(weight).filter(|&sum| sum <= max);
+        bytes.fetch_update(Relaxed, Relaxed, add).is_ok()
+    }
+
+    /// Gives up a reservation.
+    pub(crate) fn refund(&self, weight: u64) {
+        if let Some(bytes) = self.pages.bytes() {
+            bytes.fetch_sub(weight, Relaxed);
+        }
+    }
+
+    /// Transfers a reservation to the record that the caller has just published. This drops the
+    /// record if it has already been removed.
+    pub(crate) fn set_weight(&self, offset: u64, weight: u64) {
+        let is_retained = match self.pages.pin(offset) {
+            Ok(page) => weights::set(&page, offset, weight),
+            // The page has been replaced, which removes all of its records.
+            Err(_) => false,
+        };
+        if !is_retained {
+            self.refund(weight);
+        }
+
+        if let Some(reclaimer) = self.reclaimer() {
+            reclaimer.drop_skipped(offset..offset + 1, None);
+        }
+    }
+
+    /// Returns the weight of the retained records from `offset` on.
+    pub(crate) fn weight_from(&self, offset: u64) -> u64 {
+        let end = self.end();
+        let start = offset.max(self.start(end));
+
+        let mut sum = 0;
+        self.pages.for_each_page(start..end, |page, offsets| {
+            let Some(page) = page else { return };
+            for offset in offsets {
+                sum += weights::get(page, offset);
+            }
+        });
+        sum
+    }
+}

@@ -1,0 +1,151 @@
+//! The pages that are not in the [page table](super::table).
+//!
+//! They are kept in a list of cells that each hold at most one page. The list only grows, and a
+//! thread takes a page by swapping it out of its cell, so there is no ABA problem.
+
+use std::iter;
+use std::ptr::{self, NonNull};
+
+use super::page::Page;
+use crate::sync::atomic::AtomicPtr;
+use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+
+/// A page that is neither in the table nor in a spare cell. Its holder must put it in one of them.
+pub(super) struct SparePage(NonNull<Page>);
+
+impl SparePage {
+    /// Takes over a boxed page that the caller has allocated, or has removed from the table.
+    pub(super) fn new(page: NonNull<Page>) -> Self {
+        Self(page)
+    }
+
+    pub(super) fn as_ptr(&self) -> *mut Page {
+        self.0.as_ptr()
+    }
+
+    pub(super) fn get(&self) -> &Page {
+        // SAFETY: Pages are freed only with the table.
+        unsafe { self.0.as_ref() }
+    }
+}
+
+/// The spare pages of a table. Dropping this frees them.
+pub(super) struct Spares {
+    first: Cell,
+}
+
+impl Spares {
+    pub(super) fn new() -> Self {
+        Self {
+            first: Cell::new(ptr::null_mut()),
+        }
+    }
+
+    fn cells(&self) -> impl Iterator<Item = &Cell> {
+        iter::successors(Some(&self.first), |cell| {
+            // Acquire: the cell is initialized. Pairs with `put`.
+            let next = cell.next.load(Acquire);
+
+            // SAFETY: Cells are freed only with the list.
+            unsafe { next.as_ref() }
+        })
+    }
+
+    /// Takes the first page that `accept` returns `true` for. This thread owns the page during that
+    /// call.
+    pub(super) fn take_if(&self, accept: impl Fn(&Page) -> bool) -> Option<SparePage> {
+        for cell in self.cells() {
+            let Some(page) = cell.take() else { continue };
+            if accept(page.get()) {
+                return Some(page);
+            }
+
+            // Another thread may have filled the cell in the meantime.
+            if !cell.try_put(&page) {
+                self.put(page);
+            }
+        }
+        None
+    }
+
+    /// Calls `f` with each page that no other thread has taken. This thread owns the page during
+    /// that call.
+    pub(super) fn for_each(&self, f: impl Fn(&Page)) {
+        for cell in self.cells() {
+            let Some(page) = cell.take() else { continue };
+            f(page.get());
+            self.put(page);
+        }
+    }
+
+    /// Puts a page in an empty cell. This allocates if there is none.
+    pub(super) fn put(&self, page: SparePage) {
+        for cell in self.cells() {
+            if cell.try_put(&page) {
+                return;
+            }
+        }
+
+        let cell = Box::into_raw(Box::new(Cell::new(page.as_ptr())));
+        loop {
+            let last = self.cells().last().unwrap_or(&self.first);
+
+            // Release: the cell is initialized before it is linked. Pairs with `cells`.
+            let linked = last
+                .next
+                .compare_exchange(ptr::null_mut(), cell, Release, Relaxed);
+            if linked.is_ok() {
+                return;
+            }
+        }
+    }
+}
+
+impl Drop for Spares {
+    fn drop(&mut self) {
+        for cell in self.cells() {
+            let page = cell.page.load(Relaxed);
+            if !page.is_null() {
+                // SAFETY: The table boxed the page. No producer is running, so each page is in
+                // exactly one entry or one spare cell.
+                drop(unsafe { Box::from_raw(page) });
+            }
+        }
+
+        let mut next = self.first.next.load(Relaxed);
+        while !next.is_null() {
+            // SAFETY: `put` boxed the cell and linked it once.
+            let cell = unsafe { Box::from_raw(next) };
+            next = cell.next.load(Relaxed);
+        }
+    }
+}
+
+struct Cell {
+    /// A spare page, or null.
+    page: AtomicPtr<Page>,
+    /// The next cell, or null at the end of the list.
+    next: AtomicPtr<Cell>,
+}
+
+impl Cell {
+    fn new(page: *mut Page) -> Self {
+        Self {
+            page: AtomicPtr::new(page),
+            next: AtomicPtr::new(ptr::null_mut()),
+        }
+    }
+
+    fn take(&self) -> Option<SparePage> {
+        // Acquire: the page's previous holder has finished with it. Pairs with `try_put`.
+        NonNull::new(self.page.swap(ptr::null_mut(), Acquire)).map(SparePage)
+    }
+
+    /// Returns `false` if the cell is occupied. Otherwise the caller must no longer use `page`.
+    fn try_put(&self, page: &SparePage) -> bool {
+        // Release: this thread has finished with the page. Pairs with `take`.
+        self.page
+            .compare_exchange(ptr::null_mut(), page.as_ptr(), Release, Relaxed)
+            .is_ok()
+    }
+}
