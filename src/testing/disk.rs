@@ -25,7 +25,8 @@ const SECTOR_LEN: usize = 512;
 /// use ringlog::testing::SimulatedDisk;
 /// use ringlog::{Broker, TopicConfig};
 ///
-/// let (disk, config) = (SimulatedDisk::new(7), TopicConfig::<u64>::new().durable());
+/// let disk = SimulatedDisk::new(7);
+/// let config = TopicConfig::<u64>::new().durable();
 /// let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new())?;
 /// let payments = broker.create_topic("payments", config.clone())?;
 /// payments.confirm(payments.publish(250)?)?;
@@ -70,7 +71,9 @@ struct State {
 }
 
 enum Operation {
+    /// Writes the bytes at an offset.
     Write(usize, Vec<u8>),
+    /// Sets the length of the file.
     Resize(usize),
 }
 
@@ -102,6 +105,7 @@ impl SimulatedDisk {
     #[must_use]
     pub fn restart(&self) -> Self {
         self.cut_power();
+
         let state = self.state();
         let mut rng = fastrand::Rng::with_seed(state.seed);
         let contents = state.surviving_contents(&mut rng);
@@ -160,9 +164,8 @@ impl SimulatedDisk {
 
     /// Blocks until a sync is paused by [`pause_syncs`](Self::pause_syncs) or the power fails.
     pub fn wait_for_paused_sync(&self) {
-        drop(self.wait_until(self.state(), |state| {
-            state.pauses_syncs && state.paused_syncs > 0
-        }));
+        let is_paused = |state: &State| state.pauses_syncs && state.paused_syncs > 0;
+        drop(self.wait_until(self.state(), is_paused));
     }
 
     /// Makes later syncs report success without making anything permanent.
@@ -187,17 +190,22 @@ impl SimulatedDisk {
 
     pub(crate) fn open(&self, cache_bytes: usize) -> Result<RedbStore, StorageError> {
         let mut state = self.state();
-        if mem::replace(&mut state.is_open, true) {
+        if state.is_open {
             return Err(StorageError::new(
                 StorageErrorKind::Locked,
                 "the simulated disk is open",
             ));
         }
+        state.is_open = true;
+
         if !state.is_created {
             // A directory also discards a data file whose creation was interrupted.
-            (state.current, state.synced, state.unsynced) = Default::default();
+            state.current.clear();
+            state.synced.clear();
+            state.unsynced.clear();
         }
         drop(state);
+
         let store = RedbStore::with_backend(Backend { disk: self.clone() }, cache_bytes)?;
         self.state().is_created = true;
         Ok(store)
@@ -246,6 +254,7 @@ impl SimulatedDisk {
         if let Some(kind) = state.write_error {
             return Err(io::Error::from(kind).into());
         }
+
         operation.apply(&mut state.current);
         state.unsynced.push(operation);
         Ok(())
@@ -277,8 +286,11 @@ impl State {
                         }
                     }
                 }
-                Operation::Resize(_) if rng.f64() < probability => operation.apply(&mut contents),
-                Operation::Resize(_) => {}
+                Operation::Resize(_) => {
+                    if rng.f64() < probability {
+                        operation.apply(&mut contents);
+                    }
+                }
             }
         }
 
@@ -349,6 +361,7 @@ impl StorageBackend for Backend {
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.disk.state();
         state.check_power()?;
+
         let data = state
             .current
             .get(offset as usize..offset as usize + out.len());
@@ -373,9 +386,11 @@ impl StorageBackend for Backend {
             state = self.disk.wait_until(state, |state| !state.pauses_syncs);
             state.paused_syncs -= 1;
         }
+
         self.disk.count_operation(&mut state)?;
         state.check_sync()?;
         state.syncs += 1;
+
         if !state.ignores_syncs {
             for operation in mem::take(&mut state.unsynced) {
                 operation.apply(&mut state.synced);

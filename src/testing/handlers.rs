@@ -4,8 +4,10 @@ use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::message::Message;
-use crate::{Failure, Position, Record};
+use crate::driver::record::Record;
+use crate::types::Position;
+use crate::types::failure::Failure;
+use crate::types::message::Message;
 
 /// Creates handlers that acknowledge every record and keep a clone of its payload.
 ///
@@ -55,11 +57,12 @@ impl<T> RecordingHandler<T> {
     /// the handler has received it, which can be before the group has committed it.
     #[must_use = "the result is false if the wait timed out"]
     pub fn wait_for(&self, count: usize, timeout: Duration) -> bool {
-        let result = self
-            .shared
-            .record_added
-            .wait_timeout_while(self.lock(), timeout, |records| records.len() < count);
-        result.unwrap_or_else(PoisonError::into_inner).0.len() >= count
+        let record_added = &self.shared.record_added;
+        let waited =
+            record_added.wait_timeout_while(self.lock(), timeout, |records| records.len() < count);
+
+        let (records, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        records.len() >= count
     }
 
     /// Returns the positions of the records, in the order in which they were received.
@@ -243,6 +246,7 @@ impl<T: Clone> FlakyHandler<T> {
 
     fn handle(&self, position: Position, attempt: u32, payload: &T) -> Result<(), Failure> {
         self.attempted.push(position, payload.clone());
+
         let Position { partition, offset } = position;
         if (self.is_poison)(payload) {
             return Err(format!(
@@ -256,6 +260,7 @@ impl<T: Clone> FlakyHandler<T> {
             )
             .into());
         }
+
         self.succeeded.push(position, payload.clone());
         Ok(())
     }
@@ -333,9 +338,11 @@ impl<T: Clone> BlockingHandler<T> {
     where
         T: Send + Sync + 'static,
     {
-        let (mut record_start, is_released) = (self.started.handler(), self.is_released.clone());
+        let mut record_start = self.started.handler();
+        let is_released = self.is_released.clone();
         move |record| {
             record_start(record)?;
+
             let (is_released, changed) = &*is_released;
             let guard = is_released.lock().unwrap_or_else(PoisonError::into_inner);
             drop(changed.wait_while(guard, |is_released| !*is_released));

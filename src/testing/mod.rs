@@ -11,6 +11,7 @@
 #[cfg(all(feature = "durable", not(ringlog_loom)))]
 mod disk;
 mod handlers;
+mod scheduler;
 mod simulator;
 
 #[cfg(all(feature = "durable", not(ringlog_loom)))]

@@ -1,20 +1,12 @@
-//! A deterministic executor and clock.
+//! A broker that runs deterministically on one thread.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::SeqCst;
-use std::task::{Wake, Waker};
+use std::fmt;
 use std::time::Duration;
-use std::{fmt, io, mem};
 
+use super::scheduler::Scheduler;
 use crate::broker::Broker;
 use crate::broker::config::BrokerConfig;
-use crate::executor::{Executor, Step, Task};
-use crate::sync::Mutex;
-use crate::time::{Clock, ManualClock, Timestamp};
-use crate::types::message::SequentialIds;
-
-const MAX_STEPS: u32 = 250_000;
+use crate::time::{Clock, Timestamp};
 
 /// Runs a broker's handlers and its timer on the calling thread, in an order that depends only on
 /// a seed.
@@ -122,10 +114,9 @@ impl Simulator {
     pub fn advance(&self, duration: Duration) {
         let target = self.now().saturating_add(duration);
         self.run_until_idle();
+
         while self.now() < target {
-            self.scheduler
-                .clock
-                .advance_to(self.scheduler.next_deadline().min(target));
+            self.scheduler.advance_toward(target);
             self.run_until_idle();
         }
     }
@@ -133,11 +124,7 @@ impl Simulator {
 
 impl Drop for Simulator {
     fn drop(&mut self) {
-        let mut state = self.scheduler.state.lock();
-        state.stopped = true;
-        let tasks = mem::take(&mut state.tasks);
-        drop(state);
-        drop(tasks);
+        self.scheduler.stop();
     }
 }
 
@@ -146,143 +133,5 @@ impl fmt::Debug for Simulator {
         f.debug_struct("Simulator")
             .field("now", &self.now())
             .finish_non_exhaustive()
-    }
-}
-
-#[derive(Clone)]
-struct Scheduler {
-    clock: ManualClock,
-    state: Arc<Mutex<State>>,
-}
-
-struct State {
-    /// The tasks that are not running. A handler that blocks runs other tasks inside its call.
-    tasks: Vec<Scheduled>,
-    rng: fastrand::Rng,
-    stopped: bool,
-}
-
-struct Scheduled {
-    task: Task,
-    woken: Arc<Woken>,
-    /// The time at which the task must be polled even if it has not been woken.
-    due: Timestamp,
-}
-
-#[derive(Default)]
-struct Woken(AtomicBool);
-
-impl Wake for Woken {
-    fn wake(self: Arc<Self>) {
-        self.0.store(true, SeqCst);
-    }
-}
-
-impl Scheduler {
-    /// Creates a scheduler, and makes it the clock and the executor of `config`.
-    fn install(seed: u64, config: &mut BrokerConfig) -> Self {
-        let state = State {
-            tasks: Vec::new(),
-            rng: fastrand::Rng::with_seed(seed),
-            stopped: false,
-        };
-        let scheduler = Self {
-            clock: ManualClock::new(),
-            state: Arc::new(Mutex::new(state)),
-        };
-        config
-            .ids
-            .get_or_insert_with(|| Arc::new(SequentialIds::new()));
-        config.clock = Arc::new(scheduler.clone());
-        config.executor = Arc::new(scheduler.clone());
-        config.system_executor = config.executor.clone();
-        config.seed = Some(seed);
-        scheduler
-    }
-
-    fn step(&self) -> bool {
-        let now = self.now();
-        let mut state = self.state.lock();
-        let is_ready =
-            |s: &Scheduled| s.woken.0.load(SeqCst) || (s.due <= now && s.due < Timestamp::MAX);
-        let ready: Vec<_> = (0..state.tasks.len())
-            .filter(|&i| is_ready(&state.tasks[i]))
-            .collect();
-        let Some(index) = state.rng.choice(ready) else {
-            return false;
-        };
-        let mut scheduled = state.tasks.remove(index);
-        drop(state);
-
-        scheduled.woken.0.store(false, SeqCst);
-        scheduled.due = match scheduled
-            .task
-            .poll(Some(&Waker::from(scheduled.woken.clone())))
-        {
-            Step::Done => return true,
-            Step::Idle(sleep) if !sleep.recheck => sleep.until,
-            Step::Idle(_) | Step::Progress => Timestamp::ZERO,
-        };
-        self.state.lock().tasks.push(scheduled);
-        true
-    }
-
-    /// Steps, and counts the step against the limit of one call.
-    fn counted_step(&self, steps: &mut u32) -> bool {
-        *steps += 1;
-        assert!(
-            *steps <= MAX_STEPS,
-            "the simulation is livelocked: its tasks never become idle"
-        );
-        self.step()
-    }
-
-    fn next_deadline(&self) -> Timestamp {
-        self.state
-            .lock()
-            .tasks
-            .iter()
-            .map(|task| task.due)
-            .min()
-            .unwrap_or(Timestamp::MAX)
-    }
-}
-
-impl Executor for Scheduler {
-    fn spawn(&self, task: Task) -> io::Result<()> {
-        let mut state = self.state.lock();
-        if state.stopped {
-            drop(state);
-            return Err(io::Error::other("the simulator has been dropped"));
-        }
-        state.tasks.push(Scheduled {
-            task,
-            woken: Arc::default(),
-            due: Timestamp::ZERO,
-        });
-        Ok(())
-    }
-}
-
-impl Clock for Scheduler {
-    fn now(&self) -> Timestamp {
-        self.clock.now()
-    }
-
-    fn simulate_wait(&self, deadline: Timestamp, steps: &mut u32) -> bool {
-        if !self.counted_step(steps) {
-            // A periodic timer, such as that of a lease, must not keep an endless wait alive.
-            if deadline < Timestamp::MAX {
-                *steps = 0;
-            }
-
-            let next = self.next_deadline().min(deadline);
-            assert!(
-                next < Timestamp::MAX,
-                "the simulation is deadlocked: all tasks are idle"
-            );
-            self.clock.advance_to(next);
-        }
-        true
     }
 }
