@@ -233,6 +233,8 @@ pub(crate) fn xxh3_partition(key: &[u8], partitions: u32) -> u32 {
     } else {
         hash_any_length(key)
     };
+
+    // This scales the hash to the number of partitions without a division.
     ((u128::from(hash) * u128::from(partitions)) >> 64) as u32
 }
 
@@ -245,11 +247,11 @@ fn java_partition(key: &[u8], partitions: u32) -> u32 {
 }
 
 fn java_hash_code(key: &[u8]) -> i32 {
-    String::from_utf8_lossy(key)
-        .encode_utf16()
-        .fold(0, |hash, unit| {
-            hash.wrapping_mul(31).wrapping_add(unit.into())
-        })
+    let mut hash = 0_i32;
+    for unit in String::from_utf8_lossy(key).encode_utf16() {
+        hash = hash.wrapping_mul(31).wrapping_add(unit.into());
+    }
+    hash
 }
 
 /// A partitioner that ignores keys and uses each partition in turn, starting with partition 0.

@@ -39,6 +39,7 @@ pub struct DeadLetter<T: ?Sized> {
 /// A dead letter whose payload type is known only at run time.
 pub(crate) type AnyDeadLetter = DeadLetter<dyn Any + Send + Sync>;
 
+/// The part of a dead letter that does not depend on the payload type.
 #[derive(Clone)]
 pub(crate) struct Details {
     pub(crate) topic: Arc<str>,
@@ -101,15 +102,13 @@ impl<T: ?Sized> DeadLetter<T> {
 
 impl AnyDeadLetter {
     pub(crate) fn downcast<T: Send + Sync + 'static>(self) -> DeadLetter<T> {
-        let downcast = |payload: ContainedArc<dyn Any + Send + Sync>| {
-            payload
-                .into_arc()
-                .downcast::<T>()
-                .expect("the group has this payload type")
-                .into()
-        };
+        let payload = self.payload.map(|payload| {
+            let typed = payload.into_arc().downcast::<T>();
+            ContainedArc::new(typed.expect("the group has this payload type"))
+        });
+
         DeadLetter {
-            payload: self.payload.map(downcast),
+            payload,
             details: self.details,
         }
     }
@@ -148,13 +147,19 @@ impl<T: ?Sized> fmt::Display for DeadLetter<T> {
             error,
             ..
         } = &self.details;
+
         let plural = if *attempts == 1 { "" } else { "s" };
         write!(
             f,
             "{topic}/{position} failed in {group} after {attempts} attempt{plural}: "
         )?;
         write!(f, "{kind}: {}", &**error)?;
-        let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-        causes.try_for_each(|cause| write!(f, ": {cause}"))
+
+        let mut next = error.source();
+        while let Some(cause) = next {
+            write!(f, ": {cause}")?;
+            next = cause.source();
+        }
+        Ok(())
     }
 }

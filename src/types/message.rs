@@ -160,6 +160,7 @@ impl SequentialIds {
             *counter += 1;
             return *counter;
         }
+
         counters.insert(prefix.to_owned(), 1);
         1
     }

@@ -1,4 +1,4 @@
-//! Plain data shared by all layers: positions, policies, errors and stats.
+//! Plain data that several layers share: positions, policies, errors and stats.
 
 pub(crate) mod dead_letter;
 pub(crate) mod error;

@@ -152,9 +152,11 @@ pub enum Overflow {
 
 impl Overflow {
     pub(crate) fn capacity(self) -> u64 {
-        let (Self::Block(capacity) | Self::DropOldest(capacity) | Self::DropNewest(capacity)) =
-            self;
-        capacity as u64
+        match self {
+            Self::Block(capacity) | Self::DropOldest(capacity) | Self::DropNewest(capacity) => {
+                capacity as u64
+            }
+        }
     }
 }
 
@@ -185,6 +187,7 @@ pub enum RetentionPolicy {
 pub(crate) enum WhenFull {
     /// Waits for at most this long.
     Block(Duration),
+    /// Overwrites the oldest record.
     DropOldest,
 }
 
@@ -204,7 +207,11 @@ impl Assignor {
     pub(crate) fn member_for(self, index: usize, partitions: usize, members: usize) -> usize {
         match self {
             Self::RoundRobin => index % members,
-            Self::Range => (index as u64 * members.min(partitions) as u64 / partitions as u64) as _,
+            Self::Range => {
+                // Surplus members get no partition. The product may not fit in 32 bits.
+                let active_members = members.min(partitions) as u64;
+                (index as u64 * active_members / partitions as u64) as usize
+            }
         }
     }
 }

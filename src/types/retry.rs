@@ -151,6 +151,7 @@ impl RetryPolicy {
         } else {
             self.first_delay
         };
+
         scale(base, power(self.multiplier, attempt - 1)).min(self.max_delay)
     }
 
@@ -164,14 +165,18 @@ impl RetryPolicy {
     /// Returns the name of the first invalid field and the reason why it is invalid.
     pub(crate) fn validate(&self) -> Result<(), (&'static str, &'static str)> {
         if self.max_attempts == Some(0) {
-            Err(("max_attempts", "must be at least 1"))
-        } else if !(1.0..f64::INFINITY).contains(&self.multiplier) {
-            Err(("multiplier", "must be finite and at least 1"))
-        } else if !(0.0..=1.0).contains(&self.jitter) {
-            Err(("jitter", "must be between 0 and 1"))
-        } else {
-            Ok(())
+            return Err(("max_attempts", "must be at least 1"));
         }
+
+        // A range contains no NaN, so these checks reject it too.
+        if !(1.0..f64::INFINITY).contains(&self.multiplier) {
+            return Err(("multiplier", "must be finite and at least 1"));
+        }
+        if !(0.0..=1.0).contains(&self.jitter) {
+            return Err(("jitter", "must be between 0 and 1"));
+        }
+
+        Ok(())
     }
 }
 
@@ -203,11 +208,14 @@ fn scale(duration: Duration, factor: f64) -> Duration {
     if factor == 1.0 {
         return duration;
     }
+
     // The cast saturates. It also converts NaN, the product of zero and infinity, to zero.
     let nanos = (duration.as_nanos() as f64 * factor).round() as u128;
-    u64::try_from(nanos / NANOS_PER_SEC).map_or(Duration::MAX, |secs| {
-        Duration::new(secs, (nanos % NANOS_PER_SEC) as u32)
-    })
+
+    match u64::try_from(nanos / NANOS_PER_SEC) {
+        Ok(secs) => Duration::new(secs, (nanos % NANOS_PER_SEC) as u32),
+        Err(_) => Duration::MAX,
+    }
 }
 
 #[cfg(test)]

@@ -3,6 +3,25 @@
 //! Reading stats does not stop publishers or consumers. The stats of one group partition are
 //! consistent with each other; different partitions and groups are read one after another.
 //!
+//! # Counts of unfinished records
+//!
+//! A record is *settled* in a group once the group has finished with it, for example by
+//! acknowledging it, dead-lettering it or filtering it out. The group's *committed offset* is that
+//! of its oldest unsettled record.
+//!
+//! | Count | Of a | Counts the records that | Use it to see |
+//! |---|---|---|---|
+//! | [lag](GroupStats::lag) | group | are at or after the committed offset, settled or not | how far the group is behind |
+//! | [unacked](GroupStats::unacked) | group | are not settled | how much work is left |
+//! | [in flight](GroupPartitionStats::in_flight) | group | members have received and not settled | what is being processed |
+//! | [queued](GroupStats::queued) | group | are neither settled nor in flight, including those that wait for a retry | what waits for a member |
+//! | [backlog](PartitionStats::backlog) | partition | the log retains and at least one group has not committed | how full the partition is |
+//!
+//! For each group, `lag >= unacked = in flight + queued`. The lag is higher only while records
+//! after the oldest unsettled one are settled, as in shared order or with a filter.
+//!
+//! # Serialization
+//!
 //! With the `serde` feature, every type here implements `Serialize`, and all but [`CloseReport`]
 //! implement `Deserialize`. Enum variants are in snake case, errors are their messages, and a
 //! [`Timestamp`] is a number of nanoseconds.
@@ -93,12 +112,14 @@ impl fmt::Display for Diagnosis {
             write!(f, ", member `{member}`")?;
         }
         write!(f, ": {}", self.status)?;
-        self.storage_error
-            .iter()
-            .try_for_each(|error| write!(f, " ({error})"))?;
+
+        if let Some(error) = &self.storage_error {
+            write!(f, " ({error})")?;
+        }
         if self.was_deferred {
             f.write_str(" (deferred by backpressure)")?;
         }
+
         match self.failed_attempts {
             0 => Ok(()),
             1 => f.write_str(" after 1 failed attempt"),
@@ -208,6 +229,20 @@ pub struct Counters {
     pub retried: u64,
 }
 
+impl Counters {
+    /// Returns the number of times that the group has settled a record, in any way.
+    fn settled(&self) -> u64 {
+        self.acked
+            + self.dead_lettered
+            + self.skipped
+            + self.expired
+            + self.dropped
+            + self.filtered
+            + self.conflated
+            + self.withheld
+    }
+}
+
 impl AddAssign for Counters {
     fn add_assign(&mut self, other: Self) {
         self.acked += other.acked;
@@ -258,30 +293,9 @@ impl GroupStats {
     /// else is a bug in this library.
     pub fn is_consistent(&self) -> bool {
         self.partitions.iter().all(|partition| {
-            let Counters {
-                acked,
-                dead_lettered,
-                skipped,
-                expired,
-                dropped,
-                ..
-            } = partition.counters;
-            let Counters {
-                filtered,
-                conflated,
-                withheld,
-                replayed,
-                ..
-            } = partition.counters;
-            let settled = acked
-                + dead_lettered
-                + skipped
-                + expired
-                + dropped
-                + filtered
-                + conflated
-                + withheld;
-            partition.end + replayed == partition.start + settled + partition.unacked
+            let counters = &partition.counters;
+            partition.end + counters.replayed
+                == partition.start + counters.settled() + partition.unacked
         })
     }
 }
@@ -398,35 +412,16 @@ impl fmt::Display for CloseReport {
         } else {
             "closed"
         };
+
         write!(f, "{state} with {unacked} unacknowledged record{plural}")?;
         if !self.store_errors.is_empty() {
             f.write_str(" and errors")?;
         }
-        for GroupStats {
-            topic,
-            name,
-            counters,
-            unacked,
-            dead_letters_evicted,
-            ..
-        } in &self.groups
-        {
-            write!(f, "\n{topic}/{name}: {} acked", counters.acked)?;
-            let counts = [
-                (counters.dead_lettered, "dead-lettered"),
-                (*dead_letters_evicted, "evicted from the dead-letter queue"),
-                (counters.skipped, "skipped"),
-                (counters.expired, "expired"),
-                (counters.dropped, "dropped"),
-                (counters.filtered, "filtered"),
-                (counters.conflated, "conflated"),
-                (counters.withheld, "withheld"),
-                (*unacked, "unacked"),
-            ];
-            for (count, label) in counts.into_iter().filter(|&(count, _)| count > 0) {
-                write!(f, ", {count} {label}")?;
-            }
+
+        for group in &self.groups {
+            write_group_line(f, group)?;
         }
+
         for (topic, count) in &self.dropped {
             write!(f, "\n{topic}: {count} dropped from the log unacknowledged")?;
         }
@@ -436,8 +431,42 @@ impl fmt::Display for CloseReport {
         for member in &self.running_members {
             write!(f, "\n{member} is still running")?;
         }
-        self.store_errors
-            .iter()
-            .try_for_each(|error| write!(f, "\n{error}"))
+        for error in &self.store_errors {
+            write!(f, "\n{error}")?;
+        }
+
+        Ok(())
     }
+}
+
+/// Writes a group's line of a [`CloseReport`]. Apart from the acks, it omits counts that are zero.
+fn write_group_line(f: &mut fmt::Formatter<'_>, group: &GroupStats) -> fmt::Result {
+    let counters = &group.counters;
+    write!(
+        f,
+        "\n{}/{}: {} acked",
+        group.topic, group.name, counters.acked
+    )?;
+
+    let counts = [
+        (counters.dead_lettered, "dead-lettered"),
+        (
+            group.dead_letters_evicted,
+            "evicted from the dead-letter queue",
+        ),
+        (counters.skipped, "skipped"),
+        (counters.expired, "expired"),
+        (counters.dropped, "dropped"),
+        (counters.filtered, "filtered"),
+        (counters.conflated, "conflated"),
+        (counters.withheld, "withheld"),
+        (group.unacked, "unacked"),
+    ];
+    for (count, label) in counts {
+        if count > 0 {
+            write!(f, ", {count} {label}")?;
+        }
+    }
+
+    Ok(())
 }

@@ -36,6 +36,8 @@ impl PartitionStatus {
     /// Converts the result of `status as u8` back.
     pub(crate) fn from_index(index: u8) -> Self {
         use PartitionStatus::*;
+
+        // The variants in the order of their declaration.
         let all = [
             CaughtUp,
             Pending,
@@ -48,7 +50,10 @@ impl PartitionStatus {
             StorageFailed,
             NotOwned,
         ];
-        all[usize::from(index)]
+
+        let status = all[usize::from(index)];
+        debug_assert_eq!(status as u8, index);
+        status
     }
 }
 

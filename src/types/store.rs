@@ -123,11 +123,13 @@ impl MemoryOffsetStore {
     #[must_use = "the offset is not stored if the result is false"]
     pub fn advance(&self, key: &OffsetKey, expected: u64, new: StoredOffset) -> bool {
         let mut entries = self.entries.lock();
-        let matches = entries.get(key).map_or(0, |stored| stored.offset) == expected;
-        if matches {
-            entries.insert(key.clone(), new);
+        let current = entries.get(key).map_or(0, |stored| stored.offset);
+        if current != expected {
+            return false;
         }
-        matches
+
+        entries.insert(key.clone(), new);
+        true
     }
 
     /// Returns a copy of all entries.
@@ -182,7 +184,8 @@ mod tests {
     // A-17, A-T18
     #[test]
     fn advance_is_compare_and_set() {
-        let (store, key) = (MemoryOffsetStore::new(), OffsetKey::new("g", "t", 0));
+        let store = MemoryOffsetStore::new();
+        let key = OffsetKey::new("g", "t", 0);
         assert!(!store.advance(&key, 1, at(2)));
         assert!(store.snapshot().is_empty());
         assert!(store.advance(&key, 0, at(5)));
@@ -196,7 +199,8 @@ mod tests {
     //
     #[test]
     fn snapshot_is_a_copy() {
-        let (store, key) = (MemoryOffsetStore::new(), OffsetKey::new("g", "t", 0));
+        let store = MemoryOffsetStore::new();
+        let key = OffsetKey::new("g", "t", 0);
         store.save(&key, at(1)).unwrap();
         let snapshot = store.snapshot();
         store.save(&key, at(2)).unwrap();
