@@ -61,11 +61,17 @@ pub struct Deduplicator<K> {
     history: Arc<Mutex<History<K>>>,
 }
 
-/// The hash of an entry's key, and a sequence number that grows with each new entry.
+/// Identifies an entry. Ids are ordered by hash, and then by age.
 ///
 /// A `HashMap<K, _>` would call the key's `Hash` and `Eq` under the lock. With this id, a thread
 /// can visit the entries that have its hash one at a time, and compare each key after unlocking.
-type EntryId = (u64, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EntryId {
+    /// The hash of the entry's key.
+    hash: u64,
+    /// A number that grows with each new entry.
+    sequence: u64,
+}
 
 struct History<K> {
     entries: BTreeMap<EntryId, Entry<K>>,
@@ -79,6 +85,48 @@ struct Entry<K> {
     is_completed: bool,
 }
 
+impl<K> History<K> {
+    /// Returns the oldest entry that has the hash of `from` and is not older than it.
+    fn next_with_hash(&self, from: EntryId) -> Option<(EntryId, &Entry<K>)> {
+        let (&id, entry) = self.entries.range(from..).next()?;
+        (id.hash == from.hash).then_some((id, entry))
+    }
+
+    /// Adds an entry that is in progress.
+    fn insert(&mut self, hash: u64, key: Arc<K>) -> EntryId {
+        let id = EntryId {
+            hash,
+            sequence: self.next_sequence,
+        };
+        self.next_sequence += 1;
+
+        self.entries.insert(
+            id,
+            Entry {
+                key,
+                is_completed: false,
+            },
+        );
+        id
+    }
+
+    /// Marks an entry as completed. If more than `capacity` are, this removes and returns the
+    /// oldest, for the caller to drop after unlocking.
+    fn complete(&mut self, id: EntryId, capacity: usize) -> Option<Entry<K>> {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            entry.is_completed = true;
+        }
+
+        self.completed.push_back(id);
+        if self.completed.len() <= capacity {
+            return None;
+        }
+
+        let oldest = self.completed.pop_front()?;
+        self.entries.remove(&oldest)
+    }
+}
+
 impl<K: Hash + Eq> Deduplicator<K> {
     /// Creates a deduplicator that remembers the `capacity` most recently completed keys, in
     /// addition to those in progress. An older key counts as new again.
@@ -88,6 +136,7 @@ impl<K: Hash + Eq> Deduplicator<K> {
             completed: VecDeque::new(),
             next_sequence: 0,
         };
+
         Self {
             capacity,
             hasher: RandomState::new(),
@@ -193,41 +242,37 @@ impl<K: Hash + Eq> Deduplicator<K> {
 
     /// Adds an entry for `key`, or returns `None` if it has a completed one.
     fn begin(&self, key: K) -> Result<Option<Attempt<'_, K>>, Failure> {
-        let (hash, key) = (self.hasher.hash_one(&key), Arc::new(key));
+        let hash = self.hasher.hash_one(&key);
+        let key = Arc::new(key);
+
         // An entry that is added during a comparison has a higher sequence number, so the loop
         // still visits it.
-        let mut unvisited = 0;
+        let mut unvisited = EntryId { hash, sequence: 0 };
         loop {
             let mut history = self.history.lock();
-            let candidate = history
-                .entries
-                .range((hash, unvisited)..=(hash, u64::MAX))
-                .next();
-            let Some((&(_, sequence), entry)) = candidate else {
-                let id = (hash, history.next_sequence);
-                history.next_sequence += 1;
-                history.entries.insert(
-                    id,
-                    Entry {
-                        key,
-                        is_completed: false,
-                    },
-                );
+            let Some((id, entry)) = history.next_with_hash(unvisited) else {
+                let id = history.insert(hash, key);
                 return Ok(Some(Attempt {
                     deduplicator: self,
                     id,
                 }));
             };
-            let (other, is_completed) = (entry.key.clone(), entry.is_completed);
+
+            // Comparing keys runs user code, so it needs a copy of the entry and no lock.
+            let other = entry.key.clone();
+            let is_completed = entry.is_completed;
             drop(history);
-            match (*other == *key, is_completed) {
-                (false, _) => unvisited = sequence + 1,
-                (true, true) => return Ok(None),
-                (true, false) => {
-                    let message = "another handler is processing the same idempotency key";
-                    return Err(Failure::internal("InProgress", message));
+
+            if *other == *key {
+                if is_completed {
+                    return Ok(None);
                 }
+
+                let message = "another handler is processing the same idempotency key";
+                return Err(Failure::internal("InProgress", message));
             }
+
+            unvisited.sequence = id.sequence + 1;
         }
     }
 }
@@ -240,22 +285,15 @@ struct Attempt<'a, K> {
 
 impl<K> Attempt<'_, K> {
     fn complete(self) {
+        // The destructor would remove the entry.
         let Self { deduplicator, id } = self;
         mem::forget(self);
-        let mut history = deduplicator.history.lock();
-        history
-            .entries
-            .entry(id)
-            .and_modify(|entry| entry.is_completed = true);
-        history.completed.push_back(id);
-        if history.completed.len() > deduplicator.capacity {
-            let evicted = history
-                .completed
-                .pop_front()
-                .and_then(|id| history.entries.remove(&id));
-            drop(history);
-            unwind::drop_contained(evicted);
-        }
+
+        let evicted = deduplicator
+            .history
+            .lock()
+            .complete(id, deduplicator.capacity);
+        unwind::drop_contained(evicted);
     }
 }
 

@@ -108,7 +108,7 @@ pub trait Clock: Send + Sync + 'static {
     ///
     /// Returns how long the caller should sleep in real time, or `None` if the clock will wake
     /// `waker` itself. In both cases the caller reads [`now`](Clock::now) again after it wakes, so
-    /// an early wakeup is harmless.
+    /// an early wake-up is harmless.
     ///
     /// The default implementation returns the time that remains until `deadline`.
     fn wake_at(&self, deadline: Timestamp, waker: &Waker) -> Option<Duration> {
@@ -163,6 +163,7 @@ impl SystemClock {
         } else {
             SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
         };
+
         Self {
             offset: saturating_nanos(wall).wrapping_sub(monotonic_nanos()),
         }
@@ -259,25 +260,26 @@ impl ManualClock {
     /// computed its deadline. A waker stays registered until the clock reaches its deadline or
     /// its thread stops waiting.
     pub fn wait_for_sleepers(&self, n: usize) {
-        drop(
-            self.shared
-                .sleeper_added
-                .wait_while(self.lock(), |sleepers| sleepers.len() < n),
-        );
+        let sleeper_added = &self.shared.sleeper_added;
+        let guard = sleeper_added.wait_while(self.lock(), |sleepers| sleepers.len() < n);
+        drop(guard);
     }
 
     fn update(&self, new_time: impl FnOnce(Timestamp) -> Timestamp) {
         let mut sleepers = self.lock();
         let now = new_time(self.now());
+
         // Release pairs with the load in `now`: a thread that reads the new time also sees what
         // the test did before it advanced the clock.
         self.shared.now.store(now.0, Ordering::Release);
+
         let (mut due, waiting): (Vec<_>, Vec<_>) = sleepers
             .drain(..)
             .partition(|sleeper| sleeper.deadline <= now);
         *sleepers = waiting;
         drop(sleepers);
 
+        // Wakers are user code, so they are woken after unlocking.
         due.sort_by_key(|sleeper| sleeper.deadline);
         for sleeper in due {
             sleeper.waker.wake();
@@ -306,13 +308,15 @@ impl Clock for ManualClock {
         // an unused clone is dropped after unlocking.
         let waker = waker.clone();
         let mut sleepers = self.lock();
+
         if deadline <= self.now() {
             return Some(Duration::ZERO);
         }
-        if let Some(sleeper) = sleepers
+
+        let registered = sleepers
             .iter_mut()
-            .find(|sleeper| sleeper.waker.will_wake(&waker))
-        {
+            .find(|sleeper| sleeper.waker.will_wake(&waker));
+        if let Some(sleeper) = registered {
             sleeper.deadline = sleeper.deadline.min(deadline);
         } else {
             sleepers.push(Sleeper { deadline, waker });

@@ -6,25 +6,24 @@
 
 #[cfg(target_os = "linux")]
 mod eventfd;
+mod selectable;
 
 use std::fmt;
-use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-#[cfg(target_os = "linux")]
-pub use eventfd::EventFd;
-
-use crate::driver::consumer::Consumer;
-use crate::time::Clock;
 use crate::types::error::RecvError;
 use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrategy};
+#[cfg(target_os = "linux")]
+pub use eventfd::EventFd;
+pub use selectable::Selectable;
 
 /// Waits until one of several consumers has records.
 ///
 /// The consumers can have different payload types and belong to different brokers. Each method
 /// returns the index of a ready consumer and acquires no records. Call
-/// [`try_recv`](Consumer::try_recv) on that consumer, and allow for an error, because another
+/// [`try_recv`](crate::Consumer::try_recv) on that consumer, and allow for an error, because
+/// another
 /// thread can take the records or pause the group in between.
 ///
 /// Ready consumers are returned in turn, so a busy one cannot starve the others. For that, reuse
@@ -33,7 +32,8 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrat
 ///
 /// A blocked `Select` parks its thread at once, unless consumers have a
 /// [wait strategy](crate::config::MemberConfig::wait_strategy) of their own. It then uses the one
-/// with the lowest latency. It does not wait once the [token](Consumer::with_cancellation) of any
+/// with the lowest latency. It does not wait once the [token](crate::Consumer::with_cancellation)
+/// of any
 /// consumer is cancelled.
 ///
 /// # Examples
@@ -49,16 +49,17 @@ use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, WaitStrat
 /// let mut prices = price_topic.group("desk", GroupConfig::earliest())?.consumer("trader")?;
 ///
 /// let trader = std::thread::spawn(move || {
-///     let (mut select, mut received) = (Select::new(), 0);
+///     let mut select = Select::new();
+///     let mut received = 0;
 ///     // The loop ends when both consumers are closed.
 ///     while let Ok(index) = select.ready(&mut [&mut orders, &mut prices]) {
 ///         if index == 0 {
 ///             let Ok(batch) = orders.try_recv(64) else { continue };
-///             received += batch.iter().inspect(|order| println!("order {order}")).count();
+///             received += batch.len();
 ///             batch.ack().unwrap();
 ///         } else {
 ///             let Ok(batch) = prices.try_recv(64) else { continue };
-///             received += batch.iter().inspect(|price| println!("price {price}")).count();
+///             received += batch.len();
 ///             batch.ack().unwrap();
 ///         }
 ///     }
@@ -123,20 +124,21 @@ impl Select {
         timeout: Duration,
     ) -> Result<usize, RecvError> {
         let clock = consumers.first().ok_or(RecvError::Closed)?.clock();
-        let strategies = consumers
-            .iter()
-            .filter_map(|consumer| consumer.own_strategy());
-        let strategy = strategies.fold(WaitStrategy::Park, WaitStrategy::faster);
-        let wait = Wait::new(&*clock, strategy, timeout);
-        let wait = Wait {
-            tokens: [self.token.as_ref(), None, None],
-            ..wait
-        };
 
-        let tokens = consumers
-            .iter()
-            .filter_map(|consumer| consumer.token().cloned());
-        let mut tokens: Vec<_> = tokens.map(|token| (token, None)).collect();
+        let mut strategy = WaitStrategy::Park;
+        // A `Wait` has room for only a few tokens, so each step checks those of the consumers.
+        let mut tokens = Vec::new();
+        for consumer in consumers.iter() {
+            if let Some(own) = consumer.own_strategy() {
+                strategy = strategy.faster(own);
+            }
+            if let Some(token) = consumer.token() {
+                tokens.push((token.clone(), None));
+            }
+        }
+
+        let mut wait = Wait::new(&*clock, strategy, timeout);
+        wait.tokens = [self.token.as_ref(), None, None];
 
         let waker = self.parker.waker().clone();
         let step = |_: Option<&Waker>| {
@@ -146,6 +148,7 @@ impl Select {
                 }
             }
 
+            // A zero timeout would end the wait after one step, and so could miss a record.
             let result = if timeout.is_zero() {
                 poll_without_yielding(consumers, &mut self.next, &waker)
             } else {
@@ -192,8 +195,11 @@ fn poll_without_yielding(
     .expect("every consumer has filtered its whole backlog")
 }
 
-/// Returns the first consumer from `next` on that `poll` finds ready. Returns `None` if there is
-/// none, and `poll` has returned `None` for a consumer because that needs another step.
+/// Returns the first consumer from `next` on that `poll` finds ready.
+///
+/// `poll` returns `Ready(true)` for a consumer that has records, `Ready(false)` for a closed one,
+/// and `None` for one that has more records to filter. If no consumer is ready and one of them has
+/// more to filter, the result is `None` too.
 fn poll_in_turn(
     consumers: &mut [&mut dyn Selectable],
     next: &mut usize,
@@ -206,6 +212,7 @@ fn poll_in_turn(
     for index in (*next..*next + len).map(|index| index % len) {
         match poll(&mut *consumers[index]) {
             Some(Poll::Ready(true)) => {
+                // The next call starts after this consumer, so that it cannot starve the others.
                 *next = index + 1;
                 return Some(Ok(index));
             }
@@ -223,58 +230,5 @@ impl fmt::Debug for Select {
         f.debug_struct("Select")
             .field("token", &self.token)
             .finish_non_exhaustive()
-    }
-}
-
-/// A [`Consumer`] of any payload type. This trait cannot be implemented outside this crate.
-///
-/// # Examples
-///
-/// Selecting over a `Vec` of consumers:
-///
-/// ```
-/// use ringlog::select::{Select, Selectable};
-/// use ringlog::{Consumer, RecvError};
-///
-/// fn ready(select: &mut Select, consumers: &mut [Consumer<u64>]) -> Result<usize, RecvError> {
-///     let mut all: Vec<_> = consumers.iter_mut().map(|c| c as &mut dyn Selectable).collect();
-///     select.ready(&mut all)
-/// }
-/// ```
-pub trait Selectable: sealed::Sealed {}
-
-impl<T: Send + Sync + 'static> Selectable for Consumer<T> {}
-
-mod sealed {
-    use super::{Arc, CancellationToken, Clock, Consumer, Poll, WaitStrategy, Waker};
-
-    pub trait Sealed {
-        fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool>;
-        fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<bool>>;
-        fn clock(&self) -> Arc<dyn Clock>;
-        fn own_strategy(&self) -> Option<WaitStrategy>;
-        fn token(&self) -> Option<&CancellationToken>;
-    }
-
-    impl<T: Send + Sync + 'static> Sealed for Consumer<T> {
-        fn poll_has_records(&mut self, waker: &Waker) -> Poll<bool> {
-            Consumer::poll_has_records(self, waker)
-        }
-
-        fn poll_one_step(&mut self, waker: &Waker) -> Option<Poll<bool>> {
-            Consumer::poll_one_step(self, waker)
-        }
-
-        fn clock(&self) -> Arc<dyn Clock> {
-            Consumer::clock(self).clone()
-        }
-
-        fn own_strategy(&self) -> Option<WaitStrategy> {
-            Consumer::own_strategy(self)
-        }
-
-        fn token(&self) -> Option<&CancellationToken> {
-            Consumer::token(self)
-        }
     }
 }
