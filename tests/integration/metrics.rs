@@ -184,7 +184,7 @@ fn every_metric_is_described_and_documented_with_its_labels() -> TestResult {
     keyed_topic(simulator.broker()).group("g", GroupConfig::earliest())?;
     registry.scrape(&reporter);
     let (mut documented, mut header) = (BTreeMap::new(), "");
-    let rows = include_str!("../../src/metrics.rs")
+    let rows = include_str!("../../src/metrics/mod.rs")
         .lines()
         .filter(|l| l.starts_with("//! | "));
     for row in rows {
