@@ -33,6 +33,10 @@ impl<E: Executor + ?Sized> Executor for Arc<E> {
     fn spawn(&self, task: Task) -> io::Result<()> {
         (**self).spawn(task)
     }
+
+    fn supports_wait_strategy(&self, strategy: WaitStrategy) -> bool {
+        (**self).supports_wait_strategy(strategy)
+    }
 }
 
 /// Sends each task to the channel's receiver, which must run or poll it.

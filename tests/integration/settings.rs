@@ -86,7 +86,12 @@ fn pool_rejects_a_member_that_asks_to_spin() -> TestResult {
         WaitStrategy::Adaptive,
     ] {
         let member = MemberConfig::new("m").wait_strategy(strategy);
-        for member in [member.clone(), member.executor(pool.clone())] {
+        let members = [
+            member.clone(),
+            member.clone().executor(pool.clone()),
+            member.executor(Arc::new(pool.clone())),
+        ];
+        for member in members {
             assert_eq!(
                 invalid_field(group.subscribe(member, |_| Ok(()))),
                 "wait_strategy"
