@@ -57,6 +57,7 @@
 //! | Limit memory in bytes | [`TopicConfig::max_bytes`] |
 //! | Keep records across a restart | The `durable` module (needs the `durable` feature) |
 //! | Wait until a record is safe, on any kind of topic | [`ConfirmedPublisher`] |
+//! | Write code that runs on any kind of topic | [`AnyTopic`], [`Group`] |
 //! | Spread a group over several processes | The `jetstream` module (needs the `jetstream` feature) |
 //! | Shut down gracefully | [`Broker::close_timeout`], [`CloseReport`] |
 //! | Run thousands of handlers on a few threads | [`executor::Pool`] |
@@ -90,7 +91,7 @@
 //! - `async`: futures and streams for any executor; see the `future` module.
 //! - `durable`: topics that survive a crash; see the `durable` module. It needs Rust 1.90.
 //! - `jetstream`: topics on a NATS server, with groups that span processes; see the `jetstream`
-//!   module. It includes `durable` and `tokio`, and needs Rust 1.90.
+//!   module. It includes `tokio`, and needs Rust 1.90.
 //! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time.
 //! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
 //! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
@@ -128,6 +129,8 @@
 //! subscriber globally. The timer thread passes its events to another thread, so that a slow
 //! subscriber cannot delay leases and timeouts. It discards an event if 1,024 are waiting.
 #![deny(unsafe_code)]
+// The core has no `cfg` for storage, so it contains methods that only one backend calls.
+#![cfg_attr(not(all(feature = "durable", feature = "jetstream")), allow(dead_code))]
 // On docs.rs, this marks each item with the features and platforms that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg), doc(auto_cfg(hide(ringlog_loom))))]
 
@@ -154,9 +157,11 @@ mod types;
 mod wait;
 
 pub use broker::Broker;
+pub use broker::any_topic::AnyTopic;
 pub use broker::config::{GroupConfig, TopicConfig};
 pub use broker::confirmed::{ConfirmError, ConfirmedPublisher};
-pub use broker::group::{Group, Subscription};
+pub use broker::group::Group;
+pub use broker::subscription::Subscription;
 pub use broker::topic::{Producer, Topic};
 pub use broker::wildcard::WildcardSubscription;
 pub use driver::batch::{Batch, BatchIter};
@@ -261,8 +266,8 @@ pub mod future {
 /// server has not confirmed.
 ///
 /// The blocking versions, and dropping the broker, also work. On the only thread of a
-/// current-thread runtime they cannot wait for the server: `drain` fails, and a close
-/// reports that work as unfinished.
+/// current-thread runtime they cannot wait for the server: `drain` returns
+/// [`Error::WouldDeadlock`], and a close reports that work as unfinished.
 ///
 /// # Failures
 ///
@@ -272,9 +277,9 @@ pub mod future {
 /// Records that the server's retention has removed are reported as a [gap](Record::gap).
 #[cfg(feature = "jetstream")]
 pub mod jetstream {
-    pub use crate::backend::jetstream::config::JetStreamConfig;
-    pub use crate::backend::jetstream::{Confirmation, PartitionOwner};
-    pub use crate::broker::jetstream::{RemoteGroup, RemoteTopic};
+    pub use crate::backend::codec::{Codec, CodecError, Postcard, RawBytes};
+    pub use crate::backend::jetstream::{Confirmation, JetStreamConfig, PartitionOwner};
+    pub use crate::broker::jetstream::RemoteTopic;
 }
 
 #[cfg(doctest)]

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::any_codec::AnyCodec;
 use crate::ring::{CopiedRecords, Reader};
 use crate::sync::unwind;
 use crate::time::Timestamp;
@@ -27,6 +28,8 @@ pub type CodecError = Box<dyn Error + Send + Sync>;
 /// # Examples
 ///
 /// ```
+/// # #[cfg(not(feature = "durable"))] use ringlog::jetstream::{Codec, CodecError};
+/// # #[cfg(feature = "durable")]
 /// use ringlog::durable::{Codec, CodecError};
 ///
 /// struct Json;
@@ -105,33 +108,6 @@ impl<T: AsRef<[u8]> + From<Vec<u8>>> Codec<T> for RawBytes {
     fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
         Ok(bytes.to_vec().into())
     }
-}
-
-/// A codec whose payload type is known only at run time. Its methods do not panic, and its errors
-/// are messages.
-pub(crate) trait AnyCodec: Send + Sync {
-    /// Returns the size of a decoded value, without the memory that it owns.
-    fn payload_size(&self) -> usize;
-
-    /// Replaces the contents of `buffer` with a value of the payload type.
-    fn encode(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String>;
-
-    /// Encodes the record that `reader` has borrowed at `offset`.
-    fn encode_record(
-        &self,
-        reader: &Reader,
-        offset: u64,
-        buffer: &mut Vec<u8>,
-    ) -> Result<(), String>;
-
-    fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String>;
-
-    /// Decodes records up to the first one that fails. That is an error only for the first record.
-    fn decode_records(
-        &self,
-        first_offset: u64,
-        records: &[(Timestamp, &[u8])],
-    ) -> Result<CopiedRecords, String>;
 }
 
 pub(crate) fn erase<T: Send + Sync + 'static>(codec: impl Codec<T>) -> Arc<dyn AnyCodec> {

@@ -1,8 +1,33 @@
 //! Where topics keep their records and the state of their groups.
+//!
+//! The broker uses every backend through two traits, [`Backend`] and [`TopicBackend`]. Both are for
+//! cold paths. A publish writes to the ring, and a member reads from the ring or from the
+//! partition's [external log](crate::log::ExternalLog), without calling them.
+//!
+//! | Backend | Records | Offsets and dead letters |
+//! |---|---|---|
+//! | [`Memory`] | in the ring | in the group |
+//! | `redb` | in the ring, and then on disk | in the group, which a job copies to disk |
+//! | `jetstream` | on the server | on the server |
+//!
+//! A new backend is a module here that implements both traits, and a method of `Broker` that
+//! installs it. It overrides the methods in which it differs from [`Memory`].
 
-#[cfg(feature = "durable")]
+mod any_codec;
+#[cfg(any(feature = "durable", feature = "jetstream"))]
 pub(crate) mod codec;
+#[cfg(any(feature = "durable", feature = "jetstream"))]
+mod dead_letter;
 #[cfg(feature = "jetstream")]
 pub(crate) mod jetstream;
+mod memory;
+mod operation;
 #[cfg(feature = "durable")]
 pub(crate) mod redb;
+mod redrive;
+mod traits;
+
+pub(crate) use any_codec::AnyCodec;
+pub(crate) use memory::Memory;
+pub(crate) use operation::Operation;
+pub(crate) use traits::{Backend, Capability, NewGroup, NewTopic, TopicBackend, TopicHost};

@@ -1,171 +1,158 @@
-//! Draining and closing a broker's topics.
+//! Closing a broker's topics.
+//!
+//! A close takes these steps:
+//!
+//! 1. It waits until the groups have caught up, while handlers can still publish.
+//! 2. It seals the topics, upstream ones first, and waits for the records that were accepted since.
+//! 3. It stops the push members.
+//! 4. It makes the stored groups read-only, saves the offsets and closes the backends.
+//!
+//! No step waits beyond the deadline, except that offset stores and backends get a minimum time.
 
-use std::cell::Cell;
 use std::collections::HashSet;
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::task::Waker;
 use std::time::Duration;
 
+use super::catch_up::{add_distinct, append_delayed, catch_up, groups_of, storage_errors};
 use super::collectors::Snapshot;
 use super::context::Context;
+use super::save_offsets::save_offsets;
 use super::topic_state::TopicState;
-use crate::driver::push::{current_member, running_worker};
+use crate::driver::current::{current_member, running_worker};
 use crate::executor::mode::{Mode, Waits};
-use crate::executor::{Job, Step};
 use crate::group::deadlock::{self, Blocked, Hold};
 use crate::group::{GroupState, Member, MemberKind};
-use crate::sync::Mutex;
 use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;
 use crate::types::storage::StorageError;
-use crate::wait::CancellationToken;
-
-/// The time that offset stores get even if delivery has used the whole timeout.
-const MIN_SAVE_TIME: Duration = Duration::from_millis(100);
 
 /// The shortest timeout with which a close stops stalled consumers before its deadline. Under a
 /// shorter one, a delay in scheduling could look like a stall, and fail a close that would succeed.
 const MIN_TIMEOUT_FOR_STALLS: Duration = Duration::from_secs(1);
 
-/// Returns what the handler or hook that is making a call holds up, if there is one.
-fn holds_of_caller(mode: Mode) -> Vec<Hold> {
-    match mode {
-        Mode::Block => Hold::of_thread(running_worker()),
-        #[cfg(feature = "async")]
-        Mode::Suspend => Hold::of_async_handler(running_worker()).unwrap_or_default(),
-        #[cfg(feature = "async")]
-        Mode::NoWait => Hold::of_thread(running_worker()),
-    }
-}
-
-/// Waits until the delayed records are in their logs. Returns `false` on timeout.
-async fn append_delayed(topics: &[Arc<TopicState>], waits: Waits<'_>, extent: Extent) -> bool {
-    let mut is_done = true;
-    for queue in topics.iter().filter_map(|topic| topic.delay_queue()) {
-        is_done &= match extent {
-            Extent::All => waits.until(queue.until_empty()).await.is_ok(),
-            Extent::Close => waits.until(queue.flush()).await.is_ok(),
-        };
-    }
-    is_done
-}
-
-/// Returns the topics that have delayed records, with the number of those.
-pub(super) fn count_delayed(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
-    let counts = topics
-        .iter()
-        .map(|state| (state.topic.name.to_string(), state.delayed()));
-    counts.filter(|&(_, count)| count > 0).collect()
-}
-
-/// Waits until the groups have committed everything and nothing more was published meanwhile. It
-/// does not wait for a partition of a group while `skip` is true. Returns `false` on timeout.
-///
-/// A stage publishes its output before it commits its input. So if a pass finds every group caught
-/// up and no log has grown during it, no record is between two topics. The delay queues are checked
-/// after the groups for the same reason.
-#[cfg_attr(not(feature = "jetstream"), expect(unused_variables))]
-pub(super) async fn drain(
+/// Drains, seals and stops the topics. The caller has already cancelled `context.closing`. Calling
+/// this again completes a call whose future was dropped.
+pub(super) async fn close(
     context: &Context,
     topics: &[Arc<TopicState>],
-    waits: Waits<'_>,
-    extent: Extent,
-    skip: impl Fn(&GroupState, u32) -> bool,
-) -> bool {
-    let published = || topics.iter().map(|topic| topic.published()).sum::<u64>();
-    #[cfg(feature = "jetstream")]
-    let published = || published() + context.connection.get().map_or(0, |c| c.published());
-    loop {
-        let before = published();
-        #[cfg(feature = "jetstream")]
-        if !context.synchronize_remote(waits, extent).await {
-            return false;
-        }
-        for topic in topics {
-            for group in topic.groups() {
-                for partition in group.partitions() {
-                    let end = group.log(partition).ring().end();
-                    let condition = group.has_committed(partition, end, || skip(&group, partition));
-                    if waits.until(condition).await.is_err() {
-                        return false;
-                    }
-                }
+    mut waits: Waits<'_>,
+    wait_for_consumers: bool,
+) -> CloseReport {
+    let groups = groups_of(topics);
+    let caller = Caller {
+        member: current_member(&context.runtime),
+        mode: waits.mode,
+        waits_for_consumers: wait_for_consumers,
+    };
+
+    // A publisher may begin to wait for the caller's record, and nothing reports when it does.
+    if !caller.holds().is_empty() {
+        waits = waits.with_rechecks();
+    }
+
+    let is_stuck = |group: &GroupState, partition| caller.cannot_wait_for(group, partition);
+    let has_drained = drain_and_stop_stalled(context, topics, waits, is_stuck).await;
+
+    // These failures may be over when the backends close, but they explain the unsettled records.
+    let mut delays = Vec::new();
+    if let (false, Some(remote)) = (has_drained, context.remote_backend.get()) {
+        delays = remote.errors();
+    }
+
+    // From now on, an ephemeral group that has unsettled records outlives its members.
+    for group in groups.iter().filter(|group| group.settings.ephemeral) {
+        group.membership.end_drain();
+    }
+
+    seal_in_order(context, topics, waits, is_stuck).await;
+    let running_members = stop_push_members(&groups, &caller, waits).await;
+
+    // The storage is about to stop. A later ack or seek would succeed, but a restart would undo it.
+    for topic in topics.iter().filter(|topic| topic.backend.is_durable()) {
+        for group in topic.groups() {
+            if group.settings.is_stored() {
+                group.make_read_only();
             }
         }
-        if !append_delayed(topics, waits, extent).await {
-            return false;
-        }
-        if published() == before {
-            return true;
-        }
-        if waits.has_expired() {
-            return false;
-        }
-        // Publishers on other threads can keep this loop running although it never has to wait.
-        #[cfg(feature = "async")]
-        if waits.mode == Mode::Suspend {
-            yield_to_executor().await;
-        }
+    }
+
+    let mut store_errors = save_offsets(&groups, waits).await;
+    store_errors.extend(close_backends(context, &groups, waits, delays).await);
+
+    CloseReport {
+        dropped: count_dropped(topics),
+        delayed: count_delayed(topics),
+        groups: groups.iter().map(|group| group.stats()).collect(),
+        running_members,
+        store_errors,
+        in_progress: false,
     }
 }
 
-#[cfg(feature = "async")]
-fn yield_to_executor() -> impl Future<Output = ()> {
-    use std::task::Poll;
-
-    let mut has_yielded = false;
-    std::future::poll_fn(move |cx| {
-        if mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
+/// The caller of a close, which cannot wait for anything that waits for it.
+struct Caller {
+    /// The member whose handler is closing the broker.
+    member: Option<Arc<Member>>,
+    mode: Mode,
+    waits_for_consumers: bool,
 }
 
-/// Drains the topics before a close seals them. It does not wait for a partition of a group that
-/// `is_stuck`, nor for the stages behind it. Returns `false` on timeout.
-///
-/// A consumer that collects records settles the last ones only when it is closed, which needs its
-/// topic to be sealed. Handlers may still publish to that topic, so it is sealed only when nothing
-/// else is left to wait for. The other topics stay open for what the consumer then publishes.
-async fn drain_for_close(
-    context: &Context,
-    topics: &[Arc<TopicState>],
-    waits: Waits<'_>,
-    is_stuck: impl Fn(&GroupState, u32) -> bool,
-) -> bool {
-    for group in topics.iter().flat_map(|topic| topic.groups()) {
-        group.membership.begin_close();
+impl Caller {
+    fn is(&self, member: &Arc<Member>) -> bool {
+        self.member
+            .as_ref()
+            .is_some_and(|own| Arc::ptr_eq(own, member))
     }
 
-    loop {
-        // This is atomic only so that the future is `Send`.
-        let has_skipped = AtomicBool::new(false);
-        let cannot_advance = |group: &GroupState, partition| {
-            let waits_for_seal = group.waits_for_seal(partition);
-            has_skipped.fetch_or(waits_for_seal, Relaxed);
-            waits_for_seal || is_stuck(group, partition)
-        };
-        let skip = |group: &GroupState, partition| {
-            cannot_advance(group, partition)
-                || group.is_stalled_by_upstream(partition, &|up| cannot_advance(up, partition))
-        };
-
-        if !drain(context, topics, waits, Extent::Close, skip).await {
-            return false;
+    /// Returns what the handler or hook that is making the call holds up, if there is one.
+    fn holds(&self) -> Vec<Hold> {
+        match self.mode {
+            Mode::Block => Hold::of_thread(running_worker()),
+            #[cfg(feature = "async")]
+            Mode::Suspend => Hold::of_async_handler(running_worker()).unwrap_or_default(),
+            #[cfg(feature = "async")]
+            Mode::NoWait => Hold::of_thread(running_worker()),
         }
-        if !has_skipped.load(Relaxed) {
+    }
+
+    /// Returns `true` if a group will not advance in a partition while the caller waits.
+    fn cannot_wait_for(&self, group: &GroupState, partition: u32) -> bool {
+        let readers = group.membership.readers(partition);
+
+        let is_in_hook = deadlock::partitions_in_hook(group).contains(&partition);
+        if is_in_hook || group.storage_error(partition).is_some() {
+            return true;
+        }
+        if readers.is_empty() && self.waits_for_consumers {
+            return !self.awaits_receipts(group, partition);
+        }
+
+        let is_own = readers.iter().any(|reader| self.is(&reader.member));
+        let only_consumers = readers
+            .iter()
+            .all(|reader| reader.member.kind == MemberKind::Pull);
+        if is_own || (only_consumers && !self.waits_for_consumers) {
             return true;
         }
 
-        for topic in topics_to_seal_first(context, topics) {
-            topic.seal();
-        }
+        Blocked::commit_waits_for(self.holds(), group, partition)
+    }
+
+    /// Returns `true` if a consumer that has ended still holds records of a partition. It reads no
+    /// partition, but its receipts can still be settled.
+    fn awaits_receipts(&self, group: &GroupState, partition: u32) -> bool {
+        let holders: Vec<_> = group
+            .cursor(partition)
+            .inspect(|progress| progress.window.holders().collect());
+
+        group.membership.members().iter().any(|member| {
+            let has_ended = member.kind == MemberKind::Pull && member.stopping.is_cancelled();
+            has_ended && !self.is(member) && holders.contains(&member.id)
+        })
     }
 }
 
@@ -201,14 +188,13 @@ async fn drain_and_stop_stalled(
             break;
         }
 
-        if quarter == 1 {
-            for_first_check = Some(Snapshot::take(topics));
-        } else if quarter == 2 {
-            for_second_check = Some(Snapshot::take(topics));
-        } else if let Some(snapshot) = &for_first_check {
-            if waits.timeout >= MIN_TIMEOUT_FOR_STALLS {
+        match (quarter, &for_first_check) {
+            (1, _) => for_first_check = Some(Snapshot::take(topics)),
+            (2, _) => for_second_check = Some(Snapshot::take(topics)),
+            (_, Some(snapshot)) if waits.timeout >= MIN_TIMEOUT_FOR_STALLS => {
                 snapshot.stop_stalled(context);
             }
+            _ => {}
         }
     }
 
@@ -226,12 +212,57 @@ async fn drain_and_stop_stalled(
     false
 }
 
+/// Drains the topics before a close seals them. It does not wait for a partition of a group that
+/// `is_stuck`, nor for the stages behind it. Returns `false` on timeout.
+///
+/// A consumer that collects records settles the last ones only when it is closed, which needs its
+/// topic to be sealed. Handlers may still publish to that topic, so it is sealed only when nothing
+/// else is left to wait for. The other topics stay open for what the consumer then publishes.
+async fn drain_for_close(
+    context: &Context,
+    topics: &[Arc<TopicState>],
+    waits: Waits<'_>,
+    is_stuck: impl Fn(&GroupState, u32) -> bool,
+) -> bool {
+    for group in groups_of(topics) {
+        group.membership.begin_close();
+    }
+
+    loop {
+        // This is atomic only so that the future is `Send`.
+        let has_skipped = AtomicBool::new(false);
+        let cannot_advance = |group: &GroupState, partition| {
+            let waits_for_seal = group.waits_for_seal(partition);
+            has_skipped.fetch_or(waits_for_seal, Relaxed);
+            waits_for_seal || is_stuck(group, partition)
+        };
+        let skip = |group: &GroupState, partition| {
+            cannot_advance(group, partition)
+                || group.is_stalled_by_upstream(partition, &|up| cannot_advance(up, partition))
+        };
+
+        if catch_up(context, topics, waits, Extent::Close, skip)
+            .await
+            .is_err()
+        {
+            return false;
+        }
+        if !has_skipped.load(Relaxed) {
+            return true;
+        }
+
+        for topic in topics_to_seal_first(context, topics) {
+            topic.seal();
+        }
+    }
+}
+
 /// Returns the topics that must be sealed for consumers to settle their collected records.
 fn topics_to_seal_first(context: &Context, topics: &[Arc<TopicState>]) -> Vec<Arc<TopicState>> {
+    let groups = groups_of(topics);
+
     let mut needed = HashSet::new();
     let mut waiters = HashSet::new();
-    let groups = Vec::from_iter(topics.iter().flat_map(|topic| topic.groups()));
-
     for group in &groups {
         if group
             .partitions()
@@ -243,253 +274,152 @@ fn topics_to_seal_first(context: &Context, topics: &[Arc<TopicState>]) -> Vec<Ar
     }
 
     // A task that merges several consumers continues only when all of them are closed.
-    for group in groups
-        .iter()
-        .filter(|group| !group.log(0).ring().is_sealed())
-    {
-        if group
-            .membership
-            .waiter_ids()
-            .iter()
-            .any(|id| waiters.contains(id))
-        {
+    for group in &groups {
+        if group.log(0).ring().is_sealed() {
+            continue;
+        }
+
+        let ids = group.membership.waiter_ids();
+        if ids.iter().any(|id| waiters.contains(id)) {
             needed.insert(group.topic.log_id);
         }
     }
 
     // A topic that another of them feeds waits for a later round, unless they form a cycle.
-    let upstream = &needed - &context.stages.downstream_of(&needed);
-    let chosen = if upstream.is_empty() {
+    let upstream = &needed - &context.outputs.downstream_of(&needed);
+    let ids = if upstream.is_empty() {
         needed
     } else {
         upstream
     };
 
-    topics
-        .iter()
-        .filter(|state| chosen.contains(&state.topic.log_id))
-        .cloned()
-        .collect()
+    let mut chosen = topics.to_vec();
+    chosen.retain(|state| ids.contains(&state.topic.log_id));
+    chosen
 }
 
-/// Drains, seals and stops the topics. The caller has already cancelled `context.closing`. Calling
-/// this again completes a call whose future was dropped.
-pub(super) async fn close(
+/// Seals and drains the topics, each after those that feed it.
+///
+/// A publish that began before the broker was closing can still succeed until its topic is sealed.
+/// In this order, the groups that publish can still forward such a record.
+async fn seal_in_order(
     context: &Context,
-    all_topics: &[Arc<TopicState>],
+    topics: &[Arc<TopicState>],
     waits: Waits<'_>,
-    wait_for_consumers: bool,
-) -> CloseReport {
-    let mut topics = all_topics.to_vec();
-    let groups: Vec<_> = topics.iter().flat_map(|topic| topic.groups()).collect();
-    // A handler that closes the broker cannot wait for its own member.
-    let caller = current_member(&context.runtime);
-    let is_caller = |member: &Arc<Member>| caller.as_ref().is_some_and(|c| Arc::ptr_eq(c, member));
-    // Nor can it wait for a publisher that waits for it. Nothing reports when such a wait begins.
-    let waits = if holds_of_caller(waits.mode).is_empty() {
-        waits
-    } else {
-        waits.with_rechecks()
-    };
-    let waits_for_caller = |group: &GroupState, partition| {
-        Blocked::commit_waits_for(holds_of_caller(waits.mode), group, partition)
-    };
-    // A consumer that has ended reads no partition, but its receipts can still be settled.
-    let is_settling = |member: &Arc<Member>| {
-        member.kind == MemberKind::Pull && member.stopping.is_cancelled() && !is_caller(member)
-    };
-    let is_stuck = |group: &GroupState, partition| {
-        let readers = group.membership.readers(partition);
-        let is_in_hook = deadlock::partitions_in_hook(group).contains(&partition);
-        if is_in_hook || group.storage_error(partition).is_some() {
-            return true;
-        } else if readers.is_empty() && wait_for_consumers {
-            let holders: Vec<_> = group
-                .cursor(partition)
-                .inspect(|progress| progress.window.holders().collect());
-            let members = group.membership.members();
-            return !members
-                .iter()
-                .any(|m| is_settling(m) && holders.contains(&m.id));
-        }
-        readers.iter().any(|reader| is_caller(&reader.member))
-            || readers
-                .iter()
-                .all(|r| r.member.kind == MemberKind::Pull && !wait_for_consumers)
-            || waits_for_caller(group, partition)
-    };
+    is_stuck: impl Fn(&GroupState, u32) -> bool,
+) {
     let skip = |group: &GroupState, partition| {
         is_stuck(group, partition)
             || group.is_stalled_by_upstream(partition, &|upstream| is_stuck(upstream, partition))
     };
-    #[cfg_attr(not(feature = "jetstream"), expect(unused_variables))]
-    let has_drained = drain_and_stop_stalled(context, &topics, waits, is_stuck).await;
-    #[cfg(feature = "jetstream")]
-    let obstacles = if has_drained {
-        Vec::new()
-    } else {
-        context.remote_errors()
-    };
 
-    // From now on, an ephemeral group that has unsettled records outlives its members.
-    for group in groups.iter().filter(|group| group.settings.ephemeral) {
-        group.membership.end_drain();
-    }
-
-    // A publish that began before the broker was closing can still succeed until its topic is
-    // sealed. Seal upstream topics first, so that stages can forward such a record.
-    while !topics.is_empty() {
-        let open: HashSet<_> = topics.iter().map(|state| state.topic.log_id).collect();
-        let downstream = context.stages.fed_by(&open);
-        let (mut later, mut now): (Vec<_>, Vec<_>) = topics
+    let mut open = topics.to_vec();
+    while !open.is_empty() {
+        let ids = open.iter().map(|state| state.topic.log_id).collect();
+        let downstream = context.outputs.fed_by(&ids);
+        let (mut later, mut now): (Vec<_>, Vec<_>) = open
             .into_iter()
             .partition(|state| downstream.contains(&state.topic.log_id));
+
+        // If the topics form a cycle, none of them comes first.
         if now.is_empty() {
             now = mem::take(&mut later);
         }
-        append_delayed(&now, waits, Extent::Close).await;
-        now.iter().for_each(|topic| topic.seal());
-        drain(context, &now, waits, Extent::Close, skip).await;
-        topics = later;
-    }
 
+        append_delayed(&now, waits, Extent::Close).await;
+        for topic in &now {
+            topic.seal();
+        }
+
+        // The report shows what is left after a timeout.
+        let _ = catch_up(context, &now, waits, Extent::Close, &skip).await;
+        open = later;
+    }
+}
+
+/// Stops all push members, and returns the names of those that are still running at the deadline.
+async fn stop_push_members(
+    groups: &[Arc<GroupState>],
+    caller: &Caller,
+    waits: Waits<'_>,
+) -> Vec<String> {
+    // All members are stopped before the first wait, so that they finish in parallel.
     let mut stopping = Vec::new();
-    for group in &groups {
-        for member in group
-            .membership
-            .members()
-            .into_iter()
-            .filter(|m| m.kind != MemberKind::Pull)
-        {
-            group.stop_member(&member);
-            stopping.push((group, member));
+    for group in groups {
+        for member in group.membership.members() {
+            if member.kind != MemberKind::Pull {
+                group.stop_member(&member);
+                stopping.push((group, member));
+            }
         }
     }
-    let mut running_members = Vec::new();
+
+    let mut running = Vec::new();
     for (group, member) in stopping {
-        if is_caller(&member) || !waits.until_cancelled(&member.finished).await {
-            running_members.push(format!(
+        let has_finished = !caller.is(&member) && waits.until_cancelled(&member.finished).await;
+        if !has_finished {
+            running.push(format!(
                 "{}/{}/{}",
                 group.topic.name, group.name, member.name
             ));
         }
     }
+    running
+}
 
-    // The storage is about to stop. A later ack or seek would succeed, but a restart would undo it.
-    for topic in all_topics.iter().filter(|topic| topic.stored.is_some()) {
-        for group in topic
-            .groups()
+/// Closes the backends, and returns their failures and those of the groups.
+///
+/// `delays` has the failures that have kept the groups from catching up with a server. They are
+/// reported only if the server has stored everything, because its errors would name them too.
+async fn close_backends(
+    context: &Context,
+    groups: &[Arc<GroupState>],
+    waits: Waits<'_>,
+    delays: Vec<StorageError>,
+) -> Vec<Error> {
+    let group_errors = storage_errors(groups);
+
+    let mut errors = context.local_backend().close(waits).await;
+    add_distinct(&mut errors, group_errors);
+
+    if let Some(remote) = context.remote_backend.get() {
+        let unfinished = remote.close(waits).await;
+        errors.extend(if unfinished.is_empty() {
+            delays
+        } else {
+            unfinished
+        });
+    }
+
+    errors.into_iter().map(Error::from).collect()
+}
+
+/// Returns the topics that have delayed records, with the number of those.
+pub(super) fn count_delayed(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
+    count_by_topic(topics, TopicState::delayed)
+}
+
+/// Returns the topics that have dropped records, with the number of those.
+fn count_dropped(topics: &[Arc<TopicState>]) -> Vec<(String, u64)> {
+    count_by_topic(topics, |state| {
+        state
+            .partition_stats()
             .iter()
-            .filter(|group| group.settings.is_stored())
-        {
-            group.make_read_only();
+            .map(|stats| stats.dropped)
+            .sum()
+    })
+}
+
+fn count_by_topic(
+    topics: &[Arc<TopicState>],
+    count: impl Fn(&TopicState) -> u64,
+) -> Vec<(String, u64)> {
+    let mut counts = Vec::new();
+    for state in topics {
+        let count = count(state);
+        if count > 0 {
+            counts.push((state.topic.name.to_string(), count));
         }
     }
-
-    let mut store_errors = save_offsets(&groups, waits).await;
-    let failures = storage_errors(&groups);
-    #[cfg(feature = "durable")]
-    let failures = {
-        let last = context
-            .close_storage(waits)
-            .await
-            .filter(|error| !failures.contains(error));
-        Vec::from_iter(last.into_iter().chain(failures))
-    };
-    store_errors.extend(failures.into_iter().map(Error::from));
-    #[cfg(feature = "jetstream")]
-    store_errors.extend(
-        context
-            .close_remote(waits, obstacles)
-            .await
-            .into_iter()
-            .map(Error::from),
-    );
-    let dropped = all_topics.iter().filter_map(|state| {
-        let count = state.topic.logs.iter().map(|log| log.stats().dropped).sum();
-        (count > 0).then(|| (state.topic.name.to_string(), count))
-    });
-    CloseReport {
-        dropped: dropped.collect(),
-        delayed: count_delayed(all_topics),
-        groups: groups.iter().map(|g| g.stats()).collect(),
-        running_members,
-        store_errors,
-        in_progress: false,
-    }
-}
-
-/// Returns the distinct failures of storage that keep any of the groups from advancing.
-pub(super) fn storage_errors(groups: &[Arc<GroupState>]) -> Vec<StorageError> {
-    let mut errors = Vec::new();
-    for group in groups {
-        for error in group
-            .partitions()
-            .filter_map(|partition| group.storage_error(partition))
-        {
-            errors.extend((!errors.contains(&error)).then_some(error));
-        }
-    }
-    errors
-}
-
-/// Saves offsets in a task, so that a store that blocks cannot keep `close` from returning.
-async fn save_offsets(groups: &[Arc<GroupState>], waits: Waits<'_>) -> Vec<Error> {
-    let groups: Vec<_> = groups
-        .iter()
-        .filter(|g| g.settings.store.is_some())
-        .cloned()
-        .collect();
-    if groups.is_empty() {
-        return Vec::new();
-    }
-    let (errors, done) = (Arc::new(Mutex::new(Vec::new())), CancellationToken::new());
-    let job = SaveOffsets {
-        groups,
-        errors: errors.clone(),
-        done: done.clone(),
-    };
-    if let Err(error) = waits.runtime.spawn("ringlog-offsets", job) {
-        return vec![error];
-    }
-    let finished = waits
-        .for_at_least(MIN_SAVE_TIME)
-        .until_cancelled(&done)
-        .await;
-    let mut errors = mem::take(&mut *errors.lock());
-    errors.extend((!finished).then(|| Error::OffsetStore(Arc::new(Error::TimedOut))));
-    errors
-}
-
-thread_local! {
-    /// Whether this thread is calling offset stores for a close.
-    static IS_SAVING: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Returns `true` if the caller is an offset store for which a close is waiting.
-pub(super) fn is_saving_offsets() -> bool {
-    IS_SAVING.get()
-}
-
-struct SaveOffsets {
-    groups: Vec<Arc<GroupState>>,
-    errors: Arc<Mutex<Vec<Error>>>,
-    done: CancellationToken,
-}
-
-impl Job for SaveOffsets {
-    fn poll(&mut self, _: Option<&Waker>) -> Step {
-        let was_saving = IS_SAVING.replace(true);
-        for error in self
-            .groups
-            .drain(..)
-            .filter_map(|group| group.save_offsets().err())
-        {
-            self.errors.lock().push(error);
-        }
-        IS_SAVING.set(was_saving);
-
-        self.done.cancel();
-        Step::Done
-    }
+    counts
 }

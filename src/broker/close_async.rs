@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Broker, Inner};
+use super::handle::{Broker, Inner};
 use crate::executor::mode::{Mode, complete};
 use crate::sync::unwind;
 use crate::types::error::Error;
@@ -89,6 +89,7 @@ impl Broker {
         if !self.0.begin_close() {
             return self.wait_for_report(Mode::Suspend, timeout).await;
         }
+
         let _guard = FinishOnDrop(&self.0);
         self.0.finish_close(Mode::Suspend, timeout, true).await
     }

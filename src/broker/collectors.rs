@@ -69,7 +69,7 @@ impl Snapshot {
         // merged their streams. Those are stopped too, except where the stalled consumers publish,
         // because they have yet to process what they have collected.
         let inputs: HashSet<_> = stalled.iter().map(|consumer| consumer.log_id()).collect();
-        let outputs = context.stages.downstream_of(&inputs);
+        let outputs = context.outputs.downstream_of(&inputs);
 
         let mut idle = others;
         idle.retain(|consumer| consumer.is_idle() && !outputs.contains(&consumer.log_id()));

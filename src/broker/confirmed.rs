@@ -58,8 +58,9 @@ pub trait ConfirmedPublisher<T>: Sealed + Send + Sync {
     ///
     /// Returns [`ConfirmError::NotPublished`], with the value, if the topic has refused the record.
     /// Returns [`ConfirmError::Unconfirmed`] if the storage fails or the broker closes before the
-    /// record is safe. That is also the result, with [`Error::TimedOut`], on a thread that would
-    /// have to store the record itself, such as the only thread of a remote topic's runtime.
+    /// record is safe. That is also the result on a thread that would have to store the record
+    /// itself: with [`Error::WouldDeadlock`] on the only thread of a remote topic's runtime, and
+    /// with [`Error::TimedOut`] in a durable topic's codec.
     ///
     /// # Panics
     ///
@@ -96,16 +97,14 @@ impl<T: Send + Sync + 'static> ConfirmedPublisher<T> for Topic<T> {
 }
 
 /// Waits until the record at `position` is stored, if the topic stores its records.
-#[cfg_attr(not(feature = "durable"), expect(unused_variables))]
 async fn until_safe<T: Send + Sync + 'static>(
     topic: &Topic<T>,
     mode: Mode,
     position: Position,
 ) -> Result<Position, ConfirmError<T>> {
-    #[cfg(feature = "durable")]
-    if topic.state().stored.is_some() {
-        let timeout = std::time::Duration::MAX;
-        let confirmed = topic.state().confirm(mode, position, timeout).await;
+    let state = topic.state();
+    if state.backend.is_durable() {
+        let confirmed = state.confirm(position, state.context.waits(mode)).await;
         confirmed.map_err(ConfirmError::Unconfirmed)?;
     }
 

@@ -7,48 +7,76 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Broker;
-use super::close;
+use super::catch_up::{catch_up, groups_of, storage_errors};
+use super::handle::Broker;
 use super::topic_state::TopicState;
-use crate::executor::mode::{Mode, Waits};
+use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::GroupState;
 use crate::types::Extent;
 use crate::types::error::Error;
 
 impl Broker {
-    pub(super) async fn drain_in(&self, mode: Mode, timeout: Duration) -> Result<(), Error> {
+    /// Blocks until every group has settled every record, including those that stages publish in
+    /// the meantime and [delayed](Topic::publish_after) ones.
+    ///
+    /// Publishers are not stopped. A group that has records and is paused or has no members keeps
+    /// this waiting. Called from a handler or a dead-letter hook of this broker, it does not block,
+    /// because it would wait for the caller's own record.
+    ///
+    /// The `jetstream` module describes how this call and a close treat remote topics.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if `timeout` passes first, and [`Error::Storage`] if a failure
+    /// of storage has stopped a group. Returns [`Error::Incomplete`] if records can no longer be
+    /// settled, because their group or topic is deleted during the call or the broker has closed.
+    /// Returns [`Error::Closed`] if the broker has closed before it could check its remote topics,
+    /// and [`Error::WouldDeadlock`] if this thread would have to run their tasks.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// let subscription = jobs.subscribe(|_| Ok(()))?;
+    /// jobs.publish(1)?;
+    /// broker.drain(Duration::from_secs(60))?;
+    /// assert_eq!(subscription.stats().counters.acked, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn drain(&self, timeout: Duration) -> Result<(), Error> {
+        complete(self.drain_in(Mode::Block, timeout))
+    }
+
+    pub(super) async fn drain_in(&self, mode: Mode, mut timeout: Duration) -> Result<(), Error> {
+        // A handler or a hook would wait for its own record.
+        if self.is_called_for_a_record() {
+            timeout = Duration::ZERO;
+        }
+
         let context = &self.0.context;
-        let runtime = &context.runtime;
-        let timeout = if self.is_called_for_a_record() {
-            Duration::ZERO
-        } else {
-            timeout
-        };
-        let waits = Waits::new(runtime, mode, timeout);
+        let waits = Waits::new(&context.runtime, mode, timeout);
         let is_stuck = |group: &GroupState, partition| self.is_stuck(group, partition);
 
         let mut seen = Seen::default();
         seen.add(&self.0.topics());
         loop {
-            let topics = seen.topics.clone();
-            let is_done = close::drain(context, &topics, waits, Extent::All, is_stuck).await;
+            let waited = catch_up(context, &seen.topics, waits, Extent::All, is_stuck).await;
 
             // A handler may have created a topic or a group meanwhile, or moved a group back.
             let has_grown = seen.add(&self.0.topics());
-            if let Some(error) = close::storage_errors(&seen.groups).into_iter().next() {
+            if let Some(error) = storage_errors(&seen.groups).into_iter().next() {
                 return Err(error.into());
             }
-            if !is_done {
-                return Err(self.explain_unfinished_wait(waits));
+            if let Err(error) = waited {
+                return Err(self.explain_unfinished_wait(error, waits));
             }
 
             // A deletion removes a group from its topic before it marks the group as deleted. The
             // wait above ignores such a group, so repeating it for that group would spin.
-            let listed: Vec<_> = seen
-                .topics
-                .iter()
-                .flat_map(|topic| topic.groups())
-                .collect();
+            let listed = groups_of(&seen.topics);
             if !has_grown && !listed.iter().any(|group| self.is_behind(group)) {
                 return Error::require_settled(self.count_left_over(&seen, &listed));
             }
@@ -84,13 +112,13 @@ impl Broker {
         let listed: HashSet<_> = listed.iter().map(Arc::as_ptr).collect();
 
         let mut count = 0;
-        for topic in seen
-            .topics
-            .iter()
-            .filter(|topic| topic.topic.logs[0].ring().is_sealed())
-        {
-            count += topic.delayed();
+        for topic in &seen.topics {
+            // The delayed records of a sealed topic are never published.
+            if topic.topic.logs.iter().any(|log| log.ring().is_sealed()) {
+                count += topic.delayed();
+            }
         }
+
         for group in &seen.groups {
             let is_removed = !listed.contains(&Arc::as_ptr(group));
             for partition in group.partitions() {
@@ -103,20 +131,20 @@ impl Broker {
     }
 
     /// Returns the reason why a wait has failed. Only the wait for a server can end early.
-    fn explain_unfinished_wait(&self, waits: Waits<'_>) -> Error {
+    fn explain_unfinished_wait(&self, error: Error, waits: Waits<'_>) -> Error {
         if waits.has_expired() {
             return Error::TimedOut;
         }
-
-        #[cfg(feature = "jetstream")]
-        if let Some(error) = self.0.context.remote_errors().into_iter().next() {
-            return error.into();
+        if matches!(error, Error::WouldDeadlock) {
+            return error;
         }
-        self.0
-            .context
-            .check_running()
-            .err()
-            .unwrap_or(Error::TimedOut)
+
+        let context = &self.0.context;
+        let failures = context.remote_backend.get().map(|remote| remote.errors());
+        if let Some(failure) = failures.unwrap_or_default().into_iter().next() {
+            return failure.into();
+        }
+        context.check_running().err().unwrap_or(error)
     }
 }
 
@@ -133,6 +161,7 @@ impl Seen {
     /// Adds topics and their groups. Returns `true` if any of the topics is new.
     fn add(&mut self, topics: &[Arc<TopicState>]) -> bool {
         let known = self.topics.len();
+
         for topic in topics {
             if self.addresses.insert(Arc::as_ptr(topic).addr()) {
                 self.topics.push(topic.clone());
@@ -143,6 +172,7 @@ impl Seen {
                 }
             }
         }
+
         self.topics.len() > known
     }
 }

@@ -2,8 +2,9 @@
 
 use std::sync::{Arc, Weak};
 
+use super::handle::Broker;
+use super::registry::Registry;
 use super::topic_state::TopicState;
-use super::{Broker, Registry};
 use crate::group::GroupState;
 use crate::sync::ArcCell;
 use crate::time::Timestamp;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::Duration;
 
-use super::context::{Context, OutputStage};
+use super::context::Context;
+use super::outputs::OutputEdge;
 use super::topic_state::TopicState;
 use crate::broker::partitioner::{Partitioner, RecordKey, xxh3_partition};
 use crate::delivery::cursor::KeyHashes;
@@ -279,7 +280,7 @@ pub(super) struct Publisher {
     pub(super) weigher: Option<ContainedArc<Weigher>>,
     pub(super) token: Option<CancellationToken>,
     /// Set if the handle is an [output](crate::Group::output).
-    pub(super) stage: Option<Arc<OutputStage>>,
+    pub(super) stage: Option<Arc<OutputEdge>>,
 }
 
 impl Publisher {
@@ -504,10 +505,7 @@ impl Publisher {
     fn max_wait(&self, log: &Log, timeout: Duration) -> Duration {
         match log.config().when_full {
             // Only the storage's writer can free the capacity of a durable topic.
-            #[cfg(feature = "durable")]
-            _ if log.external().is_some() && crate::backend::redb::is_writer_thread() => {
-                Duration::ZERO
-            }
+            _ if !self.state.backend.prepare_to_block() => Duration::ZERO,
             WhenFull::Block(limit) if self.stage.is_none() => timeout.min(limit),
             _ => timeout,
         }

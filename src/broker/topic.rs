@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::context::OutputStage;
+use super::outputs::OutputEdge;
 use super::publish::{MultiWriter, Publisher, Router, Writer};
 #[cfg(feature = "async")]
 use super::publish_async::{self, Publish};
@@ -79,7 +79,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     /// Turns this handle into the [output](crate::Group::output) of a group.
-    pub(super) fn into_output(mut self, stage: Arc<OutputStage>) -> Self {
+    pub(super) fn into_output(mut self, stage: Arc<OutputEdge>) -> Self {
         self.publisher.stage = Some(stage);
         self
     }

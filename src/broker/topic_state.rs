@@ -1,141 +1,44 @@
 //! A topic's logs and groups, without its payload type.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::any::Any;
 use std::fmt::Write;
-use std::mem;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 
 use super::context::Context;
 use super::delay::DelayQueue;
+use super::group_set::GroupSet;
 use super::publish::ErrorCode;
-#[cfg(feature = "durable")]
-pub(super) use crate::backend::redb::StoredTopic;
-use crate::group::{GroupList, GroupSettings, GroupState, RestoredGroup, TopicLogs};
+use crate::backend::{NewGroup, TopicBackend, TopicHost};
+use crate::executor::mode::{Mode, Waits, complete};
+use crate::group::{GroupList, GroupSettings, GroupState, TopicLogs};
 use crate::sync::Mutex;
+use crate::types::Position;
 use crate::types::error::Error;
 use crate::types::refusal::Backpressure;
 use crate::types::stats::{PartitionStats, TopicStats};
+use crate::types::storage::StorageErrorKind;
 
-/// Without the `durable` feature, no topic is stored.
-#[cfg(not(feature = "durable"))]
-pub(super) type StoredTopic = std::convert::Infallible;
+/// A topic with its typed handle, as the registry keeps it.
+#[derive(Clone)]
+pub(super) struct Entry {
+    pub(super) state: Arc<TopicState>,
+    /// A `Topic<T>` or a `RemoteTopic<T>`.
+    pub(super) handle: Arc<dyn Any + Send + Sync>,
+    pub(super) payload_type: &'static str,
+}
 
 pub(super) struct TopicState {
     pub(super) context: Arc<Context>,
+    /// A remote topic has no logs here, because each of its groups has its own.
     pub(super) topic: Arc<TopicLogs>,
     pub(super) single_producer: bool,
     pub(super) delay_capacity: usize,
-    pub(super) stored: Option<StoredTopic>,
+    pub(super) backend: Arc<dyn TopicBackend>,
     /// Set before a deletion seals the topic. Publishers read it, so it needs no lock.
     pub(super) deletion: OnceLock<()>,
     /// It is set under the lock on `groups`, so that `seal` cannot miss it.
     delay_queue: OnceLock<Arc<DelayQueue>>,
-    groups: Mutex<Groups>,
-}
-
-#[derive(Default)]
-struct Groups {
-    by_name: BTreeMap<Arc<str>, Arc<GroupState>>,
-    /// The groups that have upstream groups.
-    stages: Vec<Arc<GroupState>>,
-    /// The removed groups whose deletion has not finished, each before its upstream groups.
-    deleting: Vec<Arc<GroupState>>,
-    /// The deleted groups whose state may still be on disk. A new group must not resume from it.
-    #[cfg(feature = "durable")]
-    erasing: Vec<Arc<GroupState>>,
-    /// The deleted groups whose state stays on disk, until a later group resumes from it.
-    saved: BTreeMap<Arc<str>, Weak<GroupState>>,
-    sealed: bool,
-}
-
-impl Groups {
-    fn contains(&self, group: &Arc<GroupState>) -> bool {
-        self.by_name
-            .get(&group.name)
-            .is_some_and(|found| Arc::ptr_eq(found, group))
-    }
-
-    /// Adds a group and returns it, or returns the group that already has its name.
-    fn insert(&mut self, new: &Arc<GroupState>) -> Result<Arc<GroupState>, Error> {
-        if self.sealed {
-            return Err(Error::Closed);
-        }
-        if let Some(existing) = self.by_name.get(&new.name) {
-            return Ok(existing.clone());
-        }
-        if let Some(deleted) = new
-            .settings
-            .upstream
-            .iter()
-            .find(|group| !self.contains(group))
-        {
-            return Err(unknown_upstream(&deleted.name));
-        }
-        self.stages
-            .extend((!new.settings.upstream.is_empty()).then(|| new.clone()));
-        self.by_name.insert(new.name.clone(), new.clone());
-
-        if new.settings.is_stored() {
-            self.saved.remove(&new.name);
-        }
-        Ok(new.clone())
-    }
-
-    /// Remembers removed groups whose state stays on disk, so that their handles can still erase
-    /// it.
-    fn remember_saved(&mut self, removed: &[Arc<GroupState>]) {
-        self.saved.retain(|_, group| group.strong_count() > 0);
-
-        for group in removed.iter().filter(|group| group.settings.is_stored()) {
-            self.saved.insert(group.name.clone(), Arc::downgrade(group));
-        }
-    }
-
-    /// Removes a group and everything downstream of it, and returns them. The caller must pass them
-    /// to [`TopicState::finish_deletions`].
-    fn remove(&mut self, group: &Arc<GroupState>) -> Vec<Arc<GroupState>> {
-        if !self.contains(group) {
-            return Vec::new();
-        }
-        let mut removed = Vec::from_iter(self.by_name.remove(&group.name));
-        // A stage is added after its upstream groups, so one pass finds all of them.
-        for stage in mem::take(&mut self.stages) {
-            if self.contains(&stage) && stage.settings.upstream.iter().all(|up| self.contains(up)) {
-                self.stages.push(stage);
-            } else {
-                removed.extend(self.by_name.remove(&stage.name));
-            }
-        }
-
-        self.deleting.extend(removed.iter().rev().cloned());
-        removed
-    }
-
-    /// Returns those of `group` and the groups downstream of it that must still be erased.
-    #[cfg(feature = "durable")]
-    fn erasing_from(&self, group: &Arc<GroupState>) -> Vec<Arc<GroupState>> {
-        let mut found = Vec::new();
-        // A stage is added after its upstream groups, so one pass finds all of them.
-        for other in &self.erasing {
-            let is_downstream = other
-                .settings
-                .upstream
-                .iter()
-                .any(|up| includes(&found, up));
-            if is_downstream || Arc::ptr_eq(other, group) {
-                found.push(other.clone());
-            }
-        }
-        found
-    }
-}
-
-fn includes(groups: &[Arc<GroupState>], group: &Arc<GroupState>) -> bool {
-    groups.iter().any(|other| Arc::ptr_eq(other, group))
-}
-
-pub(super) fn unknown_upstream(name: &str) -> Error {
-    Error::invalid("after", format!("the topic has no group `{name}`"))
+    groups: Mutex<GroupSet>,
 }
 
 impl TopicState {
@@ -144,32 +47,34 @@ impl TopicState {
         topic: TopicLogs,
         single_producer: bool,
         delay_capacity: usize,
-        stored: Option<StoredTopic>,
+        backend: Arc<dyn TopicBackend>,
     ) -> Arc<Self> {
-        let (topic, (delay_queue, groups)) = (Arc::new(topic), Default::default());
-        let new = Arc::new(Self {
+        let state = Arc::new(Self {
             context,
-            topic,
+            topic: Arc::new(topic),
             single_producer,
             delay_capacity,
-            stored,
+            backend,
             deletion: OnceLock::new(),
-            delay_queue,
-            groups,
+            delay_queue: OnceLock::new(),
+            groups: Mutex::default(),
         });
-        let logs = (0..).zip(new.topic.logs.iter());
-        for (partition, log) in logs.filter(|(_, log)| log.config().max_age.is_some()) {
-            let state = Arc::downgrade(&new);
+
+        // An idle group holds on to its expired records until a waiting publisher trims it.
+        for (partition, log) in (0..).zip(state.topic.logs.iter()) {
+            if log.config().max_age.is_none() {
+                continue;
+            }
+
+            let weak = Arc::downgrade(&state);
             log.set_trim_groups(move || {
-                for group in state
-                    .upgrade()
-                    .map_or_else(Vec::new, |state| state.groups())
-                {
+                let groups = weak.upgrade().map(|state| state.groups());
+                for group in groups.unwrap_or_default() {
                     group.trim(partition);
                 }
             });
         }
-        new
+        state
     }
 
     pub(super) fn delay_queue(&self) -> Option<&DelayQueue> {
@@ -180,7 +85,7 @@ impl TopicState {
     pub(super) fn start_delay_queue(&self, payload_size: usize) -> Result<&DelayQueue, ErrorCode> {
         if self.delay_queue.get().is_none() {
             let groups = self.groups.lock();
-            if !groups.sealed && self.delay_queue.get().is_none() {
+            if !groups.is_sealed && self.delay_queue.get().is_none() {
                 let (logs, runtime) = (self.topic.logs.clone(), &self.context.runtime);
                 let _ = self
                     .delay_queue
@@ -196,12 +101,12 @@ impl TopicState {
     }
 
     pub(super) fn find_group(&self, name: &str) -> Option<Arc<GroupState>> {
-        self.groups.lock().by_name.get(name).cloned()
+        self.groups.lock().get(name)
     }
 
     /// Returns the groups in name order.
     pub(super) fn groups(&self) -> Vec<Arc<GroupState>> {
-        self.groups.lock().by_name.values().cloned().collect()
+        self.groups.lock().all()
     }
 
     /// Returns the group with this name, and `true` if this call created it.
@@ -222,123 +127,153 @@ impl TopicState {
         }
 
         // Creating a group calls the offset store and may drop payloads, so it holds no lock.
-        let (runtime, list) = (self.context.runtime.clone(), Arc::downgrade(self));
-        let (name, topic) = (Arc::from(name), self.topic.clone());
-        let restored = RestoredGroup::default();
-        #[cfg(feature = "durable")]
-        let restored = match &self.stored {
-            Some(stored) if settings.is_stored() && !self.is_erasing(&name) => {
-                stored.restore_group(&topic, &name)?
-            }
-            _ => restored,
-        };
-        let new = GroupState::new(name, topic, settings, runtime, list, restored)?;
-        let winner = self.groups.lock().insert(&new);
-        let created = winner
-            .as_ref()
-            .is_ok_and(|winner| Arc::ptr_eq(winner, &new));
-        if !created {
+        let is_stored = self.backend.is_durable() && settings.is_stored();
+        let resumes = is_stored && !self.groups.lock().is_erasing(name);
+        let new = self.backend.open_group(NewGroup {
+            name: name.into(),
+            topic: self.topic.clone(),
+            settings,
+            runtime: self.context.runtime.clone(),
+            list: Arc::<Self>::downgrade(self),
+            resumes,
+        })?;
+
+        // Another thread may have created the group, or sealed the topic, in the meantime.
+        let listed = self.groups.lock().insert(&new);
+        let is_new = matches!(&listed, Ok(listed) if Arc::ptr_eq(listed, &new));
+        if !is_new {
             new.delete();
         }
         new.notify_storage();
-        Ok((winner.map_err(|error| self.explain_closed(error))?, created))
+
+        let listed = listed.map_err(|error| self.explain_closed(error))?;
+        Ok((listed, is_new))
     }
 
-    #[cfg(feature = "durable")]
-    fn is_erasing(&self, name: &Arc<str>) -> bool {
-        self.groups
-            .lock()
-            .erasing
-            .iter()
-            .any(|group| group.name == *name)
-    }
-
-    /// Deletes a group and everything downstream of it. On a durable topic, this blocks until they
-    /// are erased from disk.
-    pub(super) fn erase_group(&self, group: &Arc<GroupState>) -> Result<(), Error> {
-        let mut groups = self.groups.lock();
-        let removed = groups.remove(group);
-        // If another call has removed the group, this one must wait for the disk all the same.
-        #[cfg(feature = "durable")]
-        let erasing = {
-            groups.erasing.extend(removed.iter().cloned());
-
-            if groups
-                .saved
-                .get(&group.name)
-                .is_some_and(|g| g.as_ptr() == Arc::as_ptr(group))
-            {
-                groups.saved.remove(&group.name);
-                groups.erasing.push(group.clone());
-            }
-            groups.erasing_from(group)
+    /// Deletes a group and everything downstream of it, and waits until their state is erased.
+    pub(super) async fn erase_group(
+        &self,
+        group: &Arc<GroupState>,
+        mode: Mode,
+    ) -> Result<(), Error> {
+        let (removed, erasing) = {
+            let mut groups = self.groups.lock();
+            let removed = groups.remove(group);
+            let erasing = groups.begin_erasing(group, &removed);
+            (removed, erasing)
         };
-        drop(groups);
-
         self.finish_deletions(&removed);
 
-        #[cfg(feature = "durable")]
-        {
-            let erased = self.erase_stored_groups(&erasing);
-            // After a failure the groups stay in the list, so that a later call fails too.
-            if !matches!(erased, Err(Error::Storage(_))) {
-                self.groups
-                    .lock()
-                    .erasing
-                    .retain(|group| !includes(&erasing, group));
-            }
-            erased?;
+        let waits = self.context.waits(mode);
+        let erased = self.backend.erase_groups(&erasing, waits).await;
+
+        // After a failure the groups stay in the list, so that a later call fails too.
+        if !matches!(erased, Err(Error::Storage(_))) {
+            self.groups.lock().end_erasing(&erasing);
         }
-        Ok(())
+        erased
     }
 
     /// Deletes the groups that the caller has `removed`, and those that other calls are deleting.
     /// None of them delivers records or applies backpressure afterwards.
     fn finish_deletions(&self, removed: &[Arc<GroupState>]) {
-        removed.iter().rev().for_each(|group| group.delete());
+        for group in removed.iter().rev() {
+            group.delete();
+        }
 
-        let deleting = self.groups.lock().deleting.clone();
-        deleting.iter().for_each(|group| group.finish_delete());
-        self.groups
-            .lock()
-            .deleting
-            .retain(|group| !includes(&deleting, group));
+        let deleting = self.groups.lock().deleting();
+        for group in &deleting {
+            group.finish_delete();
+        }
+        self.groups.lock().end_deleting(&deleting);
     }
 
     /// Deletes a group and everything downstream of it. On a durable topic, this first blocks until
     /// their state is on disk, from which later groups with their names resume.
     pub(super) fn save_and_delete_group(&self, group: &Arc<GroupState>) -> Result<(), Error> {
-        // A later group would restore a dead letter that is removed after the save.
-        if self.stored.is_some() && !group.deleted.is_cancelled() {
-            let downstream = self.downstream_of(group);
-            for saved in downstream
-                .iter()
-                .chain([group])
-                .filter(|g| g.settings.is_stored())
-            {
-                saved.dead_letters.make_read_only();
-            }
+        if !self.backend.is_durable() {
+            self.delete_group(group);
+            return Ok(());
         }
 
-        #[cfg(feature = "durable")]
+        // A later group would restore a dead letter that is removed after the save.
+        if !group.deleted.is_cancelled() {
+            for other in self.downstream_of(group).iter().chain([group]) {
+                if other.settings.is_stored() {
+                    other.dead_letters.make_read_only();
+                }
+            }
+        }
         let saved = self.save_group(group);
-        #[cfg(not(feature = "durable"))]
-        let saved = Ok(());
 
         let mut groups = self.groups.lock();
         let removed = groups.remove(group);
-        if self.stored.is_some() {
-            groups.remember_saved(&removed);
-        }
+        groups.remember_saved(&removed);
         drop(groups);
 
         self.finish_deletions(&removed);
         saved
     }
 
+    /// Blocks until the state of a group of a durable topic is on disk, if the group is stored.
+    fn save_group(&self, group: &GroupState) -> Result<(), Error> {
+        if !group.settings.is_stored() {
+            return Ok(());
+        }
+
+        // The deletion of an earlier group with this name stays listed if its future was dropped.
+        // This group's state replaces that one's, and later groups must resume from it.
+        let mut replaced = self.groups.lock().erasing_named(&group.name);
+        replaced.retain(|earlier| !std::ptr::eq(&**earlier, group));
+
+        match complete(self.flush(self.context.waits(Mode::Block))) {
+            Ok(()) if !group.deleted.is_cancelled() => {
+                self.groups.lock().end_erasing(&replaced);
+                Ok(())
+            }
+            // A close has stored the group, and a deleted topic has nothing to store.
+            Err(Error::Storage(error)) if error.kind() == StorageErrorKind::Closed => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Waits until the record at `position` is stored, if the topic stores its records.
+    pub(super) async fn confirm(&self, position: Position, waits: Waits<'_>) -> Result<(), Error> {
+        let Position { partition, offset } = position;
+        let log = self.topic.logs.get(partition as usize);
+        let log = log.ok_or(Error::PartitionNotFound(partition))?;
+
+        // Nothing would end the wait for a record that has not been published.
+        let (start, end) = log.bounds();
+        if offset >= end {
+            let valid = start.offset..=end;
+            return Err(Error::OffsetOutOfRange { offset, valid });
+        }
+
+        self.backend.confirm(&self.topic, position, waits).await
+    }
+
+    /// Waits until the backend has stored everything so far.
+    pub(super) async fn flush(&self, waits: Waits<'_>) -> Result<(), Error> {
+        self.backend.flush(waits).await?;
+
+        // A topic that has been deleted has lost its records.
+        let external = self.topic.logs.first().and_then(|log| log.external());
+        match external.and_then(|external| external.failure.get()) {
+            Some(failure) if self.is_deleted() => Err(failure.clone().into()),
+            _ => Ok(()),
+        }
+    }
+
     /// Replaces [`Error::Closed`] if a failure of storage has sealed the topic.
     pub(super) fn explain_closed(&self, error: Error) -> Error {
-        match (error, self.topic.logs[0].storage_failure()) {
+        let failure = self
+            .topic
+            .logs
+            .first()
+            .and_then(|log| log.storage_failure());
+
+        match (error, failure) {
             (Error::Closed, Some(failure)) => failure.clone().into(),
             (error, _) => error,
         }
@@ -346,19 +281,29 @@ impl TopicState {
 
     /// Makes all later publishes fail, and refuses new groups and members.
     pub(super) fn seal(&self) {
-        self.groups.lock().sealed = true;
-        self.delay_queue().inspect(|queue| queue.seal());
-        let ends: Vec<_> = self.topic.logs.iter().map(|log| log.seal()).collect();
-        self.groups().iter().for_each(|group| group.seal(&ends));
+        self.groups.lock().is_sealed = true;
+        if let Some(queue) = self.delay_queue() {
+            queue.seal();
+        }
+
+        let ends = seal_logs(&self.topic);
+        for group in self.groups() {
+            if self.backend.is_remote() {
+                group.seal(&seal_logs(&group.topic));
+            } else {
+                group.seal(&ends);
+            }
+        }
     }
 
     /// Seals the topic and deletes its groups.
     pub(super) fn delete(&self) {
         self.deletion.get_or_init(|| ());
         self.seal();
-        self.groups()
-            .iter()
-            .for_each(|group| self.delete_group(group));
+
+        for group in self.groups() {
+            self.delete_group(&group);
+        }
 
         // The list above omits the groups that other calls have begun to delete.
         self.finish_deletions(&[]);
@@ -366,27 +311,17 @@ impl TopicState {
 
     /// Returns `true` if the topic is sealed although the broker is not closing.
     pub(super) fn is_deleted(&self) -> bool {
-        self.groups.lock().sealed && !self.context.closing.is_cancelled()
+        self.groups.lock().is_sealed && !self.context.closing.is_cancelled()
     }
 
     /// Returns the number of records that this process has published to the logs.
     pub(super) fn published(&self) -> u64 {
-        self.topic
-            .logs
-            .iter()
-            .filter(|log| !log.is_remote())
-            .map(|log| log.ring().end())
-            .sum()
+        self.topic.logs.iter().map(|log| log.ring().end()).sum()
     }
 
     /// Returns the stats of the logs. A remote topic has none, because the server has its logs.
     pub(super) fn partition_stats(&self) -> Vec<PartitionStats> {
-        self.topic
-            .logs
-            .iter()
-            .filter(|log| !log.is_remote())
-            .map(|log| log.stats())
-            .collect()
+        self.topic.logs.iter().map(|log| log.stats()).collect()
     }
 
     pub(super) fn stats(&self) -> TopicStats {
@@ -398,33 +333,47 @@ impl TopicState {
         }
     }
 
+    /// Returns one line with the offsets of a partition and of its groups.
     pub(super) fn describe(&self, partition: u32) -> Result<String, Error> {
-        let log = self
-            .topic
-            .logs
-            .get(partition as usize)
-            .ok_or(Error::PartitionNotFound(partition))?;
-        let PartitionStats {
-            start,
-            end,
-            backlog,
-            capacity,
-            ..
-        } = log.stats();
-        let mut line = match start == end {
-            true => format!("p{partition}: log empty, next offset {end}"),
-            false => format!("p{partition}: log {start}..{}", end - 1),
+        let log = self.topic.logs.get(partition as usize);
+        let stats = log.ok_or(Error::PartitionNotFound(partition))?.stats();
+
+        let mut line = if stats.start == stats.end {
+            format!("p{partition}: log empty, next offset {}", stats.end)
+        } else {
+            format!("p{partition}: log {}..{}", stats.start, stats.end - 1)
         };
-        let _ = write!(line, ", backlog {backlog}/{capacity}");
+        let _ = write!(line, ", backlog {}/{}", stats.backlog, stats.capacity);
+
         for group in self.groups() {
             let stats = group.partition_stats(partition);
+            let name = &group.name;
             let _ = write!(
                 line,
-                ", {} committed {} next {}",
-                group.name, stats.committed, stats.next
+                ", {name} committed {} next {}",
+                stats.committed, stats.next
             );
         }
         Ok(line)
+    }
+}
+
+/// Seals each log, and returns its final end.
+fn seal_logs(topic: &TopicLogs) -> Vec<u64> {
+    let mut ends = Vec::new();
+    for log in topic.logs.iter() {
+        ends.push(log.seal());
+    }
+    ends
+}
+
+impl TopicHost for TopicState {
+    fn groups(&self) -> Vec<Arc<GroupState>> {
+        self.groups()
+    }
+
+    fn seal(&self) {
+        self.seal();
     }
 }
 
@@ -436,18 +385,7 @@ impl GroupList for TopicState {
     }
 
     fn downstream_of(&self, group: &GroupState) -> Vec<Arc<GroupState>> {
-        let mut stages = self.groups.lock().stages.clone();
-        let mut names = BTreeSet::from([group.name.clone()]);
-        // A stage is added after its upstream groups, so one pass finds all of them.
-        stages.retain(|stage| {
-            stage
-                .settings
-                .upstream
-                .iter()
-                .any(|upstream| names.contains(&upstream.name))
-                && names.insert(stage.name.clone())
-        });
-        stages
+        self.groups.lock().downstream_of(group)
     }
 
     fn delete_group(&self, group: &Arc<GroupState>) {

@@ -20,9 +20,10 @@ use std::time::Duration;
 
 use super::config::{GroupConfig, TopicConfig, validate_name};
 use super::group::Group;
+use super::handle::Broker;
+use super::registry::Registry;
 use super::topic::Topic;
-use super::topic_state::TopicState;
-use super::{Broker, Entry, Registry};
+use super::topic_state::{Entry, TopicState};
 use crate::driver::push::current_member;
 use crate::driver::record::Record;
 use crate::group::{self, GroupList, GroupSettings};
@@ -452,7 +453,7 @@ impl WildcardSubscription {
     /// Returns the sorted names of the topics that match the pattern but have another payload type.
     pub fn mismatched_topics(&self) -> Vec<String> {
         let differs = |entry: &&Entry| {
-            let is_local = !entry.state.topic.logs[0].is_remote();
+            let is_local = !entry.state.backend.is_remote();
             is_local && self.shared.matches_name(entry) && !self.shared.matches_type(entry)
         };
         self.registry.read(|registry| {

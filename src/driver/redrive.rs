@@ -56,9 +56,8 @@ impl<'a> Redrive<'a> {
         }))
     }
 
-    /// Returns the record for the next attempt, unless the dead letter has no payload.
-    pub(crate) fn record<T: 'static>(&self) -> Option<Record<'_, T>> {
-        record_of(self.dead_letter.as_ref()?)
+    pub(crate) fn dead_letter(&self) -> Option<&AnyDeadLetter> {
+        self.dead_letter.as_ref()
     }
 
     /// Records the result of the attempt, and returns `true` if it has succeeded.

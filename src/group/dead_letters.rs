@@ -33,9 +33,11 @@ pub(crate) struct DeadLetterConfig {
 impl DeadLetterConfig {
     /// Builds a dead letter and passes it to the hook. Both run user code, so hold no lock.
     pub(super) fn build(&self, reader: &Reader, details: Details) -> AnyDeadLetter {
+        // A copy that panics leaves the dead letter without a payload.
         let copy = || (self.copy_payload)(reader, details.position.offset);
         let payload = unwind::contain(copy).flatten().map(Into::into);
         let dead_letter = AnyDeadLetter { payload, details };
+
         if let Some(hook) = &self.hook {
             unwind::contain(|| hook(dead_letter.clone()));
         }
@@ -129,7 +131,7 @@ impl DeadLetterQueue {
         state.evict(self.capacity)
     }
 
-    #[cfg(feature = "jetstream")]
+    /// Removes the oldest dead letter, which a backend has stored elsewhere.
     pub(crate) fn pop_oldest(&self) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
         let oldest = *state.queue.keys().next()?;
@@ -202,7 +204,6 @@ impl DeadLetterQueue {
     }
 
     /// Returns the ids of all dead letters, and the dead letters from `first_id` on.
-    #[cfg(feature = "durable")]
     pub(crate) fn since(&self, first_id: u64) -> (DeadLetterIds, Vec<(u64, AnyDeadLetter)>) {
         let state = self.state.lock();
 
@@ -217,7 +218,7 @@ impl DeadLetterQueue {
         (state.ids.clone(), new)
     }
 
-    #[cfg(feature = "durable")]
+    /// Returns `true` if no dead letter has been added or removed since the queue had these ids.
     pub(crate) fn has_ids(&self, ids: &DeadLetterIds) -> bool {
         self.state.lock().ids == *ids
     }
@@ -235,7 +236,11 @@ impl DeadLetterQueue {
         }
 
         let ids = Vec::from_iter(state.queue.keys().copied());
-        Ok(ids.into_iter().filter_map(|id| state.remove(id)).collect())
+        let mut taken = Vec::new();
+        for id in ids {
+            taken.extend(state.remove(id));
+        }
+        Ok(taken)
     }
 
     /// Returns the number of dead letters in the queue, and the number evicted so far.

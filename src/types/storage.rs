@@ -53,7 +53,6 @@ pub enum StorageErrorKind {
 }
 
 impl StorageError {
-    #[cfg(feature = "durable")]
     pub(crate) fn new(kind: StorageErrorKind, details: impl fmt::Display) -> Self {
         Self {
             kind,
@@ -61,7 +60,6 @@ impl StorageError {
         }
     }
 
-    #[cfg(feature = "jetstream")]
     pub(crate) fn details(&self) -> &str {
         &self.details
     }

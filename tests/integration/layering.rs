@@ -27,7 +27,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ),
     (
         "backend",
-        &["ring", "wait", "log", "delivery", "executor", "group"],
+        &[
+            "ring", "wait", "log", "delivery", "executor", "group", "driver",
+        ],
     ),
     (
         "broker",

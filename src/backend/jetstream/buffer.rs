@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::backend::codec::AnyCodec;
+use crate::backend::AnyCodec;
 use crate::log::{ExternalLog, Log, LogSource};
 use crate::ring::{CopiedRecords, GatingSequence};
 use crate::sync::Mutex;

@@ -38,7 +38,7 @@ impl JetStreamConfig {
         }
     }
 
-    /// Sets the name under which [`owners`](crate::jetstream::RemoteGroup::owners) lists this
+    /// Sets the name under which [`owners`](crate::Group::owners) lists this
     /// process. It need not be unique. The default is `pid-` followed by the process id.
     pub fn process_name(self, name: impl Into<String>) -> Self {
         Self {
@@ -60,7 +60,7 @@ impl JetStreamConfig {
     /// take over its partitions, from 500 ms to one hour. The default is 10 seconds.
     ///
     /// The process stops delivering records when its last heartbeat is this old. The timeout also
-    /// limits how long a handover waits for a running handler, and how long the async methods
+    /// limits how long a handover waits for a running handler, and how long a group's methods
     /// retry while the server is unavailable. A leader election takes several seconds, so a shorter
     /// timeout interrupts delivery during one.
     #[doc(alias = "lease")]

@@ -7,12 +7,10 @@ use std::sync::Arc;
 
 use async_nats::Subject;
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
-use tokio::runtime::Handle;
 
-use super::run_in_task;
 use super::streams::{Streams, optional_message, request_failed};
-use crate::backend::codec::AnyCodec;
-use crate::backend::redb::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
+use crate::backend::AnyCodec;
+use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
@@ -37,7 +35,6 @@ pub(crate) struct DeadLetterStream {
     group: Arc<GroupState>,
     streams: Arc<Streams>,
     codec: ContainedArc<dyn AnyCodec>,
-    runtime: Handle,
     subject: Subject,
     /// For each partition, a string that changes when the group seeks or is created again. It is
     /// part of the message id, so that a replayed record can get a second dead letter, but a
@@ -52,7 +49,6 @@ impl DeadLetterStream {
         group: Arc<GroupState>,
         streams: Arc<Streams>,
         codec: ContainedArc<dyn AnyCodec>,
-        runtime: Handle,
     ) -> Self {
         let subject = format!("ringlog.{}.dead.{}", streams.topic, group.name).into();
         let epochs = Mutex::new(vec![String::new(); streams.partitions.len()]);
@@ -60,7 +56,6 @@ impl DeadLetterStream {
             group,
             streams,
             codec,
-            runtime,
             subject,
             epochs,
             sending: Default::default(),
@@ -158,17 +153,14 @@ impl DeadLetterStream {
     }
 
     /// Returns the group's dead letters with their sequence numbers, oldest first.
-    pub(crate) async fn read_all(
-        self: &Arc<Self>,
-    ) -> Result<Vec<(u64, AnyDeadLetter)>, StorageError> {
+    pub(crate) async fn read_all(&self) -> Result<Vec<(u64, AnyDeadLetter)>, StorageError> {
         let Streams {
             server,
             dead_letters: stream,
             ..
         } = &*self.streams;
-        let this = self.clone();
-        let flush = async move { this.streams.server.retry(|| this.flush()).await };
-        run_in_task(&self.runtime, flush).await?;
+        server.retry(|| self.flush()).await?;
+
         let (subject, mut all) = (self.subject.as_str(), Vec::new());
         // The subject's last message cannot serve as the end. After it has been deleted, server
         // 2.10.27 reports that the subject has none, although earlier messages remain.

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::buffer::{Buffer, Generation};
 use super::dead_letters::DeadLetterStream;
 use super::streams::{Streams, request_failed, timestamp};
-use super::{LastError, POLL_INTERVAL};
+use super::tasks::{LastError, POLL_INTERVAL};
 use crate::group::GroupState;
 use crate::types::storage::{StorageError, StorageErrorKind};
 

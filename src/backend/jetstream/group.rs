@@ -6,16 +6,18 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::{join_all, try_join_all};
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::buffer::{Buffer, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
+use super::outbox::Outboxes;
 use super::partition::{Partition, Placement, Shared};
 use super::sessions::{Observations, Sessions};
 use super::streams::Streams;
-use super::{AbortOnDrop, Connection, LastError, POLL_INTERVAL, run_in_task, unique_id};
-use crate::backend::codec::AnyCodec;
+use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unfinished, unique_id};
+use crate::backend::AnyCodec;
 use crate::group::GroupState;
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
@@ -94,21 +96,21 @@ impl Coordinator {
     }
 
     /// Creates the coordinator of a local group whose logs read from `buffers`.
-    pub(crate) fn new(
-        connection: &Connection,
-        streams: Arc<Streams>,
+    pub(super) fn new(
         group: Arc<GroupState>,
+        streams: Arc<Streams>,
         buffers: Vec<Arc<Buffer>>,
         codec: ContainedArc<dyn AnyCodec>,
+        outboxes: Arc<Outboxes>,
+        runtime: Handle,
     ) -> Arc<Self> {
         let next_id = session_id(&streams);
-        let runtime = connection.runtime.clone();
-        let dead_letters = DeadLetterStream::new(group.clone(), streams.clone(), codec, runtime);
+        let dead_letters = DeadLetterStream::new(group.clone(), streams.clone(), codec);
         let shared = Arc::new(Shared {
             dead_letters: Arc::new(dead_letters),
             sessions_key: streams.key(&group.name, "sessions"),
-            outboxes: connection.outboxes.clone(),
-            runtime: connection.runtime.clone(),
+            outboxes,
+            runtime,
             group,
             streams,
         });
@@ -319,32 +321,26 @@ impl Coordinator {
             .map(drop)
     }
 
+    /// Moves the group on the server, and then in this process if it owns the partition.
     pub(crate) async fn seek(
-        self: &Arc<Self>,
+        self: Arc<Self>,
         index: u32,
         to: StartAt,
     ) -> Result<u64, StorageError> {
-        let (server, partition) = (
-            &self.shared.streams.server,
-            &self.partitions[index as usize],
-        );
+        let server = &self.shared.streams.server;
+        let partition = &self.partitions[index as usize];
+
         let offset = server.retry(|| partition.stream().resolve(to)).await?;
         server.retry(|| partition.seek(offset)).await?;
-        let reconcile = || {
-            let this = self.clone();
-            let reconcile = async move { this.partitions[index as usize].reconcile(true).await };
-            run_in_task(&self.shared.runtime, reconcile)
-        };
-        server.retry(reconcile).await?;
+        server.retry(|| partition.reconcile(true)).await?;
+
         Ok(offset)
     }
 
     /// Commits what this process has settled, if it can, and then returns the offsets of the stored
     /// records that the group has not committed in each partition.
     pub(crate) async fn backlogs(self: Arc<Self>) -> Result<Vec<Range<u64>>, StorageError> {
-        let this = self.clone();
-        let flush = async move { Ok(join_all(this.partitions.iter().map(Partition::flush)).await) };
-        run_in_task(&self.shared.runtime, flush).await?;
+        join_all(self.partitions.iter().map(Partition::flush)).await;
 
         let read = || try_join_all(self.partitions.iter().map(Partition::backlog));
         self.shared.streams.server.retry(read).await
@@ -456,7 +452,7 @@ impl Coordinator {
             "{}/{} has not committed its last records",
             group.topic.name, group.name
         );
-        is_unfinished.then(|| super::unfinished(what, self.errors().into_iter().next()))
+        is_unfinished.then(|| unfinished(what, self.errors().into_iter().next()))
     }
 }
 

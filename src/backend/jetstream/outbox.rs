@@ -16,14 +16,15 @@ use async_nats::Subject;
 use async_nats::jetstream::context::PublishAckFuture;
 use async_nats::jetstream::message::PublishMessage;
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use super::streams::confirm;
-use super::{AbortOnDrop, POLL_INTERVAL, Streams, unique_id};
+use super::streams::{Streams, confirm};
+use super::tasks::{AbortOnDrop, POLL_INTERVAL, unfinished, unique_id};
 use crate::sync::{Mutex, unwind};
 use crate::trace;
 use crate::types::Position;
@@ -358,7 +359,7 @@ impl Outbox {
     pub(super) fn unfinished(&self) -> Option<StorageError> {
         let (count, topic) = (self.state.lock().records.len(), &self.streams.topic);
         let what = format!("unconfirmed records of `{topic}`: {count}");
-        (count > 0).then(|| super::unfinished(what, self.error()))
+        (count > 0).then(|| unfinished(what, self.error()))
     }
 
     /// If the outbox is sealed, removes its records and converts them, oldest first.
@@ -372,5 +373,33 @@ impl Outbox {
             .values()
             .filter_map(|unconfirmed| convert(&unconfirmed.record.payload))
             .collect()
+    }
+}
+
+/// The outboxes of all remote topics of a broker.
+#[derive(Default)]
+pub(super) struct Outboxes(Mutex<Vec<Arc<Outbox>>>);
+
+impl Outboxes {
+    pub(super) fn all(&self) -> Vec<Arc<Outbox>> {
+        self.0.lock().clone()
+    }
+
+    pub(super) fn add(&self, outbox: Arc<Outbox>) {
+        self.0.lock().push(outbox);
+    }
+
+    /// Removes an outbox that has never been used, and stops its task.
+    pub(super) fn remove(&self, outbox: &Arc<Outbox>) {
+        self.0.lock().retain(|other| !Arc::ptr_eq(other, outbox));
+
+        outbox.seal();
+        outbox.stop();
+    }
+
+    /// Waits for the confirmation of the records that were accepted before this call.
+    pub(super) fn flush(&self) -> impl Future<Output = Result<(), StorageError>> + use<> {
+        let flushes = join_all(self.all().iter().map(Outbox::flush));
+        async { flushes.await.into_iter().collect() }
     }
 }

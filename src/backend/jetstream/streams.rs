@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::config::JetStreamConfig;
-use super::{POLL_INTERVAL, unique_id};
+use super::tasks::{POLL_INTERVAL, unique_id};
 use crate::time::Timestamp;
 use crate::types::error::Error;
 use crate::types::policy::StartAt;

@@ -129,19 +129,6 @@ pub(super) struct PartitionRow {
     pub(super) max_time: u64,
 }
 
-#[derive(Serialize, Deserialize)]
-pub(crate) struct DeadLetterRow {
-    pub(crate) partition: u32,
-    pub(crate) offset: u64,
-    pub(crate) timestamp: Option<u64>,
-    pub(crate) attempts: u32,
-    pub(crate) kind: String,
-    /// The messages of the error and its causes.
-    pub(crate) error: String,
-    pub(crate) failed_at: u64,
-    pub(crate) payload: Option<Vec<u8>>,
-}
-
 /// The header of a chunk: its first offset, its end and its `max_time`, as three `u64`.
 const HEADER_LEN: usize = 24;
 /// The most bytes that precede a payload: the change of the timestamp, and the length.

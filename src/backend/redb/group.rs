@@ -1,32 +1,21 @@
 //! One group's offsets and dead letters in the store: restoring them and saving them.
 
-use std::collections::BTreeSet;
-use std::error::Error;
-use std::fmt::{self, Write};
 use std::ops::{ControlFlow, Range};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
-use super::format::{DeadLetterRow, GroupField, Key, corrupt, parse};
+use super::format::{GroupField, Key, corrupt, parse};
 use super::store::{Change, Store};
-use crate::backend::codec::AnyCodec;
+use crate::backend::AnyCodec;
+use crate::backend::dead_letter::{decode_dead_letter, encode_dead_letter};
 use crate::delivery::checkpoint::Checkpoint;
 use crate::delivery::withheld::Withheld;
 use crate::group::{DeadLetterIds, GroupState, RestoredGroup, TopicLogs};
-use crate::sync::unwind;
-use crate::time::Timestamp;
-use crate::types::Position;
-use crate::types::dead_letter::{AnyDeadLetter, Details};
-use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::types::dead_letter::AnyDeadLetter;
+use crate::types::storage::StorageError;
 
 /// The withheld ranges that a group keeps for a future stage if it has never had one. Otherwise its
 /// memory would grow with the number of its dead letters.
 const MAX_UNUSED_WITHHELD: usize = 1024;
-
-/// The most distinct kinds of error that restored dead letters can have.
-const MAX_KINDS: usize = 4096;
-
-/// The most causes of a dead letter's error that are stored. A chain of causes can be cyclic.
-const MAX_CAUSES: usize = 32;
 
 /// Returns the values of the rows whose keys start with `prefix`.
 pub(super) fn read_rows(store: &dyn Store, prefix: &Key) -> Result<Vec<Vec<u8>>, StorageError> {
@@ -67,143 +56,6 @@ pub(super) fn restore(
             .push(decode_dead_letter(parse(&value)?, codec, &topic.name, name));
     }
     Ok(restored)
-}
-
-pub(crate) fn decode_dead_letter(
-    row: DeadLetterRow,
-    codec: &dyn AnyCodec,
-    topic: &Arc<str>,
-    group: &Arc<str>,
-) -> AnyDeadLetter {
-    let (payload, decode_error) = match row.payload.as_ref().map(|bytes| codec.decode(bytes)) {
-        Some(Ok(payload)) => (Some(payload.into()), None),
-        Some(Err(reason)) => (None, Some(reason)),
-        None => (None, None),
-    };
-
-    let error: Arc<dyn Error + Send + Sync> = Arc::new(RestoredError {
-        message: row.error,
-        stored_payload: row.payload,
-        decode_error,
-    });
-    let details = Details {
-        topic: topic.clone(),
-        group: group.clone(),
-        position: Position {
-            partition: row.partition,
-            offset: row.offset,
-        },
-        timestamp: row.timestamp.map(Timestamp::from_nanos),
-        attempts: row.attempts,
-        kind: intern(row.kind),
-        error: error.into(),
-        failed_at: Timestamp::from_nanos(row.failed_at),
-    };
-    AnyDeadLetter { payload, details }
-}
-
-/// The error of a dead letter that was stored before a restart.
-struct RestoredError {
-    message: String,
-    /// The bytes of the payload, which are stored again unchanged. Encoding the decoded value would
-    /// lose whatever the declared type or codec ignores.
-    stored_payload: Option<Vec<u8>>,
-    /// Why the codec cannot decode those bytes.
-    decode_error: Option<String>,
-}
-
-impl fmt::Debug for RestoredError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RestoredError")
-            .field("message", &self.message)
-            .field("decode_error", &self.decode_error)
-            .finish_non_exhaustive()
-    }
-}
-
-impl fmt::Display for RestoredError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)?;
-        let Some(reason) = &self.decode_error else {
-            return Ok(());
-        };
-        write!(f, " (the payload cannot be decoded: {reason})")
-    }
-}
-
-impl Error for RestoredError {}
-
-/// Leaks each distinct kind of error once. Kinds are type names, so there are normally few of them,
-/// but any NATS client can write one.
-fn intern(kind: String) -> &'static str {
-    static KINDS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-    let mut kinds = KINDS.lock().unwrap_or_else(PoisonError::into_inner);
-    let new = || {
-        if kinds.len() < MAX_KINDS {
-            kind.clone().leak()
-        } else {
-            "Error"
-        }
-    };
-    let kind = kinds.get(&*kind).copied().unwrap_or_else(new);
-    kinds.insert(kind);
-    kind
-}
-
-/// Returns the messages of an error and its causes. If formatting panics, the result is the part
-/// that was written.
-fn describe(error: &(dyn Error + 'static)) -> String {
-    let mut message = String::new();
-    unwind::contain(|| {
-        write!(message, "{error}")?;
-        let causes = std::iter::successors(error.source(), |&cause| cause.source());
-        causes
-            .take(MAX_CAUSES)
-            .try_for_each(|cause| write!(message, ": {cause}"))
-    });
-    message
-}
-
-pub(crate) fn encode_dead_letter(
-    dead_letter: &AnyDeadLetter,
-    codec: &dyn AnyCodec,
-) -> Result<DeadLetterRow, StorageError> {
-    let Details {
-        topic,
-        group,
-        position,
-        timestamp,
-        attempts,
-        kind,
-        error,
-        failed_at,
-    } = &dead_letter.details;
-    let (error, mut payload) = match error.downcast_ref() {
-        Some(RestoredError {
-            message,
-            stored_payload,
-            ..
-        }) => (message.clone(), stored_payload.clone()),
-        None => (describe(&**error), None),
-    };
-    if let (None, Some(value)) = (&payload, dead_letter.payload()) {
-        codec
-            .encode(value, payload.insert(Vec::new()))
-            .map_err(|reason| {
-                let record = format!("the dead letter of {topic}/{position} in group `{group}`");
-                StorageError::new(StorageErrorKind::Encode, format_args!("{record}: {reason}"))
-            })?;
-    }
-    Ok(DeadLetterRow {
-        partition: position.partition,
-        offset: position.offset,
-        timestamp: timestamp.map(Timestamp::as_nanos),
-        attempts: *attempts,
-        kind: (*kind).into(),
-        error,
-        failed_at: failed_at.as_nanos(),
-        payload,
-    })
 }
 
 /// The state of a group at one time.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-use super::StorageConfig;
+use super::config::StorageConfig;
 use super::format::{GroupField, Key, PartitionRow, parse};
 use super::store::{Change, Store, Visitor};
 use crate::sync::preemption_point;

@@ -4,7 +4,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::StoredTopicConfig;
+use super::config::StoredTopicConfig;
 use super::format::{Chunk, ChunkBuilder, Key, PartitionRow, corrupt};
 use super::store::{Change, Store};
 use crate::log::{ExternalLog, Log, LogSource, expiry};

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::config::{StorageConfig, StoredTopicConfig};
 use super::format::{Key, PartitionRow, TopicRow, parse};
 use super::group::{read_rows, restore};
 use super::partition::{Chunks, PartitionWriter};
 use super::store::Store;
 use super::writer::{TopicWriter, Writer};
-use super::{StorageConfig, StoredTopicConfig};
+use crate::backend::TopicHost;
 use crate::executor::Runtime;
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
 use crate::log::ExternalLog;
@@ -24,14 +25,6 @@ use crate::types::LogStart;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{CancellationToken, Registration, Sleep, WaitList};
-
-/// The broker's side of a durable topic.
-pub(crate) trait TopicHost: Send + Sync {
-    fn groups(&self) -> Vec<Arc<GroupState>>;
-
-    /// Makes all later publishes fail, and wakes the members.
-    fn seal(&self);
-}
 
 pub(super) enum Request {
     AddTopic(TopicWriter),
@@ -110,7 +103,7 @@ impl Storage {
 
     /// Reserves a topic's name and reads the state of its partitions. A new topic gets a log id
     /// that is derived from `random`.
-    pub(crate) fn open_topic(
+    pub(crate) fn reserve_topic(
         self: &Arc<Self>,
         name: &str,
         partitions: u32,
@@ -153,7 +146,7 @@ impl Storage {
 
     /// Requests that a stored topic is erased. Returns `None` if there is none, or if the topic has
     /// been declared and `is_declared` is `false`.
-    pub(crate) fn erase_topic(&self, name: &str, is_declared: bool) -> Option<Ticket> {
+    pub(crate) fn request_erase_topic(&self, name: &str, is_declared: bool) -> Option<Ticket> {
         let mut state = self.state.lock();
         state
             .topics
@@ -322,19 +315,14 @@ fn read_catalog(store: &dyn Store) -> Result<BTreeMap<String, CatalogEntry>, Sto
 }
 
 /// A durable topic whose name is reserved.
-#[derive(Clone)]
 pub(crate) struct StoredTopic {
     pub(crate) storage: Arc<Storage>,
-    row: TopicRow,
-    config: StoredTopicConfig,
+    pub(super) row: TopicRow,
+    pub(super) config: StoredTopicConfig,
     is_new: bool,
 }
 
 impl StoredTopic {
-    pub(crate) fn log_id(&self) -> u64 {
-        self.row.log_id
-    }
-
     fn partition(&self, partition: u32) -> Result<(Chunks, PartitionRow), StorageError> {
         let (store, topic) = (self.storage.store.clone(), Arc::from(&*self.row.name));
         let rows = read_rows(&*store, &Key::partition(&topic, partition))?;
@@ -353,7 +341,7 @@ impl StoredTopic {
     }
 
     /// Returns the external log of a partition whose ring has this capacity.
-    pub(crate) fn external_log(
+    pub(crate) fn open_log(
         &self,
         partition: u32,
         capacity: usize,
@@ -375,7 +363,7 @@ impl StoredTopic {
     }
 
     /// Makes the writer store the records and the groups of `topic`.
-    pub(crate) fn start(
+    pub(crate) fn add_to_writer(
         &self,
         topic: &TopicLogs,
         host: Arc<dyn TopicHost>,
@@ -395,7 +383,7 @@ impl StoredTopic {
     }
 
     /// Frees the name of a topic that could not be created. What was stored before stays.
-    pub(crate) fn abandon(&self) -> Ticket {
+    pub(crate) fn request_removal(&self) -> Ticket {
         let name = self.row.name.clone();
         self.storage.request(Request::RemoveTopic {
             name,

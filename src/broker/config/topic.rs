@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use xxhash_rust::xxh3::xxh3_128;
 
-#[cfg(feature = "durable")]
-use crate::backend::codec::{self, AnyCodec, Codec, Postcard};
+use crate::backend::AnyCodec;
+#[cfg(any(feature = "durable", feature = "jetstream"))]
+use crate::backend::codec::{self, Codec, Postcard};
 use crate::broker::partitioner::{KeyHash, Partitioner, RecordKey};
 use crate::broker::publish::{DigestKey, RouteByKey, Router, Weigher, partition_of};
 use crate::log::LogConfig;
@@ -53,9 +54,7 @@ pub struct TopicConfig<T> {
     pub(in crate::broker) membarrier: bool,
     pub(in crate::broker) delay_capacity: usize,
     /// Present if the topic is durable.
-    #[cfg(feature = "durable")]
     pub(in crate::broker) codec: Option<ContainedArc<dyn AnyCodec>>,
-    #[cfg(feature = "durable")]
     pub(in crate::broker) max_disk_bytes: Option<u64>,
 }
 
@@ -84,9 +83,7 @@ impl<T> TopicConfig<T> {
             partitioner: None,
             membarrier: true,
             delay_capacity: 8192,
-            #[cfg(feature = "durable")]
             codec: None,
-            #[cfg(feature = "durable")]
             max_disk_bytes: None,
         }
     }
@@ -394,11 +391,26 @@ impl<T> TopicConfig<T> {
             Error::require(is_in_range, "max_bytes", "must be from 1 to 2^48")?;
         }
 
-        #[cfg(feature = "durable")]
         self.validate_durable()?;
 
         let keeps_records = self.log.max_age != Some(Duration::ZERO);
         Error::require(keeps_records, "max_age", "must not be zero")
+    }
+
+    fn validate_durable(&self) -> Result<(), Error> {
+        if self.codec.is_none() {
+            let reason = "the topic is not durable";
+            return Error::require(self.max_disk_bytes.is_none(), "max_disk_bytes", reason);
+        }
+
+        let is_large_enough = self.max_disk_bytes.is_none_or(|limit| limit >= 1 << 16);
+        Error::require(is_large_enough, "max_disk_bytes", "must be at least 65,536")?;
+
+        let reason = "a durable topic must store each record; limit it with `max_disk_bytes`";
+        let drops_oldest = self.log.when_full == WhenFull::DropOldest;
+        let drops_acked = self.log.retention == RetentionPolicy::Unacked;
+        Error::require(!drops_oldest, "drop_oldest", reason)?;
+        Error::require(!drops_acked, "retention", reason)
     }
 
     fn validate_priorities(&self) -> Result<(), Error> {
@@ -426,7 +438,6 @@ impl<T> TopicConfig<T> {
         Error::require(self.key.is_none(), "key", reason)?;
         Error::require(self.priorities.is_none(), "priorities", reason)?;
         Error::require(self.weigher.is_none(), "max_bytes", reason)?;
-        #[cfg(feature = "durable")]
         Error::require(self.codec.is_none(), "durable", reason)?;
 
         Ok(TopicConfig {
@@ -439,9 +450,7 @@ impl<T> TopicConfig<T> {
             partitioner: self.partitioner.clone(),
             membarrier: self.membarrier,
             delay_capacity: self.delay_capacity,
-            #[cfg(feature = "durable")]
             codec: None,
-            #[cfg(feature = "durable")]
             max_disk_bytes: self.max_disk_bytes,
         })
     }
@@ -461,8 +470,8 @@ impl<T> TopicConfig<T> {
     }
 }
 
-/// These methods need the `durable` feature.
-#[cfg(feature = "durable")]
+/// These methods need the `durable` or the `jetstream` feature.
+#[cfg(any(feature = "durable", feature = "jetstream"))]
 impl<T> TopicConfig<T> {
     /// Makes the topic [durable](crate::durable), with the [`Postcard`] codec. The broker must have
     /// been [opened](crate::Broker::open) on a directory, unless this is for
@@ -487,9 +496,11 @@ impl<T> TopicConfig<T> {
     ///     cents: u64,
     /// }
     ///
+    /// # #[cfg(feature = "durable")] {
     /// let broker = Broker::open(&directory)?;
     /// let config = TopicConfig::<Order>::new().durable().max_disk_bytes(1 << 30);
     /// let orders = broker.create_topic("orders", config)?;
+    /// # }
     /// # Ok::<(), Error>(())
     /// ```
     pub fn durable(self) -> Self
@@ -505,6 +516,8 @@ impl<T> TopicConfig<T> {
     ///
     /// ```
     /// use ringlog::TopicConfig;
+    /// # #[cfg(not(feature = "durable"))] use ringlog::jetstream::RawBytes;
+    /// # #[cfg(feature = "durable")]
     /// use ringlog::durable::RawBytes;
     ///
     /// let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
@@ -534,22 +547,6 @@ impl<T> TopicConfig<T> {
             ..self
         }
     }
-
-    fn validate_durable(&self) -> Result<(), Error> {
-        if self.codec.is_none() {
-            let reason = "the topic is not durable";
-            return Error::require(self.max_disk_bytes.is_none(), "max_disk_bytes", reason);
-        }
-
-        let is_large_enough = self.max_disk_bytes.is_none_or(|limit| limit >= 1 << 16);
-        Error::require(is_large_enough, "max_disk_bytes", "must be at least 65,536")?;
-
-        let reason = "a durable topic must store each record; limit it with `max_disk_bytes`";
-        let drops_oldest = self.log.when_full == WhenFull::DropOldest;
-        let drops_acked = self.log.retention == RetentionPolicy::Unacked;
-        Error::require(!drops_oldest, "drop_oldest", reason)?;
-        Error::require(!drops_acked, "retention", reason)
-    }
 }
 
 impl<P: 'static> TopicConfig<Message<P>> {
@@ -573,7 +570,6 @@ impl<T> Clone for TopicConfig<T> {
             key_digest: self.key_digest.clone(),
             weigher: self.weigher.clone(),
             partitioner: self.partitioner.clone(),
-            #[cfg(feature = "durable")]
             codec: self.codec.clone(),
             ..*self
         }

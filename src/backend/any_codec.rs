@@ -1,0 +1,34 @@
+//! The form in which backends use a topic's codec.
+
+use std::any::Any;
+use std::sync::Arc;
+
+use crate::ring::{CopiedRecords, Reader};
+use crate::time::Timestamp;
+
+/// A codec whose payload type is known only at run time. Its methods do not panic, and its errors
+/// are messages.
+pub(crate) trait AnyCodec: Send + Sync {
+    /// Returns the size of a decoded value, without the memory that it owns.
+    fn payload_size(&self) -> usize;
+
+    /// Replaces the contents of `buffer` with a value of the payload type.
+    fn encode(&self, value: &dyn Any, buffer: &mut Vec<u8>) -> Result<(), String>;
+
+    /// Encodes the record that `reader` has borrowed at `offset`.
+    fn encode_record(
+        &self,
+        reader: &Reader,
+        offset: u64,
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), String>;
+
+    fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String>;
+
+    /// Decodes records up to the first one that fails. That is an error only for the first record.
+    fn decode_records(
+        &self,
+        first_offset: u64,
+        records: &[(Timestamp, &[u8])],
+    ) -> Result<CopiedRecords, String>;
+}

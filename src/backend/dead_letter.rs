@@ -1,0 +1,169 @@
+//! The stored form of a dead letter, which all backends share.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::fmt::{self, Write};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use serde::{Deserialize, Serialize};
+
+use super::any_codec::AnyCodec;
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::dead_letter::{AnyDeadLetter, Details};
+use crate::types::storage::{StorageError, StorageErrorKind};
+
+/// The most distinct kinds of error that restored dead letters can have.
+const MAX_KINDS: usize = 4096;
+
+/// The most causes of a dead letter's error that are stored. A chain of causes can be cyclic.
+const MAX_CAUSES: usize = 32;
+
+/// A dead letter as plain data. The fields and their order are part of the file format.
+#[derive(Serialize, Deserialize)]
+pub(super) struct DeadLetterRow {
+    pub(super) partition: u32,
+    pub(super) offset: u64,
+    pub(super) timestamp: Option<u64>,
+    pub(super) attempts: u32,
+    pub(super) kind: String,
+    /// The messages of the error and its causes.
+    pub(super) error: String,
+    pub(super) failed_at: u64,
+    pub(super) payload: Option<Vec<u8>>,
+}
+
+pub(super) fn encode_dead_letter(
+    dead_letter: &AnyDeadLetter,
+    codec: &dyn AnyCodec,
+) -> Result<DeadLetterRow, StorageError> {
+    let details = &dead_letter.details;
+    let (error, mut payload) = match details.error.downcast_ref::<RestoredError>() {
+        Some(restored) => (restored.message.clone(), restored.stored_payload.clone()),
+        None => (describe(&*details.error), None),
+    };
+
+    if let (None, Some(value)) = (&payload, dead_letter.payload()) {
+        let mut bytes = Vec::new();
+        if let Err(reason) = codec.encode(value, &mut bytes) {
+            let message = format!(
+                "the dead letter of {}/{} in group `{}`: {reason}",
+                details.topic, details.position, details.group
+            );
+            return Err(StorageError::new(StorageErrorKind::Encode, message));
+        }
+        payload = Some(bytes);
+    }
+
+    Ok(DeadLetterRow {
+        partition: details.position.partition,
+        offset: details.position.offset,
+        timestamp: details.timestamp.map(Timestamp::as_nanos),
+        attempts: details.attempts,
+        kind: details.kind.into(),
+        error,
+        failed_at: details.failed_at.as_nanos(),
+        payload,
+    })
+}
+
+pub(super) fn decode_dead_letter(
+    row: DeadLetterRow,
+    codec: &dyn AnyCodec,
+    topic: &Arc<str>,
+    group: &Arc<str>,
+) -> AnyDeadLetter {
+    let (payload, decode_error) = match row.payload.as_ref().map(|bytes| codec.decode(bytes)) {
+        Some(Ok(payload)) => (Some(payload.into()), None),
+        Some(Err(reason)) => (None, Some(reason)),
+        None => (None, None),
+    };
+
+    let error: Arc<dyn Error + Send + Sync> = Arc::new(RestoredError {
+        message: row.error,
+        stored_payload: row.payload,
+        decode_error,
+    });
+    let details = Details {
+        topic: topic.clone(),
+        group: group.clone(),
+        position: Position {
+            partition: row.partition,
+            offset: row.offset,
+        },
+        timestamp: row.timestamp.map(Timestamp::from_nanos),
+        attempts: row.attempts,
+        kind: intern(row.kind),
+        error: error.into(),
+        failed_at: Timestamp::from_nanos(row.failed_at),
+    };
+
+    AnyDeadLetter { payload, details }
+}
+
+/// The error of a dead letter that was stored before a restart.
+struct RestoredError {
+    message: String,
+    /// The bytes of the payload, which are stored again unchanged. Encoding the decoded value would
+    /// lose whatever the declared type or codec ignores.
+    stored_payload: Option<Vec<u8>>,
+    /// Why the codec cannot decode those bytes.
+    decode_error: Option<String>,
+}
+
+impl fmt::Debug for RestoredError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RestoredError")
+            .field("message", &self.message)
+            .field("decode_error", &self.decode_error)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Display for RestoredError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        let Some(reason) = &self.decode_error else {
+            return Ok(());
+        };
+        write!(f, " (the payload cannot be decoded: {reason})")
+    }
+}
+
+impl Error for RestoredError {}
+
+/// Leaks each distinct kind of error once. Kinds are type names, so there are normally few of them,
+/// but any NATS client can write one.
+fn intern(kind: String) -> &'static str {
+    static KINDS: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+
+    let mut kinds = KINDS.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(known) = kinds.get(&*kind) {
+        return known;
+    }
+    if kinds.len() >= MAX_KINDS {
+        return "Error";
+    }
+
+    let kind = kind.leak();
+    kinds.insert(kind);
+    kind
+}
+
+/// Returns the messages of an error and its causes. If formatting panics, the result is the part
+/// that was written.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    let mut message = String::new();
+
+    unwind::contain(|| -> fmt::Result {
+        write!(message, "{error}")?;
+
+        let causes = std::iter::successors(error.source(), |&cause| cause.source());
+        for cause in causes.take(MAX_CAUSES) {
+            write!(message, ": {cause}")?;
+        }
+        Ok(())
+    });
+    message
+}

@@ -1,0 +1,393 @@
+//! The server as a [`Backend`]. Each operation on a group is a task that its [`Coordinator`] runs.
+
+use std::collections::HashMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::vec;
+
+use super::buffer::Buffer;
+use super::connection::Connection;
+use super::group::{Coordinator, PartitionOwner};
+use super::outbox::Outbox;
+use super::streams::{StreamLimits, Streams};
+use super::tasks::Tasks;
+use crate::backend::operation::{BoxFuture, Operation, ready};
+use crate::backend::redrive::RedrivePass;
+use crate::backend::{AnyCodec, Backend, Capability, NewGroup, NewTopic, TopicBackend};
+use crate::executor::mode::Waits;
+use crate::group::{GroupState, Member, RestoredGroup, TopicLogs};
+use crate::log::{Log, LogConfig};
+use crate::ring::SlotLayout;
+use crate::sync::Mutex;
+use crate::sync::unwind::{self, ContainedArc};
+use crate::types::Extent;
+use crate::types::dead_letter::AnyDeadLetter;
+use crate::types::error::Error;
+use crate::types::failure::Failure;
+use crate::types::policy::StartAt;
+use crate::types::stats::{Diagnosis, PartitionStatus};
+use crate::types::storage::StorageError;
+
+/// Returns the error for a setting or a call that a remote topic does not have.
+pub(crate) fn unsupported(field: &'static str) -> Error {
+    Error::invalid(field, "is not supported on a remote topic")
+}
+
+impl Backend for Arc<Connection> {
+    fn open_topic<'a>(
+        &'a self,
+        topic: NewTopic<'a>,
+        _: Waits<'a>,
+    ) -> Operation<'a, Arc<dyn TopicBackend>> {
+        let Some(codec) = topic.codec else {
+            return ready(Err(Error::invalid(
+                "durable",
+                "a remote topic needs a codec",
+            )));
+        };
+        let limits = StreamLimits {
+            partitions: topic.partitions,
+            max_age: topic.log.max_age,
+            max_bytes: topic.max_disk_bytes,
+        };
+
+        // Only an async call opens a remote topic, so this may suspend.
+        Box::pin(async move {
+            let streams = Streams::open(self.server.clone(), topic.name, limits).await?;
+            let backend = ServerTopic {
+                connection: self.clone(),
+                outbox: self.add_outbox(streams, topic.log.capacity)?,
+                codec,
+                // The server removes the old records.
+                log: LogConfig {
+                    max_age: None,
+                    ..topic.log
+                },
+                layout: topic.layout,
+                coordinators: Mutex::default(),
+            };
+
+            Ok(Arc::new(backend) as Arc<dyn TopicBackend>)
+        })
+    }
+
+    fn published(&self) -> u64 {
+        let outboxes = self.outboxes.all();
+        outboxes.iter().map(|outbox| outbox.accepted()).sum()
+    }
+
+    fn synchronize<'a>(&'a self, extent: Extent, waits: Waits<'a>) -> Operation<'a, ()> {
+        Box::pin(self.tasks.run(waits, self.synchronize_groups(extent)))
+    }
+
+    fn errors(&self) -> Vec<StorageError> {
+        let mut errors = Vec::new();
+        for outbox in self.outboxes.all() {
+            errors.extend(outbox.error());
+        }
+        for group in self.groups() {
+            errors.extend(group.errors());
+        }
+        errors
+    }
+
+    fn close<'a>(&'a self, waits: Waits<'a>) -> BoxFuture<'a, Vec<StorageError>> {
+        let task = self.begin_close();
+
+        Box::pin(async move {
+            // The task gives up by itself, so this limit matters only if the runtime is blocked.
+            let waits = waits.for_at_least(self.close_timeout() * 2);
+            let _ = self.tasks.wait(waits, task).await;
+
+            self.unfinished()
+        })
+    }
+}
+
+/// A topic on the server, and the groups of it that this process has opened.
+pub(crate) struct ServerTopic {
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) codec: ContainedArc<dyn AnyCodec>,
+    /// The settings of the groups' logs.
+    pub(crate) log: LogConfig,
+    layout: SlotLayout,
+    coordinators: Mutex<HashMap<Arc<str>, Arc<Coordinator>>>,
+}
+
+impl ServerTopic {
+    /// Creates the entries of a group, unless the server has them.
+    pub(crate) async fn create_group(&self, name: &str, start: StartAt) -> Result<(), Error> {
+        Coordinator::create_entries(&self.outbox.streams, name, start).await
+    }
+
+    /// Returns the owner and the committed offset of each partition of a group.
+    pub(crate) fn owners<'a>(
+        &'a self,
+        group: &GroupState,
+        waits: Waits<'a>,
+    ) -> Operation<'a, Vec<PartitionOwner>> {
+        self.run(group, waits, async |group| group.owners().await)
+    }
+
+    fn coordinator(&self, group: &GroupState) -> Arc<Coordinator> {
+        self.coordinators.lock()[&group.name].clone()
+    }
+
+    /// Runs an operation of a group's coordinator in a task.
+    fn run<'a, T, F>(
+        &'a self,
+        group: &GroupState,
+        waits: Waits<'a>,
+        operation: impl FnOnce(Arc<Coordinator>) -> F,
+    ) -> Operation<'a, T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, StorageError>> + Send + 'static,
+    {
+        let future = operation(self.coordinator(group));
+
+        Box::pin(
+            self.connection
+                .tasks
+                .run(waits, async { Ok(future.await?) }),
+        )
+    }
+}
+
+impl TopicBackend for ServerTopic {
+    fn is_remote(&self) -> bool {
+        true
+    }
+
+    fn require(&self, capability: Capability) -> Result<(), Error> {
+        Err(unsupported(capability.name()))
+    }
+
+    fn prepare_to_block(&self) -> bool {
+        self.connection.tasks.prepare_to_block()
+    }
+
+    fn log_id(&self) -> Option<u64> {
+        Some(self.outbox.streams.log_id())
+    }
+
+    fn abandon<'a>(&'a self, _: Waits<'a>) -> Operation<'a, ()> {
+        self.connection.outboxes.remove(&self.outbox);
+        ready(Ok(()))
+    }
+
+    fn flush<'a>(&'a self, waits: Waits<'a>) -> Operation<'a, ()> {
+        Box::pin(async move {
+            let flushed = self
+                .connection
+                .tasks
+                .wait(waits, self.outbox.flush())
+                .await?;
+            flushed.map_err(|_| Error::Closed)
+        })
+    }
+
+    /// The caller has created the group's entries, and opens each group only once.
+    fn open_group(&self, mut group: NewGroup) -> Result<Arc<GroupState>, Error> {
+        let streams = &self.outbox.streams;
+
+        // Groups do not share their logs, because the process owns different partitions in each.
+        let mut buffers = Vec::new();
+        let mut logs = Vec::new();
+        for partition in 0..streams.partitions.len() as u32 {
+            let (buffer, external) =
+                Buffer::new(self.codec.clone(), streams.topic.clone(), partition);
+            let clock = group.runtime.clock.clone();
+
+            buffers.push(buffer);
+            logs.push(Arc::new(Log::new(
+                self.log,
+                self.layout,
+                None,
+                clock,
+                Some(external),
+            )?));
+        }
+        group.topic = Arc::new(TopicLogs {
+            name: group.topic.name.clone(),
+            log_id: group.topic.log_id,
+            logs: logs.into(),
+            priority_weights: Box::default(),
+            max_age: group.topic.max_age,
+            blocked_calls: Default::default(),
+        });
+        let group = group.build(RestoredGroup::default())?;
+
+        let coordinator = Coordinator::new(
+            group.clone(),
+            streams.clone(),
+            buffers,
+            self.codec.clone(),
+            self.connection.outboxes.clone(),
+            self.connection.tasks.runtime.clone(),
+        );
+        self.connection.add_group(&coordinator)?;
+        self.coordinators
+            .lock()
+            .insert(group.name.clone(), coordinator);
+
+        Ok(group)
+    }
+
+    fn member_joined(&self, group: &GroupState) {
+        self.coordinator(group).wake();
+    }
+
+    fn diagnose(&self, group: &GroupState, partition: u32) -> Result<Diagnosis, Error> {
+        let mut diagnosis = group.diagnose(partition)?;
+        if !self.coordinator(group).is_owned(partition) {
+            diagnosis.status = PartitionStatus::NotOwned;
+        }
+        Ok(diagnosis)
+    }
+
+    fn seek<'a>(
+        &'a self,
+        group: &'a GroupState,
+        partition: u32,
+        to: StartAt,
+        waits: Waits<'a>,
+    ) -> Operation<'a, u64> {
+        Box::pin(async move {
+            group.check_partition(partition)?;
+            if to == StartAt::Committed {
+                return Err(unsupported("`StartAt::Committed`"));
+            }
+            if group.deleted.is_cancelled() {
+                return Err(Error::Closed);
+            }
+
+            self.run(group, waits, move |group| group.seek(partition, to))
+                .await
+        })
+    }
+
+    fn backlogs<'a>(
+        &'a self,
+        group: &'a GroupState,
+        waits: Waits<'a>,
+    ) -> Operation<'a, Vec<Range<u64>>> {
+        self.run(group, waits, Coordinator::backlogs)
+    }
+
+    /// The local logs have only the records that the process has heard of, in the partitions that
+    /// it owns, so the server supplies the ends.
+    fn fetch_backlog<'a>(
+        &'a self,
+        group: &'a GroupState,
+        member: &'a Member,
+        waits: Waits<'a>,
+    ) -> Operation<'a, Option<Vec<u64>>> {
+        Box::pin(async move {
+            let mut ends = self.run(group, waits, Coordinator::stream_ends).await?;
+            let is_assigned = self.run(group, waits, Coordinator::claim_assigned).await?;
+
+            // A process whose members have stopped gives up its partitions, so its assignment no
+            // longer shows which ones were the member's.
+            if member.stopping.is_cancelled() {
+                return Ok(Some(ends));
+            }
+
+            for (end, is_assigned) in ends.iter_mut().zip(is_assigned) {
+                if !is_assigned {
+                    *end = 0;
+                }
+            }
+            Ok(Some(ends))
+        })
+    }
+
+    fn dead_letters<'a>(
+        &'a self,
+        group: &'a GroupState,
+        waits: Waits<'a>,
+    ) -> Operation<'a, Vec<AnyDeadLetter>> {
+        self.run(group, waits, async |group| {
+            let all = group.dead_letters().read_all().await?;
+            Ok(without_sequences(all))
+        })
+    }
+
+    fn take_dead_letters<'a>(
+        &'a self,
+        group: &'a GroupState,
+        waits: Waits<'a>,
+    ) -> Operation<'a, Vec<AnyDeadLetter>> {
+        self.run(group, waits, async |group| {
+            let all = group.dead_letters().read_all().await?;
+            if let Some(&(last, _)) = all.last() {
+                group.dead_letters().remove_through(last).await?;
+            }
+            Ok(without_sequences(all))
+        })
+    }
+
+    fn begin_redrive<'a>(
+        &'a self,
+        group: &'a GroupState,
+        waits: Waits<'a>,
+    ) -> Operation<'a, Box<dyn RedrivePass + 'a>> {
+        let read = self.run(group, waits, async |group| {
+            group.dead_letters().read_all().await
+        });
+
+        Box::pin(async move {
+            let pass = StreamPass {
+                tasks: &self.connection.tasks,
+                coordinator: self.coordinator(group),
+                remaining: read.await?.into_iter(),
+                current: None,
+            };
+            Ok(Box::new(pass) as Box<dyn RedrivePass>)
+        })
+    }
+}
+
+fn without_sequences(all: Vec<(u64, AnyDeadLetter)>) -> Vec<AnyDeadLetter> {
+    all.into_iter()
+        .map(|(_, dead_letter)| dead_letter)
+        .collect()
+}
+
+/// A pass over copies of the dead letters on the server, each with its sequence number.
+struct StreamPass<'t> {
+    tasks: &'t Tasks,
+    coordinator: Arc<Coordinator>,
+    remaining: vec::IntoIter<(u64, AnyDeadLetter)>,
+    current: Option<(u64, AnyDeadLetter)>,
+}
+
+impl RedrivePass for StreamPass<'_> {
+    fn advance(&mut self) -> Result<Option<&AnyDeadLetter>, Error> {
+        self.current = self.remaining.next();
+
+        Ok(self.current.as_ref().map(|(_, dead_letter)| dead_letter))
+    }
+
+    fn finish<'a>(
+        &'a mut self,
+        result: Result<(), Failure>,
+        waits: Waits<'a>,
+    ) -> Operation<'a, ()> {
+        let (sequence, _) = self.current.take().expect("there is a current dead letter");
+
+        // A stored message cannot be changed, so it keeps describing the first failure.
+        if let Err(failure) = result {
+            unwind::drop_contained(failure);
+            return ready(Ok(()));
+        }
+
+        let coordinator = self.coordinator.clone();
+        Box::pin(self.tasks.run(waits, async move {
+            // The handler's result may be a publish, which must be stored first.
+            coordinator.flush_publishes().await?;
+            Ok(coordinator.dead_letters().remove(sequence).await?)
+        }))
+    }
+}

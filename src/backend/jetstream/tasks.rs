@@ -1,0 +1,182 @@
+//! Running tasks on the user's tokio runtime, and waiting for them from any thread.
+
+use std::hash::{BuildHasher, RandomState};
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::JoinHandle;
+
+use crate::executor::mode::{Mode, Waits};
+use crate::sync::Mutex;
+use crate::trace;
+use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::Sleep;
+
+/// The time between commits, and between attempts after a failure.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The runtime on which all requests to the server run.
+pub(crate) struct Tasks {
+    pub(super) runtime: Handle,
+    /// The only thread that runs the tasks, if the runtime has no others.
+    only_thread: Option<ThreadId>,
+    /// The time after which a runtime that runs no task is considered to be blocked.
+    stall_timeout: Duration,
+}
+
+impl Tasks {
+    /// Uses the runtime of the calling task.
+    pub(super) fn current(stall_timeout: Duration) -> Result<Self, Error> {
+        let runtime = Handle::try_current()
+            .map_err(|_| Error::invalid("runtime", "`connect` must run on a tokio runtime"))?;
+        let is_single = runtime.runtime_flavor() == RuntimeFlavor::CurrentThread;
+
+        Ok(Self {
+            runtime,
+            only_thread: is_single.then(|| thread::current().id()),
+            stall_timeout,
+        })
+    }
+
+    /// Lets other threads run the tasks that the calling thread has spawned or woken. Returns
+    /// `false` if the runtime has no other threads.
+    pub(super) fn prepare_to_block(&self) -> bool {
+        // A worker keeps the last such task in its LIFO slot, from which no other worker can steal.
+        // An empty task displaces it. Unlike `block_in_place`, this works in any context.
+        self.runtime.spawn(async {});
+
+        self.only_thread != Some(thread::current().id())
+    }
+
+    /// Runs an operation in a task, and waits for its result. The task ends when the wait does.
+    ///
+    /// Even an async caller needs a task. An operation may take a lock that commits need, and the
+    /// caller may stop polling without dropping its future.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        waits: Waits<'_>,
+        operation: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> Result<T, Error> {
+        let mut task = AbortOnDrop(self.runtime.spawn(operation));
+
+        match self.wait(waits, &mut task.0).await? {
+            Ok(result) => result,
+            // The runtime has shut down, or the task has panicked.
+            Err(error) => Err(StorageError::new(StorageErrorKind::Closed, error).into()),
+        }
+    }
+
+    /// Waits for a future that the runtime's tasks complete.
+    ///
+    /// Fails with `WouldDeadlock` if the caller blocks and the runtime cannot run those tasks. That
+    /// is known at once on the thread of a current-thread runtime. Tokio does not reveal the other
+    /// cases, such as a caller on the last free worker, so they are detected by time.
+    pub(crate) async fn wait<F: Future>(
+        &self,
+        waits: Waits<'_>,
+        future: F,
+    ) -> Result<F::Output, Error> {
+        // The caller may be a task, whose cooperative budget is not renewed while it blocks.
+        let mut future = pin!(tokio::task::unconstrained(future));
+        let mut output = None;
+        let mut check = |waker: Option<&Waker>| {
+            let mut cx = Context::from_waker(waker.unwrap_or(Waker::noop()));
+            let Poll::Ready(value) = future.as_mut().poll(&mut cx) else {
+                return Err(Sleep::UNTIL_WOKEN);
+            };
+
+            output = Some(value);
+            Ok(())
+        };
+
+        if waits.mode == Mode::Block {
+            self.block(waits, &mut check).await?;
+        } else {
+            let _ = waits.until(&mut check).await;
+        }
+        output.ok_or(Error::TimedOut)
+    }
+
+    /// Blocks until a condition holds or the deadline passes, unless the runtime stalls first.
+    async fn block(
+        &self,
+        waits: Waits<'_>,
+        mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
+    ) -> Result<(), Error> {
+        loop {
+            let probe = self.runtime.spawn(async {});
+            if !self.prepare_to_block() {
+                return check(None).map_err(|_| Error::WouldDeadlock);
+            }
+
+            let Some(part) = waits.shortened_to(self.stall_timeout) else {
+                let _ = waits.until(check).await;
+                return Ok(());
+            };
+
+            // A wait also ends early if its thread may not block.
+            if part.until(&mut check).await.is_ok() || !part.has_expired() {
+                return Ok(());
+            }
+            if !probe.is_finished() {
+                return Err(Error::WouldDeadlock);
+            }
+        }
+    }
+}
+
+/// A tokio task that is aborted when this is dropped.
+pub(super) struct AbortOnDrop<T = ()>(pub(super) JoinHandle<T>);
+
+impl<T> Drop for AbortOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Calls a function when it is dropped. In a task, that also happens if the runtime shuts down.
+pub(super) struct OnDrop<F: FnMut()>(pub(super) F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        self.0();
+    }
+}
+
+/// The failure of the last attempt of an operation that is repeated in the background.
+#[derive(Default)]
+pub(super) struct LastError(Mutex<Option<StorageError>>);
+
+impl LastError {
+    /// Stores the result of an attempt, and reports the first failure of a series.
+    pub(super) fn update<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
+        let error = result.as_ref().err();
+        let previous = std::mem::replace(&mut *self.0.lock(), error.cloned());
+
+        if let (None, Some(error)) = (previous, error) {
+            trace::storage_failed(error);
+        }
+        result
+    }
+
+    pub(super) fn get(&self) -> Option<StorageError> {
+        self.0.lock().clone()
+    }
+}
+
+/// Returns a random 64-bit id in hexadecimal.
+pub(super) fn unique_id() -> String {
+    format!("{:016x}", RandomState::new().hash_one(()))
+}
+
+/// Returns the error for work that the server had not stored when the broker closed.
+pub(super) fn unfinished(what: String, cause: Option<StorageError>) -> StorageError {
+    match cause {
+        Some(cause) => StorageError::new(cause.kind(), format_args!("{what}: {}", cause.details())),
+        None => StorageError::new(StorageErrorKind::Closed, what),
+    }
+}

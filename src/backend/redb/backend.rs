@@ -1,0 +1,240 @@
+//! The directory as a [`Backend`]. Each operation is a request to the writer, and a wait for it.
+
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use super::config::StoredTopicConfig;
+use super::storage::{Storage, StoredTopic, Ticket};
+use super::writer::is_writer_thread;
+use crate::backend::operation::{BoxFuture, Operation, ready};
+use crate::backend::{Backend, Memory, NewGroup, NewTopic, TopicBackend, TopicHost};
+use crate::executor::mode::Waits;
+use crate::group::{GroupState, RestoredGroup, TopicLogs};
+use crate::log::ExternalLog;
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::types::Position;
+use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::Sleep;
+
+/// The time that the last transaction gets, even if delivery has used the whole timeout.
+const MIN_CLOSE_TIME: Duration = Duration::from_secs(30);
+
+impl Backend for Arc<Storage> {
+    fn open_topic<'a>(
+        &'a self,
+        topic: NewTopic<'a>,
+        waits: Waits<'a>,
+    ) -> Operation<'a, Arc<dyn TopicBackend>> {
+        let name = topic.name;
+        let Some(codec) = topic.codec.clone() else {
+            if self.contains(name) {
+                let reason =
+                    format!("topic `{name}` is stored, so declare it durable or delete it");
+                return ready(Err(Error::invalid("durable", reason)));
+            }
+            return Memory.open_topic(topic, waits);
+        };
+
+        let config = StoredTopicConfig {
+            codec,
+            max_bytes: topic.max_disk_bytes,
+            max_age: topic.log.max_age,
+        };
+        match self.reserve_topic(name, topic.partitions, config, topic.random) {
+            Ok(stored) => ready(Ok(Arc::new(stored))),
+            Err(error) => ready(Err(error)),
+        }
+    }
+
+    fn erase_topic<'a>(
+        &'a self,
+        name: &str,
+        is_open: bool,
+        waits: Waits<'a>,
+    ) -> Operation<'a, bool> {
+        let Some(ticket) = self.request_erase_topic(name, is_open) else {
+            return ready(Ok(false));
+        };
+
+        Box::pin(async move {
+            wait_for_request(self, ticket, waits).await?;
+            Ok(true)
+        })
+    }
+
+    fn errors(&self) -> Vec<StorageError> {
+        Vec::from_iter(self.failure())
+    }
+
+    fn close<'a>(&'a self, waits: Waits<'a>) -> BoxFuture<'a, Vec<StorageError>> {
+        self.stop();
+
+        Box::pin(async move {
+            let waits = waits.for_at_least(MIN_CLOSE_TIME);
+            let is_finished = !is_writer_thread() && waits.until_cancelled(&self.finished).await;
+
+            let mut errors = self.errors();
+            if errors.is_empty() && !is_finished {
+                let details = "the last sync has not finished";
+                errors.push(StorageError::new(StorageErrorKind::Io, details));
+            }
+            errors
+        })
+    }
+}
+
+impl TopicBackend for StoredTopic {
+    fn is_durable(&self) -> bool {
+        true
+    }
+
+    fn prepare_to_block(&self) -> bool {
+        !is_writer_thread()
+    }
+
+    fn log_id(&self) -> Option<u64> {
+        Some(self.row.log_id)
+    }
+
+    fn external_log(
+        &self,
+        partition: u32,
+        capacity: usize,
+    ) -> Result<Option<Box<ExternalLog>>, StorageError> {
+        self.open_log(partition, capacity).map(Some)
+    }
+
+    fn start<'a>(
+        &'a self,
+        topic: &TopicLogs,
+        host: Arc<dyn TopicHost>,
+        waits: Waits<'a>,
+    ) -> Operation<'a, ()> {
+        if let Err(error) = self.add_to_writer(topic, host) {
+            return ready(Err(error.into()));
+        }
+
+        // No group may receive the records that have become too old while the broker was down.
+        if self.config.max_age.is_some() && !is_writer_thread() {
+            return self.flush(waits);
+        }
+        ready(Ok(()))
+    }
+
+    fn abandon<'a>(&'a self, waits: Waits<'a>) -> Operation<'a, ()> {
+        Box::pin(wait_for_request(
+            &self.storage,
+            self.request_removal(),
+            waits,
+        ))
+    }
+
+    fn confirm<'a>(
+        &'a self,
+        topic: &'a TopicLogs,
+        position: Position,
+        waits: Waits<'a>,
+    ) -> Operation<'a, ()> {
+        let log = &topic.logs[position.partition as usize];
+        let external = log.external().expect("a durable topic has an external log");
+
+        Box::pin(wait_for_record(external, position.offset, waits))
+    }
+
+    fn flush<'a>(&'a self, waits: Waits<'a>) -> Operation<'a, ()> {
+        Box::pin(wait_for_request(&self.storage, self.storage.flush(), waits))
+    }
+
+    fn open_group(&self, group: NewGroup) -> Result<Arc<GroupState>, Error> {
+        let restored = if group.resumes {
+            self.restore_group(&group.topic, &group.name)?
+        } else {
+            RestoredGroup::default()
+        };
+
+        group.build(restored)
+    }
+
+    fn erase_groups<'a>(
+        &'a self,
+        groups: &[Arc<GroupState>],
+        waits: Waits<'a>,
+    ) -> Operation<'a, ()> {
+        // Requests are completed in order, so it is enough to wait for the last one.
+        let mut last = None;
+        for group in groups {
+            if group.settings.is_stored() {
+                last = Some(self.storage.erase_group(group.clone()));
+            }
+        }
+
+        match last {
+            Some(ticket) => Box::pin(wait_for_request(&self.storage, ticket, waits)),
+            None => ready(Ok(())),
+        }
+    }
+}
+
+async fn wait_for_request(
+    storage: &Storage,
+    ticket: Ticket,
+    waits: Waits<'_>,
+) -> Result<(), Error> {
+    wait_for_writer(waits, storage.completion(ticket)).await
+}
+
+async fn wait_for_record(
+    external: &ExternalLog,
+    offset: u64,
+    waits: Waits<'_>,
+) -> Result<(), Error> {
+    // This is only a hint, which keeps the writer from waiting for more records.
+    external.awaited_end.fetch_max(offset + 1, Relaxed);
+
+    let mut registration = None;
+    let check = |waker: Option<&Waker>| {
+        if let Some(waker) = waker {
+            external.waiters.arm_and_fence(&mut registration, waker);
+        }
+
+        // The failure is set after the last change of the high watermark, so read it first.
+        let failure = external.failure.get();
+        let stored_end = if waker.is_some() {
+            external.high_watermark.synchronize()
+        } else {
+            external.high_watermark.offset()
+        };
+
+        if offset < stored_end {
+            return Ok(Ok(()));
+        }
+        match failure {
+            Some(failure) => Ok(Err(failure.clone())),
+            None => Err(Sleep::UNTIL_WOKEN),
+        }
+    };
+
+    wait_for_writer(waits, check).await
+}
+
+/// Waits until `check` returns the result of something that the writer does.
+async fn wait_for_writer(
+    mut waits: Waits<'_>,
+    mut check: impl FnMut(Option<&Waker>) -> Result<Result<(), StorageError>, Sleep>,
+) -> Result<(), Error> {
+    // A codec that the writer is running would wait for itself.
+    if is_writer_thread() {
+        waits = Waits::new(waits.runtime, waits.mode, Duration::ZERO);
+    }
+
+    let mut result = Err(Error::TimedOut);
+    let condition = |waker: Option<&Waker>| {
+        result = check(waker)?.map_err(Error::from);
+        Ok(())
+    };
+    let _ = waits.until(condition).await;
+
+    result
+}

@@ -1,0 +1,309 @@
+//! What the broker asks of a backend.
+
+use std::any::Any;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use super::any_codec::AnyCodec;
+use super::operation::{BoxFuture, Operation, ready};
+use super::redrive::{QueuePass, RedrivePass};
+use crate::executor::Runtime;
+use crate::executor::mode::Waits;
+use crate::group::{
+    GroupList, GroupSettings, GroupState, Member, ReadOnly, RestoredGroup, TopicLogs,
+};
+use crate::log::{ExternalLog, LogConfig};
+use crate::ring::SlotLayout;
+use crate::sync::unwind::ContainedArc;
+use crate::types::dead_letter::AnyDeadLetter;
+use crate::types::error::Error;
+use crate::types::policy::StartAt;
+use crate::types::stats::Diagnosis;
+use crate::types::storage::StorageError;
+use crate::types::{Extent, Position};
+
+/// A place in which a broker keeps topics, such as a directory or a server.
+pub(crate) trait Backend: Send + Sync {
+    /// Reserves the name of a topic, and continues the stored topic with that name if there is one.
+    ///
+    /// If the broker then fails to create the topic, it calls [`TopicBackend::abandon`].
+    fn open_topic<'a>(
+        &'a self,
+        topic: NewTopic<'a>,
+        waits: Waits<'a>,
+    ) -> Operation<'a, Arc<dyn TopicBackend>>;
+
+    /// Erases a stored topic, and returns `false` if there is none. `is_open` tells whether the
+    /// broker had opened it. A topic that another thread opens in the meantime is not erased.
+    fn erase_topic<'a>(&'a self, _name: &str, _is_open: bool, _: Waits<'a>) -> Operation<'a, bool> {
+        ready(Ok(false))
+    }
+
+    /// Returns the number of records that topics have accepted without writing them to a ring.
+    fn published(&self) -> u64 {
+        0
+    }
+
+    /// Waits until the groups' logs include the records that a drain of this extent must wait for.
+    fn synchronize<'a>(&'a self, _extent: Extent, _: Waits<'a>) -> Operation<'a, ()> {
+        ready(Ok(()))
+    }
+
+    /// Returns the failures that have stopped the backend, and those that it is retrying.
+    fn errors(&self) -> Vec<StorageError> {
+        Vec::new()
+    }
+
+    /// Stores what is left and releases the backend's resources. Returns the reasons why anything
+    /// may not have been stored. The backend extends the deadline by the time that it needs.
+    fn close<'a>(&'a self, _: Waits<'a>) -> BoxFuture<'a, Vec<StorageError>> {
+        Box::pin(async { Vec::new() })
+    }
+}
+
+/// The part of a backend that serves one topic and its groups.
+///
+/// The default methods are those of a topic in memory.
+pub(crate) trait TopicBackend: Any + Send + Sync {
+    // What the backend can do.
+
+    /// Returns `true` if the backend keeps a copy of this process's logs and groups, from which
+    /// they resume after a restart.
+    fn is_durable(&self) -> bool {
+        false
+    }
+
+    /// Returns `true` if other processes share the topic. It then has no logs of its own, and each
+    /// group has logs with the records that this process has fetched for it.
+    fn is_remote(&self) -> bool {
+        false
+    }
+
+    /// Rejects a setting or a call that the backend does not support.
+    fn require(&self, _capability: Capability) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Prepares the calling thread to wait for the backend. Returns `false` if the backend needs
+    /// that thread to make progress.
+    fn prepare_to_block(&self) -> bool {
+        true
+    }
+
+    // The topic and its records.
+
+    /// Returns the id of the stored log, if the backend has one.
+    fn log_id(&self) -> Option<u64> {
+        None
+    }
+
+    /// Returns the stored records of a partition whose ring has this capacity.
+    fn external_log(
+        &self,
+        _partition: u32,
+        _capacity: usize,
+    ) -> Result<Option<Box<ExternalLog>>, StorageError> {
+        Ok(None)
+    }
+
+    /// Begins to store the records and the groups of a new topic.
+    fn start<'a>(
+        &'a self,
+        _topic: &TopicLogs,
+        _host: Arc<dyn TopicHost>,
+        _: Waits<'a>,
+    ) -> Operation<'a, ()> {
+        ready(Ok(()))
+    }
+
+    /// Frees the name of a topic that could not be created. What was stored before stays.
+    fn abandon<'a>(&'a self, _: Waits<'a>) -> Operation<'a, ()> {
+        ready(Ok(()))
+    }
+
+    /// Waits until a record that has been published to one of the topic's logs is stored.
+    fn confirm<'a>(
+        &'a self,
+        _topic: &'a TopicLogs,
+        _position: Position,
+        _: Waits<'a>,
+    ) -> Operation<'a, ()> {
+        ready(Ok(()))
+    }
+
+    /// Waits until the records so far are stored. A durable backend also saves the groups.
+    fn flush<'a>(&'a self, _: Waits<'a>) -> Operation<'a, ()> {
+        ready(Ok(()))
+    }
+
+    // Its groups.
+
+    /// Creates a group with its stored state, if there is any. The caller holds no lock.
+    fn open_group(&self, group: NewGroup) -> Result<Arc<GroupState>, Error> {
+        group.build(RestoredGroup::default())
+    }
+
+    /// Erases the stored state of deleted groups. Dropping the operation does not cancel that.
+    fn erase_groups<'a>(&'a self, _groups: &[Arc<GroupState>], _: Waits<'a>) -> Operation<'a, ()> {
+        ready(Ok(()))
+    }
+
+    /// Learns that a group has a new member.
+    fn member_joined(&self, _group: &GroupState) {}
+
+    /// Explains what this process is waiting for in a partition, without I/O.
+    fn diagnose(&self, group: &GroupState, partition: u32) -> Result<Diagnosis, Error> {
+        group.diagnose(partition)
+    }
+
+    /// Moves a group in one partition, and returns the offset at which it continues.
+    fn seek<'a>(
+        &'a self,
+        group: &'a GroupState,
+        partition: u32,
+        to: StartAt,
+        _: Waits<'a>,
+    ) -> Operation<'a, u64> {
+        ready(group.seek(partition, to))
+    }
+
+    /// Returns the offsets of the records that a group has not committed in each partition.
+    fn backlogs<'a>(
+        &'a self,
+        group: &'a GroupState,
+        _: Waits<'a>,
+    ) -> Operation<'a, Vec<Range<u64>>> {
+        let mut backlogs = Vec::new();
+        for partition in group.partitions() {
+            let stats = group.partition_stats(partition);
+            backlogs.push(stats.committed..stats.committed + stats.lag);
+        }
+
+        ready(Ok(backlogs))
+    }
+
+    /// Waits until this process can deliver the records that a member must settle before it
+    /// unsubscribes, and returns their end in each partition. Returns `None` if the group's logs
+    /// already end there.
+    fn fetch_backlog<'a>(
+        &'a self,
+        _group: &'a GroupState,
+        _member: &'a Member,
+        _: Waits<'a>,
+    ) -> Operation<'a, Option<Vec<u64>>> {
+        ready(Ok(None))
+    }
+
+    // Their dead letters.
+
+    /// Returns a group's dead letters, oldest first.
+    fn dead_letters<'a>(
+        &'a self,
+        group: &'a GroupState,
+        _: Waits<'a>,
+    ) -> Operation<'a, Vec<AnyDeadLetter>> {
+        ready(Ok(group.dead_letters.snapshot()))
+    }
+
+    /// Removes a group's dead letters and returns them, oldest first.
+    fn take_dead_letters<'a>(
+        &'a self,
+        group: &'a GroupState,
+        _: Waits<'a>,
+    ) -> Operation<'a, Vec<AnyDeadLetter>> {
+        match group.dead_letters.take_all() {
+            Ok(dead_letters) => {
+                group.notify_storage();
+                ready(Ok(dead_letters))
+            }
+            Err(ReadOnly) => ready(Err(Error::Closed)),
+        }
+    }
+
+    /// Begins a pass over a group's dead letters that removes those which are processed.
+    fn begin_redrive<'a>(
+        &'a self,
+        group: &'a GroupState,
+        _: Waits<'a>,
+    ) -> Operation<'a, Box<dyn RedrivePass + 'a>> {
+        ready(QueuePass::begin(group))
+    }
+}
+
+/// The broker's side of a topic, for a backend that works in the background.
+pub(crate) trait TopicHost: Send + Sync {
+    fn groups(&self) -> Vec<Arc<GroupState>>;
+
+    /// Makes all later publishes fail, and wakes the members.
+    fn seal(&self);
+}
+
+/// A setting or a call that not every backend supports.
+#[derive(Clone, Copy)]
+pub(crate) enum Capability {
+    UpstreamGroups,
+    Overflow,
+    OffsetStore,
+    EphemeralGroups,
+    FixedPartitions,
+    Commit,
+    SaveOffsets,
+    DeliveryState,
+    VisitUnacked,
+    Delete,
+}
+
+impl Capability {
+    /// Returns the name that the setting or the method has in the public API.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::UpstreamGroups => "after",
+            Self::Overflow => "overflow",
+            Self::OffsetStore => "offset_store",
+            Self::EphemeralGroups => "ephemeral",
+            Self::FixedPartitions => "partitions",
+            Self::Commit => "commit",
+            Self::SaveOffsets => "save_offsets",
+            Self::DeliveryState => "delivery_state",
+            Self::VisitUnacked => "for_each_unacked",
+            Self::Delete => "delete",
+        }
+    }
+}
+
+/// The valid settings of a topic that is being created.
+pub(crate) struct NewTopic<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) partitions: u32,
+    pub(crate) log: LogConfig,
+    pub(crate) layout: SlotLayout,
+    /// Present if the topic must be stored.
+    pub(crate) codec: Option<ContainedArc<dyn AnyCodec>>,
+    pub(crate) max_disk_bytes: Option<u64>,
+    /// A number from the broker's generator, for the id of a new log.
+    pub(crate) random: u64,
+}
+
+/// The valid settings of a group that is being created.
+pub(crate) struct NewGroup {
+    pub(crate) name: Arc<str>,
+    pub(crate) topic: Arc<TopicLogs>,
+    pub(crate) settings: GroupSettings,
+    pub(crate) runtime: Arc<Runtime>,
+    pub(crate) list: Weak<dyn GroupList>,
+    /// Whether the group continues from the state that is stored under its name.
+    pub(crate) resumes: bool,
+}
+
+impl NewGroup {
+    pub(super) fn build(self, restored: RestoredGroup) -> Result<Arc<GroupState>, Error> {
+        GroupState::new(
+            self.name,
+            self.topic,
+            self.settings,
+            self.runtime,
+            self.list,
+            restored,
+        )
+    }
+}

@@ -1,0 +1,91 @@
+//! What local and remote topics have in common.
+
+use super::config::GroupConfig;
+use super::confirmed::ConfirmedPublisher;
+use super::group::Group;
+use super::topic::Topic;
+#[cfg(feature = "async")]
+use crate::backend::Operation;
+use crate::types::error::Error;
+
+/// A topic in memory, on disk or on a server.
+///
+/// Code that is written for this trait can publish and declare groups on all three, and each
+/// [`Group`] has the same methods. The trait can be used as `dyn AnyTopic<T>`. Other crates cannot
+/// implement it.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{AnyTopic, Broker, Error, Group, GroupConfig, TopicConfig};
+///
+/// fn start_billing(orders: &impl AnyTopic<u64>) -> Result<Group<u64>, Error> {
+///     let billing = orders.declare_group("billing", GroupConfig::earliest())?;
+///     billing.subscribe("worker", |order| Ok(println!("billing {order}")))?;
+///     orders.publish_confirmed(7)?;
+///     Ok(billing)
+/// }
+///
+/// let broker = Broker::new();
+/// start_billing(&broker.create_topic("orders", TopicConfig::new())?)?;
+/// # Ok::<(), Error>(())
+/// ```
+pub trait AnyTopic<T>: ConfirmedPublisher<T> {
+    /// Returns the topic's name.
+    fn name(&self) -> &str;
+
+    /// Returns the number of partitions.
+    fn partitions(&self) -> u32;
+
+    /// Returns the partition that a publish would choose; see [`Topic::partition_for`].
+    fn partition_for(&self, value: &T) -> Option<u32>;
+
+    /// Returns the group with this name, creating it if there is none. On a remote topic, this
+    /// blocks until the server has the group.
+    ///
+    /// # Errors
+    ///
+    /// Fails as the topic's own [`group`](Topic::group) method does, and as the other blocking
+    /// calls of a [remote group](Group#remote-groups) do.
+    fn declare_group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error>;
+
+    /// Does what [`declare_group`](Self::declare_group) does without blocking the thread for a
+    /// server.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the server may or may not have created the group.
+    #[cfg(feature = "async")]
+    fn declare_group_async<'a>(
+        &'a self,
+        name: &'a str,
+        config: GroupConfig<T>,
+    ) -> Operation<'a, Group<T>>;
+}
+
+impl<T: Send + Sync + 'static> AnyTopic<T> for Topic<T> {
+    fn name(&self) -> &str {
+        self.name()
+    }
+
+    fn partitions(&self) -> u32 {
+        self.partitions()
+    }
+
+    fn partition_for(&self, value: &T) -> Option<u32> {
+        self.partition_for(value)
+    }
+
+    fn declare_group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
+        self.group(name, config)
+    }
+
+    #[cfg(feature = "async")]
+    fn declare_group_async<'a>(
+        &'a self,
+        name: &'a str,
+        config: GroupConfig<T>,
+    ) -> Operation<'a, Group<T>> {
+        Box::pin(async move { self.group(name, config) })
+    }
+}

@@ -1,0 +1,168 @@
+//! The async forms of the methods of a group that may need I/O.
+
+use super::group::Group;
+use crate::driver::handler::call as call_handler;
+use crate::driver::owned_record::OwnedRecord;
+use crate::driver::redrive::call_async;
+use crate::executor::mode::Mode;
+use crate::types::dead_letter::DeadLetter;
+use crate::types::error::Error;
+use crate::types::failure::Failure;
+use crate::types::policy::StartAt;
+use crate::types::stats::GroupStats;
+
+/// These methods need the `async` feature. They suspend the task while they wait for a server or
+/// for a write to disk. An offset store, and the search for a time on a durable topic, still run on
+/// the calling thread.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Error> {
+/// # let broker = Broker::new();
+/// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+/// jobs.publish_async(7).await?;
+/// let workers = jobs.group("workers", GroupConfig::latest())?;
+///
+/// workers.replay_async(StartAt::Earliest).await?;
+/// assert_eq!(workers.lag_async().await?, 1);
+/// # Ok(())
+/// # }
+/// ```
+impl<T: Send + Sync + 'static> Group<T> {
+    /// Does what [`lag`](Self::lag) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`lag`](Self::lag).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect on the group.
+    pub async fn lag_async(&self) -> Result<u64, Error> {
+        self.lag_in(Mode::Suspend).await
+    }
+
+    /// Does what [`seek`](Self::seek) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`seek`](Self::seek).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the group may or may not have moved.
+    pub async fn seek_async(&self, partition: u32, to: StartAt) -> Result<u64, Error> {
+        self.seek_in(Mode::Suspend, partition, to).await
+    }
+
+    /// Does what [`replay`](Self::replay) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`replay`](Self::replay).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the group may have moved in some partitions.
+    pub async fn replay_async(&self, from: StartAt) -> Result<(), Error> {
+        self.replay_in(Mode::Suspend, from).await
+    }
+
+    /// Does what [`dead_letters`](Self::dead_letters) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`dead_letters`](Self::dead_letters).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect on the group.
+    pub async fn dead_letters_async(&self) -> Result<Vec<DeadLetter<T>>, Error> {
+        self.dead_letters_in(Mode::Suspend).await
+    }
+
+    /// Does what [`take_dead_letters`](Self::take_dead_letters) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`take_dead_letters`](Self::take_dead_letters).
+    ///
+    /// # Cancel safety
+    ///
+    /// On a remote topic, dropping the future can lose the dead letters.
+    pub async fn take_dead_letters_async(&self) -> Result<Vec<DeadLetter<T>>, Error> {
+        self.take_dead_letters_in(Mode::Suspend).await
+    }
+
+    /// Does what [`redrive`](Self::redrive) does with an async handler, such as the one given to
+    /// [`Consumer::run`]. The calls run one after another.
+    ///
+    /// # Errors
+    ///
+    /// See [`redrive`](Self::redrive).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the dead letter of the running call stays with the group,
+    /// unchanged. On a local topic, it moves to the end of the queue.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Error> {
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// # let mut consumer = workers.consumer("worker")?;
+    /// jobs.publish_async(7).await?;
+    /// consumer.recv_async(1).await?.nack(Failure::reject("unknown job"))?;
+    /// assert_eq!(workers.redrive_async(async |job| Ok(println!("{job}"))).await?, 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn redrive_async<F, Fut>(&self, mut handler: F) -> Result<usize, Error>
+    where
+        T: Clone,
+        F: FnMut(OwnedRecord<T>) -> Fut,
+        Fut: Future<Output = Result<(), Failure>>,
+    {
+        let redrive = self.redrive_in(Mode::Suspend, |record| {
+            // Cloning the payload and creating the future can panic too.
+            let started = call_handler(|| Ok(handler(record.into())));
+
+            async move { call_async(started?).await }
+        });
+        redrive.await
+    }
+
+    /// Does what [`save_offsets`](Self::save_offsets) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`save_offsets`](Self::save_offsets).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future only ends the wait.
+    pub async fn save_offsets_async(&self) -> Result<(), Error> {
+        self.save_offsets_in(Mode::Suspend).await
+    }
+
+    /// Does what [`delete`](Self::delete) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`delete`](Self::delete).
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, dropping it only ends the wait.
+    pub async fn delete_async(&self) -> Result<GroupStats, Error> {
+        self.delete_in(Mode::Suspend).await
+    }
+}

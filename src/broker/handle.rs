@@ -1,0 +1,362 @@
+//! The broker's handle, the state that its clones share, and its lifecycle.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock, PoisonError};
+use std::time::Duration;
+
+use super::catch_up;
+use super::close;
+use super::config::{BrokerConfig, TopicConfig};
+use super::context::Context;
+use super::registry::Registry;
+use super::save_offsets::is_saving_offsets;
+use super::topic_state::TopicState;
+use crate::driver::current::current_member;
+use crate::executor::Runtime;
+use crate::executor::mode::{Mode, Waits, complete};
+use crate::group::{GroupState, deadlock};
+use crate::sync::{ArcCell, Mutex};
+use crate::time::Timestamp;
+use crate::trace;
+use crate::types::message::DefaultIds;
+use crate::types::stats::{BrokerState, BrokerStats, CloseReport};
+use crate::types::storage::StorageError;
+use crate::wait::CancellationToken;
+
+static GLOBAL: std::sync::Mutex<Option<Broker>> = std::sync::Mutex::new(None);
+
+/// A set of named topics that close together.
+///
+/// Clones refer to the same broker. Dropping the last clone closes the broker as
+/// [`close`](Self::close) does, except that it does not wait for pull consumers. Topic and group
+/// handles do not keep the broker open.
+///
+/// A broker does not survive `fork`: the child process must not use or drop an inherited one.
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// broker.create_topic("greetings", TopicConfig::<String>::new())?;
+///
+/// let greetings = broker.topic::<String>("greetings")?;
+/// greetings.subscribe(|greeting| Ok(println!("{}", greeting.value())))?;
+/// greetings.publish("hello".into())?;
+/// broker.close();
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct Broker(pub(super) Arc<Inner>);
+
+pub(super) struct Inner {
+    pub(super) context: Arc<Context>,
+    /// A metrics reporter refers to this instead of the broker, so that it never closes the broker.
+    pub(super) topics: Arc<ArcCell<Registry>>,
+    pub(super) log_ids: Mutex<fastrand::Rng>,
+    pub(super) close_timeout: Duration,
+    pub(super) auto_create: Option<TopicConfig<()>>,
+    report: OnceLock<CloseReport>,
+    /// Cancelled when `report` is set.
+    pub(super) stopped: CancellationToken,
+}
+
+impl Broker {
+    /// Creates a broker with the default settings. It starts no thread.
+    pub fn new() -> Self {
+        Self::with_config(BrokerConfig::new())
+    }
+
+    /// Creates a broker with the given settings.
+    pub fn with_config(config: BrokerConfig) -> Self {
+        let mut rng = fastrand::Rng::with_seed(config.seed.unwrap_or_else(random_seed));
+        let runtime = Runtime::new(
+            config.clock,
+            config.executor,
+            config.system_executor,
+            config.strategy,
+            rng.u64(..),
+        );
+        let ids = match config.ids {
+            Some(ids) => ids,
+            None => Arc::new(DefaultIds::new([random_seed(), random_seed()])),
+        };
+
+        Self(Arc::new(Inner {
+            context: Arc::new(Context::new(Arc::new(runtime), ids)),
+            topics: Arc::default(),
+            log_ids: Mutex::new(rng),
+            close_timeout: config.close_timeout,
+            auto_create: config.auto_create,
+            report: OnceLock::new(),
+            stopped: CancellationToken::new(),
+        }))
+    }
+
+    /// Returns the process-wide broker, creating it with the default settings on first use.
+    ///
+    /// It is never dropped, so call [`close`](Self::close) before the process exits.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// Broker::global().create_topic("events", TopicConfig::<u32>::new())?;
+    /// Broker::global().topic::<u32>("events")?.publish(1)?;
+    /// Broker::global().close();
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn global() -> Self {
+        GLOBAL
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get_or_insert_with(Self::new)
+            .clone()
+    }
+
+    /// Closes the process-wide broker, if there is one, and returns its report. The next call to
+    /// [`global`](Self::global) creates a new one.
+    pub fn reset_global() -> Option<CloseReport> {
+        let broker = GLOBAL.lock().unwrap_or_else(PoisonError::into_inner).take();
+        broker.map(|broker| broker.close())
+    }
+
+    /// Closes the broker, blocking for up to the [configured timeout](BrokerConfig::close_timeout)
+    /// (2 seconds by default); see [`close_timeout`](Self::close_timeout).
+    pub fn close(&self) -> CloseReport {
+        self.close_timeout(self.0.close_timeout)
+    }
+
+    /// Stops accepting records, delivers those already accepted, and stops all push members.
+    ///
+    /// 1. Publishes fail with `Closed`, except from a push handler, a handler of `Consumer::run` or
+    ///    a dead-letter hook, or through an [output](crate::Group::output). A pull consumer can
+    ///    publish while it has records in flight: on the thread that receives them, or with an
+    ///    async call on the task that does. [`Group::output`](crate::Group::output) lists the cases
+    ///    that this excludes.
+    /// 2. The call waits until the members have settled all records of their partitions, for at
+    ///    most `timeout` on the broker's clock.
+    /// 3. All publishes fail, push members stop, and offsets are saved. Offset stores get at least
+    ///    100 ms, and the storage of durable topics at least 30 seconds, even if the timeout has
+    ///    passed.
+    ///
+    /// Pull consumers can still read their backlog afterwards, and then get
+    /// [`RecvError::Closed`](crate::RecvError::Closed). A paused group stays paused, so resume it
+    /// first. A group that a durable topic stores delivers nothing more, and its deliveries in
+    /// flight are [fenced](crate::SettleError::Fenced). It receives its backlog after a restart.
+    ///
+    /// A consumer that asks for more records, but neither receives nor settles any for half of the
+    /// timeout, may be waiting for its own acks. It is closed so that it can settle what it has. If
+    /// the timeout is at least a second, that happens after three quarters of it. The idle
+    /// consumers are then closed too, because its task may have merged them with it. With a shorter
+    /// timeout, or if the consumer stalls later, it happens when the timeout ends. None of this
+    /// applies to a timeout of zero or [`Duration::MAX`], to `Consumer::run`, or after
+    /// [`Consumer::until_settled`](crate::Consumer::until_settled).
+    ///
+    /// The call does not wait for a group that has no members, and the report counts that group's
+    /// records as unacknowledged. It publishes the [delayed](Topic::publish_after) records that are
+    /// due, and reports the others without waiting for them.
+    ///
+    /// A later call waits up to `timeout` for the first one and returns its report. If the first
+    /// call has not finished by then, the report is [in progress](CloseReport::in_progress).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # use std::time::Duration;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// jobs.subscribe(|job| Ok(println!("{job}")))?;
+    /// jobs.publish(1)?;
+    /// let report = broker.close_timeout(Duration::from_secs(60));
+    /// assert!(report.is_drained(), "{report}");
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn close_timeout(&self, timeout: Duration) -> CloseReport {
+        if self.0.begin_close() {
+            complete(self.0.finish_close(Mode::Block, timeout, true))
+        } else {
+            complete(self.wait_for_report(Mode::Block, timeout))
+        }
+    }
+
+    /// Returns `true` if this thread is running a handler or a dead-letter hook of this broker.
+    pub(super) fn is_called_for_a_record(&self) -> bool {
+        if current_member(&self.0.context.runtime).is_some() {
+            return true;
+        }
+
+        let groups = self.0.groups();
+        groups
+            .iter()
+            .any(|group| !deadlock::partitions_in_hook(group).is_empty())
+    }
+
+    /// Waits for the call that has begun to close the broker, and returns its report.
+    pub(super) async fn wait_for_report(&self, mode: Mode, timeout: Duration) -> CloseReport {
+        // The first call may be waiting for the handler, hook or offset store that makes this one.
+        if !self.is_called_for_a_record() && !is_saving_offsets() {
+            let waits = Waits::new(&self.0.context.runtime, mode, timeout);
+            waits.until_cancelled(&self.0.stopped).await;
+        }
+
+        if let Some(report) = self.0.report.get() {
+            return report.clone();
+        }
+        CloseReport {
+            groups: self.0.groups().iter().map(|group| group.stats()).collect(),
+            delayed: close::count_delayed(&self.0.topics()),
+            in_progress: true,
+            ..CloseReport::default()
+        }
+    }
+
+    /// Returns the time on the broker's clock, for example as a base for [`Topic::publish_at`].
+    pub fn now(&self) -> Timestamp {
+        self.0.context.runtime.clock.now()
+    }
+
+    /// Returns the broker's lifecycle state.
+    pub fn state(&self) -> BrokerState {
+        if self.0.stopped.is_cancelled() {
+            BrokerState::Stopped
+        } else if self.0.context.closing.is_cancelled() {
+            BrokerState::Draining
+        } else {
+            BrokerState::Running
+        }
+    }
+
+    /// Returns the stats of all topics and groups. A remote topic has the groups that this process
+    /// has opened, and no stats for its partitions.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// for group in broker.stats().topics.iter().flat_map(|topic| &topic.groups) {
+    ///     println!("{}/{} has a lag of {}", group.topic, group.name, group.lag);
+    /// }
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn stats(&self) -> BrokerStats {
+        let topics = self.0.topics().iter().map(|topic| topic.stats()).collect();
+
+        BrokerStats {
+            state: self.state(),
+            topics,
+        }
+    }
+
+    /// Returns the failures that have stopped the storage of durable topics or any group. For
+    /// remote topics, it also has the failures of the requests that the broker is retrying. The
+    /// result is empty while the broker is healthy, and if all topics are in memory.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # let broker = ringlog::Broker::new();
+    /// for error in broker.storage_errors() {
+    ///     eprintln!("unhealthy: {error}");
+    /// }
+    /// ```
+    pub fn storage_errors(&self) -> Vec<StorageError> {
+        let mut errors = catch_up::storage_errors(&self.0.groups());
+
+        for backend in self.0.context.backends() {
+            catch_up::add_distinct(&mut errors, backend.errors());
+        }
+        errors
+    }
+}
+
+impl Inner {
+    pub(super) fn topics(&self) -> Vec<Arc<TopicState>> {
+        self.topics.read(Registry::topics)
+    }
+
+    fn groups(&self) -> Vec<Arc<GroupState>> {
+        catch_up::groups_of(&self.topics())
+    }
+
+    /// Stops accepting records. Returns `true` for the first call, whose caller must then call
+    /// [`finish_close`](Self::finish_close).
+    pub(super) fn begin_close(&self) -> bool {
+        let is_first = self.topics.update(|old| {
+            let mut new = old.clone();
+            new.closed = true;
+            (new, !old.closed)
+        });
+
+        // This precedes the cancellation, so that no publish of a consumer is refused in between.
+        if !self.context.closing.is_cancelled() {
+            self.context
+                .consumers
+                .begin_close(self.groups().into_iter());
+        }
+        self.context.closing.cancel();
+
+        if is_first {
+            trace::closing();
+        }
+        is_first
+    }
+
+    pub(super) async fn finish_close(
+        &self,
+        mode: Mode,
+        timeout: Duration,
+        wait_for_consumers: bool,
+    ) -> CloseReport {
+        let waits = Waits::new(&self.context.runtime, mode, timeout);
+        let report = close::close(&self.context, &self.topics(), waits, wait_for_consumers).await;
+        self.context.consumers.clear();
+
+        // Later calls wait for the token and then read the report, so the report comes first.
+        self.report.get_or_init(|| report.clone());
+        self.stopped.cancel();
+        trace::closed(&report);
+
+        // A wildcard's callback may own a channel's sender, or a handle to this broker.
+        self.topics.update(|old| {
+            let mut new = old.clone();
+            new.wildcards.clear();
+            (new, ())
+        });
+        report
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        if self.begin_close() {
+            complete(self.finish_close(Mode::Block, self.close_timeout, false));
+        }
+    }
+}
+
+/// Returns a number that differs between processes, from the seed that `HashMap` gets from the
+/// operating system.
+fn random_seed() -> u64 {
+    use std::hash::BuildHasher;
+    std::hash::RandomState::new().hash_one(())
+}
+
+impl Default for Broker {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl fmt::Debug for Broker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Broker")
+            .field("state", &self.state())
+            .finish_non_exhaustive()
+    }
+}

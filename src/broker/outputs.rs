@@ -1,0 +1,87 @@
+//! The graph of the groups that publish through an [output](crate::Group::output).
+
+use std::collections::HashSet;
+use std::sync::{Arc, Weak};
+
+use crate::group::GroupState;
+use crate::sync::Mutex;
+use crate::wait::CancellationToken;
+
+/// A group that reads one topic and publishes to another. Topics are identified by their log ids.
+pub(super) struct OutputEdge {
+    pub(super) from: u64,
+    pub(super) to: u64,
+    /// Whether the second topic makes publishers wait when it is full.
+    pub(super) blocks: bool,
+    pub(super) group: Weak<GroupState>,
+    pub(super) group_deleted: CancellationToken,
+}
+
+/// The edges whose outputs are in use. An edge ends when its last handle is dropped.
+#[derive(Default)]
+pub(super) struct OutputGraph(Mutex<Vec<Weak<OutputEdge>>>);
+
+impl OutputGraph {
+    /// Adds an edge, unless it would complete a cycle of blocking edges.
+    pub(super) fn add(&self, new: OutputEdge) -> Option<Arc<OutputEdge>> {
+        let mut edges = self.0.lock();
+        edges.retain(|edge| edge.strong_count() > 0);
+
+        if new.blocks && has_blocking_path(&edges, new.to, new.from) {
+            return None;
+        }
+
+        let new = Arc::new(new);
+        edges.push(Arc::downgrade(&new));
+        Some(new)
+    }
+
+    /// Returns the topics that a group feeds from one of the other `topics`.
+    pub(super) fn fed_by(&self, topics: &HashSet<u64>) -> HashSet<u64> {
+        let mut fed = HashSet::new();
+        for edge in live(&self.0.lock()) {
+            if edge.from != edge.to && topics.contains(&edge.from) {
+                fed.insert(edge.to);
+            }
+        }
+        fed
+    }
+
+    /// Returns the topics that groups feed from one of `topics`, directly or not.
+    pub(super) fn downstream_of(&self, topics: &HashSet<u64>) -> HashSet<u64> {
+        let mut reached = HashSet::new();
+
+        loop {
+            let count = reached.len();
+            reached.extend(self.fed_by(&(topics | &reached)));
+
+            if reached.len() == count {
+                return reached;
+            }
+        }
+    }
+}
+
+/// Returns `true` if blocking edges lead from one topic to another, or if both are the same.
+fn has_blocking_path(edges: &[Weak<OutputEdge>], from: u64, to: u64) -> bool {
+    let blocking: Vec<_> = live(edges).filter(|edge| edge.blocks).collect();
+
+    let mut reached = HashSet::from([from]);
+    let mut frontier = vec![from];
+    while let Some(topic) = frontier.pop() {
+        for edge in blocking.iter().filter(|edge| edge.from == topic) {
+            if reached.insert(edge.to) {
+                frontier.push(edge.to);
+            }
+        }
+    }
+
+    reached.contains(&to)
+}
+
+fn live(edges: &[Weak<OutputEdge>]) -> impl Iterator<Item = Arc<OutputEdge>> {
+    edges
+        .iter()
+        .filter_map(Weak::upgrade)
+        .filter(|edge| !edge.group_deleted.is_cancelled())
+}

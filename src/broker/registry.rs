@@ -1,0 +1,31 @@
+//! A broker's topics by name, and its wildcard subscriptions.
+//!
+//! The registry is replaced as a whole, so that looking up a topic takes no lock.
+
+use std::sync::Arc;
+
+use rpds::RedBlackTreeMapSync;
+
+use super::topic_state::{Entry, TopicState};
+use super::wildcard::Wildcard;
+
+#[derive(Clone, Default)]
+pub(super) struct Registry {
+    pub(super) by_name: RedBlackTreeMapSync<Arc<str>, Entry>,
+    /// The wildcard subscriptions, in the order of their ids.
+    pub(super) wildcards: Vec<Wildcard>,
+    /// The id of the last wildcard that was added.
+    pub(super) last_wildcard: u64,
+    /// Set by the first call to close. No topic or wildcard is added afterwards.
+    pub(super) closed: bool,
+}
+
+impl Registry {
+    /// Returns the topics in name order.
+    pub(super) fn topics(&self) -> Vec<Arc<TopicState>> {
+        self.by_name
+            .values()
+            .map(|entry| entry.state.clone())
+            .collect()
+    }
+}

@@ -1,0 +1,323 @@
+//! The handle of a push member, and the ways to stop that member.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::backend::TopicBackend;
+use crate::driver::current::{current_member, running_worker};
+use crate::executor::mode::{Mode, Waits, complete};
+use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
+use crate::group::{GroupState, Member};
+use crate::types::dead_letter::DeadLetter;
+use crate::types::error::Error;
+use crate::types::stats::GroupStats;
+use crate::wait::{Sleep, Wait};
+
+/// A handle to a push member.
+///
+/// Dropping the handle detaches it, as with a thread's `JoinHandle`: the member runs until its
+/// group is deleted or the broker closes.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let events = broker.create_topic("events", TopicConfig::<u32>::new())?;
+/// let subscription = events.subscribe(|event| Ok(println!("{event}")))?;
+/// events.publish(1)?;
+///
+/// subscription.unsubscribe(Duration::from_secs(60))?;
+/// assert_eq!(subscription.stats().counters.acked, 1);
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct Subscription {
+    group: Arc<GroupState>,
+    member: Arc<Member>,
+    backend: Arc<dyn TopicBackend>,
+}
+
+impl Subscription {
+    pub(super) fn new(
+        group: Arc<GroupState>,
+        member: Arc<Member>,
+        backend: Arc<dyn TopicBackend>,
+    ) -> Self {
+        Self {
+            group,
+            member,
+            backend,
+        }
+    }
+
+    /// Returns the member's name.
+    pub fn name(&self) -> &str {
+        &self.member.name
+    }
+
+    /// Returns the stats of the member's group.
+    pub fn stats(&self) -> GroupStats {
+        self.group.stats()
+    }
+
+    /// Returns a copy of the group's dead letters, oldest first, also after the member has stopped.
+    /// Their payloads can be downcast to the topic's type.
+    ///
+    /// # Errors
+    ///
+    /// See [`Group::dead_letters`](crate::Group::dead_letters).
+    pub fn dead_letters(&self) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
+        let waits = Waits::new(self.group.runtime(), Mode::Block, Duration::MAX);
+
+        complete(self.backend.dead_letters(&self.group, waits))
+    }
+
+    /// Waits until the records published to the member's partitions so far are settled, and then
+    /// [stops](Self::stop) it. It does not wait for a partition that moves to another member. A
+    /// later call concerns the same records as the first.
+    ///
+    /// The last member of an [ephemeral](crate::GroupConfig::ephemeral) group receives no records
+    /// that are published during the wait.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if that takes longer than `timeout`, and [`Error::Storage`] if a
+    /// failure of a durable topic's storage prevents it. The member stops anyway, after its current
+    /// call.
+    ///
+    /// Returns [`Error::Incomplete`] if records remain because the group is deleted, the broker has
+    /// closed or the member has been stopped. So does a call from the member's own handler, which
+    /// cannot wait for its own record; use [`stop`](Self::stop) there.
+    ///
+    /// Called from another handler, it returns [`Error::WouldDeadlock`] if the member is waiting
+    /// for that handler, for example as a later stage.
+    ///
+    /// On a remote topic, the call first waits until the process has claimed its share of the
+    /// partitions, and succeeds only once the server has their offsets. A partition that moves to
+    /// another process before its records are settled therefore leads to [`Error::Incomplete`].
+    /// The call returns [`Error::Closed`] after a close, and [`Error::WouldDeadlock`] on the thread
+    /// of a current-thread runtime.
+    pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
+        let wait = self.group.runtime().wait(timeout);
+        if !self.backend.is_remote() || self.is_current() {
+            return self.settle_and_stop(wait, timeout);
+        }
+
+        let result = self.unsubscribe_remote(wait, timeout);
+
+        // A request may have failed before the member was stopped.
+        self.group.stop_member(&self.member);
+        result
+    }
+
+    /// A partition that the process gives up appears to have no backlog in its local log. So the
+    /// backend supplies both the records to wait for and the result.
+    fn unsubscribe_remote(&self, wait: Wait<'_>, timeout: Duration) -> Result<(), Error> {
+        let group = &self.group;
+        let waits = Waits::new(group.runtime(), Mode::Block, timeout);
+        if group.deleted.is_cancelled() {
+            return Err(Error::Closed);
+        }
+
+        if self.member.unsubscribe_ends.get().is_none() {
+            if let Some(ends) = complete(self.backend.fetch_backlog(group, &self.member, waits))? {
+                self.member.unsubscribe_ends.get_or_init(|| ends.into());
+            }
+        }
+
+        match self.settle_and_stop(wait, timeout) {
+            // Only the backend knows how many records remain.
+            Ok(()) | Err(Error::Incomplete { .. }) => {}
+            Err(error) => return Err(error),
+        }
+
+        let backlogs = complete(self.backend.backlogs(group, waits))?;
+        let mut unacked = 0;
+        for (partition, end) in (0..).zip(self.backlog_ends()) {
+            if self.is_responsible_for(partition) {
+                unacked += end.saturating_sub(backlogs[partition as usize].start);
+            }
+        }
+        Error::require_settled(unacked)
+    }
+
+    /// Waits until the member's backlog is settled in this process, and stops the member.
+    fn settle_and_stop(&self, wait: Wait<'_>, timeout: Duration) -> Result<(), Error> {
+        let group = &self.group;
+
+        let mut in_time = true;
+        let mut failure = None;
+        let mut unfinished = Vec::new();
+        for (partition, &end) in (0..).zip(self.backlog_ends()) {
+            if in_time && !self.is_current() {
+                match self.wait_for_commit(partition, end, wait, timeout) {
+                    Err(Error::WouldDeadlock) => {
+                        group.stop_member(&self.member);
+                        return Err(Error::WouldDeadlock);
+                    }
+                    result => in_time = result.is_ok(),
+                }
+            }
+
+            if group.committed(partition) < end && self.is_responsible_for(partition) {
+                failure = failure.or_else(|| group.blocking_storage_error(partition));
+                unfinished.push((partition, end));
+            }
+        }
+
+        // The member stops whatever the result is.
+        let stopped = self.stop_and_wait(wait, timeout);
+        if let Some(error) = failure {
+            return Err(error.into());
+        }
+        if !in_time {
+            return Err(Error::TimedOut);
+        }
+
+        // Count only now, because the handler's last call may have settled these records.
+        let mut unacked = 0;
+        for (partition, end) in unfinished {
+            let stats = group.partition_stats(partition);
+            unacked += stats.unacked.min(end.saturating_sub(stats.committed));
+        }
+        Error::require_settled(unacked)?;
+
+        stopped
+    }
+
+    /// Blocks until the group has committed `end`, or the member can no longer make it do so.
+    fn wait_for_commit(
+        &self,
+        partition: u32,
+        end: u64,
+        wait: Wait<'_>,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let group = &self.group;
+        let give_up =
+            || !self.reads(partition) || group.blocking_storage_error(partition).is_some();
+
+        let has_committed = group.has_committed(partition, end, give_up);
+        let call = self.blocked_call(partition, Awaited::commit(group, end), timeout);
+        Blocked::wait_for(call, wait, has_committed)
+    }
+
+    /// Returns the end of the records that `unsubscribe` waits for in each partition.
+    fn backlog_ends(&self) -> &[u64] {
+        let group = &self.group;
+        let ends: Vec<_> = group
+            .topic
+            .logs
+            .iter()
+            .map(|log| log.ring().end())
+            .collect();
+        group.seal_for_last_member(&self.member, &ends);
+
+        // The group may have accepted later records before it was sealed.
+        let ends = group
+            .partitions()
+            .map(|p| group.partition_stats(p).end)
+            .collect();
+        self.member.unsubscribe_ends.get_or_init(|| ends)
+    }
+
+    fn reads(&self, partition: u32) -> bool {
+        let readers = self.group.membership.readers(partition);
+        readers
+            .iter()
+            .any(|reader| reader.member.id == self.member.id)
+    }
+
+    /// Returns `true` if the member has a partition, or has lost it only because it was stopped or
+    /// its group was deleted.
+    fn is_responsible_for(&self, partition: u32) -> bool {
+        // The last partitions are set before the member loses them, so they are read second.
+        self.reads(partition)
+            || self
+                .member
+                .last_partitions()
+                .is_some_and(|last| last.contains(&partition))
+    }
+
+    /// Stops the member, and blocks until its current handler call has returned and the handler is
+    /// dropped. Called from a handler of the same broker, it does not block.
+    ///
+    /// Records that the member has not settled stay in the group for other members.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// # let jobs = broker.create_topic("jobs", TopicConfig::<u32>::new())?;
+    /// # let workers = jobs.group("workers", GroupConfig::earliest())?;
+    /// workers.subscribe("worker", |_| Ok(()))?.stop();
+    /// jobs.publish(7)?;
+    /// assert_eq!(workers.lag()?, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn stop(&self) {
+        // Two handlers that stop each other would wait forever.
+        let in_handler = current_member(self.group.runtime()).is_some();
+        let timeout = if in_handler {
+            Duration::ZERO
+        } else {
+            Duration::MAX
+        };
+
+        let _ = self.stop_and_wait(self.group.runtime().wait(timeout), timeout);
+    }
+
+    /// Returns `true` if the caller is the member's own handler.
+    fn is_current(&self) -> bool {
+        current_member(self.group.runtime())
+            .is_some_and(|current| Arc::ptr_eq(&current, &self.member))
+    }
+
+    fn stop_and_wait(&self, wait: Wait<'_>, timeout: Duration) -> Result<(), Error> {
+        self.group.stop_member(&self.member);
+        if self.is_current() {
+            return Ok(());
+        }
+
+        let mut registration = None;
+        let call = self.blocked_call(0, Awaited::exit(&self.member), timeout);
+        Blocked::wait_for(call, wait, |waker| {
+            let is_finished = self.member.finished.check(&mut registration, waker);
+            if is_finished {
+                Ok(())
+            } else {
+                Err(Sleep::UNTIL_WOKEN)
+            }
+        })
+    }
+
+    /// Describes a wait of the calling thread, which the member may be waiting for in turn.
+    fn blocked_call(&self, partition: u32, awaited: Awaited, time_limit: Duration) -> BlockedCall {
+        let holds = Hold::of_thread(running_worker());
+        let topic = self.group.topic.clone();
+
+        BlockedCall {
+            topic,
+            partition,
+            awaited,
+            time_limit,
+            holds,
+            backpressure: None,
+        }
+    }
+}
+
+impl fmt::Debug for Subscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription")
+            .field("group", &self.group.name)
+            .field("name", &self.member.name)
+            .finish_non_exhaustive()
+    }
+}
