@@ -20,8 +20,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::Parser;
 use flights::{Code, Departure, FlightReader, input};
-use ringlog::jetstream::{JetStreamConfig, RemoteGroup, RemoteTopic};
-use ringlog::{Broker, GroupConfig, TopicConfig};
+use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
+use ringlog::{Broker, Group, GroupConfig, TopicConfig};
 use tokio::time::{sleep, timeout};
 
 const PARTITIONS: u32 = 6;
@@ -66,7 +66,7 @@ async fn connect(
     name: &str,
     url: &str,
     topic: &str,
-) -> Result<(Broker, RemoteTopic<Departure>, RemoteGroup<Departure>)> {
+) -> Result<(Broker, RemoteTopic<Departure>, Group<Departure>)> {
     let client = async_nats::connect(url)
         .await
         .with_context(|| format!("cannot reach {url}"))?;
@@ -157,14 +157,11 @@ async fn close(broker: &Broker) -> Result<()> {
 }
 
 /// Prints each change of the partitions' owners until `workers` own equal shares.
-async fn show_owners_until_balanced(
-    group: &RemoteGroup<Departure>,
-    workers: &[&str],
-) -> Result<()> {
+async fn show_owners_until_balanced(group: &Group<Departure>, workers: &[&str]) -> Result<()> {
     let watch = async {
         let mut previous = Vec::new();
         loop {
-            let owners = group.owners().await?.into_iter();
+            let owners = group.owners_async().await?.into_iter();
             let owners: Vec<_> = owners
                 .map(|owner| owner.process.unwrap_or("-".into()))
                 .collect();

@@ -74,7 +74,7 @@ fn healthy_publish_and_delivery_take_no_lock() {
 #[test]
 fn try_publish_to_a_full_partition_with_expired_records_takes_no_lock() {
     let clock = ManualClock::new();
-    let broker = Broker::with_config(super::BrokerConfig::new().clock(clock.clone()));
+    let broker = Broker::with_config(super::config::BrokerConfig::new().clock(clock.clone()));
     let max_age = Duration::from_secs(1);
     let topic = broker
         .create_topic("t", TopicConfig::new().capacity(1).max_age(max_age))
@@ -178,7 +178,7 @@ fn withheld_ranges_do_not_grow_with_a_durable_log() {
     use crate::types::failure::Failure;
 
     let (storage, age) = (SimulatedDisk::new(1).storage(), Duration::from_secs(1));
-    let simulator = Simulator::open(1, storage, super::BrokerConfig::new()).unwrap();
+    let simulator = Simulator::open(1, storage, super::config::BrokerConfig::new()).unwrap();
     let config = TopicConfig::<u64>::new().durable().capacity(4).max_age(age);
     let topic = simulator.broker().create_topic("t", config).unwrap();
     let groups = [

@@ -333,7 +333,7 @@ fn subscription_keeps_its_dead_letters_after_close() -> TestResult {
     let subscription = topic.subscribe(|_| Err(Failure::reject("bad")))?;
     topic.publish(7)?;
     simulator.broker().close();
-    let dead_letters = subscription.dead_letters();
+    let dead_letters = subscription.dead_letters().unwrap();
     assert_eq!(
         dead_letters[0]
             .payload()
@@ -354,7 +354,7 @@ fn dead_letter_displays_the_causes_of_its_error() -> TestResult {
     topic.publish(7)?;
     simulator.run_until_idle();
     assert_eq!(
-        subscription.dead_letters()[0].to_string(),
+        subscription.dead_letters().unwrap()[0].to_string(),
         "t/0@0 failed in s1 after 1 attempt: Error: charging failed: no funds"
     );
     Ok(())

@@ -26,8 +26,8 @@ use async_nats::jetstream::stream::Info;
 use async_nats::{Client, ConnectOptions, Message, jetstream};
 use fastrand::Rng;
 use futures::{FutureExt, StreamExt};
-use ringlog::jetstream::{JetStreamConfig, PartitionOwner, RemoteGroup, RemoteTopic};
-use ringlog::{Broker, GroupConfig, TopicConfig};
+use ringlog::jetstream::{JetStreamConfig, PartitionOwner, RemoteTopic};
+use ringlog::{Broker, Group, GroupConfig, TopicConfig};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
@@ -160,7 +160,7 @@ fn read_departures() -> Vec<Departure> {
 struct Process {
     broker: Broker,
     topic: RemoteTopic<Departure>,
-    group: RemoteGroup<Departure>,
+    group: Group<Departure>,
     client: Client,
     runtime: Runtime,
 }
@@ -756,7 +756,7 @@ impl<'a> Cluster<'a> {
 
     fn owners(&self) -> Vec<PartitionOwner> {
         wait_for("the owners", || {
-            self.block_on(self.publisher.group.owners())
+            self.block_on(self.publisher.group.owners_async())
         })
     }
 

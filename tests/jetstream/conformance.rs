@@ -1,86 +1,28 @@
 //! One suite for in-memory, durable and JetStream topics (A-E7).
 //!
 //! Each behavior is written once and runs on all three. A test that reads `Fixture::backend`
-//! describes a difference between them.
+//! describes a difference between them. Only the publish methods that return at once are specific to
+//! local or remote topics.
 
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
-use futures::StreamExt;
 use futures::future::try_join_all;
+use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{Closed, Full, PartitionNotFound};
 use ringlog::config::Crc32;
 use ringlog::durable::StorageConfig;
-use ringlog::jetstream::{RemoteGroup, RemoteTopic};
-use ringlog::stats::{BrokerState, GroupStats, PartitionStatus};
+use ringlog::jetstream::RemoteTopic;
+use ringlog::stats::{BrokerState, PartitionStatus};
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler};
-use ringlog::{Batch, Broker, Consumer, DeadLetter, Error, Failure, Group, GroupConfig, Order};
-use ringlog::{Position, PublishError, Record, RecvError, RetryPolicy, SettleError, StartAt};
-use ringlog::{Subscription, Topic, TopicConfig};
+use ringlog::{AnyTopic, Batch, Broker, DeadLetter, Error, Failure, Group, GroupConfig, Order};
+use ringlog::{PublishError, Record, RecvError, RetryPolicy, SettleError, StartAt};
+use ringlog::{Topic, TopicConfig};
+use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
 use crate::nats::Server;
 use crate::support::{self, Event, TestResult, WATCHDOG, assert_clean, assert_once_in_key_order};
 use crate::support::{at, consume, event, events, keyed, millis, receive, wait_until};
-
-/// Defines three tests for each function, one for each backend.
-macro_rules! suite {
-    ($($test:ident),* $(,)?) => {$(
-        mod $test {
-            use super::{Backend, Fixture};
-
-            #[test]
-            fn memory() {
-                Fixture::run(Backend::Memory, super::$test);
-            }
-
-            #[test]
-            fn durable() {
-                Fixture::run(Backend::Durable, super::$test);
-            }
-
-            #[test]
-            fn jetstream() {
-                Fixture::run(Backend::JetStream, super::$test);
-            }
-        }
-    )*};
-}
-
-suite! {
-    keys_select_partitions,
-    records_without_key_rotate,
-    push_delivers,
-    batch_delivers,
-    per_partition_delivers,
-    pull_delivers,
-    stream_delivers,
-    run_delivers,
-    key_order_delays_only_one_key,
-    groups_are_independent,
-    start_positions,
-    start_and_seek_by_time,
-    retry_keeps_order,
-    nack_and_drop_redeliver,
-    panic_is_a_failure,
-    expired_lease_fences_ack,
-    dead_letter_has_payload_and_error,
-    hook_receives_dead_letters,
-    redrive_keeps_failures,
-    filter_skips_records,
-    conflation_delivers_newest,
-    pause_stops_delivery,
-    seek_clamps_and_fences,
-    replay_redelivers_all_partitions,
-    lag_follows_oldest_unacked,
-    next_member_resumes,
-    drain_waits_for_acks,
-    close_delivers_accepted_records,
-    close_drains_pipeline,
-    close_timeout_reports_unacked,
-    publish_errors_return_value,
-    invalid_calls_fail,
-    slow_group_blocks_only_memory_topic,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Backend {
@@ -96,42 +38,79 @@ struct Fixture {
     _directory: TempDir,
 }
 
+/// Runs a test on each backend.
+fn on_each_backend(test: impl AsyncFn(&Fixture) -> TestResult) {
+    on_each_local_backend(&test);
+    Fixture::run(Backend::JetStream, &test);
+}
+
+fn on_each_local_backend(test: impl AsyncFn(&Fixture) -> TestResult) {
+    Fixture::run(Backend::Memory, &test);
+    Fixture::run(Backend::Durable, &test);
+}
+
 impl Fixture {
     fn run(backend: Backend, test: impl AsyncFnOnce(&Self) -> TestResult) {
+        println!("running on {backend:?}");
+
         support::run(async {
             let directory = tempfile::tempdir()?;
-            let server = (backend == Backend::JetStream).then(Server::start);
-            let broker = match &server {
-                Some(server) => support::connect(&server.url(), support::settings("a")).await?,
-                None if backend == Backend::Memory => Broker::with_config(support::broker_config()),
-                None => {
+            let mut server = None;
+            let broker = match backend {
+                Backend::Memory => Broker::with_config(support::broker_config()),
+                Backend::Durable => {
                     let storage = StorageConfig::new(directory.path());
                     Broker::open_with_config(storage, support::broker_config())?
                 }
+                Backend::JetStream => {
+                    let url = server.insert(Server::start()).url();
+                    support::connect(&url, support::settings("a")).await?
+                }
             };
-            test(&Self {
+
+            let fixture = Self {
                 backend,
                 broker,
                 _server: server,
                 _directory: directory,
-            })
-            .await
+            };
+            test(&fixture).await
         });
     }
 
-    async fn topic(&self, name: &str, config: TopicConfig<Event>) -> Result<AnyTopic, Error> {
-        Ok(match self.backend {
-            Backend::Memory => Local(self.broker.create_topic(name, config)?),
-            Backend::Durable => Local(self.broker.create_topic(name, config.durable())?),
-            Backend::JetStream => Remote(self.broker.remote_topic(name, config.durable()).await?),
-        })
+    fn local_topic(
+        &self,
+        name: &str,
+        mut config: TopicConfig<Event>,
+    ) -> Result<Topic<Event>, Error> {
+        if self.backend == Backend::Durable {
+            config = config.durable();
+        }
+        self.broker.create_topic(name, config)
+    }
+
+    async fn remote_topic(
+        &self,
+        name: &str,
+        config: TopicConfig<Event>,
+    ) -> Result<RemoteTopic<Event>, Error> {
+        self.broker.remote_topic(name, config.durable()).await
+    }
+
+    async fn topic(&self, name: &str, config: TopicConfig<Event>) -> Result<Events, Error> {
+        if self.backend == Backend::JetStream {
+            Ok(Arc::new(self.remote_topic(name, config).await?))
+        } else {
+            Ok(Arc::new(self.local_topic(name, config)?))
+        }
     }
 
     /// Creates the topic `t` with one partition and the events `0..count`, and its group `g`.
-    async fn filled(&self, count: u64, config: Config) -> TestResult<(AnyTopic, AnyGroup)> {
+    async fn filled(&self, count: u64, config: Config) -> TestResult<(Events, Group<Event>)> {
         let topic = self.topic("t", keyed(1)).await?;
-        topic.publish_all(0..count).await?;
-        let group = topic.group("g", config).await?;
+        publish_all(&*topic, 0..count).await?;
+
+        let group = topic.declare_group_async("g", config).await?;
         Ok((topic, group))
     }
 
@@ -144,144 +123,201 @@ impl Fixture {
     }
 }
 
-#[derive(Clone)]
-enum Either<L, R> {
-    Local(L),
-    Remote(R),
-}
-use Either::{Local, Remote};
-
-type AnyTopic = Either<Topic<Event>, RemoteTopic<Event>>;
-type AnyGroup = Either<Group<Event>, RemoteGroup<Event>>;
+type Events = Arc<dyn AnyTopic<Event>>;
 type Config = GroupConfig<Event>;
-
-/// Evaluates the same expression for a local or a remote handle.
-macro_rules! either {
-    ($value:expr, $handle:ident => $body:expr) => {
-        match $value {
-            Local($handle) => $body,
-            Remote($handle) => $body,
-        }
-    };
-}
-
-impl AnyTopic {
-    /// Publishes a record, and waits until groups can read it.
-    async fn publish(&self, value: Event) -> Result<Position, Error> {
-        match self {
-            Local(topic) => {
-                let position = topic.publish_async(value).await?;
-                self.flush().await.map(|()| position)
-            }
-            Remote(topic) => topic.publish_async(value).await?.await,
-        }
-    }
-
-    async fn publish_all(&self, ids: impl IntoIterator<Item = u64>) -> Result<(), Error> {
-        for id in ids {
-            // A remote topic keeps the order across keys only while no key repeats.
-            if matches!(self, Remote(_)) && event(id).key == 0 {
-                self.flush().await?;
-            }
-            either!(self, topic => drop(topic.publish_async(event(id)).await?));
-        }
-        self.flush().await
-    }
-
-    async fn flush(&self) -> Result<(), Error> {
-        match self {
-            Local(topic) => match topic.flush_async().await {
-                // An in-memory topic has nothing to flush.
-                Err(Error::InvalidConfig { field: "topic", .. }) => Ok(()),
-                result => result,
-            },
-            Remote(topic) => topic.flush().await,
-        }
-    }
-
-    async fn group(&self, name: &str, config: Config) -> Result<AnyGroup, Error> {
-        match self {
-            Local(topic) => topic.group(name, config).map(Local),
-            Remote(topic) => topic.group(name, config).await.map(Remote),
-        }
-    }
-}
-
-/// Defines methods that are synchronous on a local group and asynchronous on a remote one.
-macro_rules! async_methods {
-    ($(fn $name:ident($($arg:ident: $type:ty),*) -> $output:ty = $wrap:expr;)*) => {$(
-        async fn $name(&self, $($arg: $type),*) -> Result<$output, Error> {
-            match self {
-                Local(group) => $wrap(group.$name($($arg),*)),
-                Remote(group) => group.$name($($arg),*).await,
-            }
-        }
-    )*};
-}
 
 trait Handler: FnMut(Record<'_, Event>) -> Result<(), Failure> + Send + 'static {}
 impl<F: FnMut(Record<'_, Event>) -> Result<(), Failure> + Send + 'static> Handler for F {}
 
-impl AnyGroup {
-    async_methods! {
-        fn seek(partition: u32, to: StartAt) -> u64 = std::convert::identity;
-        fn replay(from: StartAt) -> () = std::convert::identity;
-        fn lag() -> u64 = std::convert::identity;
-        fn dead_letters() -> Vec<DeadLetter<Event>> = std::convert::identity;
-        fn take_dead_letters() -> Vec<DeadLetter<Event>> = std::convert::identity;
-        fn redrive(handler: impl Handler) -> usize = std::convert::identity;
+/// Publishes events, and waits until groups can read them. They are stored in this order unless the
+/// topic is full.
+async fn publish_all(
+    topic: &dyn AnyTopic<Event>,
+    ids: impl IntoIterator<Item = u64>,
+) -> Result<(), Error> {
+    // A remote topic keeps the order across keys only while no key repeats.
+    for events in events(ids).chunk_by(|_, next| next.key != 0) {
+        try_join_all(
+            events
+                .iter()
+                .map(|&event| topic.publish_confirmed_async(event)),
+        )
+        .await?;
+    }
+    Ok(())
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+struct Purchase {
+    customer: String,
+    cents: i64,
+}
+
+/// The README's quick start, from the point at which it has a topic.
+fn quick_start(broker: &Broker, orders: &impl AnyTopic<Purchase>) -> TestResult {
+    let retry = RetryPolicy::exponential(3, millis(10));
+    let billing = orders.declare_group("billing", GroupConfig::earliest().retry(retry))?;
+    billing.subscribe("worker", |purchase| {
+        if purchase.cents < 0 {
+            return Err(Failure::reject("negative amount"));
+        }
+        Ok(())
+    })?;
+
+    for (customer, cents) in [("alice", 1250), ("bob", -1)] {
+        let customer = customer.into();
+        orders.publish_confirmed(Purchase { customer, cents })?;
     }
 
-    fn subscribe(&self, name: &str, handler: impl Handler) -> Result<Subscription, Error> {
-        either!(self, group => group.subscribe(name, handler))
+    assert_clean(broker.close_timeout(WATCHDOG));
+    assert_eq!(billing.stats().counters.acked, 1);
+
+    let [dead] = &billing.dead_letters()?[..] else {
+        panic!("expected one dead letter")
+    };
+    assert_eq!(dead.payload().unwrap().customer, "bob");
+    Ok(())
+}
+
+#[test]
+fn quick_start_runs_on_each_backend() {
+    on_each_backend(
+        async |Fixture {
+                   backend, broker, ..
+               }| {
+            let config = TopicConfig::<Purchase>::new()
+                .partitions(4)
+                .key(|purchase| &purchase.customer);
+
+            match backend {
+                Backend::Memory => quick_start(broker, &broker.create_topic("orders", config)?),
+                Backend::Durable => {
+                    quick_start(broker, &broker.create_topic("orders", config.durable())?)
+                }
+                Backend::JetStream => quick_start(
+                    broker,
+                    &broker.remote_topic("orders", config.durable()).await?,
+                ),
+            }
+        },
+    );
+}
+
+#[test]
+fn blocking_calls_match_their_async_forms() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture.filled(3, Config::earliest()).await?;
+        assert_eq!(group.lag()?, 3);
+
+        let subscription = group.subscribe("m", |_| Err(Failure::reject("invalid")))?;
+        fixture.drain().await;
+        assert_eq!(subscription.dead_letters()?.len(), 3);
+
+        group.pause();
+        assert_eq!(group.take_dead_letters()?.len(), 3);
+        assert!(group.dead_letters()?.is_empty());
+
+        assert_eq!(group.seek(0, StartAt::Offset(2))?, 2);
+        assert_eq!(group.lag()?, 1);
+        group.replay(StartAt::Earliest)?;
+        assert_eq!(group.lag()?, 3);
+
+        group.resume();
+        Ok(())
+    });
+}
+
+#[test]
+fn calls_that_a_backend_lacks_are_rejected() {
+    fn rejected<T>(result: Result<T, Error>) -> Option<&'static str> {
+        match result {
+            Ok(_) => None,
+            Err(Error::InvalidConfig { field, .. }) => Some(field),
+            Err(error) => panic!("unexpected error: {error}"),
+        }
     }
 
-    fn consumer(&self, name: &str) -> Result<Consumer<Event>, Error> {
-        either!(self, group => group.consumer(name))
-    }
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture.filled(1, Config::earliest()).await?;
 
-    fn stats(&self) -> GroupStats {
-        either!(self, group => group.stats())
-    }
+        let results = [
+            rejected(group.owners_async().await),
+            rejected(group.delivery_state(at(0, 0))),
+            rejected(group.for_each_unacked(|_| {})),
+            rejected(group.commit(0, 0, 1)),
+            rejected(group.save_offsets_async().await),
+            rejected(group.delete_async().await),
+            rejected(fixture.broker.delete_topic("t")),
+        ];
+        let expected: &[&str] = match fixture.backend {
+            Backend::Memory => &["owners", "offset_store"],
+            Backend::Durable => &["owners"],
+            Backend::JetStream => &[
+                "delivery_state",
+                "for_each_unacked",
+                "commit",
+                "save_offsets",
+                "delete",
+                "delete",
+            ],
+        };
+        assert_eq!(Vec::from_iter(results.into_iter().flatten()), expected);
+        Ok(())
+    });
 }
 
 /// A-2, A-42, A-43, A-75, B-38: the default and a chosen partitioner route as they do in memory.
-async fn keys_select_partitions(fixture: &Fixture) -> TestResult {
-    let reference = Broker::new();
-    for (name, config) in [
-        ("default", keyed(5)),
-        ("crc32", keyed(5).partitioner(Crc32::new())),
-    ] {
-        let expected = reference.create_topic(name, config.clone())?;
-        let topic = fixture.topic(name, config).await?;
-        assert_eq!(
-            either!(&topic, topic => (topic.name(), topic.partitions())),
-            (name, 5)
-        );
-        for event in events(0..24) {
-            let position = expected.publish(event)?;
-            let partition = either!(&topic, topic => topic.partition_for(&event));
-            assert_eq!(partition, Some(position.partition));
-            assert_eq!(topic.publish(event).await?, position);
+#[test]
+fn keys_select_partitions() {
+    on_each_backend(async |fixture| {
+        let reference = Broker::new();
+        for (name, config) in [
+            ("default", keyed(5)),
+            ("crc32", keyed(5).partitioner(Crc32::new())),
+        ] {
+            let expected = reference.create_topic(name, config.clone())?;
+            let topic = fixture.topic(name, config).await?;
+            assert_eq!((topic.name(), topic.partitions()), (name, 5));
+            for event in events(0..24) {
+                let position = expected.publish(event)?;
+                let partition = topic.partition_for(&event);
+                assert_eq!(partition, Some(position.partition));
+                assert_eq!(topic.publish_confirmed_async(event).await?, position);
+            }
         }
-    }
-    Ok(())
+        Ok(())
+    });
 }
 
 /// A-40, B-2.
-async fn records_without_key_rotate(fixture: &Fixture) -> TestResult {
-    let topic = fixture.topic("t", TopicConfig::new().partitions(3)).await?;
-    for expected in [at(0, 0), at(1, 0), at(2, 0), at(0, 1)] {
-        assert_eq!(topic.publish(event(0)).await?, expected);
+#[test]
+fn records_without_key_rotate() {
+    /// `publish_to` publishes to partition 2, which must not advance the rotation.
+    async fn check(topic: &dyn AnyTopic<Event>, publish_to: impl FnOnce() -> bool) -> TestResult {
+        for expected in [at(0, 0), at(1, 0), at(2, 0), at(0, 1)] {
+            assert_eq!(topic.publish_confirmed_async(event(0)).await?, expected);
+        }
+
+        assert!(publish_to());
+        assert_eq!(topic.publish_confirmed_async(event(0)).await?, at(1, 1));
+        assert_eq!(topic.publish_confirmed_async(event(0)).await?, at(2, 2));
+        Ok(())
     }
-    either!(&topic, topic => drop(topic.publish_to(2, event(0))?));
-    assert_eq!(topic.publish(event(0)).await?, at(1, 1));
-    assert_eq!(topic.publish(event(0)).await?, at(2, 2));
-    Ok(())
+
+    on_each_local_backend(async |fixture| {
+        let topic = fixture.local_topic("t", TopicConfig::new().partitions(3))?;
+        check(&topic, || topic.publish_to(2, event(0)).is_ok()).await
+    });
+    Fixture::run(Backend::JetStream, async |fixture| {
+        let topic = fixture
+            .remote_topic("t", TopicConfig::new().partitions(3))
+            .await?;
+        check(&topic, || topic.publish_to(2, event(0)).is_ok()).await
+    });
 }
 
 /// Adds a member that passes its records to the inbox.
-type Join = fn(&AnyGroup, &str, Order, &Inbox) -> Result<(), Error>;
+type Join = fn(&Group<Event>, &str, Order, &Inbox) -> Result<(), Error>;
 
 /// Records events, after failing the first attempt of every seventh one.
 #[derive(Clone, Default)]
@@ -322,10 +358,13 @@ async fn delivers(fixture: &Fixture, join: Join) -> TestResult {
         let config = Config::earliest()
             .order(order)
             .retry(RetryPolicy::immediate(2));
-        let (group, inbox) = (topic.group("g", config).await?, Inbox::default());
+        let (group, inbox) = (
+            topic.declare_group_async("g", config).await?,
+            Inbox::default(),
+        );
         join(&group, "first", order, &inbox)?;
         join(&group, "second", order, &inbox)?;
-        topic.publish_all(0..COUNT).await?;
+        publish_all(&*topic, 0..COUNT).await?;
         Ok::<_, Error>((order, group, inbox))
     }))
     .await?;
@@ -348,672 +387,792 @@ async fn delivers(fixture: &Fixture, join: Join) -> TestResult {
 }
 
 /// A-4.
-async fn push_delivers(fixture: &Fixture) -> TestResult {
-    delivers(fixture, |group, name, _, inbox| {
-        group.subscribe(name, inbox.handler()).map(drop)
-    })
-    .await
+#[test]
+fn push_delivers() {
+    on_each_backend(async |fixture| {
+        delivers(fixture, |group, name, _, inbox| {
+            group.subscribe(name, inbox.handler()).map(drop)
+        })
+        .await
+    });
 }
 
-async fn batch_delivers(fixture: &Fixture) -> TestResult {
-    delivers(fixture, |group, name, order, inbox| {
-        let inbox = inbox.clone();
-        let handler = move |batch: &Batch<'_, Event>| {
-            inbox.settle(batch, order);
-            Ok(())
-        };
-        either!(group, group => group.subscribe_batch(name, handler).map(drop))
-    })
-    .await
+#[test]
+fn batch_delivers() {
+    on_each_backend(async |fixture| {
+        delivers(fixture, |group, name, order, inbox| {
+            let inbox = inbox.clone();
+            let handler = move |batch: &Batch<'_, Event>| {
+                inbox.settle(batch, order);
+                Ok(())
+            };
+            group.subscribe_batch(name, handler).map(drop)
+        })
+        .await
+    });
 }
 
 /// A-53.
-async fn per_partition_delivers(fixture: &Fixture) -> TestResult {
-    delivers(fixture, |group, name, _, inbox| {
-        let factory = |partition| {
-            let mut handler = inbox.handler();
-            move |event: Record<'_, Event>| {
-                assert_eq!(event.partition(), partition);
-                handler(event)
-            }
-        };
-        either!(group, group => group.subscribe_with(name, factory).map(drop))
-    })
-    .await
+#[test]
+fn per_partition_delivers() {
+    on_each_backend(async |fixture| {
+        delivers(fixture, |group, name, _, inbox| {
+            let factory = |partition| {
+                let mut handler = inbox.handler();
+                move |event: Record<'_, Event>| {
+                    assert_eq!(event.partition(), partition);
+                    handler(event)
+                }
+            };
+            group.subscribe_with(name, factory).map(drop)
+        })
+        .await
+    });
 }
 
 /// B-5, B-6.
-async fn pull_delivers(fixture: &Fixture) -> TestResult {
-    delivers(fixture, |group, name, order, inbox| {
-        let (mut consumer, inbox) = (group.consumer(name)?, inbox.clone());
-        std::thread::spawn(move || {
-            while let Ok(batch) = consumer.recv(5) {
-                inbox.settle(&batch, order);
-            }
-        });
-        Ok(())
-    })
-    .await
+#[test]
+fn pull_delivers() {
+    on_each_backend(async |fixture| {
+        delivers(fixture, |group, name, order, inbox| {
+            let (mut consumer, inbox) = (group.consumer(name)?, inbox.clone());
+            std::thread::spawn(move || {
+                while let Ok(batch) = consumer.recv(5) {
+                    inbox.settle(&batch, order);
+                }
+            });
+            Ok(())
+        })
+        .await
+    });
 }
 
-async fn stream_delivers(fixture: &Fixture) -> TestResult {
-    delivers(fixture, |group, name, _, inbox| {
-        let mut handler = inbox.handler();
-        tokio::spawn(
-            group
-                .consumer(name)?
-                .into_stream()
-                .for_each(move |delivery| {
-                    let result = handler(delivery.as_record());
-                    async { delivery.settle(result).unwrap() }
-                }),
-        );
-        Ok(())
-    })
-    .await
-}
-
-async fn run_delivers(fixture: &Fixture) -> TestResult {
-    delivers(fixture, |group, name, _, inbox| {
-        let inbox = inbox.clone();
-        tokio::spawn(group.consumer(name)?.run(4, move |event| {
+#[test]
+fn stream_delivers() {
+    on_each_backend(async |fixture| {
+        delivers(fixture, |group, name, _, inbox| {
             let mut handler = inbox.handler();
-            async move {
-                tokio::task::yield_now().await;
-                handler(event.as_record())
-            }
-        }));
-        Ok(())
-    })
-    .await
+            tokio::spawn(
+                group
+                    .consumer(name)?
+                    .into_stream()
+                    .for_each(move |delivery| {
+                        let result = handler(delivery.as_record());
+                        async { delivery.settle(result).unwrap() }
+                    }),
+            );
+            Ok(())
+        })
+        .await
+    });
+}
+
+#[test]
+fn run_delivers() {
+    on_each_backend(async |fixture| {
+        delivers(fixture, |group, name, _, inbox| {
+            let inbox = inbox.clone();
+            tokio::spawn(group.consumer(name)?.run(4, move |event| {
+                let mut handler = inbox.handler();
+                async move {
+                    tokio::task::yield_now().await;
+                    handler(event.as_record())
+                }
+            }));
+            Ok(())
+        })
+        .await
+    });
 }
 
 /// B-18: in key order, a record waits for its own key only.
-async fn key_order_delays_only_one_key(fixture: &Fixture) -> TestResult {
-    let (topic, group) = fixture
-        .filled(0, Config::earliest().order(Order::Key))
-        .await?;
-    assert_eq!(event(0).key, event(16).key);
-    topic.publish_all([0, 16, 1]).await?;
-    let mut consumer = group.consumer("m")?;
-    let (id, first) = receive(&mut consumer).await?;
-    assert_eq!((id, consume(&mut consumer, 1).await?), (0, vec![1]));
-    assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Empty));
-    first.ack()?;
-    assert_eq!(consume(&mut consumer, 1).await?, [16]);
-    Ok(())
+#[test]
+fn key_order_delays_only_one_key() {
+    on_each_backend(async |fixture| {
+        let (topic, group) = fixture
+            .filled(0, Config::earliest().order(Order::Key))
+            .await?;
+        assert_eq!(event(0).key, event(16).key);
+        publish_all(&*topic, [0, 16, 1]).await?;
+        let mut consumer = group.consumer("m")?;
+        let (id, first) = receive(&mut consumer).await?;
+        assert_eq!((id, consume(&mut consumer, 1).await?), (0, vec![1]));
+        assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Empty));
+        first.ack()?;
+        assert_eq!(consume(&mut consumer, 1).await?, [16]);
+        Ok(())
+    });
 }
 
 /// A-5, A-6, C-1.
-async fn groups_are_independent(fixture: &Fixture) -> TestResult {
-    let (topic, fast) = fixture.filled(3, Config::earliest()).await?;
-    let slow = topic.group("slow", Config::earliest()).await?;
-    let (mut fast_member, mut slow_member) = (fast.consumer("m")?, slow.consumer("m")?);
-    let (_, unacked) = receive(&mut slow_member).await?;
-    assert_eq!(consume(&mut fast_member, 3).await?, [0, 1, 2]);
-    assert_eq!((fast.lag().await?, slow.lag().await?), (0, 3));
-    unacked.ack()?;
-    assert_eq!(consume(&mut slow_member, 2).await?, [1, 2]);
-    Ok(())
+#[test]
+fn groups_are_independent() {
+    on_each_backend(async |fixture| {
+        let (topic, fast) = fixture.filled(3, Config::earliest()).await?;
+        let slow = topic
+            .declare_group_async("slow", Config::earliest())
+            .await?;
+        let (mut fast_member, mut slow_member) = (fast.consumer("m")?, slow.consumer("m")?);
+        let (_, unacked) = receive(&mut slow_member).await?;
+        assert_eq!(consume(&mut fast_member, 3).await?, [0, 1, 2]);
+        assert_eq!((fast.lag_async().await?, slow.lag_async().await?), (0, 3));
+        unacked.ack()?;
+        assert_eq!(consume(&mut slow_member, 2).await?, [1, 2]);
+        Ok(())
+    });
 }
 
 /// A-21, B-14, B-20: a group's start is fixed when it is created, before it has members.
-async fn start_positions(fixture: &Fixture) -> TestResult {
-    let (topic, _) = fixture.filled(10, Config::earliest()).await?;
+#[test]
+fn start_positions() {
+    on_each_backend(async |fixture| {
+        let (topic, _) = fixture.filled(10, Config::earliest()).await?;
 
-    // This creates nothing, so the first group below can have the same name and another start.
-    let beyond = topic
-        .group("g0", Config::new(StartAt::Offset(11)))
-        .await
-        .map(drop);
-    assert!(
-        matches!(beyond, Err(Error::OffsetOutOfRange { offset: 11, .. })),
-        "{beyond:?}"
-    );
+        // This creates nothing, so the first group below can have the same name and another start.
+        let beyond = topic
+            .declare_group_async("g0", Config::new(StartAt::Offset(11)))
+            .await
+            .map(drop);
+        assert!(
+            matches!(beyond, Err(Error::OffsetOutOfRange { offset: 11, .. })),
+            "{beyond:?}"
+        );
 
-    let mut groups = Vec::new();
-    for (start, first) in [
-        (StartAt::Earliest, 0),
-        (StartAt::Latest, 10),
-        (StartAt::Offset(4), 4),
-        (StartAt::Offset(10), 10),
-        (StartAt::LastN(3), 7),
-        (StartAt::LastN(99), 0),
-    ] {
-        let name = format!("g{}", groups.len());
-        groups.push((topic.group(&name, Config::new(start)).await?, start, first));
-    }
-    topic.publish_all(10..12).await?;
-    for (group, start, first) in groups {
-        assert_eq!(group.lag().await?, 12 - first, "{start:?}");
-        let batch_start = receive(&mut group.consumer("m")?).await?.0;
-        assert_eq!(batch_start, first, "{start:?}");
-    }
-    Ok(())
+        let mut groups = Vec::new();
+        for (start, first) in [
+            (StartAt::Earliest, 0),
+            (StartAt::Latest, 10),
+            (StartAt::Offset(4), 4),
+            (StartAt::Offset(10), 10),
+            (StartAt::LastN(3), 7),
+            (StartAt::LastN(99), 0),
+        ] {
+            let name = format!("g{}", groups.len());
+            groups.push((
+                topic.declare_group_async(&name, Config::new(start)).await?,
+                start,
+                first,
+            ));
+        }
+        publish_all(&*topic, 10..12).await?;
+        for (group, start, first) in groups {
+            assert_eq!(group.lag_async().await?, 12 - first, "{start:?}");
+            let batch_start = receive(&mut group.consumer("m")?).await?.0;
+            assert_eq!(batch_start, first, "{start:?}");
+        }
+        Ok(())
+    });
 }
 
 /// A-8, C-E1.
-async fn start_and_seek_by_time(fixture: &Fixture) -> TestResult {
-    let topic = fixture.topic("t", keyed(1).timestamps()).await?;
-    let group = topic.group("g", Config::earliest()).await?;
-    let (mut consumer, mut times) = (group.consumer("m")?, Vec::new());
-    // Timestamps are coarse, so publish until three records have different ones.
-    for id in 0.. {
-        topic.publish(event(id)).await?;
-        let batch = consumer.recv_async(1).await?;
-        times.push((batch.iter().next().unwrap().timestamp().unwrap(), id));
-        batch.ack()?;
-        times.dedup_by_key(|(time, _)| *time);
-        if times.len() == 3 {
-            break;
+#[test]
+fn start_and_seek_by_time() {
+    on_each_backend(async |fixture| {
+        let topic = fixture.topic("t", keyed(1).timestamps()).await?;
+        let group = topic.declare_group_async("g", Config::earliest()).await?;
+        let (mut consumer, mut times) = (group.consumer("m")?, Vec::new());
+        // Timestamps are coarse, so publish until three records have different ones.
+        for id in 0.. {
+            topic.publish_confirmed_async(event(id)).await?;
+            let batch = consumer.recv_async(1).await?;
+            times.push((batch.iter().next().unwrap().timestamp().unwrap(), id));
+            batch.ack()?;
+            times.dedup_by_key(|(time, _)| *time);
+            if times.len() == 3 {
+                break;
+            }
+            tokio::time::sleep(millis(2)).await;
         }
-        tokio::time::sleep(millis(2)).await;
-    }
-    let (time, offset) = times[1];
-    let late = topic
-        .group("late", Config::new(StartAt::Time(time)))
-        .await?;
-    assert_eq!(receive(&mut late.consumer("m")?).await?.0, offset);
+        let (time, offset) = times[1];
+        let late = topic
+            .declare_group_async("late", Config::new(StartAt::Time(time)))
+            .await?;
+        assert_eq!(receive(&mut late.consumer("m")?).await?.0, offset);
 
-    let future = StartAt::Time(time.saturating_add(100 * WATCHDOG));
-    assert_eq!(group.seek(0, future).await?, times[2].1 + 1);
-    assert_eq!(group.seek(0, StartAt::Time(time)).await?, offset);
-    assert_eq!(consume(&mut consumer, 1).await?, [offset]);
-    Ok(())
+        let future = StartAt::Time(time.saturating_add(100 * WATCHDOG));
+        assert_eq!(group.seek_async(0, future).await?, times[2].1 + 1);
+        assert_eq!(group.seek_async(0, StartAt::Time(time)).await?, offset);
+        assert_eq!(consume(&mut consumer, 1).await?, [offset]);
+        Ok(())
+    });
 }
 
 /// A-37, A-56, C-17.
-async fn retry_keeps_order(fixture: &Fixture) -> TestResult {
-    let config = Config::earliest().retry(RetryPolicy::exponential(3, millis(1)));
-    let (_topic, group) = fixture.filled(2, config).await?;
-    let (sender, calls) = mpsc::channel();
-    group.subscribe("m", move |event: Record<'_, Event>| {
-        sender.send((event.id, event.attempt()))?;
-        if event.id == 0 && event.attempt() < 3 {
-            Err("not yet".into())
-        } else {
-            Ok(())
-        }
-    })?;
-    fixture.drain().await;
-    assert_eq!(
-        calls.try_iter().collect::<Vec<_>>(),
-        [(0, 1), (0, 2), (0, 3), (1, 1)]
-    );
-    assert_eq!(
-        (
-            group.stats().counters.retried,
-            group.dead_letters().await?.len()
-        ),
-        (2, 0)
-    );
-    Ok(())
+#[test]
+fn retry_keeps_order() {
+    on_each_backend(async |fixture| {
+        let config = Config::earliest().retry(RetryPolicy::exponential(3, millis(1)));
+        let (_topic, group) = fixture.filled(2, config).await?;
+        let (sender, calls) = mpsc::channel();
+        group.subscribe("m", move |event: Record<'_, Event>| {
+            sender.send((event.id, event.attempt()))?;
+            if event.id == 0 && event.attempt() < 3 {
+                Err("not yet".into())
+            } else {
+                Ok(())
+            }
+        })?;
+        fixture.drain().await;
+        assert_eq!(
+            calls.try_iter().collect::<Vec<_>>(),
+            [(0, 1), (0, 2), (0, 3), (1, 1)]
+        );
+        assert_eq!(
+            (
+                group.stats().counters.retried,
+                group.dead_letters_async().await?.len()
+            ),
+            (2, 0)
+        );
+        Ok(())
+    });
 }
 
 /// B-7: a nack and a drop use an attempt, and a release does not.
-async fn nack_and_drop_redeliver(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture
-        .filled(2, Config::earliest().retry(RetryPolicy::unlimited()))
-        .await?;
-    let mut consumer = group.consumer("m")?;
-    receive(&mut consumer).await?.1.nack("failed")?;
-    drop(receive(&mut consumer).await?);
-    receive(&mut consumer).await?.1.release()?;
-    let batch = consumer.recv_async(1).await?;
-    assert_eq!(
-        batch.iter().map(|event| (event.id, event.attempt())).next(),
-        Some((0, 3))
-    );
-    Ok(())
+#[test]
+fn nack_and_drop_redeliver() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture
+            .filled(2, Config::earliest().retry(RetryPolicy::unlimited()))
+            .await?;
+        let mut consumer = group.consumer("m")?;
+        receive(&mut consumer).await?.1.nack("failed")?;
+        drop(receive(&mut consumer).await?);
+        receive(&mut consumer).await?.1.release()?;
+        let batch = consumer.recv_async(1).await?;
+        assert_eq!(
+            batch.iter().map(|event| (event.id, event.attempt())).next(),
+            Some((0, 3))
+        );
+        Ok(())
+    });
 }
 
 /// A-56, C-25.
-async fn panic_is_a_failure(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture
-        .filled(3, Config::earliest().retry(RetryPolicy::immediate(2)))
-        .await?;
-    group.subscribe("m", |event: Record<'_, Event>| {
-        assert!(event.id != 1, "a bug in the handler");
+#[test]
+fn panic_is_a_failure() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture
+            .filled(3, Config::earliest().retry(RetryPolicy::immediate(2)))
+            .await?;
+        group.subscribe("m", |event: Record<'_, Event>| {
+            assert!(event.id != 1, "a bug in the handler");
+            Ok(())
+        })?;
+        fixture.drain().await;
+        let [dead] = &group.dead_letters_async().await?[..] else {
+            panic!("expected one dead letter")
+        };
+        assert_eq!(
+            (dead.payload(), dead.attempts(), dead.kind()),
+            (Some(&event(1)), 2, "Panic")
+        );
+        assert!(
+            dead.error().to_string().contains("a bug in the handler"),
+            "{dead}"
+        );
+        assert_eq!(group.stats().counters.acked, 2);
         Ok(())
-    })?;
-    fixture.drain().await;
-    let [dead] = &group.dead_letters().await?[..] else {
-        panic!("expected one dead letter")
-    };
-    assert_eq!(
-        (dead.payload(), dead.attempts(), dead.kind()),
-        (Some(&event(1)), 2, "Panic")
-    );
-    assert!(
-        dead.error().to_string().contains("a bug in the handler"),
-        "{dead}"
-    );
-    assert_eq!(group.stats().counters.acked, 2);
-    Ok(())
+    });
 }
 
 /// B-8, B-E5.
-async fn expired_lease_fences_ack(fixture: &Fixture) -> TestResult {
-    let config = Config::earliest().order(Order::Shared).lease(millis(50));
-    let (_topic, group) = fixture
-        .filled(1, config.retry(RetryPolicy::unlimited()))
-        .await?;
-    let (mut slow, mut healthy) = (group.consumer("slow")?, group.consumer("healthy")?);
-    let (_, late) = receive(&mut slow).await?;
-    let batch = healthy.recv_async(1).await?;
-    assert_eq!(batch.iter().next().unwrap().attempt(), 2);
-    assert_eq!(late.ack(), Err(SettleError::Fenced));
-    assert_eq!(group.lag().await?, 1);
-    batch.release().ok();
-    // On a busy machine, the healthy member's lease can expire too.
-    while receive(&mut healthy).await?.1.ack().is_err() {}
-    assert_eq!(group.lag().await?, 0);
-    Ok(())
+#[test]
+fn expired_lease_fences_ack() {
+    on_each_backend(async |fixture| {
+        let config = Config::earliest().order(Order::Shared).lease(millis(50));
+        let (_topic, group) = fixture
+            .filled(1, config.retry(RetryPolicy::unlimited()))
+            .await?;
+        let (mut slow, mut healthy) = (group.consumer("slow")?, group.consumer("healthy")?);
+        let (_, late) = receive(&mut slow).await?;
+        let batch = healthy.recv_async(1).await?;
+        assert_eq!(batch.iter().next().unwrap().attempt(), 2);
+        assert_eq!(late.ack(), Err(SettleError::Fenced));
+        assert_eq!(group.lag_async().await?, 1);
+        batch.release().ok();
+        // On a busy machine, the healthy member's lease can expire too.
+        while receive(&mut healthy).await?.1.ack().is_err() {}
+        assert_eq!(group.lag_async().await?, 0);
+        Ok(())
+    });
 }
 
 /// A-10, A-27, A-28, C-18.
-async fn dead_letter_has_payload_and_error(fixture: &Fixture) -> TestResult {
-    let config = Config::earliest().retry(RetryPolicy::immediate(3));
-    let (topic, group) = fixture.filled(4, config).await?;
-    let other = topic.group("other", Config::latest()).await?;
-    let before = fixture.broker.now();
-    group.subscribe("m", |event: Record<'_, Event>| match event.id {
-        1 => Err("x".parse::<u8>().unwrap_err().into()),
-        2 => Err(Failure::reject("première ligne\r\nsecond: line")),
-        _ => Ok(()),
-    })?;
-    fixture.drain().await;
+#[test]
+fn dead_letter_has_payload_and_error() {
+    on_each_backend(async |fixture| {
+        let config = Config::earliest().retry(RetryPolicy::immediate(3));
+        let (topic, group) = fixture.filled(4, config).await?;
+        let other = topic.declare_group_async("other", Config::latest()).await?;
+        let before = fixture.broker.now();
+        group.subscribe("m", |event: Record<'_, Event>| match event.id {
+            1 => Err("x".parse::<u8>().unwrap_err().into()),
+            2 => Err(Failure::reject("première ligne\r\nsecond: line")),
+            _ => Ok(()),
+        })?;
+        fixture.drain().await;
 
-    let dead = group.dead_letters().await?;
-    let summary = |dead: &DeadLetter<Event>| {
-        assert_eq!((dead.topic(), dead.group()), ("t", "g"));
-        assert!((before..=fixture.broker.now()).contains(&dead.failed_at()));
-        (
-            dead.position(),
-            dead.payload().copied(),
-            dead.attempts(),
-            dead.error().to_string(),
-        )
-    };
-    // JetStream stores the error in a header, which cannot contain a line break.
-    let line_break = if fixture.backend == Backend::JetStream {
-        "  "
-    } else {
-        "\r\n"
-    };
-    let expected = [
-        (
-            at(0, 1),
-            Some(event(1)),
-            3,
-            "invalid digit found in string".to_owned(),
-        ),
-        (
-            at(0, 2),
-            Some(event(2)),
-            1,
-            format!("première ligne{line_break}second: line"),
-        ),
-    ];
-    assert_eq!(dead.iter().map(summary).collect::<Vec<_>>(), expected);
-    assert!(
-        dead[0].kind().ends_with("ParseIntError"),
-        "{}",
-        dead[0].kind()
-    );
-    assert!(other.take_dead_letters().await?.is_empty());
-    assert_eq!(
-        group
-            .take_dead_letters()
-            .await?
-            .iter()
-            .map(summary)
-            .collect::<Vec<_>>(),
-        expected
-    );
-    assert!(group.dead_letters().await?.is_empty());
-    Ok(())
+        let dead = group.dead_letters_async().await?;
+        let summary = |dead: &DeadLetter<Event>| {
+            assert_eq!((dead.topic(), dead.group()), ("t", "g"));
+            assert!((before..=fixture.broker.now()).contains(&dead.failed_at()));
+            (
+                dead.position(),
+                dead.payload().copied(),
+                dead.attempts(),
+                dead.error().to_string(),
+            )
+        };
+        // JetStream stores the error in a header, which cannot contain a line break.
+        let line_break = if fixture.backend == Backend::JetStream {
+            "  "
+        } else {
+            "\r\n"
+        };
+        let expected = [
+            (
+                at(0, 1),
+                Some(event(1)),
+                3,
+                "invalid digit found in string".to_owned(),
+            ),
+            (
+                at(0, 2),
+                Some(event(2)),
+                1,
+                format!("première ligne{line_break}second: line"),
+            ),
+        ];
+        assert_eq!(dead.iter().map(summary).collect::<Vec<_>>(), expected);
+        assert!(
+            dead[0].kind().ends_with("ParseIntError"),
+            "{}",
+            dead[0].kind()
+        );
+        assert!(other.take_dead_letters_async().await?.is_empty());
+        assert_eq!(
+            group
+                .take_dead_letters_async()
+                .await?
+                .iter()
+                .map(summary)
+                .collect::<Vec<_>>(),
+            expected
+        );
+        assert!(group.dead_letters_async().await?.is_empty());
+        Ok(())
+    });
 }
 
 /// B-E2.
-async fn hook_receives_dead_letters(fixture: &Fixture) -> TestResult {
-    let (sender, hooked) = mpsc::channel();
-    let config = Config::earliest().retry(RetryPolicy::immediate(1));
-    let config = config.on_dead_letter(move |dead| sender.send(dead).unwrap());
-    let (_topic, group) = fixture.filled(3, config).await?;
-    group.subscribe(
-        "m",
-        FlakyHandler::new(0)
-            .poison(|event: &Event| event.id == 1)
-            .handler(),
-    )?;
-    fixture.drain().await;
-    assert_eq!(group.dead_letters().await?.len(), 1);
-    assert_clean(fixture.broker.close_async().await);
-    let hooked: Vec<_> = hooked
-        .try_iter()
-        .map(|d| (d.position(), d.payload().copied()))
-        .collect();
-    assert_eq!(hooked, [(at(0, 1), Some(event(1)))]);
-    Ok(())
+#[test]
+fn hook_receives_dead_letters() {
+    on_each_backend(async |fixture| {
+        let (sender, hooked) = mpsc::channel();
+        let config = Config::earliest().retry(RetryPolicy::immediate(1));
+        let config = config.on_dead_letter(move |dead| sender.send(dead).unwrap());
+        let (_topic, group) = fixture.filled(3, config).await?;
+        group.subscribe(
+            "m",
+            FlakyHandler::new(0)
+                .poison(|event: &Event| event.id == 1)
+                .handler(),
+        )?;
+        fixture.drain().await;
+        assert_eq!(group.dead_letters_async().await?.len(), 1);
+        assert_clean(fixture.broker.close_async().await);
+        let hooked: Vec<_> = hooked
+            .try_iter()
+            .map(|d| (d.position(), d.payload().copied()))
+            .collect();
+        assert_eq!(hooked, [(at(0, 1), Some(event(1)))]);
+        Ok(())
+    });
 }
 
 /// C-18.
-async fn redrive_keeps_failures(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture.filled(3, Config::earliest()).await?;
-    group.subscribe("m", |_: Record<'_, Event>| {
-        Err(Failure::reject("unavailable"))
-    })?;
-    fixture.drain().await;
+#[test]
+fn redrive_keeps_failures() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture.filled(3, Config::earliest()).await?;
+        group.subscribe("m", |_: Record<'_, Event>| {
+            Err(Failure::reject("unavailable"))
+        })?;
+        fixture.drain().await;
 
-    let handler = FlakyHandler::new(0).poison(|event: &Event| event.id == 1);
-    assert_eq!(group.redrive(handler.handler()).await?, 2);
-    assert_eq!(handler.payloads(), events([0, 2]));
-    let [dead] = &group.dead_letters().await?[..] else {
-        panic!("expected one dead letter")
-    };
-    // JetStream leaves the stored message as it is, so it still describes the first failure.
-    let (attempts, error) = match fixture.backend {
-        Backend::JetStream => (1, "unavailable"),
-        _ => (2, "poison"),
-    };
-    assert_eq!((dead.position(), dead.attempts()), (at(0, 1), attempts));
-    assert!(dead.error().to_string().contains(error), "{dead}");
+        let handler = FlakyHandler::new(0).poison(|event: &Event| event.id == 1);
+        assert_eq!(group.redrive(handler.handler())?, 2);
+        assert_eq!(handler.payloads(), events([0, 2]));
+        let [dead] = &group.dead_letters_async().await?[..] else {
+            panic!("expected one dead letter")
+        };
+        // JetStream leaves the stored message as it is, so it still describes the first failure.
+        let (attempts, error) = match fixture.backend {
+            Backend::JetStream => (1, "unavailable"),
+            _ => (2, "poison"),
+        };
+        assert_eq!((dead.position(), dead.attempts()), (at(0, 1), attempts));
+        assert!(dead.error().to_string().contains(error), "{dead}");
 
-    let handler = |record: ringlog::future::OwnedRecord<Event>| async move {
-        assert_eq!((record.position(), *record), (at(0, 1), event(1)));
+        let handler = |record: ringlog::future::OwnedRecord<Event>| async move {
+            assert_eq!((record.position(), *record), (at(0, 1), event(1)));
+            Ok(())
+        };
+        let redriven = group.redrive_async(handler).await?;
+        assert_eq!((redriven, group.dead_letters_async().await?.len()), (1, 0));
         Ok(())
-    };
-    let redriven = match &group {
-        Local(group) => group.redrive_async(handler).await?,
-        Remote(group) => group.redrive_async(handler).await?,
-    };
-    assert_eq!((redriven, group.dead_letters().await?.len()), (1, 0));
-    Ok(())
+    });
 }
 
 /// C-E3: the group also commits the filtered records at the end of the log.
-async fn filter_skips_records(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture
-        .filled(9, Config::earliest().filter(|e| e.id % 3 == 0))
-        .await?;
-    let inbox = RecordingHandler::new();
-    group.subscribe("m", inbox.handler())?;
-    fixture.drain().await;
-    assert_eq!(inbox.payloads(), events([0, 3, 6]));
-    assert_eq!(
-        (group.stats().counters.filtered, group.lag().await?),
-        (6, 0)
-    );
-    Ok(())
+#[test]
+fn filter_skips_records() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture
+            .filled(9, Config::earliest().filter(|e| e.id % 3 == 0))
+            .await?;
+        let inbox = RecordingHandler::new();
+        group.subscribe("m", inbox.handler())?;
+        fixture.drain().await;
+        assert_eq!(inbox.payloads(), events([0, 3, 6]));
+        assert_eq!(
+            (group.stats().counters.filtered, group.lag_async().await?),
+            (6, 0)
+        );
+        Ok(())
+    });
 }
 
-async fn conflation_delivers_newest(fixture: &Fixture) -> TestResult {
-    let (topic, group) = fixture.filled(0, Config::earliest().conflate()).await?;
-    let mut consumer = group.consumer("m")?;
-    topic.publish_all([0, 16, 1, 32]).await?;
-    // A remote group conflates only the records that this process has fetched.
-    wait_until("the records arrive", async || {
-        group.stats().partitions[0].end == 4
-    })
-    .await;
-    assert_eq!(consume(&mut consumer, 2).await?, [1, 32]);
-    assert_eq!(
-        (group.stats().counters.conflated, group.lag().await?),
-        (2, 0)
-    );
-    Ok(())
+#[test]
+fn conflation_delivers_newest() {
+    on_each_backend(async |fixture| {
+        let (topic, group) = fixture.filled(0, Config::earliest().conflate()).await?;
+        let mut consumer = group.consumer("m")?;
+        publish_all(&*topic, [0, 16, 1, 32]).await?;
+        // A remote group conflates only the records that this process has fetched.
+        wait_until("the records arrive", async || {
+            group.stats().partitions[0].end == 4
+        })
+        .await;
+        assert_eq!(consume(&mut consumer, 2).await?, [1, 32]);
+        assert_eq!(
+            (group.stats().counters.conflated, group.lag_async().await?),
+            (2, 0)
+        );
+        Ok(())
+    });
 }
 
 /// A-62.
-async fn pause_stops_delivery(fixture: &Fixture) -> TestResult {
-    let (topic, group) = fixture.filled(1, Config::earliest()).await?;
-    let mut consumer = group.consumer("m")?;
-    consume(&mut consumer, 1).await?;
-    either!(&group, group => group.pause());
-    topic.publish_all(1..3).await?;
-    wait_until("the records arrive", async || group.stats().lag == 2).await;
-    assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Empty));
-    assert_eq!(
-        either!(&group, group => group.diagnose(0)?.status),
-        PartitionStatus::Paused
-    );
-    either!(&group, group => group.resume());
-    assert_eq!(consume(&mut consumer, 2).await?, [1, 2]);
-    Ok(())
+#[test]
+fn pause_stops_delivery() {
+    on_each_backend(async |fixture| {
+        let (topic, group) = fixture.filled(1, Config::earliest()).await?;
+        let mut consumer = group.consumer("m")?;
+        consume(&mut consumer, 1).await?;
+        group.pause();
+        publish_all(&*topic, 1..3).await?;
+        wait_until("the records arrive", async || group.stats().lag == 2).await;
+        assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Empty));
+        assert_eq!(group.diagnose(0)?.status, PartitionStatus::Paused);
+        group.resume();
+        assert_eq!(consume(&mut consumer, 2).await?, [1, 2]);
+        Ok(())
+    });
 }
 
 /// A-8, A-17, A-18.
-async fn seek_clamps_and_fences(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture.filled(10, Config::earliest()).await?;
-    let mut consumer = group.consumer("m")?;
-    consume(&mut consumer, 5).await?;
-    let (_, late) = receive(&mut consumer).await?;
-    assert_eq!(group.seek(0, StartAt::Offset(2)).await?, 2);
-    assert_eq!(late.ack(), Err(SettleError::Fenced));
-    assert_eq!(group.lag().await?, 8);
-    assert_eq!(consume(&mut consumer, 2).await?, [2, 3]);
+#[test]
+fn seek_clamps_and_fences() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture.filled(10, Config::earliest()).await?;
+        let mut consumer = group.consumer("m")?;
+        consume(&mut consumer, 5).await?;
+        let (_, late) = receive(&mut consumer).await?;
+        assert_eq!(group.seek_async(0, StartAt::Offset(2)).await?, 2);
+        assert_eq!(late.ack(), Err(SettleError::Fenced));
+        assert_eq!(group.lag_async().await?, 8);
+        assert_eq!(consume(&mut consumer, 2).await?, [2, 3]);
 
-    assert_eq!(group.seek(0, StartAt::LastN(2)).await?, 8);
-    assert_eq!(consume(&mut consumer, 1).await?, [8]);
-    assert_eq!(group.seek(0, StartAt::Offset(99)).await?, 10);
-    assert_eq!(group.lag().await?, 0);
-    assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Empty));
-    assert!(group.stats().is_consistent(), "{:?}", group.stats());
-    Ok(())
+        assert_eq!(group.seek_async(0, StartAt::LastN(2)).await?, 8);
+        assert_eq!(consume(&mut consumer, 1).await?, [8]);
+        assert_eq!(group.seek_async(0, StartAt::Offset(99)).await?, 10);
+        assert_eq!(group.lag_async().await?, 0);
+        assert_eq!(consumer.try_recv(1).err(), Some(RecvError::Empty));
+        assert!(group.stats().is_consistent(), "{:?}", group.stats());
+        Ok(())
+    });
 }
 
 /// A-67, A-78.
-async fn replay_redelivers_all_partitions(fixture: &Fixture) -> TestResult {
-    let topic = fixture.topic("t", keyed(3)).await?;
-    let (group, inbox) = (
-        topic.group("g", Config::earliest()).await?,
-        RecordingHandler::new(),
-    );
-    group.subscribe("m", inbox.handler())?;
-    topic.publish_all(0..40).await?;
-    fixture.drain().await;
-    group.replay(StartAt::Earliest).await?;
-    fixture.drain().await;
-    assert_once_in_key_order(&inbox.payloads()[..40], 40);
-    assert_once_in_key_order(&inbox.payloads()[40..], 40);
-    Ok(())
+#[test]
+fn replay_redelivers_all_partitions() {
+    on_each_backend(async |fixture| {
+        let topic = fixture.topic("t", keyed(3)).await?;
+        let (group, inbox) = (
+            topic.declare_group_async("g", Config::earliest()).await?,
+            RecordingHandler::new(),
+        );
+        group.subscribe("m", inbox.handler())?;
+        publish_all(&*topic, 0..40).await?;
+        fixture.drain().await;
+        group.replay_async(StartAt::Earliest).await?;
+        fixture.drain().await;
+        assert_once_in_key_order(&inbox.payloads()[..40], 40);
+        assert_once_in_key_order(&inbox.payloads()[40..], 40);
+        Ok(())
+    });
 }
 
 /// A-68, B-31.
-async fn lag_follows_oldest_unacked(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture
-        .filled(5, Config::earliest().order(Order::Shared))
-        .await?;
-    assert_eq!(group.lag().await?, 5);
-    let mut consumer = group.consumer("m")?;
-    consume(&mut consumer, 1).await?;
-    let (_, oldest) = receive(&mut consumer).await?;
-    consume(&mut consumer, 2).await?;
-    assert_eq!(group.lag().await?, 4);
-    oldest.ack()?;
-    assert_eq!(group.lag().await?, 1);
-    Ok(())
+#[test]
+fn lag_follows_oldest_unacked() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture
+            .filled(5, Config::earliest().order(Order::Shared))
+            .await?;
+        assert_eq!(group.lag_async().await?, 5);
+        let mut consumer = group.consumer("m")?;
+        consume(&mut consumer, 1).await?;
+        let (_, oldest) = receive(&mut consumer).await?;
+        consume(&mut consumer, 2).await?;
+        assert_eq!(group.lag_async().await?, 4);
+        oldest.ack()?;
+        assert_eq!(group.lag_async().await?, 1);
+        Ok(())
+    });
 }
 
 /// A-7, A-38, B-35, C-19.
-async fn next_member_resumes(fixture: &Fixture) -> TestResult {
-    let (topic, group) = fixture.filled(5, Config::earliest()).await?;
-    let inbox = RecordingHandler::new();
-    let first = group.subscribe("first", inbox.handler())?;
-    first.unsubscribe(WATCHDOG)?;
-    assert_eq!(inbox.payloads(), events(0..5));
-    topic.publish_all(5..8).await?;
-    assert_eq!(consume(&mut group.consumer("second")?, 1).await?, [5]);
-    assert_eq!(consume(&mut group.consumer("third")?, 2).await?, [6, 7]);
-    assert_eq!(group.stats().counters.acked, 8);
-    Ok(())
+#[test]
+fn next_member_resumes() {
+    on_each_backend(async |fixture| {
+        let (topic, group) = fixture.filled(5, Config::earliest()).await?;
+        let inbox = RecordingHandler::new();
+        let first = group.subscribe("first", inbox.handler())?;
+        first.unsubscribe(WATCHDOG)?;
+        assert_eq!(inbox.payloads(), events(0..5));
+        publish_all(&*topic, 5..8).await?;
+        assert_eq!(consume(&mut group.consumer("second")?, 1).await?, [5]);
+        assert_eq!(consume(&mut group.consumer("third")?, 2).await?, [6, 7]);
+        assert_eq!(group.stats().counters.acked, 8);
+        Ok(())
+    });
 }
 
 /// A-69.
-async fn drain_waits_for_acks(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture.filled(1, Config::earliest()).await?;
-    let mut consumer = group.consumer("m")?;
-    let (_, receipt) = receive(&mut consumer).await?;
-    assert!(matches!(
-        fixture.broker.drain_async(millis(200)).await,
-        Err(Error::TimedOut)
-    ));
-    receipt.ack()?;
-    fixture.drain().await;
-    Ok(())
+#[test]
+fn drain_waits_for_acks() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture.filled(1, Config::earliest()).await?;
+        let mut consumer = group.consumer("m")?;
+        let (_, receipt) = receive(&mut consumer).await?;
+        assert!(matches!(
+            fixture.broker.drain_async(millis(200)).await,
+            Err(Error::TimedOut)
+        ));
+        receipt.ack()?;
+        fixture.drain().await;
+        Ok(())
+    });
 }
 
 /// A-12, A-70, C-20: the close does not depend on an earlier flush or drain.
-async fn close_delivers_accepted_records(fixture: &Fixture) -> TestResult {
-    let topic = fixture.topic("t", keyed(4)).await?;
-    let inbox = RecordingHandler::new();
-    topic
-        .group("g", Config::earliest())
-        .await?
-        .subscribe("m", inbox.handler())?;
-    let mut idle = topic
-        .group("idle", Config::earliest().filter(|_| false))
-        .await?
-        .consumer("m")?;
-    let idle = tokio::spawn(async move { idle.recv_async(1).await.err() });
-    for event in events(0..200) {
-        either!(&topic, topic => drop(topic.publish(event)?));
-    }
-    assert_clean(fixture.broker.close_async().await);
-    assert_once_in_key_order(&inbox.payloads(), 200);
-    assert_eq!(idle.await?, Some(RecvError::Closed));
-    assert_eq!(fixture.broker.state(), BrokerState::Stopped);
-    Ok(())
+#[test]
+fn close_delivers_accepted_records() {
+    on_each_backend(async |fixture| {
+        let topic = fixture.topic("t", keyed(4)).await?;
+        let inbox = RecordingHandler::new();
+        topic
+            .declare_group_async("g", Config::earliest())
+            .await?
+            .subscribe("m", inbox.handler())?;
+        let mut idle = topic
+            .declare_group_async("idle", Config::earliest().filter(|_| false))
+            .await?
+            .consumer("m")?;
+        let idle = tokio::spawn(async move { idle.recv_async(1).await.err() });
+        for event in events(0..200) {
+            // The first poll publishes the record, and dropping the future only ends the wait.
+            let publish = tokio::task::unconstrained(topic.publish_confirmed_async(event));
+            publish.now_or_never().transpose()?;
+        }
+        assert_clean(fixture.broker.close_async().await);
+        assert_once_in_key_order(&inbox.payloads(), 200);
+        assert_eq!(idle.await?, Some(RecvError::Closed));
+        assert_eq!(fixture.broker.state(), BrokerState::Stopped);
+        Ok(())
+    });
 }
 
 /// A-12: a stage forwards its backlog during the close, through a topic of capacity 2.
-async fn close_drains_pipeline(fixture: &Fixture) -> TestResult {
-    let (_topic, stage) = fixture.filled(50, Config::earliest()).await?;
-    let (results, inbox) = (
-        fixture.topic("r", keyed(2).capacity(2)).await?,
-        RecordingHandler::new(),
-    );
-    results
-        .group("sink", Config::earliest())
-        .await?
-        .subscribe("m", inbox.handler())?;
-    // A handler publishes to a remote topic directly, and to a local one through an output.
-    let output = match results {
-        Local(results) => Local(either!(&stage, stage => stage.output(&results)?)),
-        Remote(results) => Remote(results),
-    };
-    let broker = fixture.broker.clone();
-    stage.subscribe("m", move |event: Record<'_, Event>| {
-        while broker.state() == BrokerState::Running {
-            std::thread::sleep(millis(1));
-        }
-        either!(&output, output => drop(output.publish(*event)?));
+#[test]
+fn close_drains_pipeline() {
+    on_each_backend(async |fixture| {
+        let (_topic, stage) = fixture.filled(50, Config::earliest()).await?;
+        let (results, inbox) = (
+            fixture.topic("r", keyed(2).capacity(2)).await?,
+            RecordingHandler::new(),
+        );
+        results
+            .declare_group_async("sink", Config::earliest())
+            .await?
+            .subscribe("m", inbox.handler())?;
+        let broker = fixture.broker.clone();
+        stage.subscribe("m", move |event: Record<'_, Event>| {
+            while broker.state() == BrokerState::Running {
+                std::thread::sleep(millis(1));
+            }
+            results.publish_confirmed(*event)?;
+            Ok(())
+        })?;
+        assert_clean(fixture.broker.close_async().await);
+        assert_once_in_key_order(&inbox.payloads(), 50);
         Ok(())
-    })?;
-    assert_clean(fixture.broker.close_async().await);
-    assert_once_in_key_order(&inbox.payloads(), 50);
-    Ok(())
+    });
 }
 
 /// C-27.
-async fn close_timeout_reports_unacked(fixture: &Fixture) -> TestResult {
-    let (_topic, group) = fixture.filled(3, Config::earliest()).await?;
-    let stuck = BlockingHandler::new();
-    group.subscribe("m", stuck.handler())?;
-    assert!(stuck.wait_for(1, WATCHDOG));
-    let report = fixture.broker.close_timeout_async(millis(50)).await;
-    assert_eq!(
-        (report.is_drained(), report.unacked()),
-        (false, 3),
-        "{report}"
-    );
-    Ok(())
+#[test]
+fn close_timeout_reports_unacked() {
+    on_each_backend(async |fixture| {
+        let (_topic, group) = fixture.filled(3, Config::earliest()).await?;
+        let stuck = BlockingHandler::new();
+        group.subscribe("m", stuck.handler())?;
+        assert!(stuck.wait_for(1, WATCHDOG));
+        let report = fixture.broker.close_timeout_async(millis(50)).await;
+        assert_eq!(
+            (report.is_drained(), report.unacked()),
+            (false, 3),
+            "{report}"
+        );
+        Ok(())
+    });
 }
 
 /// A-64.
-async fn publish_errors_return_value(fixture: &Fixture) -> TestResult {
-    let topic = fixture.topic("t", keyed(2)).await?;
-    let error = either!(&topic, topic => topic.publish_to(2, event(1)).unwrap_err());
-    assert!(
-        matches!(error.kind, PartitionNotFound { partition: 2, .. }),
-        "{error}"
-    );
-    assert_eq!(error.into_value(), event(1));
-
-    assert_clean(fixture.broker.close_async().await);
-    for error in either!(&topic, topic => [
-        topic.publish(event(2)).unwrap_err(),
-        topic.try_publish(event(2)).unwrap_err(),
-        topic.publish_timeout(event(2), WATCHDOG).unwrap_err(),
-        topic.publish_async(event(2)).await.unwrap_err(),
-    ]) {
+#[test]
+fn publish_errors_return_value() {
+    fn check(missing_partition: PublishError<Event>, after_close: [PublishError<Event>; 4]) {
+        let error = missing_partition;
         assert!(
-            matches!(error, PublishError { value, kind: Closed { .. } } if value == event(2)),
+            matches!(error.kind, PartitionNotFound { partition: 2, .. }),
             "{error}"
         );
+        assert_eq!(error.into_value(), event(1));
+
+        for error in after_close {
+            assert!(matches!(error.kind, Closed { .. }), "{error}");
+            assert_eq!(error.into_value(), event(2));
+        }
     }
-    Ok(())
+
+    on_each_local_backend(async |fixture| {
+        let topic = fixture.local_topic("t", keyed(2))?;
+        let missing_partition = topic.publish_to(2, event(1)).unwrap_err();
+
+        assert_clean(fixture.broker.close_async().await);
+        let after_close = [
+            topic.publish(event(2)).unwrap_err(),
+            topic.try_publish(event(2)).unwrap_err(),
+            topic.publish_timeout(event(2), WATCHDOG).unwrap_err(),
+            topic.publish_async(event(2)).await.unwrap_err(),
+        ];
+
+        check(missing_partition, after_close);
+        Ok(())
+    });
+    Fixture::run(Backend::JetStream, async |fixture| {
+        let topic = fixture.remote_topic("t", keyed(2)).await?;
+        let missing_partition = topic.publish_to(2, event(1)).unwrap_err();
+
+        assert_clean(fixture.broker.close_async().await);
+        let after_close = [
+            topic.publish(event(2)).unwrap_err(),
+            topic.try_publish(event(2)).unwrap_err(),
+            topic.publish_timeout(event(2), WATCHDOG).unwrap_err(),
+            topic.publish_async(event(2)).await.unwrap_err(),
+        ];
+
+        check(missing_partition, after_close);
+        Ok(())
+    });
 }
 
 /// A-60, A-63, A-65, B-19, B-20.
-async fn invalid_calls_fail(fixture: &Fixture) -> TestResult {
-    let (topic, group) = fixture.filled(1, Config::earliest()).await?;
-    assert!(matches!(
-        fixture.topic("t", keyed(1)).await,
-        Err(Error::TopicExists(_))
-    ));
-    assert!(matches!(
-        fixture.topic("u", keyed(0)).await,
-        Err(Error::InvalidConfig { .. })
-    ));
-    assert!(matches!(
-        topic.group("", Config::latest()).await,
-        Err(Error::InvalidConfig { .. })
-    ));
-    assert!(matches!(
-        group.seek(1, StartAt::Latest).await,
-        Err(Error::PartitionNotFound(1))
-    ));
+#[test]
+fn invalid_calls_fail() {
+    on_each_backend(async |fixture| {
+        let (topic, group) = fixture.filled(1, Config::earliest()).await?;
+        assert!(matches!(
+            fixture.topic("t", keyed(1)).await,
+            Err(Error::TopicExists(_))
+        ));
+        assert!(matches!(
+            fixture.topic("u", keyed(0)).await,
+            Err(Error::InvalidConfig { .. })
+        ));
+        assert!(matches!(
+            topic.declare_group_async("", Config::latest()).await,
+            Err(Error::InvalidConfig { .. })
+        ));
+        assert!(matches!(
+            group.seek_async(1, StartAt::Latest).await,
+            Err(Error::PartitionNotFound(1))
+        ));
 
-    // Creating a group again returns the existing one.
-    let (member, same) = (
-        group.consumer("m")?,
-        topic.group("g", Config::latest()).await?,
-    );
-    assert!(matches!(
-        same.consumer("m"),
-        Err(Error::MemberExists { .. })
-    ));
-    assert_eq!(same.lag().await?, 1);
+        // Creating a group again returns the existing one.
+        let (member, same) = (
+            group.consumer("m")?,
+            topic.declare_group_async("g", Config::latest()).await?,
+        );
+        assert!(matches!(
+            same.consumer("m"),
+            Err(Error::MemberExists { .. })
+        ));
+        assert_eq!(same.lag_async().await?, 1);
 
-    drop(member);
-    fixture.broker.close_async().await;
-    assert!(matches!(
-        topic.group("late", Config::latest()).await,
-        Err(Error::Closed)
-    ));
-    assert!(matches!(
-        fixture.topic("late", keyed(1)).await,
-        Err(Error::Closed)
-    ));
-    Ok(())
+        drop(member);
+        fixture.broker.close_async().await;
+        assert!(matches!(
+            topic.declare_group_async("late", Config::latest()).await,
+            Err(Error::Closed)
+        ));
+        assert!(matches!(
+            fixture.topic("late", keyed(1)).await,
+            Err(Error::Closed)
+        ));
+        Ok(())
+    });
 }
 
 /// A-47, B-9: only an in-memory topic applies backpressure. The others keep the backlog on disk.
-async fn slow_group_blocks_only_memory_topic(fixture: &Fixture) -> TestResult {
-    let topic = fixture.topic("t", keyed(1).capacity(2)).await?;
-    let mut consumer = topic.group("g", Config::earliest()).await?.consumer("m")?;
-    topic.publish_all(0..2).await?;
-    if fixture.backend == Backend::Memory {
-        let error = either!(&topic, topic => topic.try_publish(event(2)).unwrap_err());
-        assert!(
-            matches!(error, PublishError { value, kind: Full { .. } } if value == event(2)),
-            "{error}"
-        );
-    } else {
-        topic.publish_all(2..20).await?;
-        assert_eq!(consume(&mut consumer, 20).await?, Vec::from_iter(0..20));
-    }
-    Ok(())
+#[test]
+fn slow_group_blocks_only_memory_topic() {
+    on_each_backend(async |fixture| {
+        let topic = fixture.topic("t", keyed(1).capacity(2)).await?;
+        let mut consumer = topic
+            .declare_group_async("g", Config::earliest())
+            .await?
+            .consumer("m")?;
+        publish_all(&*topic, 0..2).await?;
+        if fixture.backend == Backend::Memory {
+            let error = fixture
+                .broker
+                .topic("t")?
+                .try_publish(event(2))
+                .unwrap_err();
+            assert!(
+                matches!(error, PublishError { value, kind: Full { .. } } if value == event(2)),
+                "{error}"
+            );
+        } else {
+            for event in events(2..20) {
+                topic.publish_confirmed_async(event).await?;
+            }
+            assert_eq!(consume(&mut consumer, 20).await?, Vec::from_iter(0..20));
+        }
+        Ok(())
+    });
 }

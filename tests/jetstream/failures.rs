@@ -33,9 +33,9 @@ fn unreachable_server_fails_setup_and_queries() {
             async { storage_kind(other.connect(unused, short_timeouts("b")).await) },
             async { storage_kind(broker.remote_topic("u", keyed(1).durable()).await) },
             async { storage_kind(topic.group("h", GroupConfig::earliest()).await) },
-            async { storage_kind(group.lag().await) },
-            async { storage_kind(group.seek(0, StartAt::Earliest).await) },
-            async { storage_kind(group.dead_letters().await) },
+            async { storage_kind(group.lag_async().await) },
+            async { storage_kind(group.seek_async(0, StartAt::Earliest).await) },
+            async { storage_kind(group.dead_letters_async().await) },
         );
         assert_eq!(<[Kind; 7]>::from(kinds), [Kind::Unreachable; 7]);
 
@@ -213,7 +213,7 @@ fn oversized_record_is_returned() {
         let group = topic.group("g", GroupConfig::earliest()).await?;
         group.subscribe("m", |_| Err(ringlog::Failure::reject("x".repeat(10_000))))?;
         broker.drain_async(WATCHDOG).await.unwrap();
-        assert_eq!(group.dead_letters().await?[0].position(), at(0, 0));
+        assert_eq!(group.dead_letters_async().await?[0].position(), at(0, 0));
         Ok(())
     });
 }
@@ -287,7 +287,7 @@ fn undecodable_record_stops_partition_until_seek() {
             (PartitionStatus::StorageFailed, 1)
         );
         assert_eq!(broker.storage_errors()[0].kind(), Kind::Decode);
-        assert_eq!(group.lag().await?, 2);
+        assert_eq!(group.lag_async().await?, 2);
 
         // The other partition continues.
         topic.publish_to(1, event(3))?.await?;
@@ -296,7 +296,7 @@ fn undecodable_record_stops_partition_until_seek() {
         })
         .await;
 
-        group.seek(0, StartAt::Offset(2)).await?;
+        group.seek_async(0, StartAt::Offset(2)).await?;
         assert_eq!(consume(&mut consumer, 1).await?, [2]);
         assert_clean(broker.close_async().await);
         Ok(())
@@ -371,9 +371,9 @@ fn unsupported_settings_are_rejected() {
                 .await,
             "filter",
         );
-        assert_eq!(topic.find_group("g").await?.name(), "g");
+        assert_eq!(topic.find_group("g")?.name(), "g");
         assert!(matches!(
-            topic.find_group("h").await,
+            topic.find_group("h"),
             Err(Error::GroupNotFound(_))
         ));
         assert_invalid(

@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 
 use futures::StreamExt;
-use ringlog::jetstream::{JetStreamConfig, RemoteGroup, RemoteTopic};
+use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::testing::RecordingHandler;
 use ringlog::time::{Clock, SystemClock, Timestamp};
-use ringlog::{Broker, Error, Failure, GroupConfig, Order, RecvError, SettleError, StartAt};
+use ringlog::{Broker, Error, Failure, Group, GroupConfig, Order, RecvError, SettleError, StartAt};
 use ringlog::{Subscription, TopicConfig};
 use serde_json::Value;
 
@@ -21,7 +21,7 @@ use crate::support::{open, publish, receive, run, settings, short_timeouts, wait
 
 /// A broker with the topic `t` and its group `g`.
 struct Process {
-    group: RemoteGroup<Event>,
+    group: Group<Event>,
     topic: RemoteTopic<Event>,
     broker: Broker,
 }
@@ -54,7 +54,7 @@ impl Process {
         assert!(
             self.broker.drain_async(WATCHDOG).await.is_ok(),
             "{:?}",
-            self.group.owners().await
+            self.group.owners_async().await
         );
     }
 
@@ -63,7 +63,7 @@ impl Process {
         let (partitions, mut owners) = (self.topic.partitions() as usize, Vec::new());
         let even = partitions / names.len()..=partitions.div_ceil(names.len());
         wait_until(&format!("{names:?} share the partitions"), async || {
-            let current = self.group.owners().await.unwrap_or_default();
+            let current = self.group.owners_async().await.unwrap_or_default();
             owners = current
                 .into_iter()
                 .filter_map(|owner| owner.process)
@@ -201,7 +201,7 @@ fn handover_waits_for_records_in_flight() {
         wait_for_heartbeats(&admin).await;
         assert!(
             a.group
-                .owners()
+                .owners_async()
                 .await?
                 .iter()
                 .all(|o| o.process.as_deref() == Some("a"))
@@ -312,7 +312,7 @@ fn stalled_owner_stops_delivering_and_its_commit_is_refused() {
             admin.committed("g").await.unwrap() == 1
         })
         .await;
-        assert_eq!(a.group.lag().await?, 9);
+        assert_eq!(a.group.lag_async().await?, 9);
         proxy.stall(Direction::ToServer);
         batch.ack()?;
 
@@ -337,7 +337,10 @@ fn stalled_owner_stops_delivering_and_its_commit_is_refused() {
             let entry: Value = serde_json::from_slice(&entry?.value)?;
             assert!(entry["committed"].as_u64().unwrap() <= 1, "{entry}");
         }
-        assert_eq!(b.group.owners().await?[0].process.as_deref(), Some("b"));
+        assert_eq!(
+            b.group.owners_async().await?[0].process.as_deref(),
+            Some("b")
+        );
         Ok(())
     });
 }
@@ -354,16 +357,16 @@ fn seek_from_another_process_moves_and_fences_owner() {
         consume(&mut consumer, 5).await?;
         let (_, late) = receive(&mut consumer).await?;
 
-        assert_eq!(operator.group.seek(0, StartAt::Offset(2)).await?, 2);
+        assert_eq!(operator.group.seek_async(0, StartAt::Offset(2)).await?, 2);
         assert_eq!(consume(&mut consumer, 1).await?, [2]);
         assert_eq!(late.ack(), Err(SettleError::Fenced));
-        assert_eq!(owner.group.lag().await?, 3);
+        assert_eq!(owner.group.lag_async().await?, 3);
 
         // An ack that the owner makes before it learns of a seek does not overwrite the seek.
         let (_, racing) = receive(&mut consumer).await?;
-        operator.group.replay(StartAt::Earliest).await?;
+        operator.group.replay_async(StartAt::Earliest).await?;
         racing.ack().ok();
-        assert_eq!(owner.group.lag().await?, 6);
+        assert_eq!(owner.group.lag_async().await?, 6);
         while receive(&mut consumer).await?.0 != 0 {}
         Ok(())
     });
@@ -431,23 +434,23 @@ fn redelivered_record_is_dead_lettered_once() {
             .1
             .nack(Failure::reject("from b"))?;
         b.drain().await;
-        let dead = b.group.take_dead_letters().await?;
+        let dead = b.group.take_dead_letters_async().await?;
         assert_eq!(
             dead.iter()
                 .map(|dead| dead.error().to_string())
                 .collect::<Vec<_>>(),
             ["from a"]
         );
-        assert!(a.group.dead_letters().await?.is_empty());
+        assert!(a.group.dead_letters_async().await?.is_empty());
 
         // A failure after a seek is a new dead letter.
-        b.group.seek(0, StartAt::Offset(1)).await?;
+        b.group.seek_async(0, StartAt::Offset(1)).await?;
         receive(&mut consumer)
             .await?
             .1
             .nack(Failure::reject("after the seek"))?;
         b.drain().await;
-        assert_eq!(a.group.dead_letters().await?.len(), 1);
+        assert_eq!(a.group.dead_letters_async().await?.len(), 1);
         Ok(())
     });
 }
@@ -534,7 +537,7 @@ fn retention_gaps_are_reported() {
         }
         assert!(skipped > oldest);
         assert_eq!(process.group.stats().counters.skipped, skipped);
-        assert_eq!(process.group.lag().await?, 0);
+        assert_eq!(process.group.lag_async().await?, 0);
         Ok(())
     });
 }
@@ -603,7 +606,7 @@ fn unsubscribe_waits_for_records_that_the_process_has_not_heard_of() {
         subscription.unsubscribe(WATCHDOG)?;
 
         assert_once_in_key_order(&inbox.payloads(), 50);
-        let owners = process.group.owners().await?;
+        let owners = process.group.owners_async().await?;
         assert_eq!(owners.iter().map(|owner| owner.committed).sum::<u64>(), 50);
 
         // A later call concerns the same records.
@@ -628,7 +631,7 @@ fn unsubscribe_does_not_wait_for_the_partitions_of_another_process() {
         let inbox = RecordingHandler::new();
         process.join(&inbox)?.unsubscribe(WATCHDOG)?;
 
-        assert_eq!((inbox.len(), process.group.lag().await?), (1, 1));
+        assert_eq!((inbox.len(), process.group.lag_async().await?), (1, 1));
         idle.broker.close_timeout_async(millis(0)).await;
         Ok(())
     });
@@ -714,7 +717,7 @@ fn group_keeps_all_dead_letters_or_none_with_a_capacity_of_zero() {
                 .unsubscribe(WATCHDOG)?;
 
             assert_eq!(group.stats().counters.dead_lettered, 3);
-            assert_eq!(group.dead_letters().await?.len(), kept);
+            assert_eq!(group.dead_letters_async().await?.len(), kept);
         }
         Ok(())
     });

@@ -84,7 +84,7 @@ fn group_that_is_created_again_stores_a_new_dead_letter_for_the_same_record() {
                 .recv_async(1)
                 .await?
                 .nack(Failure::reject("invalid"))?;
-            assert_eq!(group.take_dead_letters().await?.len(), 1);
+            assert_eq!(group.take_dead_letters_async().await?.len(), 1);
             assert_clean(broker.close_async().await);
             admin
                 .context

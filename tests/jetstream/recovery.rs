@@ -49,7 +49,7 @@ fn recreated_group_stores_dead_letter_of_same_record() {
                 .await?
                 .1
                 .nack(Failure::reject("invalid"))?;
-            assert_eq!(group.dead_letters().await?.len(), 1);
+            assert_eq!(group.dead_letters_async().await?.len(), 1);
             drop(consumer);
             broker.close_async().await;
 
@@ -125,7 +125,7 @@ fn stream_that_ends_before_committed_offset_is_reported() {
         })
         .await;
         assert_eq!(broker.storage_errors()[0].kind(), StorageErrorKind::Corrupt);
-        group.seek(0, StartAt::Earliest).await?;
+        group.seek_async(0, StartAt::Earliest).await?;
         assert_eq!(consume(&mut consumer, 1).await?, [5]);
         Ok(())
     });
@@ -271,7 +271,7 @@ fn message_with_status_code_is_reported() {
                 .any(|e| e.to_string().contains("offset 0"))
         };
         wait_until("the message is reported", is_reported).await;
-        group.seek(0, StartAt::Offset(1)).await?;
+        group.seek_async(0, StartAt::Offset(1)).await?;
         assert_eq!(consume(&mut consumer, 1).await?, [1]);
         wait_until("the error is cleared", async || {
             broker.storage_errors().is_empty()

@@ -4,8 +4,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::FutureExt;
-use ringlog::{Error, Failure, GroupConfig};
-use tokio::runtime::Runtime;
+use ringlog::{AnyTopic, Error, Failure, GroupConfig, StartAt};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::nats::Server;
 use crate::support::*;
@@ -70,7 +70,7 @@ fn blocking_drain_and_close_in_task_do_not_stop_sending() {
             let group = topic.group("g", GroupConfig::earliest()).await?;
             group.subscribe("worker", |_| Ok(()))?;
             assert_clean(broker.close());
-            let owner = &group.owners().await?[0];
+            let owner = &group.owners_async().await?[0];
             assert_eq!((&owner.process, owner.committed), (&None, 1));
             Ok(())
         })
@@ -93,7 +93,7 @@ fn suspended_query_does_not_stop_commits() {
 
         // The query begins to commit the first record, and is not polled again.
         first.ack()?;
-        let mut lag = pin!(group.lag());
+        let mut lag = pin!(group.lag_async());
         let _ = futures::poll!(&mut lag);
         second.ack()?;
         let is_committed = async || admin.committed("g").await.unwrap() == 2;
@@ -117,10 +117,63 @@ fn suspended_read_of_dead_letters_does_not_stop_commits() {
             .1
             .nack(Failure::reject("invalid"))?;
 
-        let mut dead_letters = pin!(group.dead_letters());
+        let mut dead_letters = pin!(group.dead_letters_async());
         let _ = futures::poll!(&mut dead_letters);
         let is_committed = async || admin.committed("g").await.unwrap() == 1;
         wait_until("the record is committed", is_committed).await;
         Ok(())
     });
+}
+
+#[tokio::test(flavor = "current_thread")]
+async fn blocking_calls_fail_on_the_only_runtime_thread() -> TestResult {
+    let server = Server::start();
+    let broker = connect(&server.url(), settings("a")).await?;
+    let topic = open(&broker, keyed(1)).await?;
+    let group = topic.group("g", GroupConfig::earliest()).await?;
+    publish(&topic, 0..2).await?;
+
+    for result in [
+        topic.declare_group("h", GroupConfig::earliest()).map(drop),
+        group.seek(0, StartAt::Latest).map(drop),
+        group.replay(StartAt::Latest),
+        group.lag().map(drop),
+        group.owners().map(drop),
+        group.dead_letters().map(drop),
+        group.take_dead_letters().map(drop),
+        group.redrive(|_| Ok(())).map(drop),
+        broker.drain(WATCHDOG),
+    ] {
+        assert!(matches!(result, Err(Error::WouldDeadlock)), "{result:?}");
+    }
+
+    // The calls have no effect once the runtime can run again.
+    assert_eq!(group.lag_async().await?, 2);
+    assert!(matches!(
+        topic.find_group("h"),
+        Err(Error::GroupNotFound(_))
+    ));
+    broker.close_async().await;
+    Ok(())
+}
+
+#[test]
+fn blocking_call_fails_on_the_last_free_worker() -> TestResult {
+    let server = Server::start();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+
+    runtime.block_on(async {
+        let broker = connect(&server.url(), short_timeouts("a")).await?;
+        let topic = open(&broker, keyed(1)).await?;
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+
+        let result = tokio::spawn(async move { group.lag() }).await?;
+        assert!(matches!(result, Err(Error::WouldDeadlock)), "{result:?}");
+
+        broker.close_async().await;
+        Ok(())
+    })
 }

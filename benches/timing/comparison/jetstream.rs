@@ -279,7 +279,7 @@ pub(crate) fn ringlog_consume(servers: &Servers, load: Load, runtime: Runtime) -
         subscription.unwrap();
         finished.notified().await;
         // `lag` commits first.
-        while group.lag().await.unwrap() > 0 {}
+        while group.lag_async().await.unwrap() > 0 {}
         let sample = stopwatch.stop(load.records);
         close(broker).await;
         verifiers.lock().unwrap().verify(load.records);

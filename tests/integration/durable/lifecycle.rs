@@ -289,3 +289,31 @@ fn delete_erases_a_stopped_wildcard_group_unless_it_has_a_successor() -> TestRes
     }
     Ok(())
 }
+
+#[test]
+fn cancelled_deletion_erases_the_group_and_lets_its_successors_resume() -> TestResult {
+    use futures::FutureExt;
+
+    let disk = SimulatedDisk::new(1);
+    let simulator = simulator_on(&disk);
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", config())?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    store(&topic, 0..3);
+    consume(&mut group.consumer("m")?);
+    topic.flush()?;
+
+    assert!(group.delete_async().now_or_never().is_none());
+    simulator.run_until_idle();
+
+    for expected_lag in [3, 0] {
+        let config = GroupConfig::<u64>::earliest();
+        let wildcard = broker.group_matching("*", "g", config, |_| Ok(()))?;
+        let successor = topic.find_group("g")?;
+        assert_eq!(successor.lag()?, expected_lag);
+
+        consume(&mut successor.consumer("m")?);
+        wildcard.stop()?;
+    }
+    Ok(())
+}
