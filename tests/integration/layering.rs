@@ -57,7 +57,7 @@ const KNOWN_CYCLES: &[&str] = &[
 const STORAGE_INDEPENDENT: [&str; 5] = ["delivery", "driver", "log", "ring", "source"];
 
 /// Those of them that still have a `cfg` for a storage feature.
-const KNOWN_STORAGE_CFGS: &[&str] = &["delivery", "log"];
+const KNOWN_STORAGE_CFGS: &[&str] = &["log"];
 
 /// The settings of the delivery state machines, apart from the types named `...Config`.
 const DELIVERY_SETTINGS: &[&str] = &["FilterResult"];
