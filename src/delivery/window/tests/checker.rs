@@ -1,452 +1,33 @@
-//! Tests of the window and its intake: examples, and random operations over all of their inputs.
+//! The property test, which applies random operations and checks the state after each.
 
 use std::collections::HashSet;
+use std::iter::zip;
 use std::ops::Range;
 use std::time::Duration;
 
+use proptest::collection;
 use proptest::prelude::*;
-use proptest::sample::{Index, select};
 use proptest::test_runner::RngSeed;
-use proptest::{collection, option};
 
-use super::spans::State;
-use super::{DeliveryId, Exhausted, Moment, Outcome, SettleErrorKind, Window};
+use super::fixture::{A, B, Fixture};
+use super::operations::{Operation, configs, operations};
 use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::intake::{FilterResult, SkipReason};
 use crate::delivery::progress::Progress;
+use crate::delivery::window::spans::State;
+use crate::delivery::window::{DeliveryId, Exhausted, Outcome, SettleErrorKind, Window};
 use crate::time::Timestamp;
+use crate::types::MemberId;
 use crate::types::policy::{Order, Overflow};
-use crate::types::retry::RetryPolicy;
 use crate::types::stats::Counters;
-use crate::types::{LogStart, MemberId};
 
-const MEMBERS: u64 = 3;
-const PAGE_LEN: u64 = 8;
-const A: MemberId = MemberId(0);
-const B: MemberId = MemberId(1);
-
-fn ms(millis: u64) -> Duration {
-    Duration::from_millis(millis)
-}
-
-/// A log that stores only keys.
-#[derive(Clone, Default)]
-struct FakeLog {
-    keys: Vec<u64>,
-    start: LogStart,
-    /// The records that the member can read.
-    borrowed: Range<u64>,
-    /// Whether a publisher overwrites all records right after the next fetch.
-    overwrite_after_fetch: bool,
-}
-
-impl Available for FakeLog {
-    fn end(&self) -> u64 {
-        self.keys.len() as u64
-    }
-
-    fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
-        let count = max
-            .min(self.end() - offset)
-            .min(PAGE_LEN - offset % PAGE_LEN);
-        let count = (offset >= self.start.offset).then_some(count);
-        self.borrowed = offset..offset + count.unwrap_or(0);
-        if self.overwrite_after_fetch {
-            self.start.offset = self.end();
-        }
-        count
-    }
-
-    fn truncate(&mut self, end: u64) {
-        self.borrowed.end = end;
-    }
-
-    fn key_hash(&self, offset: u64) -> Option<u64> {
-        self.keys.get(offset as usize).copied()
-    }
-}
-
-/// A group's progress with its log and its clock.
-#[derive(Clone)]
-struct Fixture {
-    progress: Progress,
-    log: FakeLog,
-    moment: Moment,
-}
-
-impl Fixture {
-    fn new(config: WindowConfig, keys: impl IntoIterator<Item = u64>) -> Self {
-        let mut progress = Progress::new(config.into(), 0);
-        progress.window.assign(Some(A));
-        let log = FakeLog {
-            keys: keys.into_iter().collect(),
-            ..FakeLog::default()
-        };
-        Self {
-            progress,
-            log,
-            moment: Moment {
-                now: Timestamp::ZERO,
-                jitter: u64::MAX / 3,
-            },
-        }
-    }
-
-    fn acquire(&mut self, member: MemberId, max: u64) -> Acquired {
-        self.progress
-            .acquire(member, &mut self.log, max, self.moment, &mut Vec::new())
-    }
-
-    /// Acquires records, which must be exactly `expected`.
-    #[track_caller]
-    fn receive(&mut self, member: MemberId, max: u64, expected: Range<u64>) -> DeliveryId {
-        match self.acquire(member, max) {
-            Acquired::Records { id, offsets, .. } if offsets == expected => id,
-            other => panic!("expected {expected:?}, got {other:?}"),
-        }
-    }
-
-    fn is_empty_for(&mut self, member: MemberId) -> bool {
-        matches!(self.acquire(member, 1), Acquired::Empty(_))
-    }
-
-    /// Settles a whole delivery, and returns the records that this exhausts.
-    fn settle(
-        &mut self,
-        id: DeliveryId,
-        outcome: Outcome,
-    ) -> Result<Vec<Exhausted>, SettleErrorKind> {
-        self.progress
-            .window
-            .settle(id, 0..u64::MAX, outcome, self.moment)
-            .map(|settled| settled.exhausted)
-    }
-
-    fn advance(&mut self, millis: u64) {
-        self.moment.now = self.moment.now.saturating_add(ms(millis));
-    }
-
-    /// Returns the state and the failed attempts of every published record.
-    fn records(&self) -> Vec<(State, u32)> {
-        let mut records = vec![(State::Done, 0); self.progress.window.committed() as usize];
-        for span in self.progress.window.spans.iter() {
-            records.extend(span.offsets.clone().map(|_| (span.state, span.attempts)));
-        }
-        for offset in records.len() as u64..self.log.end() {
-            let is_settled = self
-                .progress
-                .intake
-                .is_settled(&self.progress.window, offset);
-            let state = if is_settled {
-                State::Done
-            } else {
-                State::Pending
-            };
-            records.push((state, 0));
-        }
-        records
-    }
-}
-
-fn config(order: Order) -> WindowConfig {
-    let retry = RetryPolicy::fixed(2, ms(10));
-    WindowConfig {
-        order,
-        overflow: None,
-        lease: None,
-        retry,
-        max_in_flight: 100,
-        has_filter: false,
-        conflates: false,
-        history: 100,
-    }
-}
-
-#[test]
-fn key_order_acks_a_long_queue_after_its_first_record_fails() {
-    let mut fixture = Fixture::new(config(Order::Key), [7; 8000]);
-    let id = fixture.receive(A, 10, 0..1);
-    fixture.settle(id, Outcome::Nack(None)).unwrap();
-    assert!(fixture.is_empty_for(B));
-
-    fixture.advance(10);
-    for offset in 0..8000 {
-        let id = fixture.receive(MemberId(offset % MEMBERS), 10, offset..offset + 1);
-        fixture.settle(id, Outcome::Ack).unwrap();
-    }
-    let expected = Counters {
-        acked: 8000,
-        retried: 1,
-        ..Counters::default()
-    };
-    assert_eq!(
-        (
-            fixture.progress.window.committed(),
-            fixture.progress.window.counters
-        ),
-        (8000, expected)
-    );
-}
-
-#[test]
-fn key_order_delivers_other_keys_past_a_busy_key() {
-    let mut fixture = Fixture::new(config(Order::Key), [1, 1, 2, 3]);
-    let first = fixture.receive(A, 10, 0..1);
-    fixture.receive(B, 10, 2..4);
-    assert!(fixture.is_empty_for(B));
-    fixture.settle(first, Outcome::Ack).unwrap();
-    fixture.receive(B, 10, 1..2);
-}
-
-#[test]
-fn key_order_reports_a_lost_record() {
-    let mut fixture = Fixture::new(config(Order::Key), [1, 2]);
-    fixture.log.start.offset = 1;
-    assert_eq!(fixture.acquire(A, 10), Acquired::Lost(0));
-    fixture.progress.skip_to(fixture.log.start);
-    fixture.receive(A, 10, 1..2);
-}
-
-#[test]
-fn key_order_keeps_a_shortened_batch_readable_when_it_is_overwritten() {
-    let mut fixture = Fixture::new(config(Order::Key), [1, 2, 1]);
-    fixture.log.overwrite_after_fetch = true;
-    fixture.receive(A, 10, 0..2);
-    assert_eq!(fixture.log.borrowed, 0..2);
-}
-
-#[test]
-fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
-    for order in [Order::Shared, Order::Key] {
-        let mut fixture = Fixture::new(config(order), 0..6);
-        let (first, second) = (fixture.receive(A, 3, 0..3), fixture.receive(B, 3, 3..6));
-        let window = &mut fixture.progress.window;
-        assert_eq!(
-            [3, 4, 5].map(|offset| window.try_ack(second, offset)),
-            [true, true, false]
-        );
-        assert_eq!(window.committed(), 0);
-        assert_eq!(
-            [0, 1, 2].map(|offset| window.try_ack(first, offset)),
-            [true, true, false]
-        );
-        assert_eq!((window.committed(), window.counters.acked), (2, 4));
-    }
-}
-
-#[test]
-fn shared_order_delivers_past_a_retry() {
-    let mut fixture = Fixture::new(config(Order::Shared), 0..3);
-    let failed = fixture.receive(A, 1, 0..1);
-    fixture.settle(failed, Outcome::Nack(None)).unwrap();
-    let later = fixture.receive(B, 10, 1..3);
-    fixture.settle(later, Outcome::Ack).unwrap();
-    assert_eq!(fixture.progress.window.committed(), 0);
-
-    fixture.advance(10);
-    let retry = fixture.receive(B, 10, 0..1);
-    fixture.settle(retry, Outcome::Ack).unwrap();
-    assert_eq!(fixture.progress.window.committed(), 3);
-}
-
-#[test]
-fn failed_batch_is_redelivered_one_record_at_a_time() {
-    let retry = RetryPolicy::immediate(1);
-    let mut fixture = Fixture::new(
-        WindowConfig {
-            retry,
-            ..config(Order::Partition)
-        },
-        0..2,
-    );
-    let batch = fixture.receive(A, 10, 0..2);
-    assert_eq!(fixture.settle(batch, Outcome::Nack(None)), Ok(Vec::new()));
-
-    let id = fixture.receive(A, 10, 0..1);
-    let exhausted = Exhausted {
-        id,
-        offset: 0,
-        attempts: 2,
-    };
-    assert_eq!(fixture.settle(id, Outcome::Nack(None)), Ok(vec![exhausted]));
-    assert!(fixture.progress.dead_letter(exhausted));
-    fixture.receive(A, 10, 1..2);
-}
-
-#[test]
-fn handover_wakes_the_new_member_after_the_last_ack() {
-    let mut fixture = Fixture::new(config(Order::Partition), 0..2);
-    let id = fixture.receive(A, 1, 0..1);
-    fixture.progress.window.assign(Some(B));
-    assert!(fixture.is_empty_for(B));
-    assert!(!fixture.progress.window.take_notifications().wake);
-
-    fixture.settle(id, Outcome::Ack).unwrap();
-    assert!(fixture.progress.window.take_notifications().wake);
-    fixture.receive(B, 1, 1..2);
-}
-
-// B-8
-#[test]
-fn lease_ends_when_its_expiry_is_detected() {
-    let config = WindowConfig {
-        lease: Some(ms(5)),
-        ..config(Order::Partition)
-    };
-    let mut fixture = Fixture::new(config, 0..2);
-    let undetected = fixture.receive(A, 1, 0..1);
-    fixture.advance(5);
-    fixture.settle(undetected, Outcome::Ack).unwrap();
-
-    let detected = fixture.receive(A, 1, 1..2);
-    fixture.advance(5);
-    fixture.progress.window.expire(fixture.moment);
-    assert_eq!(
-        fixture.settle(detected, Outcome::Ack),
-        Err(SettleErrorKind::Fenced)
-    );
-    assert_eq!(
-        fixture.progress.window.take_notifications().stalled,
-        Some(A)
-    );
-}
-
-#[test]
-fn drop_oldest_drops_the_oldest_new_records() {
-    let config = WindowConfig {
-        overflow: Some(Overflow::DropOldest(2)),
-        ..config(Order::Partition)
-    };
-    let mut fixture = Fixture::new(config, 0..5);
-    fixture.receive(A, 10, 3..5);
-    assert_eq!(fixture.progress.window.counters.dropped, 3);
-}
-
-#[derive(Clone, Debug)]
-enum Operation {
-    Publish(Vec<u64>),
-    /// The log loses records. The window is not told.
-    Lose {
-        count: u64,
-        by_age: bool,
-    },
-    SkipLost,
-    /// Offers the filter's results for up to this many new records, as a publisher or a member does.
-    Offer(u64),
-    /// An upstream group withholds `len` records, which start `ahead` after the committed offset.
-    Withhold {
-        ahead: u64,
-        len: u64,
-    },
-    Acquire {
-        member: u64,
-        max: u64,
-    },
-    /// Settles one of the recent deliveries, or a part of it.
-    Settle {
-        delivery: Index,
-        part: Option<(u64, u64)>,
-        outcome: Outcome,
-    },
-    AckThrough {
-        member: u64,
-        ahead: u64,
-    },
-    DeadLetter(Index),
-    Advance(u64),
-    Expire,
-    Assign(Option<u64>),
-    Leave(u64),
-    SetPaused(bool),
-    Seek {
-        to: Index,
-        acknowledge: bool,
-    },
-    Seal,
-    Delete,
-}
-
-fn configs() -> impl Strategy<Value = WindowConfig> {
-    let retry = select(vec![
-        RetryPolicy::immediate(1),
-        RetryPolicy::immediate(3),
-        RetryPolicy::fixed(2, ms(3)),
-        RetryPolicy::exponential(4, ms(2)).jitter(0.5),
-        RetryPolicy::unlimited(),
-        RetryPolicy::fixed(1, ms(2)).unlimited_attempts(),
-    ]);
-    let order = select(vec![Order::Partition, Order::Shared, Order::Key]);
-    let lease = option::of((1..8_u64).prop_map(ms));
-    let overflow = prop_oneof![
-        2 => Just(None),
-        1 => (1..8_usize).prop_map(|capacity| Some(Overflow::Block(capacity))),
-        1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropOldest(capacity))),
-        1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropNewest(capacity))),
-    ];
-    (
-        order,
-        overflow,
-        lease,
-        retry,
-        select(vec![1, 2, 5, 1024]),
-        any::<[bool; 2]>(),
-    )
-        .prop_map(
-            |(order, overflow, lease, retry, max_in_flight, [has_filter, conflates])| {
-                WindowConfig {
-                    has_filter,
-                    conflates: has_filter
-                        && conflates
-                        && !matches!(overflow, Some(Overflow::DropNewest(_))),
-                    history: 100,
-                    order,
-                    overflow,
-                    lease,
-                    retry,
-                    max_in_flight,
-                }
-            },
-        )
-}
-
-fn operations() -> impl Strategy<Value = Operation> {
-    let outcome = select(vec![
-        Outcome::Ack,
-        Outcome::Ack,
-        Outcome::Ack,
-        Outcome::Nack(None),
-        Outcome::Nack(None),
-        Outcome::Nack(Some(ms(4))),
-        Outcome::Reject,
-        Outcome::Release,
-        Outcome::Extend(ms(6)),
-    ]);
-    let settle = (any::<Index>(), option::of((0..3_u64, 1..3_u64)), outcome);
-    let member = || prop_oneof![Just(0), 0..MEMBERS];
-    prop_oneof![
-        40 => collection::vec(0..4_u64, 1..6).prop_map(Operation::Publish),
-        8 => (1..6_u64, any::<bool>())
-            .prop_map(|(count, by_age)| Operation::Lose { count, by_age }),
-        8 => Just(Operation::SkipLost),
-        10 => (1..6_u64).prop_map(Operation::Offer),
-        5 => (0..3_u64, 1..4_u64).prop_map(|(ahead, len)| Operation::Withhold { ahead, len }),
-        100 => (member(), select(vec![0, 1, 1, 2, 4, u64::MAX]))
-            .prop_map(|(member, max)| Operation::Acquire { member, max }),
-        100 => settle
-            .prop_map(|(delivery, part, outcome)| Operation::Settle { delivery, part, outcome }),
-        8 => (member(), 0..6_u64)
-            .prop_map(|(member, ahead)| Operation::AckThrough { member, ahead }),
-        20 => any::<Index>().prop_map(Operation::DeadLetter),
-        25 => (1..5_u64).prop_map(Operation::Advance),
-        10 => Just(Operation::Expire),
-        10 => option::weighted(0.9, member()).prop_map(Operation::Assign),
-        5 => member().prop_map(Operation::Leave),
-        8 => prop::bool::weighted(0.25).prop_map(Operation::SetPaused),
-        5 => (any::<Index>(), any::<bool>())
-            .prop_map(|(to, acknowledge)| Operation::Seek { to, acknowledge }),
-        1 => select(vec![Operation::Seal, Operation::Seal, Operation::Delete]),
-    ]
+/// A member that has found no records, and has not been woken.
+struct Sleeper {
+    member: MemberId,
+    /// The offset whose publish wakes it.
+    awaiting: Option<u64>,
+    until: Timestamp,
 }
 
 /// Plays the part of the window's callers, and checks the window after every operation.
@@ -457,8 +38,7 @@ struct Checker {
     deliveries: Vec<(DeliveryId, Range<u64>)>,
     /// The records whose dead letters are being built.
     exhausted: Vec<Exhausted>,
-    /// The members that got `Empty` and have not been woken, with their `awaiting` and `until`.
-    sleepers: Vec<(MemberId, Option<u64>, Timestamp)>,
+    sleepers: Vec<Sleeper>,
 }
 
 impl Checker {
@@ -486,8 +66,10 @@ impl Checker {
         if self.config.has_filter && matches!(operation, Operation::Acquire { .. }) {
             self.step(&Operation::Offer(u64::MAX));
         }
+
         let before = self.fixture.clone();
         self.apply(operation);
+
         self.check_structure();
         self.check_order();
         if !matches!(operation, Operation::Seek { .. }) {
@@ -501,6 +83,7 @@ impl Checker {
     fn check_try_ack(&self) {
         let window = &self.fixture.progress.window;
         let moment = &self.fixture.moment;
+
         let state = |window: &Window| {
             let spans = window
                 .spans
@@ -523,22 +106,28 @@ impl Checker {
                 keys,
             )
         };
+
         for (offsets, delivery) in window.spans.in_flight() {
-            let (mut tried, mut settled) = (window.clone(), window.clone());
+            let mut tried = window.clone();
+            let mut settled = window.clone();
+
             assert!(
                 !tried.try_ack(DeliveryId::default(), offsets.start),
                 "a wrong id is accepted"
             );
+
             if tried.try_ack(delivery.id, offsets.start) {
                 let first = offsets.start..offsets.start + 1;
                 let result = settled
                     .settle(delivery.id, first, Outcome::Ack, *moment)
                     .unwrap();
                 assert!(result.has_remaining && !result.interrupted);
+
                 // The cursor relies on these staying the same.
                 assert_eq!(tried.status(), window.status());
                 assert_eq!(tried.next_deadline(), window.next_deadline());
             }
+
             assert_eq!(state(&tried), state(&settled));
         }
     }
@@ -549,6 +138,7 @@ impl Checker {
             log,
             moment,
         } = &mut self.fixture;
+
         match *operation {
             Operation::Publish(ref keys) if progress.window.final_end.is_none() => {
                 log.keys.extend(keys)
@@ -594,14 +184,17 @@ impl Checker {
                 }
             }
             Operation::AckThrough { member, ahead } => {
-                let (member, last) = (MemberId(member), progress.window.committed() + ahead);
+                let member = MemberId(member);
+                let last = progress.window.committed() + ahead;
                 let own = |progress: &Progress| -> Vec<u64> {
                     let own = progress.window.spans.of_member(member);
                     own.flat_map(|(offsets, _)| offsets).collect()
                 };
+
                 let mut expected = own(progress);
                 let is_own = expected.contains(&last);
                 expected.retain(|&offset| !is_own || offset > last);
+
                 assert_eq!(progress.window.ack_through(member, last, *moment), is_own);
                 assert_eq!(own(progress), expected);
             }
@@ -625,17 +218,11 @@ impl Checker {
                 progress.window.assign(member.map(MemberId));
                 // The group, not the window, wakes a member whose assignment changes.
                 self.sleepers
-                    .retain(|sleeper| Some(sleeper.0) != progress.window.assigned);
+                    .retain(|sleeper| Some(sleeper.member) != progress.window.assigned);
             }
             Operation::Leave(member) => {
                 progress.window.leave(MemberId(member));
-                assert!(
-                    progress
-                        .window
-                        .spans
-                        .in_flight()
-                        .all(|(_, d)| d.member != MemberId(member))
-                );
+                assert_eq!(progress.window.spans.of_member(MemberId(member)).count(), 0);
             }
             Operation::SetPaused(paused) => progress.window.set_paused(paused),
             Operation::Seek { .. } if self.config.keeps_copies() => {}
@@ -657,11 +244,13 @@ impl Checker {
     }
 
     fn acquire(&mut self, member: MemberId, max: u64) {
-        self.sleepers.retain(|sleeper| sleeper.0 != member);
+        self.sleepers.retain(|sleeper| sleeper.member != member);
+
         // An acquire begins by expiring leases, so compare with the state after that.
         let mut before = self.fixture.clone();
         before.progress.window.expire(before.moment);
         let has_records = !matches!(before.clone().acquire(member, 1), Acquired::Empty(_));
+
         let Fixture {
             progress,
             log,
@@ -670,9 +259,11 @@ impl Checker {
         let mut failed = Vec::new();
         let acquired = progress.acquire(member, log, max, *moment, &mut failed);
         assert_eq!(has_records, !matches!(acquired, Acquired::Empty(_)));
+
         if progress.window.take_notifications().wake {
             self.sleepers.clear();
         }
+
         match acquired {
             Acquired::Records { id, offsets, .. } => {
                 assert!(
@@ -681,8 +272,10 @@ impl Checker {
                 );
                 assert!((1..=max).contains(&(offsets.end - offsets.start)));
                 assert!(!progress.window.paused && offsets.start >= log.start.offset);
+
                 let is_partition_order = self.config.order == Order::Partition;
                 assert!(!is_partition_order || progress.window.assigned == Some(member));
+
                 let records = before.records();
                 for offset in offsets.clone() {
                     let (state, attempts) = records[offset as usize];
@@ -690,28 +283,27 @@ impl Checker {
                     // The acquire may have dropped the record that blocked this one.
                     let is_new = matches!(state, State::Pending | State::Blocked);
                     assert!(is_new || is_due, "delivered from {state:?}");
+
                     let reported = failed.iter().find(|(offsets, _)| offsets.contains(&offset));
                     assert_eq!(reported.map_or(0, |(_, attempts)| *attempts), attempts);
                     if attempts > 0 && self.config.retry.max_attempts().is_some() {
                         assert_eq!(offsets, offset..offset + 1, "a failed record is not alone");
                     }
+
                     if let Some(Overflow::DropOldest(capacity)) = self.config.overflow {
                         assert!(
                             self.config.has_filter
-                                || offset < before.progress.window.spans.next()
+                                || offset < before.window().spans.next()
                                 || offset + capacity as u64 >= log.end()
                         );
                     }
                 }
-                for (_, delivery) in progress
-                    .window
-                    .spans
-                    .in_flight()
-                    .filter(|(_, d)| d.id == id)
-                {
+
+                for (_, delivery) in progress.window.spans.of_delivery(id) {
                     let lease = self.config.lease.unwrap_or(Duration::MAX);
                     assert!(delivery.deadline >= moment.now.saturating_add(lease));
                 }
+
                 self.deliveries.push((id, offsets));
             }
             Acquired::Ready => assert_eq!(max, 0),
@@ -724,9 +316,14 @@ impl Checker {
                     awaiting.is_none_or(|offset| offset == log.end()),
                     "the member would spin"
                 );
+
                 // A member also waits for the next record that the filter must see.
                 let awaiting = awaiting.or(self.config.has_filter.then(|| log.end()));
-                self.sleepers.push((member, awaiting, until));
+                self.sleepers.push(Sleeper {
+                    member,
+                    awaiting,
+                    until,
+                });
             }
             Acquired::NeedsKeys => panic!("the fake log supplies every key"),
             Acquired::Lost(offset) => {
@@ -750,23 +347,20 @@ impl Checker {
     /// Invariant 2: only the live id settles a record, and a refused settle changes nothing.
     fn settle(&mut self, id: DeliveryId, offsets: Range<u64>, outcome: Outcome) {
         let before = self.fixture.clone();
-        let own = before
-            .progress
-            .window
-            .spans
-            .in_flight()
-            .filter(|(_, delivery)| delivery.id == id);
+        let own = before.window().spans.of_delivery(id);
         let live: Vec<_> = own.flat_map(|(offsets, _)| offsets).collect();
         let chosen: Vec<_> = live
             .iter()
             .copied()
             .filter(|at| offsets.contains(at))
             .collect();
+
         let result = self
             .fixture
             .progress
             .window
             .settle(id, offsets, outcome, before.moment);
+
         if chosen.is_empty() {
             let reason = if live.is_empty() {
                 SettleErrorKind::Fenced
@@ -780,18 +374,20 @@ impl Checker {
             );
             return;
         }
+
         let exhausted = result.unwrap().exhausted;
         let releases_later = self.config.order == Order::Partition
             && matches!(outcome, Outcome::Nack(_) | Outcome::Release);
-        let (now, retry) = (before.moment.now, self.config.retry);
-        for (offset, (old, new)) in
-            (0..).zip(before.records().into_iter().zip(self.fixture.records()))
-        {
+        let now = before.moment.now;
+        let retry = self.config.retry;
+
+        for (offset, (old, new)) in (0..).zip(zip(before.records(), self.fixture.records())) {
             let is_exhausted = exhausted.iter().any(|record| record.offset == offset);
             assert_eq!(
                 is_exhausted,
                 old != new && matches!(new.0, State::Exhausted(_))
             );
+
             let attempts = old.1 + 1;
             match (outcome, old.0, new.0) {
                 (Outcome::Extend(by), State::InFlight(old), State::InFlight(new)) => {
@@ -821,6 +417,7 @@ impl Checker {
                 _ => assert_eq!(new, (State::Exhausted(Some(id)), attempts)),
             }
         }
+
         self.exhausted.extend(exhausted);
     }
 
@@ -831,20 +428,29 @@ impl Checker {
             log,
             moment,
         } = &self.fixture;
-        let (mut next, mut follows_done, mut unsettled) = (progress.window.committed(), true, 0);
+
+        let mut next = progress.window.committed();
+        let mut follows_done = true;
+        let mut unsettled = 0;
         for span in progress.window.spans.iter() {
             assert!(
                 span.offsets.start == next && !span.offsets.is_empty(),
                 "{progress:?}"
             );
+
             let is_done = span.state == State::Done;
             assert!(
                 !(is_done && follows_done),
                 "a Done span is not merged or not committed"
             );
-            unsettled += if is_done { 0 } else { span.len() };
-            (next, follows_done) = (span.offsets.end, is_done);
+
+            if !is_done {
+                unsettled += span.len();
+            }
+            next = span.offsets.end;
+            follows_done = is_done;
         }
+
         assert!(next <= log.end());
         assert!(unsettled <= self.config.max_in_flight);
 
@@ -856,9 +462,6 @@ impl Checker {
             expired,
             dropped,
             replayed,
-            ..
-        } = stats.counters;
-        let Counters {
             filtered,
             conflated,
             withheld,
@@ -867,12 +470,14 @@ impl Checker {
         let excluded = filtered + conflated + withheld;
         let settled = acked + dead_lettered + skipped + expired + dropped + excluded;
         assert_eq!(log.end() + replayed, settled + stats.unacked, "{stats:?}");
+
         let records = self.fixture.records();
         assert_eq!(
             stats.unacked,
             records.iter().filter(|r| r.0 != State::Done).count() as u64
         );
         assert!(stats.committed <= stats.next && stats.next <= stats.end);
+
         if self.config.keeps_copies() {
             assert!(Some(progress.queued()) <= self.config.overflow.map(Overflow::capacity));
         }
@@ -880,22 +485,22 @@ impl Checker {
 
     /// Invariant 3.
     fn check_order(&self) {
-        let (mut holders, mut keys, mut has_waiting) = (HashSet::new(), HashSet::new(), false);
-        for ((state, _), key) in self
-            .fixture
-            .records()
-            .into_iter()
-            .zip(&self.fixture.log.keys)
-        {
+        let mut holders = HashSet::new();
+        let mut keys = HashSet::new();
+        let mut has_waiting = false;
+
+        for ((state, _), key) in zip(self.fixture.records(), &self.fixture.log.keys) {
             let is_oldest_of_key = state != State::Done && keys.insert(key);
             has_waiting |= state.is_waiting();
             assert!(
                 !(state == State::Blocked && is_oldest_of_key),
                 "a free key is blocked"
             );
+
             let State::InFlight(delivery) = state else {
                 continue;
             };
+
             holders.insert((delivery.member.0, delivery.deadline));
             match self.config.order {
                 Order::Partition => assert!(holders.len() == 1 && !has_waiting, "{holders:?}"),
@@ -915,8 +520,9 @@ impl Checker {
             log,
             moment,
         } = &self.fixture;
-        assert!(progress.window.committed() >= before.progress.window.committed());
-        assert!(progress.window.spans.next() >= before.progress.window.spans.next());
+        assert!(progress.window.committed() >= before.window().committed());
+        assert!(progress.window.spans.next() >= before.window().spans.next());
+
         let may_expire = matches!(operation, Acquire { .. } | Expire);
         let offered = before.progress.accepted_end()..progress.accepted_end();
         let is_withheld = |offset| progress.withheld.contains(offset);
@@ -928,17 +534,17 @@ impl Checker {
                 .clone()
                 .any(|new| new > offset && self.filter_result(new) == same_key),
         };
+
         let droppable = match self.config.overflow {
             _ if self.config.has_filter && !matches!(operation, Offer(_)) => 0..0,
             Some(Overflow::DropOldest(n)) => {
-                before.progress.window.spans.next()..log.end().saturating_sub(n as u64)
+                before.window().spans.next()..log.end().saturating_sub(n as u64)
             }
             Some(Overflow::DropNewest(_)) => before.progress.accepted_end()..log.end(),
             _ => 0..0,
         };
-        for (offset, (old, new)) in
-            (0..).zip(before.records().into_iter().zip(self.fixture.records()))
-        {
+
+        for (offset, (old, new)) in (0..).zip(zip(before.records(), self.fixture.records())) {
             let is_overdue =
                 matches!(old.0, State::InFlight(d) if may_expire && d.deadline <= moment.now);
             let is_allowed = match (old.0, new.0) {
@@ -969,6 +575,7 @@ impl Checker {
                 }
                 _ => new.1 == old.1,
             };
+
             assert!(is_allowed, "offset {offset} went from {old:?} to {new:?}");
         }
     }
@@ -980,13 +587,16 @@ impl Checker {
             log,
             moment,
         } = &mut self.fixture;
+
         let wake = progress.window.take_notifications().wake;
-        self.sleepers.retain(|&(_, awaiting, until)| {
-            !wake && until > moment.now && awaiting.is_none_or(|offset| offset >= log.end())
+        self.sleepers.retain(|sleeper| {
+            let is_published = sleeper.awaiting.is_some_and(|offset| offset < log.end());
+            !wake && !is_published && sleeper.until > moment.now
         });
+
         // If a lease is overdue, the timer is about to call `expire`.
         if progress.window.next_deadline() > moment.now {
-            for &(member, ..) in &self.sleepers {
+            for &Sleeper { member, .. } in &self.sleepers {
                 let acquired = self.fixture.clone().acquire(member, 1);
                 assert!(
                     matches!(acquired, Acquired::Empty(_)),
@@ -1001,8 +611,10 @@ impl Checker {
         self.step(&Operation::SetPaused(false));
         self.step(&Operation::Assign(Some(A.0)));
         self.step(&Operation::Seal);
+
         // Member B leaves, and the others ack what they have.
         self.step(&Operation::Leave(B.0));
+
         let limit = 3 * self.fixture.log.end() + 3;
         for _ in 0..limit {
             let in_flight: Vec<_> = self.fixture.progress.window.spans.in_flight().collect();
@@ -1012,8 +624,11 @@ impl Checker {
             for record in self.exhausted.drain(..) {
                 self.fixture.progress.dead_letter(record);
             }
+
             self.check_sleepers();
-            if let Some(&(_, _, until)) = self.sleepers.iter().find(|sleeper| sleeper.0 == A) {
+            if let Some(&Sleeper { until, .. }) =
+                self.sleepers.iter().find(|sleeper| sleeper.member == A)
+            {
                 assert!(
                     until < Timestamp::MAX,
                     "deadlock: {:?}",
@@ -1021,6 +636,7 @@ impl Checker {
                 );
                 self.fixture.moment.now = until;
             }
+
             if self.fixture.clone().acquire(A, 0) == Acquired::Closed {
                 return;
             }
@@ -1029,6 +645,7 @@ impl Checker {
                 max: u64::MAX,
             });
         }
+
         panic!(
             "the records are never finished: {:?}",
             self.fixture.progress
@@ -1050,7 +667,10 @@ proptest! {
         operations in collection::vec(operations(), 0..150),
     ) {
         let mut checker = Checker::new(config);
-        operations.iter().for_each(|operation| checker.step(operation));
+        for operation in &operations {
+            checker.step(operation);
+        }
+
         checker.finish();
     }
 }

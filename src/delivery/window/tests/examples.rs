@@ -1,0 +1,188 @@
+//! Short sequences of operations with known results.
+
+use super::fixture::{A, B, Fixture, MEMBERS, ms};
+use crate::delivery::acquire::Acquired;
+use crate::delivery::config::WindowConfig;
+use crate::delivery::window::{Exhausted, Outcome, SettleErrorKind};
+use crate::types::MemberId;
+use crate::types::policy::{Order, Overflow};
+use crate::types::retry::RetryPolicy;
+use crate::types::stats::Counters;
+
+fn config(order: Order) -> WindowConfig {
+    let retry = RetryPolicy::fixed(2, ms(10));
+    WindowConfig {
+        order,
+        overflow: None,
+        lease: None,
+        retry,
+        max_in_flight: 100,
+        has_filter: false,
+        conflates: false,
+        history: 100,
+    }
+}
+
+#[test]
+fn key_order_acks_a_long_queue_after_its_first_record_fails() {
+    let mut fixture = Fixture::new(config(Order::Key), [7; 8000]);
+    let id = fixture.receive(A, 10, 0..1);
+    fixture.settle(id, Outcome::Nack(None)).unwrap();
+    assert!(fixture.is_empty_for(B));
+
+    fixture.advance(10);
+    for offset in 0..8000 {
+        let id = fixture.receive(MemberId(offset % MEMBERS), 10, offset..offset + 1);
+        fixture.settle(id, Outcome::Ack).unwrap();
+    }
+
+    let expected = Counters {
+        acked: 8000,
+        retried: 1,
+        ..Counters::default()
+    };
+    assert_eq!(
+        (
+            fixture.progress.window.committed(),
+            fixture.progress.window.counters
+        ),
+        (8000, expected)
+    );
+}
+
+#[test]
+fn key_order_delivers_other_keys_past_a_busy_key() {
+    let mut fixture = Fixture::new(config(Order::Key), [1, 1, 2, 3]);
+    let first = fixture.receive(A, 10, 0..1);
+    fixture.receive(B, 10, 2..4);
+    assert!(fixture.is_empty_for(B));
+    fixture.settle(first, Outcome::Ack).unwrap();
+    fixture.receive(B, 10, 1..2);
+}
+
+#[test]
+fn key_order_reports_a_lost_record() {
+    let mut fixture = Fixture::new(config(Order::Key), [1, 2]);
+    fixture.log.start.offset = 1;
+    assert_eq!(fixture.acquire(A, 10), Acquired::Lost(0));
+    fixture.progress.skip_to(fixture.log.start);
+    fixture.receive(A, 10, 1..2);
+}
+
+#[test]
+fn key_order_keeps_a_shortened_batch_readable_when_it_is_overwritten() {
+    let mut fixture = Fixture::new(config(Order::Key), [1, 2, 1]);
+    fixture.log.overwrite_after_fetch = true;
+    fixture.receive(A, 10, 0..2);
+    assert_eq!(fixture.log.borrowed, 0..2);
+}
+
+#[test]
+fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
+    for order in [Order::Shared, Order::Key] {
+        let mut fixture = Fixture::new(config(order), 0..6);
+        let first = fixture.receive(A, 3, 0..3);
+        let second = fixture.receive(B, 3, 3..6);
+
+        let window = &mut fixture.progress.window;
+        assert_eq!(
+            [3, 4, 5].map(|offset| window.try_ack(second, offset)),
+            [true, true, false]
+        );
+        assert_eq!(window.committed(), 0);
+
+        assert_eq!(
+            [0, 1, 2].map(|offset| window.try_ack(first, offset)),
+            [true, true, false]
+        );
+        assert_eq!((window.committed(), window.counters.acked), (2, 4));
+    }
+}
+
+#[test]
+fn shared_order_delivers_past_a_retry() {
+    let mut fixture = Fixture::new(config(Order::Shared), 0..3);
+    let failed = fixture.receive(A, 1, 0..1);
+    fixture.settle(failed, Outcome::Nack(None)).unwrap();
+    let later = fixture.receive(B, 10, 1..3);
+    fixture.settle(later, Outcome::Ack).unwrap();
+    assert_eq!(fixture.progress.window.committed(), 0);
+
+    fixture.advance(10);
+    let retry = fixture.receive(B, 10, 0..1);
+    fixture.settle(retry, Outcome::Ack).unwrap();
+    assert_eq!(fixture.progress.window.committed(), 3);
+}
+
+#[test]
+fn failed_batch_is_redelivered_one_record_at_a_time() {
+    let retry = RetryPolicy::immediate(1);
+    let mut fixture = Fixture::new(
+        WindowConfig {
+            retry,
+            ..config(Order::Partition)
+        },
+        0..2,
+    );
+    let batch = fixture.receive(A, 10, 0..2);
+    assert_eq!(fixture.settle(batch, Outcome::Nack(None)), Ok(Vec::new()));
+
+    let id = fixture.receive(A, 10, 0..1);
+    let exhausted = Exhausted {
+        id,
+        offset: 0,
+        attempts: 2,
+    };
+    assert_eq!(fixture.settle(id, Outcome::Nack(None)), Ok(vec![exhausted]));
+    assert!(fixture.progress.dead_letter(exhausted));
+    fixture.receive(A, 10, 1..2);
+}
+
+#[test]
+fn handover_wakes_the_new_member_after_the_last_ack() {
+    let mut fixture = Fixture::new(config(Order::Partition), 0..2);
+    let id = fixture.receive(A, 1, 0..1);
+    fixture.progress.window.assign(Some(B));
+    assert!(fixture.is_empty_for(B));
+    assert!(!fixture.progress.window.take_notifications().wake);
+
+    fixture.settle(id, Outcome::Ack).unwrap();
+    assert!(fixture.progress.window.take_notifications().wake);
+    fixture.receive(B, 1, 1..2);
+}
+
+// B-8
+#[test]
+fn lease_ends_when_its_expiry_is_detected() {
+    let config = WindowConfig {
+        lease: Some(ms(5)),
+        ..config(Order::Partition)
+    };
+    let mut fixture = Fixture::new(config, 0..2);
+    let undetected = fixture.receive(A, 1, 0..1);
+    fixture.advance(5);
+    fixture.settle(undetected, Outcome::Ack).unwrap();
+
+    let detected = fixture.receive(A, 1, 1..2);
+    fixture.advance(5);
+    fixture.progress.window.expire(fixture.moment);
+    assert_eq!(
+        fixture.settle(detected, Outcome::Ack),
+        Err(SettleErrorKind::Fenced)
+    );
+    assert_eq!(
+        fixture.progress.window.take_notifications().stalled,
+        Some(A)
+    );
+}
+
+#[test]
+fn drop_oldest_drops_the_oldest_new_records() {
+    let config = WindowConfig {
+        overflow: Some(Overflow::DropOldest(2)),
+        ..config(Order::Partition)
+    };
+    let mut fixture = Fixture::new(config, 0..5);
+    fixture.receive(A, 10, 3..5);
+    assert_eq!(fixture.progress.window.counters.dropped, 3);
+}

@@ -1,0 +1,6 @@
+//! Tests of the window and its intake: examples, and random operations over all of their inputs.
+
+mod checker;
+mod examples;
+mod fixture;
+mod operations;

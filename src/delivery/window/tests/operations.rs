@@ -1,0 +1,141 @@
+//! Random settings and operations.
+
+use proptest::prelude::*;
+use proptest::sample::{Index, select};
+use proptest::{collection, option};
+
+use super::fixture::{MEMBERS, ms};
+use crate::delivery::config::WindowConfig;
+use crate::delivery::window::Outcome;
+use crate::types::policy::{Order, Overflow};
+use crate::types::retry::RetryPolicy;
+
+#[derive(Clone, Debug)]
+pub(super) enum Operation {
+    Publish(Vec<u64>),
+    /// The log loses records. The window is not told.
+    Lose {
+        count: u64,
+        by_age: bool,
+    },
+    SkipLost,
+    /// Offers the filter's results for up to this many new records, as a publisher or a member does.
+    Offer(u64),
+    /// An upstream group withholds `len` records, which start `ahead` after the committed offset.
+    Withhold {
+        ahead: u64,
+        len: u64,
+    },
+    Acquire {
+        member: u64,
+        max: u64,
+    },
+    /// Settles one of the recent deliveries, or a part of it.
+    Settle {
+        delivery: Index,
+        part: Option<(u64, u64)>,
+        outcome: Outcome,
+    },
+    AckThrough {
+        member: u64,
+        ahead: u64,
+    },
+    DeadLetter(Index),
+    Advance(u64),
+    Expire,
+    Assign(Option<u64>),
+    Leave(u64),
+    SetPaused(bool),
+    Seek {
+        to: Index,
+        acknowledge: bool,
+    },
+    Seal,
+    Delete,
+}
+
+pub(super) fn configs() -> impl Strategy<Value = WindowConfig> {
+    let retry = select(vec![
+        RetryPolicy::immediate(1),
+        RetryPolicy::immediate(3),
+        RetryPolicy::fixed(2, ms(3)),
+        RetryPolicy::exponential(4, ms(2)).jitter(0.5),
+        RetryPolicy::unlimited(),
+        RetryPolicy::fixed(1, ms(2)).unlimited_attempts(),
+    ]);
+    let order = select(vec![Order::Partition, Order::Shared, Order::Key]);
+    let lease = option::of((1..8_u64).prop_map(ms));
+    let overflow = prop_oneof![
+        2 => Just(None),
+        1 => (1..8_usize).prop_map(|capacity| Some(Overflow::Block(capacity))),
+        1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropOldest(capacity))),
+        1 => (1..8_usize).prop_map(|capacity| Some(Overflow::DropNewest(capacity))),
+    ];
+    let max_in_flight = select(vec![1, 2, 5, 1024]);
+
+    let settings = (
+        order,
+        overflow,
+        lease,
+        retry,
+        max_in_flight,
+        any::<[bool; 2]>(),
+    );
+    settings.prop_map(
+        |(order, overflow, lease, retry, max_in_flight, [has_filter, conflates])| {
+            // The broker rejects conflation in a drop-newest group.
+            let can_conflate = has_filter && !matches!(overflow, Some(Overflow::DropNewest(_)));
+
+            WindowConfig {
+                order,
+                overflow,
+                lease,
+                retry,
+                max_in_flight,
+                has_filter,
+                conflates: conflates && can_conflate,
+                history: 100,
+            }
+        },
+    )
+}
+
+pub(super) fn operations() -> impl Strategy<Value = Operation> {
+    let outcome = select(vec![
+        Outcome::Ack,
+        Outcome::Ack,
+        Outcome::Ack,
+        Outcome::Nack(None),
+        Outcome::Nack(None),
+        Outcome::Nack(Some(ms(4))),
+        Outcome::Reject,
+        Outcome::Release,
+        Outcome::Extend(ms(6)),
+    ]);
+    let settle = (any::<Index>(), option::of((0..3_u64, 1..3_u64)), outcome);
+    let member = || prop_oneof![Just(0), 0..MEMBERS];
+
+    prop_oneof![
+        40 => collection::vec(0..4_u64, 1..6).prop_map(Operation::Publish),
+        8 => (1..6_u64, any::<bool>())
+            .prop_map(|(count, by_age)| Operation::Lose { count, by_age }),
+        8 => Just(Operation::SkipLost),
+        10 => (1..6_u64).prop_map(Operation::Offer),
+        5 => (0..3_u64, 1..4_u64).prop_map(|(ahead, len)| Operation::Withhold { ahead, len }),
+        100 => (member(), select(vec![0, 1, 1, 2, 4, u64::MAX]))
+            .prop_map(|(member, max)| Operation::Acquire { member, max }),
+        100 => settle
+            .prop_map(|(delivery, part, outcome)| Operation::Settle { delivery, part, outcome }),
+        8 => (member(), 0..6_u64)
+            .prop_map(|(member, ahead)| Operation::AckThrough { member, ahead }),
+        20 => any::<Index>().prop_map(Operation::DeadLetter),
+        25 => (1..5_u64).prop_map(Operation::Advance),
+        10 => Just(Operation::Expire),
+        10 => option::weighted(0.9, member()).prop_map(Operation::Assign),
+        5 => member().prop_map(Operation::Leave),
+        8 => prop::bool::weighted(0.25).prop_map(Operation::SetPaused),
+        5 => (any::<Index>(), any::<bool>())
+            .prop_map(|(to, acknowledge)| Operation::Seek { to, acknowledge }),
+        1 => select(vec![Operation::Seal, Operation::Seal, Operation::Delete]),
+    ]
+}
