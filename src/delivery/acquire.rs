@@ -208,8 +208,8 @@ impl Progress {
         count
     }
 
-    /// Returns what will end the wait of a member that has found nothing to deliver. `has_asked_log`
-    /// is set if the group could have delivered a record, but the log had none.
+    /// Returns what will end the wait of a member that has found nothing to deliver.
+    /// `has_asked_log` is set if the group could have delivered a record, but the log had none.
     fn begin_wait(&mut self, eligible: &Eligible, has_asked_log: bool) -> WakeOn {
         let is_sealed = self.window.is_sealed();
         let awaits_record = has_asked_log || (eligible.room > 0 && !is_sealed);

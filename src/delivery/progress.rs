@@ -1,7 +1,8 @@
 //! A group's progress through one partition: its window and its intake together.
 //!
 //! An operation that concerns only the window, such as a settle, is called on
-//! [`Progress::window`]. One that also concerns new or withheld records is a method of [`Progress`].
+//! [`Progress::window`]. One that also concerns new or withheld records is a method of
+//! [`Progress`].
 //!
 //! # Invariants
 //!

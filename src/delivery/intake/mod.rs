@@ -9,11 +9,11 @@
 //! ```
 //!
 //! Only a group that filters, conflates or drops the newest records has a [`queue`]. In any other
-//! group, all records from the end of the window on are waiting to enter it. The [`overflow`] policy
-//! limits how many may wait.
+//! group, all records from the end of the window on are waiting to enter it. The [`overflow`]
+//! policy limits how many may wait.
 //!
-//! A record that is dropped, or that the log loses, is added to the [`gap`], which the next delivery
-//! reports. A record that is filtered, replaced or withheld is only counted.
+//! A record that is dropped, or that the log loses, is added to the [`gap`], which the next
+//! delivery reports. A record that is filtered, replaced or withheld is only counted.
 //!
 //! Like the window, the intake has no atomics, clock, payloads or user code. The caller runs the
 //! filter, and passes in the results.
@@ -122,7 +122,8 @@ impl Intake {
         is_settled(window, self.queue.as_deref(), offset)
     }
 
-    /// Returns the records after the window that the group needs if the log ends at `end`, in order.
+    /// Returns the records after the window that the group needs if the log ends at `end`, in
+    /// order.
     pub(super) fn needed_records(
         &self,
         window: &Window,
@@ -424,7 +425,8 @@ impl Intake {
     }
 }
 
-/// Does what [`Intake::is_settled`] does, for a caller that is changing another field of the intake.
+/// Does what [`Intake::is_settled`] does, for a caller that is changing another field of the
+/// intake.
 fn is_settled(window: &Window, queue: Option<&Queue>, offset: u64) -> bool {
     if offset < window.next() {
         window.is_done(offset)

@@ -1,8 +1,7 @@
 //! What each overflow policy does.
 //!
-//! The intake, the cursor and the group do not match on the policy. They ask the questions below,
-//! and every match here is exhaustive, so the compiler lists the questions that a new policy must
-//! answer.
+//! Delivery does not match on the policy anywhere else. It asks the questions below, and every
+//! match here is exhaustive, so the compiler lists the questions that a new policy must answer.
 
 use super::queue::Queue;
 use crate::delivery::config::WindowConfig;

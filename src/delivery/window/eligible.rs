@@ -10,7 +10,8 @@ use crate::time::Timestamp;
 pub(crate) struct Eligible {
     /// An empty range at the end of the window if there are none.
     pub(crate) offsets: Range<u64>,
-    /// How many new records may join the delivery. If any may, `offsets` ends where the window does.
+    /// How many new records may join the delivery. If any may, `offsets` ends where the window
+    /// does.
     pub(crate) room: u64,
     /// When the next retry is due, or `Timestamp::MAX`.
     pub(crate) next_due: Timestamp,

@@ -102,8 +102,8 @@ impl Window {
 
 /// What a close waits for.
 impl Window {
-    /// If there are records in flight and all of them are [collected](Self::mark_collected), returns
-    /// [`first_undelivered`](Self::first_undelivered).
+    /// If there are records in flight and all of them are [collected](Self::mark_collected),
+    /// returns [`first_undelivered`](Self::first_undelivered).
     pub(crate) fn collected_end(&self) -> Option<u64> {
         let mut in_flight = self.spans.in_flight().peekable();
         let has_in_flight = in_flight.peek().is_some();

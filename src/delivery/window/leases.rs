@@ -1,7 +1,7 @@
 //! The deadlines of deliveries, and the suspensions that keep them from expiring.
 //!
-//! Each span in flight stores its own deadline. A caller that waits for capacity in a topic suspends
-//! the leases of the records that it is processing, because that wait is not its fault.
+//! Each span in flight stores its own deadline. A caller that waits for capacity in a topic
+//! suspends the leases of the records that it is processing, because that wait is not its fault.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

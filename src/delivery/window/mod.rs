@@ -257,7 +257,8 @@ impl Window {
         self.next_retry
     }
 
-    /// Returns the records that may be delivered next, passing over the retries below `first_retry`.
+    /// Returns the records that may be delivered next, passing over the retries below
+    /// `first_retry`.
     pub(super) fn eligible(&self, first_retry: u64, now: Timestamp) -> Eligible {
         Eligible::find(&self.spans, &self.config, first_retry, now)
     }

@@ -19,7 +19,8 @@ pub(super) enum Operation {
         by_age: bool,
     },
     SkipLost,
-    /// Offers the filter's results for up to this many new records, as a publisher or a member does.
+    /// Offers the filter's results for up to this many new records, as a publisher or a member
+    /// does.
     Offer(u64),
     /// An upstream group withholds `len` records, which start `ahead` after the committed offset.
     Withhold {
