@@ -148,6 +148,7 @@ mod log;
 pub mod metrics;
 mod ring;
 pub mod select;
+mod source;
 mod sync;
 #[cfg(feature = "testing")]
 pub mod testing;

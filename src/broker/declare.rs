@@ -261,7 +261,7 @@ pub(super) fn group_settings<T: Send + Sync + 'static>(
 
     let mut settings = GroupSettings {
         filter: config.combined_filter(),
-        select: config.batch_filter(digest),
+        batch_filter: config.batch_filter(digest),
         upstream: upstream.into(),
         ..config.settings
     };

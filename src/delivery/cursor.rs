@@ -36,19 +36,10 @@
 //! sequence follows the end of the window, and publishers may get that capacity ahead of it. If its
 //! policy drops records, the committed offset does not limit publishers at all.
 //!
-//! # Upstream groups
+//! # Later stages
 //!
-//! A stage acquires only below the committed offsets of its upstream cursors, and skips the records
-//! that they withhold. It learns of those without a lock as follows:
-//!
-//! 1. An upstream cursor raises `withheld_end` before it commits past a withheld record.
-//! 2. The stage loads the committed offset, and then `withheld_end`. The first load acquires the
-//!    commit, so the second sees every withheld record below that offset.
-//! 3. Only if `withheld_end` is ahead of the stage does it lock the upstream window.
-//!
-//! A stage may hold its own lock at that point. The groups form no cycle, so neither do the locks.
-//!
-//! On a durable or remote topic, the log's high watermark limits every group in the same way.
+//! The groups that run after this one read its committed offset and `withheld_end` without the lock.
+//! `source::upstream` has that protocol.
 //!
 //! # Closing
 //!
@@ -76,7 +67,9 @@ use crate::trace;
 use crate::types::stats::PartitionStatus;
 use crate::types::{LogStart, MemberId};
 
+/// The word is the state, and a member has the permit.
 const FAST: u64 = 1;
+/// That member has a batch in flight.
 const BUSY: u64 = 2;
 const SHIFT: u32 = GatingSequence::FLAG_BITS;
 
@@ -87,10 +80,6 @@ pub(crate) struct Cursor {
     /// When that batch was delivered, in nanoseconds. It is stored only if the group has a lease.
     batch_time: AtomicU64,
     queue: QueueLimit,
-    /// The cursors of the groups that this one runs after.
-    upstream: Box<[Arc<Cursor>]>,
-    /// The end of the stored records, if the topic is durable or remote.
-    high_watermark: Option<Arc<GatingSequence>>,
     /// No committed record from this offset on is withheld. It is raised under the lock.
     withheld_end: AtomicU64,
     /// What each consumer has in flight. It is set when the broker begins to close.
@@ -98,14 +87,14 @@ pub(crate) struct Cursor {
     state: Mutex<State>,
 }
 
-/// The limits of a log that concern one of its cursors.
-pub(crate) struct LogLimits {
+/// What a cursor must know about its log and its upstream groups.
+pub(crate) struct CursorLimits {
     /// How far publishers may get ahead of the committed offset.
     pub(crate) capacity: u64,
-    /// The end of the stored records, if the topic is durable or remote.
-    pub(crate) high_watermark: Option<Arc<GatingSequence>>,
     /// Whether the log itself removes records by age.
     pub(crate) has_max_age: bool,
+    /// The length of the longest chain of groups that this one runs after.
+    pub(crate) depth: usize,
 }
 
 /// Whether a member has records in flight.
@@ -122,20 +111,15 @@ impl Holding {
     const FAST_PATH: u8 = 2;
 }
 
-/// What the upstream groups have done with the records from some offset up to the given end.
-#[derive(Clone, Copy)]
-pub(crate) enum UpstreamState {
-    /// They have processed these records, if there are any.
-    Processed(u64),
-    /// They have committed these records, but at least one group has not processed them.
-    Withheld(u64),
-}
-
 /// What publishers know about a group's own queue. It is updated under the lock.
 enum QueueLimit {
     None,
-    /// The gating sequence of [`Overflow::Block`](crate::Overflow::Block).
-    Block(Arc<GatingSequence>),
+    /// A group whose overflow policy blocks has a gating sequence of its own.
+    Block {
+        sequence: Arc<GatingSequence>,
+        /// Says why no member has the pending record at an offset, for a blocked publisher's error.
+        pending_status: Box<dyn Fn(u64) -> PartitionStatus + Send + Sync>,
+    },
     /// A group that drops the newest records can accept none from `end + capacity` on.
     DropNewest {
         end: AtomicU64,
@@ -170,36 +154,16 @@ pub(crate) struct MemberState {
     pub(crate) failed: FailedAttempts,
     /// The number of lost records that the current batch reports.
     pub(crate) gap: u64,
-    /// In key order, the key hashes that the member computed last.
-    pub(crate) keys: Option<Box<KeyHashes>>,
-    /// Whether the next acquire continues one that stopped to compute `keys`.
-    pub(crate) has_new_keys: bool,
-    /// The lowest record that the member has failed to read from the external log during its
-    /// current acquire, or `u64::MAX`. That acquire tries no later record.
-    pub(crate) unreadable: u64,
-}
-
-/// The key hashes of consecutive records.
-#[derive(Default)]
-pub(crate) struct KeyHashes {
-    pub(crate) first_offset: u64,
-    pub(crate) hashes: Vec<u64>,
-    /// The message with which the key function has panicked for the record after those.
-    pub(crate) failure: Option<Arc<str>>,
 }
 
 impl MemberState {
     pub(crate) fn new(member: MemberId) -> Self {
-        let (failed, keys) = (Vec::new(), None);
         Self {
             member,
             permit: None,
             detached: false,
-            failed,
+            failed: FailedAttempts::new(),
             gap: 0,
-            keys,
-            has_new_keys: false,
-            unreadable: u64::MAX,
         }
     }
 
@@ -222,13 +186,14 @@ impl FastBatch<'_> {
     /// Returns `false` if the caller must settle under the lock instead.
     #[inline(always)]
     pub(crate) fn try_ack(self, offsets: Range<u64>) -> bool {
+        let flags = if offsets.end == self.end {
+            FAST
+        } else {
+            FAST | BUSY
+        };
         let old = (offsets.start << SHIFT) | FAST | BUSY;
-        let new = (offsets.end << SHIFT)
-            | if offsets.end == self.end {
-                FAST
-            } else {
-                FAST | BUSY
-            };
+        let new = (offsets.end << SHIFT) | flags;
+
         preemption_point();
         // Acquire: the caller sees a waiter that registered before it read the word.
         // Release: a drain that sees the offset also sees what the handler did.
@@ -255,101 +220,38 @@ pub(crate) struct Effects {
     pub(crate) timer: Option<Timestamp>,
 }
 
-/// The records and the key hashes that one member can supply to the window.
-struct Source<'a> {
-    cursor: &'a Cursor,
-    log_start: u64,
-    reader: &'a mut Reader,
-    keys: Option<&'a KeyHashes>,
-    has_new_keys: bool,
-    unreadable: u64,
-}
-
-impl Available for Source<'_> {
-    fn end(&self) -> u64 {
-        self.reader.end().min(self.cursor.upstream_limit())
-    }
-
-    fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
-        // The ring of a remote topic would report a record that has not been fetched as lost.
-        if self
-            .cursor
-            .high_watermark
-            .as_ref()
-            .is_some_and(|limit| limit.offset() <= offset)
-        {
-            return Some(0);
-        }
-        // A record below the start is a copy, which had passed the upstream groups when it was
-        // made.
-        if !self.cursor.has_upstream() || offset < self.log_start {
-            return self.reader.fetch_with_copies(offset, max);
-        }
-        match self.cursor.upstream_state(offset) {
-            UpstreamState::Processed(_) if offset >= self.unreadable => Some(0),
-            UpstreamState::Processed(end) => {
-                self.reader.fetch_with_copies(offset, max.min(end - offset))
-            }
-            UpstreamState::Withheld(_) => None,
-        }
-    }
-
-    fn truncate(&mut self, end: u64) {
-        self.reader.truncate(end);
-    }
-
-    fn has_new_keys(&self) -> bool {
-        self.has_new_keys
-    }
-
-    fn key_hash(&self, offset: u64) -> Option<u64> {
-        let KeyHashes {
-            first_offset,
-            hashes,
-            ..
-        } = self.keys?;
-        hashes
-            .get(usize::try_from(offset.checked_sub(*first_offset)?).ok()?)
-            .copied()
-    }
-
-    fn key_failure(&self, offset: u64) -> Option<Arc<str>> {
-        let KeyHashes {
-            first_offset,
-            hashes,
-            failure,
-        } = self.keys?;
-        failure
-            .clone()
-            .filter(|_| offset == first_offset + hashes.len() as u64)
-    }
-}
-
 impl Cursor {
-    /// Creates a cursor at `start`. Publishers can call `selector` to advance its gating sequences.
+    /// Creates a cursor at `start`. Publishers can call `filter` to advance its gating sequences.
+    ///
+    /// `pending_status` refines the status of a pending record. It is called under the lock.
     pub(crate) fn new(
         group: &Arc<str>,
         config: Arc<WindowConfig>,
         start: u64,
-        limits: LogLimits,
-        upstream: Box<[Arc<Cursor>]>,
-        selector: Option<Weak<dyn AdvanceSequence>>,
+        limits: CursorLimits,
+        filter: Option<Weak<dyn AdvanceSequence>>,
+        pending_status: impl Fn(u64) -> PartitionStatus + Send + Sync + 'static,
     ) -> Self {
-        let LogLimits {
-            capacity,
-            high_watermark,
-            has_max_age,
-        } = limits;
+        let new_sequence =
+            |role, capacity| GatingSequence::new(role, group.clone(), start, capacity);
 
-        let can_block_on_expired = has_max_age && capacity != UNLIMITED;
-        let settled = can_block_on_expired.then(|| match &selector {
-            Some(selector) => Box::new(SettledRecords::Unlisted(selector.clone())),
-            None => Box::new(SettledRecords::Listed(ArcCell::default())),
-        });
+        // An idle group never skips an expired record, so publishers need a way past it.
+        let can_block_on_expired = limits.has_max_age && limits.capacity != UNLIMITED;
+        let settled = match &filter {
+            _ if !can_block_on_expired => None,
+            Some(filter) => Some(SettledRecords::Unlisted(filter.clone())),
+            None => Some(SettledRecords::Listed(ArcCell::default())),
+        };
+        let role = GatingRole::Committed {
+            depth: limits.depth,
+            settled: settled.map(Box::new),
+        };
 
-        let sequence = |role, capacity| GatingSequence::new(role, group.clone(), start, capacity);
         let queue = if let Some(capacity) = config.blocking_capacity() {
-            QueueLimit::Block(sequence(GatingRole::Queue(selector), capacity))
+            QueueLimit::Block {
+                sequence: new_sequence(GatingRole::Queue(filter), capacity),
+                pending_status: Box::new(pending_status),
+            }
         } else if let Some(capacity) = config.max_queued() {
             QueueLimit::DropNewest {
                 end: AtomicU64::new(start),
@@ -358,14 +260,9 @@ impl Cursor {
         } else {
             QueueLimit::None
         };
-        let depths = upstream.iter().map(|cursor| cursor.depth() + 1);
-        let role = GatingRole::Committed {
-            depth: depths.max().unwrap_or(0),
-            settled,
-        };
-        let progress = Progress::new(config, start);
+
         let state = State {
-            progress,
+            progress: Progress::new(config, start),
             fast_path: None,
             permit_taken: false,
             timer: Timestamp::MAX,
@@ -373,13 +270,12 @@ impl Cursor {
             is_closing: false,
             shares_state: can_block_on_expired,
         };
+
         Self {
-            sequence: sequence(role, capacity),
+            sequence: new_sequence(role, limits.capacity),
             batch_end: AtomicU64::new(0),
             batch_time: AtomicU64::new(0),
             queue,
-            upstream,
-            high_watermark,
             withheld_end: AtomicU64::new(start),
             holdings: OnceLock::new(),
             state: Mutex::new(state),
@@ -397,7 +293,7 @@ impl Cursor {
     /// Returns the second gating sequence of a group with a blocking overflow policy.
     pub(crate) fn queue_sequence(&self) -> Option<&Arc<GatingSequence>> {
         match &self.queue {
-            QueueLimit::Block(sequence) => Some(sequence),
+            QueueLimit::Block { sequence, .. } => Some(sequence),
             _ => None,
         }
     }
@@ -407,13 +303,15 @@ impl Cursor {
     /// Publishers call this, so it does not wait for the lock. If that is taken, the result is
     /// every uncommitted record that the group could have accepted.
     pub(crate) fn needed_records(&self, end: u64) -> Vec<Range<u64>> {
-        match (self.state.try_lock(), &self.queue) {
-            (Some(state), _) => state.progress.needed_records(end),
-            (None, QueueLimit::DropNewest { end, capacity }) => {
-                std::iter::once(self.sequence.offset()..end.load(Relaxed) + capacity).collect()
-            }
-            (None, _) => Vec::new(),
+        if let Some(state) = self.state.try_lock() {
+            return state.progress.needed_records(end);
         }
+
+        let QueueLimit::DropNewest { end, capacity } = &self.queue else {
+            return Vec::new();
+        };
+        let possible = self.sequence.offset()..end.load(Relaxed) + capacity;
+        vec![possible]
     }
 
     /// Returns the gating sequence, whose offset is the committed offset.
@@ -421,75 +319,18 @@ impl Cursor {
         &self.sequence
     }
 
-    #[inline(always)]
-    pub(crate) fn has_upstream(&self) -> bool {
-        !self.upstream.is_empty() || self.high_watermark.is_some()
+    /// Returns `false` if no record is withheld from `offset` up to the committed offset that the
+    /// caller has just loaded.
+    pub(crate) fn may_withhold_from(&self, offset: u64) -> bool {
+        // Relaxed: the caller's load has acquired the commit that follows the store. Pairs with
+        // `finish`.
+        self.withheld_end.load(Relaxed) > offset
     }
 
-    fn upstream_sequences(&self) -> impl Iterator<Item = &Arc<GatingSequence>> {
-        self.upstream
-            .iter()
-            .map(|cursor| &cursor.sequence)
-            .chain(&self.high_watermark)
-    }
-
-    /// Returns the lowest committed offset of the upstream groups, or `u64::MAX` without any.
-    pub(crate) fn upstream_limit(&self) -> u64 {
-        self.upstream_sequences()
-            .map(|sequence| sequence.offset())
-            .min()
-            .unwrap_or(u64::MAX)
-    }
-
-    /// Replaces the status `Pending` if the record at `offset` is not available to the group yet.
-    pub(crate) fn refine_status(&self, status: PartitionStatus, offset: u64) -> PartitionStatus {
-        match &self.high_watermark {
-            _ if status != PartitionStatus::Pending || offset < self.upstream_limit() => status,
-            Some(stored) if stored.offset() <= offset => PartitionStatus::WaitingForStorage,
-            _ => PartitionStatus::WaitingForUpstream,
-        }
-    }
-
-    /// Returns `true` if an upstream group has not committed `offset`. Its next commit then wakes
-    /// the waiter that the caller has armed; see [`GatingSequence::synchronize`].
-    pub(crate) fn awaits_upstream(&self, offset: u64) -> bool {
-        self.upstream_sequences()
-            .any(|sequence| sequence.synchronize() <= offset)
-    }
-
-    /// Returns what the upstream groups have done with the records from `offset` on.
-    #[inline]
-    pub(crate) fn upstream_state(&self, offset: u64) -> UpstreamState {
-        let end = self
-            .high_watermark
-            .as_ref()
-            .map_or(u64::MAX, |sequence| sequence.offset());
-        self.upstream_state_below(offset, end)
-    }
-
-    /// Does what [`upstream_state`](Self::upstream_state) does, with `end` as the high watermark.
-    #[inline(always)]
-    pub(crate) fn upstream_state_below(&self, offset: u64, mut end: u64) -> UpstreamState {
-        let mut withheld_end = 0;
-        for upstream in &self.upstream {
-            end = end.min(upstream.sequence.offset());
-            // Relaxed: the load above has acquired the commit that follows the store. Pairs with
-            // `finish`.
-            if end > offset && upstream.withheld_end.load(Relaxed) > offset {
-                let state = upstream.state.lock();
-                // A seek may have moved the group back, which also forgets withheld records.
-                end = end.min(upstream.sequence.offset());
-                match state.progress.withheld.next(offset) {
-                    Some(next) if next.start <= offset => withheld_end = withheld_end.max(next.end),
-                    Some(next) => end = end.min(next.start),
-                    None => {}
-                }
-            }
-        }
-        match end.min(withheld_end) {
-            withheld_end if withheld_end > offset => UpstreamState::Withheld(withheld_end),
-            _ => UpstreamState::Processed(end.max(offset)),
-        }
+    /// Returns the committed offset, and the first run of withheld records that ends after `offset`.
+    pub(crate) fn next_withheld(&self, offset: u64) -> (u64, Option<Range<u64>>) {
+        let state = self.state.lock();
+        (self.sequence.offset(), state.progress.withheld.next(offset))
     }
 
     /// Acquires up to `max` records on the fast path. The caller must have the permit.
@@ -509,6 +350,7 @@ impl Cursor {
         if word & (FAST | BUSY) != FAST || first < log_start {
             return None;
         }
+
         let end = first + reader.fetch(first, max)?;
         if end > first {
             // Release: a thread that sees this end also sees the earlier acks. Pairs with `batch`.
@@ -516,6 +358,7 @@ impl Cursor {
             if let Some(now) = now() {
                 self.batch_time.store(now.as_nanos(), Relaxed);
             }
+
             preemption_point();
             // Release: a revoke that sees `busy` also sees the stores above. Pairs with `revoke`
             // and `fast_path_view`.
@@ -542,6 +385,8 @@ impl Cursor {
     pub(crate) fn try_ack(&self, id: DeliveryId, offset: u64) -> bool {
         let window = &mut self.state.lock().progress.window;
         let is_acked = window.try_ack(id, offset);
+
+        // The committed offset moves only if this was the oldest unsettled record.
         if is_acked && window.committed() > offset {
             self.sequence.set(offset + 1);
         }
@@ -554,66 +399,80 @@ impl Cursor {
     pub(crate) fn acquire(
         &self,
         caller: &mut MemberState,
-        reader: &mut Reader,
+        available: &mut impl Available,
         log_start: LogStart,
         max: u64,
         moment: Moment,
     ) -> (Option<Acquired>, Effects) {
         caller.failed.clear();
         caller.gap = 0;
+
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);
-        // A member that has just been forced off the fast path acquires under the lock once. This
-        // guarantees progress when it is forced off every time.
-        let had_permit = caller.permit.take().is_some();
-        state.permit_taken &= !had_permit;
+        let had_permit = state.take_permit_from(caller);
+
         if committed < log_start.offset {
             // Trimming keeps the records in flight, so overdue deliveries must end first.
             state.progress.window.expire(moment);
             state.progress.skip_to(log_start);
         }
-        if !(had_permit || state.permit_taken || caller.detached || max == 0) {
+
+        // A member that has just been forced off the fast path acquires under the lock once. This
+        // guarantees progress when it is forced off every time.
+        let wants_fast_path = !had_permit && !caller.detached && max > 0;
+        if wants_fast_path && !state.permit_taken {
             caller.permit = state.progress.reserve_fast_path(caller.member);
         }
-        let Some(id) = caller.permit else {
-            let has_new_keys = std::mem::take(&mut caller.has_new_keys);
-            let mut source = Source {
-                cursor: self,
-                log_start: log_start.offset,
-                reader,
-                keys: caller.keys.as_deref(),
-                has_new_keys,
-                unreadable: caller.unreadable,
-            };
-            let acquired =
-                state
-                    .progress
-                    .acquire(caller.member, &mut source, max, moment, &mut caller.failed);
-            if let Acquired::Records { gap, .. } = acquired {
-                (caller.detached, caller.gap) = (false, gap);
-            }
+
+        if let Some(id) = caller.permit {
             let mut effects = self.finish(&mut state, committed);
-            // A member that finds its own lease expired is evidently not stalled.
-            effects.stalled.take_if(|member| *member == caller.member);
-            return (Some(acquired), effects);
-        };
-        let mut effects = self.finish(&mut state, committed);
-        (state.fast_path, state.permit_taken) = (Some((id, caller.member)), true);
-        self.sequence.word.fetch_or(FAST, Relaxed);
-        if state.is_closing {
-            self.update_holdings(&state);
+            effects.timer = self.enter_fast_path(&mut state, id, caller.member, moment.now);
+            return (None, effects);
         }
+
+        let progress = &mut state.progress;
+        let acquired = progress.acquire(caller.member, available, max, moment, &mut caller.failed);
+        if let Acquired::Records { gap, .. } = acquired {
+            caller.detached = false;
+            caller.gap = gap;
+        }
+
+        // A member that finds its own lease expired is evidently not stalled.
+        let mut effects = self.finish(&mut state, committed);
+        effects.stalled.take_if(|member| *member == caller.member);
+
+        (Some(acquired), effects)
+    }
+
+    /// Makes the word the state. Returns the time for which the timer must be set, if any.
+    fn enter_fast_path(
+        &self,
+        state: &mut State,
+        id: DeliveryId,
+        member: MemberId,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        debug_assert!(!state.permit_taken, "there is only one permit");
+
+        state.fast_path = Some((id, member));
+        state.permit_taken = true;
+        self.sequence.word.fetch_or(FAST, Relaxed);
+
+        if state.is_closing {
+            self.update_holdings(state);
+        }
+
         // The fast path sets no timer, so one check is scheduled now for the first possible expiry.
-        let deadline = state.progress.window.deadline(moment.now);
-        effects.timer = state.schedule(deadline);
-        (None, effects)
+        let deadline = state.progress.window.deadline(now);
+        state.schedule(deadline)
     }
 
     /// Releases the member's permit, if it has one.
     pub(crate) fn leave(&self, caller: &mut MemberState) -> Effects {
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);
-        state.permit_taken &= caller.permit.take().is_none();
+
+        state.take_permit_from(caller);
         self.finish(&mut state, committed)
     }
 
@@ -632,6 +491,7 @@ impl Cursor {
     pub(crate) fn update<R>(&self, operation: impl FnOnce(&mut Progress) -> R) -> (R, Effects) {
         let mut state = self.state.lock();
         let committed = self.revoke(&mut state);
+
         let result = operation(&mut state.progress);
         (result, self.finish(&mut state, committed))
     }
@@ -686,28 +546,26 @@ impl Cursor {
     /// Reads the up-to-date window without revoking the fast path.
     pub(crate) fn inspect<R>(&self, read: impl FnOnce(&Progress) -> R) -> R {
         let state = self.state.lock();
-        read(
-            self.fast_path_view(&state)
-                .as_ref()
-                .unwrap_or(&state.progress),
-        )
+        let view = self.fast_path_view(&state);
+
+        read(view.as_ref().unwrap_or(&state.progress))
     }
 
     /// While the fast path is in use, returns the window that a revoke would produce.
     fn fast_path_view(&self, state: &State) -> Option<Progress> {
         let fast_path = state.fast_path?;
+
         // Acquire: a busy word makes the batch visible. Pairs with `try_acquire`.
         let batch = self.batch(self.sequence.word.load(Acquire));
+
         // The holder may have moved on, so that `batch` mixes two batches. Loading the word again
         // drops the records that it has acknowledged since.
         let committed = self.sequence.offset();
-        let mut progress = state.progress.clone();
-        self.resume(
-            &mut progress.window,
-            fast_path,
-            committed..batch.end.max(committed),
-        );
-        Some(progress)
+        let in_flight = committed..batch.end.max(committed);
+
+        let mut view = state.progress.clone();
+        self.resume(&mut view.window, fast_path, in_flight);
+        Some(view)
     }
 
     /// Expires overdue deliveries, or schedules the next check. Only the timer calls this.
@@ -716,20 +574,24 @@ impl Cursor {
     /// no timer. The member's next acquire enters the fast path again.
     pub(crate) fn check_lease(&self, moment: Moment) -> Effects {
         let mut state = self.state.lock();
+
+        // An earlier check has replaced this one, and has scheduled the next.
         if moment.now < state.timer {
             return Effects::default();
         }
         state.timer = Timestamp::MAX;
-        let deadline = self
-            .fast_path_view(&state)
-            .map(|progress| progress.window.next_deadline());
-        if let Some(deadline) = deadline.filter(|&time| moment.now < time && time < Timestamp::MAX)
-        {
-            return Effects {
-                timer: state.schedule(deadline),
-                ..Effects::default()
-            };
+
+        // A batch that is still within its lease must not be forced off the fast path.
+        if let Some(view) = self.fast_path_view(&state) {
+            let deadline = view.window.next_deadline();
+            if moment.now < deadline && deadline < Timestamp::MAX {
+                return Effects {
+                    timer: state.schedule(deadline),
+                    ..Effects::default()
+                };
+            }
         }
+
         let committed = self.revoke(&mut state);
         state.progress.window.expire(moment);
         self.finish(&mut state, committed)
@@ -738,8 +600,12 @@ impl Cursor {
     /// Makes the window the state, and returns the committed offset.
     fn revoke(&self, state: &mut State) -> u64 {
         if let Some(fast_path) = state.fast_path.take() {
+            debug_assert!(state.permit_taken, "only the holder returns the permit");
+
             // Acquire: a busy word makes the batch visible. Pairs with `try_acquire`.
             let word = self.sequence.word.fetch_and(!(FAST | BUSY), Acquire);
+            debug_assert_ne!(word & FAST, 0, "only a revoke clears `fast`");
+
             self.resume(&mut state.progress.window, fast_path, self.batch(word));
         }
         state.progress.window.committed()
@@ -748,13 +614,13 @@ impl Cursor {
     /// Returns the offsets in flight on the fast path, which start at the committed offset.
     fn batch(&self, word: u64) -> Range<u64> {
         let committed = word >> SHIFT;
+        if word & BUSY == 0 {
+            return committed..committed;
+        }
+
         // Acquire: if this is the end of a later batch, `fast_path_view` then sees the acks that
         // preceded it. Pairs with `try_acquire`.
-        committed..if word & BUSY == 0 {
-            committed
-        } else {
-            self.batch_end.load(Acquire)
-        }
+        committed..self.batch_end.load(Acquire)
     }
 
     fn resume(&self, window: &mut Window, (id, member): (DeliveryId, MemberId), batch: Range<u64>) {
@@ -768,6 +634,8 @@ impl Cursor {
     fn share_state(&self, state: &mut State) -> bool {
         if let Some(SettledRecords::Listed(list)) = self.sequence.settled() {
             let settled = || state.progress.window.settled_behind_waiting();
+
+            // An update allocates, and most operations leave the list as it is.
             if !list.read(|listed| listed.iter().cloned().eq(settled())) {
                 list.update(|_| (settled().collect(), ()));
             }
@@ -783,20 +651,27 @@ impl Cursor {
     /// Copies the window's offsets to the gating sequences, and collects the effects.
     #[inline(always)]
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
+        debug_assert!(state.fast_path.is_none(), "the window is the state");
         let progress = &state.progress;
         let window = &progress.window;
+
         let mut sequence_moved = window.committed() != previous;
         if sequence_moved {
             if progress.withheld.end() > self.withheld_end.load(Relaxed) {
-                // The next line releases this store. Pairs with `upstream_state`.
+                // The next line releases this store. Pairs with `may_withhold_from`.
                 self.withheld_end.store(progress.withheld.end(), Relaxed);
             }
             self.sequence.set(window.committed());
         }
         self.sequence.set_status(window.status());
+
         match &self.queue {
             QueueLimit::None => {}
-            QueueLimit::Block(sequence) => {
+            QueueLimit::Block {
+                sequence,
+                pending_status,
+            } => {
+                // A sealed group accepts no later record, so it must not block any.
                 let offset = if window.is_sealed() {
                     UNLIMITED
                 } else {
@@ -806,13 +681,19 @@ impl Cursor {
                     sequence.set(offset);
                     sequence_moved = true;
                 }
-                sequence.set_status(self.refine_status(window.status(), window.committed()));
+
+                sequence.set_status(match window.status() {
+                    PartitionStatus::Pending => pending_status(window.committed()),
+                    status => status,
+                });
             }
             QueueLimit::DropNewest { end, .. } => end.store(progress.accepted_end(), Relaxed),
         }
+
         if state.shares_state {
             sequence_moved |= self.share_state(state);
         }
+
         let notifications = state.progress.window.take_notifications();
         Effects {
             sequence_moved,
@@ -825,6 +706,15 @@ impl Cursor {
 }
 
 impl State {
+    /// Takes the permit back if `caller` has it, and returns whether it had.
+    fn take_permit_from(&mut self, caller: &mut MemberState) -> bool {
+        let had_permit = caller.permit.take().is_some();
+        if had_permit {
+            self.permit_taken = false;
+        }
+        had_permit
+    }
+
     fn begin_close(&mut self) {
         self.is_closing = true;
         self.shares_state = true;
@@ -833,18 +723,19 @@ impl State {
     /// Returns `true` if `collected_end` has changed.
     #[cold]
     fn update_collected_end(&mut self) -> bool {
-        let previous = std::mem::replace(
-            &mut self.collected_end,
-            self.progress.window.collected_end(),
-        );
+        let previous = self.collected_end;
+        self.collected_end = self.progress.window.collected_end();
+
         self.collected_end != previous
     }
 
     /// Returns `time` if the timer is not already set to fire by then.
     fn schedule(&mut self, time: Timestamp) -> Option<Timestamp> {
-        (time < self.timer).then(|| {
-            self.timer = time;
-            time
-        })
+        if time >= self.timer {
+            return None;
+        }
+
+        self.timer = time;
+        Some(time)
     }
 }

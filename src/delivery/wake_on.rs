@@ -37,4 +37,37 @@ impl WakeOn {
         upstream_stop: false,
         immediately: false,
     };
+
+    pub(crate) fn record(offset: u64) -> Self {
+        Self {
+            record: Some(offset),
+            ..Self::WINDOW
+        }
+    }
+
+    pub(crate) fn at(time: Timestamp) -> Self {
+        Self {
+            at: time,
+            ..Self::WINDOW
+        }
+    }
+
+    /// Makes the events of `other` end the wait too.
+    pub(crate) fn merge(&mut self, other: Self) {
+        // Offsets become available in order, so the lower of two is the earlier event.
+        self.record = lowest(self.record, other.record);
+        self.publish = lowest(self.publish, other.publish);
+        self.at = self.at.min(other.at);
+
+        self.removal |= other.removal;
+        self.upstream_stop |= other.upstream_stop;
+        self.immediately |= other.immediately;
+    }
+}
+
+fn lowest(first: Option<u64>, second: Option<u64>) -> Option<u64> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(first.min(second)),
+        _ => first.or(second),
+    }
 }

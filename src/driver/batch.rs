@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 use std::{fmt, mem};
 
-use super::fetch::PartitionReader;
 use super::in_flight::InFlightBatch;
+use super::partition_reader::PartitionReader;
 use super::receipt::Receipt;
 use super::record::Record;
 use crate::delivery::cursor::{Cursor, FastBatch};

@@ -7,7 +7,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::batch::Batch;
-use super::fetch::{Fetcher, NoRecords};
+use super::fetch::Fetcher;
+use super::no_records::NoRecords;
 use crate::executor::Alarm;
 use crate::time::Clock;
 use crate::types::Position;

@@ -16,8 +16,10 @@ pub(crate) mod current;
 mod fetch;
 pub(crate) mod handler;
 mod in_flight;
+mod no_records;
 #[cfg(feature = "async")]
 pub(crate) mod owned_record;
+mod partition_reader;
 mod presence;
 mod priorities;
 pub(crate) mod push;
@@ -29,5 +31,6 @@ mod run;
 #[cfg(feature = "async")]
 pub(crate) mod stream;
 pub(crate) mod unacked;
+mod wakeups;
 
 pub(crate) use fetch::Fetcher;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use super::record::Record;
-use crate::delivery::cursor::UpstreamState;
 use crate::delivery::intake::FilterResult;
 use crate::delivery::progress::Progress;
 use crate::group::GroupState;
 use crate::ring::Reader;
+use crate::source::UpstreamState;
 use crate::types::Position;
 use crate::types::storage::StorageError;
 
@@ -127,12 +127,12 @@ impl Borrow<'_> {
 
     /// Returns `true` if the group will pass over the borrowed record when it gets that far.
     fn would_be_skipped(&self, offset: u64) -> bool {
-        let upstream = self.group.cursor(self.partition).upstream_state(offset);
+        let upstream = self.group.upstream(self.partition).state(offset);
         if matches!(upstream, UpstreamState::Withheld(_)) {
             return true;
         }
 
-        let Some(select) = &self.group.settings.select else {
+        let Some(select) = &self.group.settings.batch_filter else {
             return false;
         };
 

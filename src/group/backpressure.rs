@@ -19,7 +19,8 @@ use std::time::Duration;
 
 use super::deadlock;
 use super::membership::{Member, Worker};
-use super::{Action, GroupState};
+use super::settling::Action;
+use super::state::GroupState;
 use crate::delivery::window::{DeliveryId, Outcome, Resume, Suspension};
 use crate::types::Position;
 use crate::types::failure::{Disposition, Failure};

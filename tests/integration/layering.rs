@@ -19,11 +19,17 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("wait", &[]),
     ("log", &["ring", "wait"]),
     ("delivery", &["ring"]),
+    ("source", &["ring", "wait", "log", "delivery"]),
     ("executor", &["wait"]),
-    ("group", &["ring", "wait", "log", "delivery", "executor"]),
+    (
+        "group",
+        &["ring", "wait", "log", "delivery", "source", "executor"],
+    ),
     (
         "driver",
-        &["ring", "wait", "log", "delivery", "executor", "group"],
+        &[
+            "ring", "wait", "log", "delivery", "source", "executor", "group",
+        ],
     ),
     (
         "backend",
@@ -34,7 +40,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "broker",
         &[
-            "ring", "wait", "log", "delivery", "executor", "group", "driver", "backend",
+            "ring", "wait", "log", "delivery", "source", "executor", "group", "driver", "backend",
         ],
     ),
     ("durable", &["backend"]),

@@ -98,7 +98,7 @@ impl Buffer {
         };
         let has_grown = end > external.high_watermark.offset();
         // This read-modify-write makes armed waiters visible, so waking needs no fence. Pairs with
-        // `GatingSequence::synchronize` in `Cursor::awaits_upstream`.
+        // `GatingSequence::synchronize` in `Upstream::holds_back`.
         external.high_watermark.set(end);
         drop(state);
         if has_grown {

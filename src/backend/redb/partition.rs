@@ -358,7 +358,7 @@ impl PartitionWriter {
     pub(super) fn finish_commit(&mut self) {
         if std::mem::replace(&mut self.stored, self.row).end < self.row.end {
             // This read-modify-write makes armed waiters visible, so waking needs no fence. Pairs
-            // with `GatingSequence::synchronize` in `confirm` and `Cursor::awaits_upstream`.
+            // with `GatingSequence::synchronize` in `confirm` and `Upstream::holds_back`.
             self.external().high_watermark.set(self.row.end);
             self.external().waiters.wake();
             self.log.after_commit();

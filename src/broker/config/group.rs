@@ -143,7 +143,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
             copy_records: None,
             hash_keys: None,
             filter: None,
-            select: None,
+            batch_filter: None,
             upstream: Box::default(),
         };
 

@@ -1,0 +1,576 @@
+//! Acquiring a batch from one partition.
+//!
+//! A reader first tries the cursor's fast path, which reads the ring directly. Otherwise it asks the
+//! window under the lock. The window cannot run user code or block, so it may answer with work for
+//! the member instead: hashing keys, loading a record, or building a dead letter. The reader does
+//! that work and asks again, until it has records or knows what it is waiting for.
+
+use std::mem;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::caller;
+use super::in_flight::InFlightBatch;
+use super::no_records::NoRecords;
+use super::presence::Presence;
+use super::wakeups::Wakeups;
+use crate::delivery::acquire::Acquired;
+use crate::delivery::cursor::{Cursor, MemberState};
+use crate::delivery::intake::Check;
+use crate::delivery::wake_on::WakeOn;
+use crate::delivery::window::{DeliveryId, Exhausted, Moment};
+use crate::executor::Scheduler;
+use crate::group::{Action, GroupState, MemberKind, Worker};
+use crate::log::Log;
+use crate::ring::Reader;
+use crate::source::{KeyHashes, Supply, Upstream, UpstreamState};
+use crate::time::{Clock, Timestamp};
+use crate::trace;
+use crate::types::failure::Failure;
+use crate::types::{LogStart, Position};
+use crate::wait::Sleep;
+
+/// The records of one partition that a fetch filters or conflates before it lets its task yield.
+pub(super) const FILTER_BUDGET: u64 = 1024;
+
+/// How often one acquire retries failing filters without settling a record. Under a retry policy
+/// without a backoff or a limit, it would otherwise never return.
+const MAX_FAILED_CHECKS: u32 = 32;
+
+/// A worker's state for one partition that is assigned to it.
+pub(super) struct PartitionReader {
+    pub(super) reader: Reader,
+    pub(super) member: MemberState,
+    pub(super) cursor: Arc<Cursor>,
+    pub(super) log: Arc<Log>,
+    pub(super) group: Arc<GroupState>,
+    pub(super) worker: Arc<Worker>,
+    pub(super) presence: Arc<Presence>,
+    pub(super) partition: u32,
+    /// The last batch that was acquired.
+    pub(super) delivery: InFlightBatch,
+    pub(super) on_fast_path: bool,
+    /// Whether the start of the log or an upstream group can limit what the group acquires.
+    pub(super) has_bounds: bool,
+    /// Whether there are neither such bounds nor a poll deadline. One flag is cheaper to test.
+    pub(super) is_unchecked: bool,
+    /// Whether a per-record handler needs more than a call and an ack for each record.
+    pub(super) needs_checked_loop: bool,
+    pub(super) max_batch: u64,
+    /// The most records that one acquire filters or conflates.
+    pub(super) filter_budget: u64,
+    /// What the last acquire is waiting for, if it returned no records.
+    pub(super) wake_on: WakeOn,
+    wakeups: Wakeups,
+    upstream: Upstream,
+    has_max_age: bool,
+    /// The broker's clock, if the group has a lease.
+    lease_clock: Option<Arc<dyn Clock>>,
+    /// In key order, the key hashes that were computed last.
+    keys: Option<Box<KeyHashes>>,
+    /// While a backlog is being filtered in several acquires, the end of the log at the first one.
+    backlog_end: Option<u64>,
+    gaps: trace::Gaps,
+}
+
+/// What one acquire under the lock remembers while it asks the window repeatedly.
+struct LockedAcquire {
+    max: u64,
+    log_start: LogStart,
+    /// How many more records may be filtered.
+    filter_budget: u64,
+    /// The offset at which filtering can continue, if there is one.
+    unfiltered: Option<u64>,
+    /// Whether keys have been hashed since the window was last asked.
+    has_new_keys: bool,
+    /// The lowest record that could not be read from storage.
+    unreadable: Option<u64>,
+    /// The number of retries in a row that have failed in the filter.
+    failed_checks: u32,
+}
+
+impl PartitionReader {
+    pub(super) fn new(
+        group: &Arc<GroupState>,
+        partition: u32,
+        worker: &Arc<Worker>,
+        presence: &Arc<Presence>,
+        scheduler: Option<&Arc<Scheduler>>,
+    ) -> Self {
+        let log = group.log(partition);
+        let upstream = group.upstream(partition);
+        let reader = Reader::new(log.ring().clone());
+
+        let has_max_age = group.topic.max_age.is_some();
+        let lease = group.settings.window.lease;
+
+        Self {
+            needs_checked_loop: has_max_age || reader.has_hazard(),
+            reader,
+            member: MemberState::new(worker.member.id),
+            cursor: group.cursor(partition).clone(),
+            log: log.clone(),
+            group: group.clone(),
+            worker: worker.clone(),
+            presence: presence.clone(),
+            partition,
+            delivery: InFlightBatch::new(partition),
+            on_fast_path: false,
+            has_bounds: group.is_lossy() || !upstream.is_empty(),
+            is_unchecked: false,
+            max_batch: 1,
+            filter_budget: FILTER_BUDGET,
+            wake_on: WakeOn::WINDOW,
+            wakeups: Wakeups::new(log, worker, scheduler),
+            upstream: upstream.clone(),
+            has_max_age,
+            lease_clock: lease.map(|_| group.runtime().clock.clone()),
+            keys: None,
+            backlog_end: None,
+            gaps: trace::Gaps::default(),
+        }
+    }
+
+    /// Returns `false` if the group may certainly acquire any published record from its committed
+    /// offset on.
+    #[inline(never)]
+    pub(super) fn may_be_out_of_bounds(&self) -> bool {
+        if !self.upstream.is_empty() || self.log.config().max_age.is_some() {
+            return true;
+        }
+
+        let committed = self.cursor.sequence().offset();
+        self.log.ring().may_have_overwritten(committed)
+    }
+
+    /// Returns `true` if the last acquire delivered nothing because it had not filtered enough.
+    pub(super) fn is_filtering_backlog(&self) -> bool {
+        self.backlog_end.is_some()
+    }
+
+    /// Arranges for the worker to be woken by what the last acquire is waiting for. Returns `true`
+    /// if the worker must acquire again before it relies on that.
+    pub(super) fn register(&mut self) -> bool {
+        let Self {
+            wakeups,
+            wake_on,
+            group,
+            partition,
+            worker,
+            ..
+        } = self;
+        wakeups.register(wake_on, group, *partition, worker)
+    }
+
+    /// Returns the result of an empty acquire, and remembers what will end the wait.
+    fn wait_for(&mut self, wake_on: WakeOn) -> NoRecords {
+        self.wake_on = wake_on;
+        NoRecords::Empty(Sleep::until(wake_on.at))
+    }
+
+    /// Acquires up to `max` records, which `delivery` then describes and `reader` borrows.
+    #[inline(always)]
+    pub(super) fn acquire(&mut self, max: u64) -> Result<(), NoRecords> {
+        if self.has_max_age {
+            self.acquire_unexpired(max)
+        } else {
+            self.acquire_any(max)
+        }
+    }
+
+    /// Acquires records that are not older than the topic's `max_age`.
+    ///
+    /// The log can still have older ones: it removes records in offset order, although a publish
+    /// that has waited is older than those that overtook it, and storage removes whole chunks.
+    #[inline(never)]
+    fn acquire_unexpired(&mut self, max: u64) -> Result<(), NoRecords> {
+        let mut log_end = None;
+
+        loop {
+            self.acquire_any(max)?;
+
+            let Range { start, end } = self.delivery.offsets;
+            let oldest = self.group.oldest_deliverable();
+            let is_expired = |offset| self.reader.timestamp(offset).is_some_and(|t| t < oldest);
+
+            let Some(first_expired) = (start..end).find(|&offset| is_expired(offset)) else {
+                return Ok(());
+            };
+            if first_expired > start {
+                self.truncate_delivery(first_expired);
+                return Ok(());
+            }
+
+            let first_unexpired = (start..end).find(|&offset| !is_expired(offset));
+            let now = self.skip_expired(start..first_unexpired.unwrap_or(end));
+
+            // Return at records that are newer than this call, so that a publisher whose records
+            // keep expiring cannot keep the member here.
+            let log_end = *log_end.get_or_insert_with(|| self.log.ring().end());
+            if start >= log_end {
+                return Err(self.wait_for(WakeOn::at(now)));
+            }
+        }
+    }
+
+    /// Gives back the batch that has just been acquired, and skips the `expired` records at its
+    /// start. Returns the current time.
+    fn skip_expired(&mut self, expired: Range<u64>) -> Timestamp {
+        let id = self.delivery.id;
+        let moment = self.group.membership.moment(self.partition);
+
+        self.delivery.close();
+        self.release();
+        self.group.update(self.partition, |progress| {
+            progress.take_back_expired(id, expired, self.member.gap, moment);
+        });
+
+        moment.now
+    }
+
+    /// Gives back the records from `end` on of the batch that has just been acquired.
+    fn truncate_delivery(&mut self, end: u64) {
+        let id = self.delivery.id;
+        let offsets = self.delivery.offsets.clone();
+
+        // If this is fenced, so is the rest of the batch, which its handler's ack will show.
+        let _ = self
+            .group
+            .settle(self.partition, id, end..offsets.end, Action::Release, None);
+
+        self.reader.truncate(end);
+        self.delivery.open(id, offsets.start..end);
+        self.on_fast_path = false;
+    }
+
+    #[inline(always)]
+    fn acquire_any(&mut self, max: u64) -> Result<(), NoRecords> {
+        let mut log_start = LogStart::default();
+
+        let fast_result = if self.has_bounds {
+            if self.group.is_lossy() {
+                log_start = self.group.log_bounds(self.partition).0;
+            }
+            self.acquire_fast_within_bounds(max, log_start.offset)
+        } else {
+            self.acquire_fast(max, 0)
+        };
+
+        match fast_result {
+            Some(result) => result,
+            None => self.acquire_locked(max, log_start),
+        }
+    }
+
+    /// Does what [`acquire_fast`](Self::acquire_fast) does, below the upstream groups' offsets.
+    #[inline(never)]
+    fn acquire_fast_within_bounds(
+        &mut self,
+        max: u64,
+        log_start: u64,
+    ) -> Option<Result<(), NoRecords>> {
+        if self.member.permit().is_none() || max == 0 {
+            return None;
+        }
+
+        // If a seek changes this offset, it also revokes the fast path.
+        let first = self.cursor.sequence().offset();
+        match self.upstream.state(first) {
+            UpstreamState::Processed(end) => self.acquire_up_to(max.min(end - first), log_start),
+            UpstreamState::Withheld(_) => None,
+        }
+    }
+
+    /// Returns `None` if the caller must acquire under the lock.
+    #[inline(always)]
+    pub(super) fn acquire_fast(
+        &mut self,
+        max: u64,
+        log_start: u64,
+    ) -> Option<Result<(), NoRecords>> {
+        // Only the window can tell whether there is a record without acquiring it.
+        if max > 0 {
+            self.acquire_up_to(max, log_start)
+        } else {
+            None
+        }
+    }
+
+    #[inline(always)]
+    fn acquire_up_to(&mut self, max: u64, log_start: u64) -> Option<Result<(), NoRecords>> {
+        let id = self.member.permit()?;
+        let max = max.min(self.max_batch);
+
+        let now = || self.lease_clock.as_ref().map(|clock| clock.now());
+        let offsets = self
+            .cursor
+            .try_acquire(&mut self.reader, log_start, max, now)?;
+        if offsets.is_empty() {
+            return Some(Err(self.wait_for(WakeOn::record(offsets.start))));
+        }
+
+        self.delivery.open(id, offsets);
+        self.on_fast_path = true;
+        Some(Ok(()))
+    }
+
+    #[inline(never)]
+    fn acquire_locked(&mut self, max: u64, log_start: LogStart) -> Result<(), NoRecords> {
+        // If this partition is closed, the worker may still sleep for its other ones.
+        self.wake_on = WakeOn::WINDOW;
+
+        if self.worker.member.kind == MemberKind::Pull {
+            caller::note_receive(&self.worker);
+        }
+        self.log.check_session();
+
+        let mut call = LockedAcquire {
+            max: max.min(self.max_batch),
+            log_start,
+            filter_budget: self.filter_budget,
+            unfiltered: None,
+            has_new_keys: false,
+            unreadable: None,
+            failed_checks: 0,
+        };
+
+        self.filter_new_records(&mut call);
+        self.update_backlog_end(&call);
+        if self.is_filtering_backlog() {
+            self.release_all();
+            return Err(NoRecords::Unfinished);
+        }
+
+        let Err(reason) = self.ask_until_answered(&mut call) else {
+            return Ok(());
+        };
+
+        // An upstream group can finish a stage that waits for no record, such as a paused one.
+        if matches!(reason, NoRecords::Empty(_)) && self.upstream.has_groups() {
+            self.wake_on.upstream_stop = self.log.ring().is_sealed();
+        }
+
+        self.release_all();
+        Err(self.check_storage(reason))
+    }
+
+    /// Asks the window for records, and does the work that it needs first.
+    fn ask_until_answered(&mut self, call: &mut LockedAcquire) -> Result<(), NoRecords> {
+        loop {
+            let moment = self.group.membership.moment(self.partition);
+
+            let Some(acquired) = self.ask_window(call, moment) else {
+                // The member has entered the fast path, unless that is revoked again at once.
+                match self.acquire_fast_within_bounds(call.max, call.log_start.offset) {
+                    Some(result) => return result,
+                    None => continue,
+                }
+            };
+
+            match acquired {
+                Acquired::Records { id, offsets, gap } => {
+                    self.begin_delivery(id, offsets, gap);
+                    return Ok(());
+                }
+                Acquired::Ready => return Err(NoRecords::Ready),
+                Acquired::Closed => return Err(NoRecords::Closed),
+                Acquired::Empty(wake_on) => {
+                    let has_filtered_more = self.filter_further(call);
+                    if !has_filtered_more {
+                        return Err(self.explain_empty(wake_on, call));
+                    }
+                }
+                Acquired::NeedsKeys => self.hash_keys(call),
+                Acquired::Lost(offset) => self.load_or_skip(offset, call),
+                Acquired::Exhausted(record) => self.dead_letter_expired(record, moment.now),
+                Acquired::Unchecked { id, offset, check } => {
+                    self.check_record(id, offset, check, call);
+                    if call.failed_checks == MAX_FAILED_CHECKS {
+                        return Err(self.wait_for(WakeOn::at(moment.now)));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Calls [`Cursor::acquire`] and carries out its effects.
+    fn ask_window(&mut self, call: &mut LockedAcquire, moment: Moment) -> Option<Acquired> {
+        let LockedAcquire { log_start, max, .. } = *call;
+        let mut supply = Supply {
+            reader: &mut self.reader,
+            upstream: &self.upstream,
+            log_start: log_start.offset,
+            keys: self.keys.as_deref(),
+            has_new_keys: mem::take(&mut call.has_new_keys),
+            unreadable: call.unreadable,
+        };
+
+        let member = &mut self.member;
+        let (acquired, effects) = self
+            .cursor
+            .acquire(member, &mut supply, log_start, max, moment);
+        self.group.apply(self.partition, effects);
+
+        acquired
+    }
+
+    fn begin_delivery(&mut self, id: DeliveryId, offsets: Range<u64>, gap: u64) {
+        if gap > 0 {
+            let origin = self.group.membership.origin(self.partition);
+            let name = &self.worker.member.name;
+            self.gaps.report(origin, name, offsets.start, gap);
+        }
+
+        self.delivery.open(id, offsets);
+        self.on_fast_path = false;
+    }
+
+    fn hash_keys(&mut self, call: &mut LockedAcquire) {
+        let hash_keys = self.group.settings.hash_keys.as_ref();
+        let hash_keys = hash_keys.expect("a group in key order has a key function");
+
+        hash_keys(&self.reader, self.keys.get_or_insert_default());
+        call.has_new_keys = true;
+    }
+
+    /// Deals with a record that is not in the ring, or that an upstream group has withheld.
+    fn load_or_skip(&mut self, offset: u64, call: &mut LockedAcquire) {
+        match self
+            .group
+            .handle_lost(self.partition, offset, &mut self.reader)
+        {
+            Some(log_start) => call.log_start = log_start,
+            // The window may still have an earlier record to deliver.
+            None => call.unreadable = Some(offset),
+        }
+    }
+
+    /// Builds the dead letter of a record whose last lease has expired.
+    fn dead_letter_expired(&self, record: Exhausted, now: Timestamp) {
+        let failure = Failure::lease_expired();
+        let receiver = Some(self.worker.member.id);
+
+        self.group
+            .dead_letter(self.partition, &[record], failure, now, None, receiver);
+    }
+
+    /// Fails a record whose filter or key function has panicked, or calls the filter again.
+    fn check_record(&self, id: DeliveryId, offset: u64, check: Check, call: &mut LockedAcquire) {
+        let is_retry = check == Check::Repeat;
+        let position = Position {
+            partition: self.partition,
+            offset,
+        };
+
+        let will_retry = self.group.check_record(position, id, check, &self.reader);
+        if !will_retry {
+            call.failed_checks = 0;
+        } else if is_retry {
+            call.failed_checks += 1;
+        }
+    }
+
+    fn filter_new_records(&mut self, call: &mut LockedAcquire) {
+        let budget = &mut call.filter_budget;
+        call.unfiltered = self
+            .group
+            .filter_new_records(self.partition, &mut self.reader, budget);
+    }
+
+    /// Filters more records if filtering had stopped because the group's queue was long enough.
+    /// Returns `true` if it has got further.
+    ///
+    /// If all accepted records wait for their keys, a later one may still be deliverable.
+    fn filter_further(&mut self, call: &mut LockedAcquire) -> bool {
+        if call.unfiltered.is_some() {
+            return false;
+        }
+        let Some(before) = self.group.first_unfiltered(self.partition) else {
+            return false;
+        };
+
+        self.filter_new_records(call);
+        self.group.first_unfiltered(self.partition) != Some(before)
+    }
+
+    /// Notes whether an acquire that has used up its budget must deliver nothing yet, because a
+    /// record that is not filtered could replace or drop the earlier ones.
+    ///
+    /// The backlog's end is fixed when it is found, so a fast publisher cannot prevent delivery.
+    fn update_backlog_end(&mut self, call: &LockedAcquire) {
+        if call.filter_budget > 0 {
+            self.backlog_end = None;
+            return;
+        }
+
+        let end = self.backlog_end.unwrap_or_else(|| self.log.bounds().1);
+        let is_within = call.unfiltered.is_some_and(|offset| offset < end);
+        self.backlog_end = is_within.then_some(end);
+    }
+
+    /// Completes the window's reason for an empty acquire with what the window does not know.
+    fn explain_empty(&mut self, mut wake_on: WakeOn, call: &LockedAcquire) -> NoRecords {
+        if call.filter_budget == 0 && call.unfiltered.is_some() {
+            return NoRecords::Unfinished;
+        }
+        if self.group.has_abandoned_upstream(self.partition) {
+            return NoRecords::Closed;
+        }
+
+        // Even if the window can accept no record, a new one could replace one that waits, or be
+        // filtered and committed.
+        wake_on.record = wake_on.record.or(call.unfiltered);
+
+        if wake_on.removal && self.group.is_lossy() {
+            wake_on.merge(self.group.next_removal(self.partition, call.log_start));
+        }
+        self.wait_for(wake_on)
+    }
+
+    /// Replaces `reason` if a failure of the topic's storage is the cause.
+    fn check_storage(&mut self, reason: NoRecords) -> NoRecords {
+        let source = self.group.source(self.partition);
+        if !source.is_storage() {
+            return reason;
+        }
+
+        // The record is published but unreadable, so waiting for its publication would spin.
+        if self
+            .wake_on
+            .record
+            .is_some_and(|next| source.error_at(next).is_some())
+        {
+            self.wake_on.record = None;
+            self.wake_on.publish = None;
+        }
+
+        // A push member has no caller to tell, so it waits for a seek instead.
+        let is_consumer = self.worker.member.kind == MemberKind::Pull;
+        match self.group.storage_error(self.partition) {
+            Some(error) if is_consumer => NoRecords::Storage(error.kind()),
+            _ => reason,
+        }
+    }
+
+    /// Ends the borrow of the last batch.
+    #[inline(always)]
+    pub(super) fn release(&mut self) {
+        if self.reader.release() {
+            self.log.reclaim();
+        }
+    }
+
+    /// Also gives up the reader's copies, so that an idle member keeps no payload alive.
+    fn release_all(&mut self) {
+        self.reader.set_copies(None);
+        self.release();
+    }
+}
+
+impl Drop for PartitionReader {
+    fn drop(&mut self) {
+        let effects = self.cursor.leave(&mut self.member);
+        self.group.apply(self.partition, effects);
+        self.release();
+    }
+}

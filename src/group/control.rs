@@ -1,0 +1,133 @@
+//! Seeking, committing, pausing and saving offsets.
+
+use super::state::GroupState;
+use super::target::{prepare_target, resolve_target};
+use crate::delivery::progress::Progress;
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::types::error::Error;
+use crate::types::policy::{Overflow, StartAt};
+
+impl GroupState {
+    /// Fences all deliveries of a partition and continues at `target`. Returns its offset.
+    pub(crate) fn seek(&self, partition: u32, target: StartAt) -> Result<u64, Error> {
+        let offset = self.reposition(partition, target, |progress, offset, _| {
+            progress.seek(offset, false);
+            Ok(offset)
+        })?;
+
+        self.membership.start_poll_deadlines(partition);
+        Ok(offset)
+    }
+
+    /// Sets the committed offset to `new` if it is `expected`, and returns whether it was.
+    pub(crate) fn commit(&self, partition: u32, expected: u64, new: u64) -> Result<bool, Error> {
+        // Later stages would receive records that the upstream groups have not processed.
+        let reason = "a group that runs after other groups can only seek";
+        Error::require(self.settings.upstream.is_empty(), "commit", reason)?;
+
+        let target = StartAt::Offset(new);
+        let has_moved = self.reposition(partition, target, |progress, clamped, (start, end)| {
+            if progress.window.committed() != expected {
+                return Ok(false);
+            }
+            if clamped != new {
+                return Err(Error::OffsetOutOfRange {
+                    offset: new,
+                    valid: start..=end,
+                });
+            }
+
+            progress.seek(new, true);
+            Ok(true)
+        })?;
+
+        if has_moved {
+            self.membership.start_poll_deadlines(partition);
+        }
+        Ok(has_moved)
+    }
+
+    /// Runs `operation` on the window while the record at `target` cannot be overwritten. It
+    /// receives the offset of that record, and the start and the end of the log.
+    fn reposition<R>(
+        &self,
+        partition: u32,
+        target: StartAt,
+        operation: impl FnOnce(&mut Progress, u64, (u64, u64)) -> Result<R, Error>,
+    ) -> Result<R, Error> {
+        self.check_partition(partition)?;
+        self.check_can_seek()?;
+
+        let store = self.settings.store.as_deref();
+        let target = prepare_target(target, store, &self.name, &self.topic, partition)?;
+
+        // The records that the log has already lost must be counted as lost, not as passed over.
+        self.trim(partition);
+        self.source(partition).before_seek();
+
+        let log = self.log(partition);
+        let capacity = self.settings.target_capacity(log);
+        let resolve = |start, end| resolve_target(target, log, start, end);
+        let update = |offset, bounds| {
+            self.cursor(partition).update(|progress| {
+                if progress.window.is_deleted() {
+                    return Err(Error::Closed);
+                }
+                operation(progress, offset, bounds)
+            })
+        };
+
+        let (result, effects) = log.with_retained(&self.name, capacity, resolve, update);
+        self.apply(partition, effects);
+        result
+    }
+
+    fn check_can_seek(&self) -> Result<(), Error> {
+        let window = &self.settings.window;
+        let reason = match window.overflow {
+            Some(Overflow::DropNewest(_)) => "a drop-newest group cannot seek",
+            _ => "a drop-oldest group that filters or conflates cannot seek",
+        };
+
+        Error::require(!window.keeps_copies(), "seek", reason)
+    }
+
+    /// Fences all deliveries of a remote partition and continues at `offset`. Unless that is a
+    /// seek, other processes have settled or will settle the records in between.
+    #[allow(dead_code, reason = "only an optional backend has remote partitions")]
+    pub(crate) fn restart(&self, partition: u32, offset: u64, is_seek: bool) {
+        self.source(partition).before_seek();
+
+        self.update(partition, |progress| {
+            if is_seek {
+                progress.seek(offset, false);
+            } else {
+                progress.relocate(offset);
+            }
+        });
+
+        self.membership.start_poll_deadlines(partition);
+    }
+
+    pub(crate) fn set_paused(&self, paused: bool) {
+        self.paused.store(paused, Relaxed);
+
+        for partition in self.partitions() {
+            // Reading the flag under each lock makes concurrent calls agree on the final state.
+            self.update(partition, |progress| {
+                progress.window.set_paused(self.paused.load(Relaxed))
+            });
+        }
+    }
+
+    /// Writes the committed offsets to the group's store, if it has one.
+    pub(crate) fn save_offsets(&self) -> Result<(), Error> {
+        let Some(store) = self.settings.store.as_deref() else {
+            return Ok(());
+        };
+
+        let committed = |partition| self.committed(partition);
+        self.offset_saver
+            .save(store, &self.name, &self.topic, committed)
+    }
+}

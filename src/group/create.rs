@@ -1,0 +1,163 @@
+//! Creating a group.
+
+use std::sync::{Arc, Weak};
+
+use super::awaited_topics::AwaitedTopics;
+use super::dead_letters::DeadLetterQueue;
+use super::membership::Membership;
+use super::offset_store::OffsetSaver;
+use super::partition::{GroupPartition, Start};
+use super::state::{GroupList, GroupSettings, GroupState};
+use super::target::{check_start, prepare_target};
+use super::topic::TopicLogs;
+use crate::delivery::withheld::Withheld;
+use crate::executor::Runtime;
+use crate::source::Upstream;
+use crate::sync::Mutex;
+use crate::sync::atomic::AtomicBool;
+use crate::types::dead_letter::AnyDeadLetter;
+use crate::types::error::Error;
+use crate::types::policy::StartAt;
+use crate::wait::CancellationToken;
+
+/// The state with which a group of a durable topic resumes.
+#[derive(Default)]
+pub(crate) struct RestoredGroup {
+    /// The committed offset and the withheld records of each partition, or nothing.
+    pub(crate) partitions: Vec<(u64, Withheld)>,
+    pub(crate) dead_letters: Vec<AnyDeadLetter>,
+}
+
+impl GroupState {
+    /// Creates a group, which applies backpressure until it is deleted.
+    pub(crate) fn new(
+        name: Arc<str>,
+        topic: Arc<TopicLogs>,
+        settings: GroupSettings,
+        runtime: Arc<Runtime>,
+        list: Weak<dyn GroupList>,
+        restored: RestoredGroup,
+    ) -> Result<Arc<Self>, Error> {
+        if settings.window.lease.is_some() {
+            runtime.start_timer()?;
+        }
+
+        // Everything that can fail comes first, so that a failure leaves no gating sequence behind.
+        let mut stored = restored.partitions.into_iter();
+        let mut starts = Vec::with_capacity(topic.logs.len());
+        for partition in 0..topic.logs.len() as u32 {
+            let start = choose_start(&name, &topic, &settings, partition, stored.next())?;
+            starts.push(start);
+        }
+
+        let mut partitions = Vec::with_capacity(starts.len());
+        for (partition, start) in (0..).zip(starts) {
+            let log = &topic.logs[partition as usize];
+            let groups = settings.upstream.iter();
+            let cursors = groups.map(|group| group.cursor(partition).clone());
+            let upstream = Upstream::new(log, cursors.collect());
+
+            let state = GroupPartition::new(&name, &settings, partition, log, upstream, start);
+            partitions.push(state);
+        }
+
+        let membership = new_membership(&name, &topic, &settings, &partitions, runtime);
+        for filter in partitions.iter().flat_map(|partition| &partition.filter) {
+            filter
+                .membership
+                .get_or_init(|| Arc::downgrade(&membership));
+        }
+
+        let capacity = settings.dead_letters.capacity;
+        Ok(Arc::new_cyclic(|this| Self {
+            name,
+            topic,
+            settings,
+            membership,
+            dead_letters: DeadLetterQueue::new(capacity, restored.dead_letters),
+            deleted: CancellationToken::new(),
+            partitions: partitions.into(),
+            list,
+            this: this.clone(),
+            paused: AtomicBool::new(false),
+            is_detached: Mutex::new(false),
+            offset_saver: OffsetSaver::default(),
+            awaited_topics: AwaitedTopics::default(),
+            dropped_after_refusal: Mutex::default(),
+        }))
+    }
+}
+
+/// Decides where a group starts in one partition. `stored` is what the topic's storage has for it.
+fn choose_start(
+    name: &str,
+    topic: &TopicLogs,
+    settings: &GroupSettings,
+    partition: u32,
+    stored: Option<(u64, Withheld)>,
+) -> Result<Start, Error> {
+    let store = settings.store.as_deref();
+    let prepare = |target| prepare_target(target, store, name, topic, partition);
+    let wants_committed = settings.start == StartAt::Committed;
+
+    // The user's own offset store takes precedence over the topic's storage. If there is neither,
+    // preparing the target fails.
+    if wants_committed && (store.is_some() || !topic.is_durable()) {
+        let withheld = stored.map_or(Withheld::new(0), |(_, withheld)| withheld);
+        return Ok(Start {
+            target: prepare(StartAt::Committed)?,
+            resumed: Some(withheld),
+        });
+    }
+
+    // The start applies only when a group is first created.
+    if let Some((offset, withheld)) = stored {
+        return Ok(Start {
+            target: StartAt::Offset(offset),
+            resumed: Some(withheld),
+        });
+    }
+
+    let target = if wants_committed {
+        StartAt::Earliest
+    } else {
+        check_start(settings.start, &topic.logs[partition as usize])?;
+        prepare(settings.start)?
+    };
+    Ok(Start {
+        target,
+        resumed: None,
+    })
+}
+
+fn new_membership(
+    name: &Arc<str>,
+    topic: &TopicLogs,
+    settings: &GroupSettings,
+    partitions: &[GroupPartition],
+    runtime: Arc<Runtime>,
+) -> Arc<Membership> {
+    let cursors = partitions.iter().map(|state| state.cursor.clone());
+
+    // In the other orders, every member reads every partition.
+    let assignor = settings.assignor.unwrap_or_default();
+    let assignor = settings.window.is_partition_order().then_some(assignor);
+
+    let lease = settings.window.lease;
+    let leased_logs = if lease.is_some() {
+        &topic.logs[..]
+    } else {
+        &[]
+    };
+    let waiters = leased_logs.iter().map(|log| log.commit_waiters().clone());
+
+    Membership::new(
+        topic.name.clone(),
+        name.clone(),
+        cursors.collect(),
+        waiters.collect(),
+        assignor,
+        lease,
+        runtime,
+    )
+}

@@ -1,0 +1,171 @@
+//! How members leave, and how a group ends: by a seal, by becoming read-only, or by its deletion.
+
+use std::mem;
+use std::sync::Arc;
+
+use super::membership::{Member, Worker};
+use super::state::GroupState;
+use crate::delivery::cursor::Effects;
+
+impl GroupState {
+    /// Records that a call that adds a member has succeeded. Until then, an ephemeral group
+    /// outlives a member that leaves, so that the caller can try again after a failure.
+    pub(crate) fn confirm_join(self: &Arc<Self>) {
+        self.membership.confirm_join();
+
+        // A push member is already running, and may have left in the meantime.
+        self.delete_if_unused();
+    }
+
+    /// Makes a member acquire no more records. It can still settle those that it has.
+    pub(crate) fn stop_member(&self, member: &Member) {
+        self.membership.stop(member);
+
+        // A drain or a later stage may now have nothing left to wait for.
+        self.topic.wake_commit_waiters();
+    }
+
+    /// Removes a worker and releases the records that it has in flight.
+    pub(crate) fn leave(self: &Arc<Self>, worker: &Arc<Worker>) {
+        self.stop_member(&worker.member);
+
+        for partition in self.partitions() {
+            if worker.covers(partition) {
+                self.update(partition, |progress| {
+                    progress.window.leave(worker.member.id)
+                });
+            }
+        }
+        worker.set_waker(None);
+
+        let was_last_worker = self.membership.remove(worker);
+        if was_last_worker {
+            self.delete_if_unused();
+            worker.member.finished.cancel();
+
+            // A close waits for a stopped consumer until it has left.
+            self.topic.wake_commit_waiters();
+        }
+    }
+
+    /// Deletes an ephemeral group whose last member has left.
+    fn delete_if_unused(self: &Arc<Self>) {
+        if !self.settings.ephemeral {
+            return;
+        }
+
+        let is_empty = self.membership.close_if_empty(None);
+        if !is_empty || self.is_kept() {
+            return;
+        }
+
+        if let Some(list) = self.list.upgrade() {
+            list.delete_group(self);
+        }
+    }
+
+    /// Returns `true` if a close has left records behind, which must stay readable, or may yet.
+    fn is_kept(&self) -> bool {
+        if self.membership.outlives_members() {
+            return true;
+        }
+
+        let has_unacked = |partition| self.partition_stats(partition).unacked > 0;
+        self.membership.has_drain_ended() && self.partitions().any(has_unacked)
+    }
+
+    /// Returns `true` if the group is ephemeral and will deliver nothing more. Only a handler that
+    /// has not returned keeps it from being deleted.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.settings.ephemeral && self.membership.has_ended()
+    }
+
+    /// If the group will be deleted when `member` leaves, makes it receive nothing from `ends` on.
+    pub(crate) fn seal_for_last_member(&self, member: &Member, ends: &[u64]) {
+        if !self.settings.ephemeral {
+            return;
+        }
+
+        let is_last = self.membership.close_if_empty(Some(member.id));
+        if is_last {
+            self.seal(ends);
+        }
+    }
+
+    /// Tells the members that the partitions end permanently at these offsets.
+    pub(crate) fn seal(&self, ends: &[u64]) {
+        for (partition, &end) in (0..).zip(ends) {
+            self.update(partition, |progress| progress.seal(end));
+        }
+        self.membership.close(false);
+
+        // If the group has no members, its downstream groups can now finish.
+        self.topic.wake_commit_waiters();
+    }
+
+    /// Fences all deliveries and refuses every later change of the offsets and the dead letters,
+    /// because it would not be stored. The unsettled records stay readable.
+    pub(crate) fn make_read_only(&self) {
+        self.dead_letters.make_read_only();
+
+        for partition in self.partitions() {
+            let end = self.trim(partition);
+            self.update(partition, |progress| progress.delete(end));
+
+            // A drain must stop waiting for the group.
+            self.log(partition).wake_commit_waiters();
+        }
+    }
+
+    /// Fences all deliveries, stops the members and removes the gating sequences.
+    pub(crate) fn delete(&self) {
+        // The final stats must not count lost records as unacknowledged.
+        for partition in self.partitions() {
+            self.trim(partition);
+        }
+
+        self.finish_delete();
+    }
+
+    /// Completes a deletion, which another call may have begun and may still be running.
+    ///
+    /// That call may be blocked in user code, or may have made this one from there. So this does
+    /// the remaining steps instead of waiting. Each step runs user code only the first time, which
+    /// bounds the recursion.
+    pub(crate) fn finish_delete(&self) {
+        let all_effects = self.detach_from_logs();
+
+        if !self.deleted.is_cancelled() {
+            self.deleted.cancel();
+        }
+        self.membership.close(true);
+
+        // Only the call that has detached the group has effects, and frees its records.
+        for (partition, effects) in (0..).zip(all_effects) {
+            self.apply(partition, effects);
+            self.log(partition).reclaim();
+            self.log(partition).wake_commit_waiters();
+            self.source(partition).clear();
+        }
+    }
+
+    /// Fences all deliveries and removes the gating sequences, without running user code. Returns
+    /// the effects for each partition, or nothing if an earlier call has done this.
+    fn detach_from_logs(&self) -> Vec<Effects> {
+        // The lock is held to the end, so that no call returns before the group is detached.
+        let mut is_detached = self.is_detached.lock();
+        if mem::replace(&mut *is_detached, true) {
+            return Vec::new();
+        }
+
+        let mut all_effects = Vec::new();
+        for (state, log) in self.partitions.iter().zip(self.topic.logs.iter()) {
+            let end = log.ring().end();
+            let ((), effects) = state.cursor.update(|progress| progress.delete(end));
+            all_effects.push(effects);
+
+            state.detach_from(log);
+        }
+        all_effects
+    }
+}

@@ -1,0 +1,217 @@
+//! Whether a group can still advance, for the drains, closes and later stages that wait for it.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::task::Waker;
+
+use super::state::GroupState;
+use crate::delivery::window::DeliveryId;
+use crate::types::MemberId;
+use crate::types::storage::StorageError;
+use crate::wait::Sleep;
+
+/// Consecutive records of one delivery that a consumer has collected.
+#[derive(PartialEq)]
+pub(crate) struct Collected {
+    partition: u32,
+    id: DeliveryId,
+    len: u64,
+}
+
+impl GroupState {
+    /// Returns a condition for a wait. It holds when the group has committed everything below `end`
+    /// in a partition, or is deleted, or `give_up` returns `true`. `give_up` is checked again when
+    /// a member joins, stops or leaves.
+    pub(crate) fn has_committed(
+        &self,
+        partition: u32,
+        end: u64,
+        give_up: impl Fn() -> bool,
+    ) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
+        let log = self.log(partition);
+        let sequence = self.cursor(partition).sequence();
+        let mut registration = None;
+
+        move |waker| {
+            log.check_commits(&mut registration, waker, |synchronize| {
+                // The log knows when its own records expire, but not when the group's copies do.
+                let next_expiry = self.next_expiry(partition);
+                self.trim(partition);
+
+                let committed = if synchronize {
+                    sequence.synchronize()
+                } else {
+                    sequence.offset()
+                };
+
+                if committed >= end || self.deleted.is_cancelled() || give_up() {
+                    Ok(())
+                } else {
+                    Err(Sleep::until(next_expiry))
+                }
+            })
+        }
+    }
+
+    /// Returns the failure that keeps the group from advancing in a partition.
+    pub(crate) fn storage_error(&self, partition: u32) -> Option<StorageError> {
+        let error = match self.log(partition).storage_failure() {
+            // Such a group is read-only, because it can no longer store its offsets.
+            Some(failure) if self.settings.is_stored() => failure.clone(),
+            _ => self.source(partition).error_at(self.committed(partition))?,
+        };
+
+        if self.deleted.is_cancelled() {
+            return None;
+        }
+        Some(error)
+    }
+
+    /// Returns the failure that keeps the group, or an upstream group that it has caught up with,
+    /// from advancing in a partition.
+    pub(crate) fn blocking_storage_error(&self, partition: u32) -> Option<StorageError> {
+        if let Some(error) = self.storage_error(partition) {
+            return Some(error);
+        }
+
+        // The search reports only whether it has found a group, so keep the last error aside.
+        let last_error = Cell::new(None);
+        let has_failed = |upstream: &Self| {
+            let Some(error) = upstream.storage_error(partition) else {
+                return false;
+            };
+            last_error.set(Some(error));
+            true
+        };
+
+        if self.is_stalled_by_upstream(partition, &has_failed) {
+            last_error.take()
+        } else {
+            None
+        }
+    }
+
+    /// Returns `true` if the group has caught up with an upstream group that cannot advance,
+    /// because `is_stuck` returns `true` for it or because its own upstream group cannot.
+    pub(crate) fn is_stalled_by_upstream(
+        &self,
+        partition: u32,
+        is_stuck: &dyn Fn(&Self) -> bool,
+    ) -> bool {
+        self.is_stalled_with(partition, is_stuck, &mut HashMap::new())
+    }
+
+    /// `known` has the result for each group that has been visited, because a graph can have
+    /// exponentially many paths.
+    fn is_stalled_with<'a>(
+        &'a self,
+        partition: u32,
+        is_stuck: &dyn Fn(&Self) -> bool,
+        known: &mut HashMap<&'a str, bool>,
+    ) -> bool {
+        for upstream in &self.settings.upstream {
+            let cannot_advance = match known.get(&*upstream.name) {
+                Some(&cannot_advance) => cannot_advance,
+                None => is_stuck(upstream) || upstream.is_stalled_with(partition, is_stuck, known),
+            };
+            known.insert(&upstream.name, cannot_advance);
+
+            if cannot_advance && self.committed(partition) >= upstream.committed(partition) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns `true` if the group will receive no more records of a sealed partition, because an
+    /// upstream group has no member left for it.
+    pub(crate) fn has_abandoned_upstream(&self, partition: u32) -> bool {
+        if self.settings.upstream.is_empty() || !self.log(partition).ring().is_sealed() {
+            return false;
+        }
+
+        self.is_stalled_by_upstream(partition, &|upstream| {
+            upstream.membership.is_abandoned(partition)
+                || upstream.storage_error(partition).is_some()
+        })
+    }
+
+    /// Returns `true` if the group will never receive another record of a partition, because it or
+    /// an upstream group has no member left for it and can get none, or it is read-only or deleted.
+    pub(crate) fn is_abandoned(&self, partition: u32) -> bool {
+        self.membership.is_abandoned(partition)
+            || self.has_abandoned_upstream(partition)
+            || self
+                .cursor(partition)
+                .inspect(|progress| progress.window.is_deleted())
+    }
+
+    /// Returns `true` if the group will deliver no more records of a partition, unless a delivery
+    /// fails.
+    pub(crate) fn has_delivered_all(&self, partition: u32) -> bool {
+        let cursor = self.cursor(partition);
+        if cursor.inspect(|progress| progress.window.has_delivered_all()) {
+            return true;
+        }
+
+        // A stage also ends where an upstream group has stopped for good.
+        self.settings.upstream.iter().any(|upstream| {
+            let has_stopped =
+                upstream.is_abandoned(partition) || upstream.storage_error(partition).is_some();
+
+            has_stopped
+                && cursor.inspect(|progress| progress.window.first_undelivered())
+                    >= upstream.committed(partition)
+        })
+    }
+
+    /// Marks the records that a member has in flight as collected. Returns `false` if it has none.
+    pub(crate) fn mark_collected(&self, member: MemberId) -> bool {
+        let mut has_records = false;
+
+        for partition in self.partitions() {
+            let cursor = self.cursor(partition);
+            if cursor.inspect(|progress| progress.window.holders().any(|holder| holder == member)) {
+                self.apply(partition, cursor.mark_collected(member));
+                has_records = true;
+            }
+        }
+        has_records
+    }
+
+    /// Returns what a member has in flight, or `None` if it has not collected all of that.
+    pub(crate) fn collected_by(&self, member: MemberId) -> Option<Vec<Collected>> {
+        let mut records = Vec::new();
+
+        for partition in self.partitions() {
+            let cursor = self.cursor(partition);
+            for (id, len) in cursor.inspect(|progress| progress.window.collected_by(member))? {
+                records.push(Collected { partition, id, len });
+            }
+        }
+        Some(records)
+    }
+
+    /// Returns `true` if the group has delivered all that it can of a partition which is not
+    /// sealed, and commits no more until consumers settle the records that they have collected.
+    pub(crate) fn waits_for_seal(&self, partition: u32) -> bool {
+        let Some(collected_end) = self
+            .cursor(partition)
+            .inspect(|progress| progress.window.collected_end())
+        else {
+            return false;
+        };
+
+        let ring = self.log(partition).ring();
+        if ring.is_sealed() {
+            return false;
+        }
+
+        // The high watermark is no limit here, because it rises without the consumers' help.
+        let mut deliverable_end = ring.end();
+        for upstream in &self.settings.upstream {
+            deliverable_end = deliverable_end.min(upstream.committed(partition));
+        }
+        collected_end >= deliverable_end
+    }
+}

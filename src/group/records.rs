@@ -1,0 +1,173 @@
+//! Filtering, loading and skipping the records that members are about to acquire.
+//!
+//! A log does not tell its groups when it removes a record. Each group finds out when it is next
+//! used, by comparing its committed offset with the start of the log.
+
+use super::filter::PartitionFilter;
+use super::state::GroupState;
+use crate::delivery::intake::SkipReason;
+use crate::delivery::wake_on::WakeOn;
+use crate::ring::Reader;
+use crate::source::{Fetched, UpstreamState};
+use crate::time::Timestamp;
+use crate::types::LogStart;
+
+impl GroupState {
+    pub(super) fn filter(&self, partition: u32) -> Option<&PartitionFilter> {
+        self.partitions[partition as usize].filter.as_deref()
+    }
+
+    /// If the group filters or conflates, applies that to the new records of a partition, and
+    /// returns the first offset that it has yet to filter, if there is one. It filters at most
+    /// `budget` records, and subtracts their number.
+    #[inline(always)]
+    pub(crate) fn filter_new_records(
+        &self,
+        partition: u32,
+        reader: &mut Reader,
+        budget: &mut u64,
+    ) -> Option<u64> {
+        let filter = self.filter(partition)?;
+        let end = self.trim(partition);
+
+        let apply = |effects| self.apply(partition, effects);
+        filter.filter_as_member(reader, end, budget, apply)
+    }
+
+    /// If the group filters or conflates an external log, returns the end of the records that it
+    /// has filtered. Such a group filters only a limited number ahead of its window.
+    pub(crate) fn first_unfiltered(&self, partition: u32) -> Option<u64> {
+        self.filter(partition)?.limited_end()
+    }
+
+    /// Gives `reader` a copy of a record that is not in the ring. Returns `false` if there is none.
+    pub(crate) fn load_copy(&self, partition: u32, offset: u64, reader: &mut Reader) -> bool {
+        self.source(partition).fetch(offset, reader) == Fetched::Records
+    }
+
+    /// Deals with a record that `reader` has failed to fetch, so that the next acquire gets further.
+    ///
+    /// Returns the start of the log, to which that acquire must skip, or `None` if the record is
+    /// stored but cannot be read.
+    pub(crate) fn handle_lost(
+        &self,
+        partition: u32,
+        offset: u64,
+        reader: &mut Reader,
+    ) -> Option<LogStart> {
+        let (start, _) = self.log_bounds(partition);
+
+        // A record that has also left the log is counted as lost, and not as withheld.
+        match self.upstream(partition).state(offset) {
+            UpstreamState::Withheld(end) if offset >= start.offset => {
+                self.update(partition, |progress| {
+                    progress.skip(offset..end, SkipReason::Withheld)
+                });
+                return Some(start);
+            }
+            _ => {}
+        }
+
+        // An expired record must not be delivered, even if the group still has a copy of it.
+        if offset < start.expired_end {
+            return Some(start);
+        }
+
+        match self.source(partition).fetch(offset, reader) {
+            Fetched::Failed => return None,
+            // Such a group does not skip to the start of the log, so it must drop the record.
+            Fetched::Gone if self.settings.window.keeps_copies() => {
+                self.update(partition, |progress| {
+                    progress.skip(offset..offset + 1, SkipReason::Dropped)
+                });
+            }
+            Fetched::Records | Fetched::NotYet | Fetched::Gone => {}
+        }
+        Some(start)
+    }
+
+    /// Returns `true` if records can leave the log before the group has committed them.
+    pub(crate) fn is_lossy(&self) -> bool {
+        self.log(0).is_lossy() || self.settings.window.drops_records()
+    }
+
+    /// Returns the start and the end of a partition's log. If the group is behind that start, the
+    /// log's stats are updated first, so the caller may skip to it.
+    pub(crate) fn log_bounds(&self, partition: u32) -> (LogStart, u64) {
+        let log = self.log(partition);
+        let (mut start, end) = log.bounds_for(self.cursor(partition).sequence());
+
+        if self.committed(partition) < start.offset {
+            log.count_dropped(start.offset);
+
+            // The log knows only the ages of the records that it still has.
+            if let Some((expired_end, _)) = self.expired_copies(partition) {
+                start.expired_end = start.expired_end.max(expired_end.min(start.offset));
+            }
+        }
+        (start, end)
+    }
+
+    /// Skips the records that a partition's log has lost or that the overflow policy drops, and
+    /// returns the end of that log.
+    pub(crate) fn trim(&self, partition: u32) -> u64 {
+        let (start, end) = self.log_bounds(partition);
+
+        // Avoid the lock, which also revokes the fast path, if there can be nothing to skip.
+        let skippable_end = if self.settings.window.drops_records() {
+            end
+        } else {
+            start.offset
+        };
+
+        if self.is_lossy() && self.committed(partition) < skippable_end {
+            self.update(partition, |progress| {
+                progress.skip_to(start);
+                progress.drop_overflow(end.min(self.upstream(partition).limit()));
+            });
+        }
+        end
+    }
+
+    /// Returns the events that can remove a record from a log whose start was `known_start`.
+    pub(crate) fn next_removal(&self, partition: u32, known_start: LogStart) -> WakeOn {
+        let next_expiry = self.next_expiry(partition);
+        let (start, end) = self.log_bounds(partition);
+
+        WakeOn {
+            // A ring removes old records when a new one is published, and storage removes them
+            // when it has stored one.
+            publish: Some(end),
+            record: Some(end),
+            at: next_expiry,
+            // The member returns instead of trying again, so that a fast publisher cannot keep it.
+            immediately: start != known_start,
+            ..WakeOn::WINDOW
+        }
+    }
+
+    /// Returns when the next record in a partition's log, or the next copy, becomes too old.
+    pub(super) fn next_expiry(&self, partition: u32) -> Timestamp {
+        let in_log = self.log(partition).expire_now().until;
+
+        match self.expired_copies(partition) {
+            Some((_, in_copies)) => in_log.min(in_copies),
+            None => in_log,
+        }
+    }
+
+    /// Returns the end of the copies that are too old, and when the next copy will be.
+    fn expired_copies(&self, partition: u32) -> Option<(u64, Timestamp)> {
+        let now = || self.runtime().clock.now();
+        self.source(partition)
+            .expired_copies(self.log(partition), now)
+    }
+
+    /// Returns the earliest timestamp that a record may have if it is delivered now.
+    pub(crate) fn oldest_deliverable(&self) -> Timestamp {
+        match self.topic.max_age {
+            Some(max_age) => self.runtime().clock.now().saturating_sub(max_age),
+            None => Timestamp::ZERO,
+        }
+    }
+}

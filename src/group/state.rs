@@ -1,0 +1,145 @@
+//! The state that all handles and members of a group share.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use super::awaited_topics::AwaitedTopics;
+use super::dead_letters::DeadLetterQueue;
+use super::membership::{Membership, Worker};
+use super::offset_store::OffsetSaver;
+use super::partition::GroupPartition;
+use super::settings::Settings;
+use super::topic::TopicLogs;
+use crate::delivery::cursor::{Cursor, Effects};
+use crate::delivery::progress::Progress;
+use crate::executor::Runtime;
+use crate::log::Log;
+use crate::source::{Source, Upstream};
+use crate::sync::Mutex;
+use crate::sync::atomic::AtomicBool;
+use crate::types::Position;
+use crate::types::error::Error;
+use crate::types::refusal::Backpressure;
+use crate::wait::CancellationToken;
+
+pub(crate) type GroupSettings = Settings<GroupState>;
+
+/// The topic's list of groups, from which an ephemeral group removes itself.
+pub(crate) trait GroupList: Send + Sync {
+    /// Deletes a group. It is gone when this returns, even if another call began to delete it.
+    fn delete_group(&self, group: &Arc<GroupState>);
+
+    /// Returns the groups of any topic that has applied backpressure, if that topic is local.
+    fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<GroupState>>;
+
+    /// Returns the groups that run after `group`, directly or not.
+    fn downstream_of(&self, group: &GroupState) -> Vec<Arc<GroupState>>;
+}
+
+/// A worker and its group. The worker itself does not refer to the group, which contains it.
+#[derive(Clone)]
+pub(crate) struct GroupWorker {
+    pub(crate) group: Weak<GroupState>,
+    pub(crate) worker: Arc<Worker>,
+}
+
+pub(crate) struct GroupState {
+    pub(crate) name: Arc<str>,
+    pub(crate) topic: Arc<TopicLogs>,
+    pub(crate) settings: GroupSettings,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) dead_letters: DeadLetterQueue,
+    /// Cancelled when the group is deleted.
+    pub(crate) deleted: CancellationToken,
+    pub(super) partitions: Box<[GroupPartition]>,
+    pub(super) list: Weak<dyn GroupList>,
+    pub(super) this: Weak<Self>,
+    pub(super) paused: AtomicBool,
+    /// Whether a deletion has fenced the windows and removed the gating sequences. It is locked
+    /// before a window.
+    pub(super) is_detached: Mutex<bool>,
+    pub(super) offset_saver: OffsetSaver,
+    pub(super) awaited_topics: AwaitedTopics,
+    /// The first record of each delivery that was dropped after a close had refused a publish.
+    pub(super) dropped_after_refusal: Mutex<BTreeSet<Position>>,
+}
+
+impl GroupState {
+    pub(crate) fn runtime(&self) -> &Arc<Runtime> {
+        &self.membership.runtime
+    }
+
+    /// Returns the groups that run after this one, directly or not.
+    pub(super) fn stages(&self) -> Vec<Arc<Self>> {
+        match self.list.upgrade() {
+            Some(list) => list.downstream_of(self),
+            None => Vec::new(),
+        }
+    }
+
+    pub(crate) fn partitions(&self) -> Range<u32> {
+        0..self.partitions.len() as u32
+    }
+
+    pub(crate) fn check_partition(&self, partition: u32) -> Result<(), Error> {
+        if self.partitions().contains(&partition) {
+            Ok(())
+        } else {
+            Err(Error::PartitionNotFound(partition))
+        }
+    }
+
+    pub(crate) fn log(&self, partition: u32) -> &Arc<Log> {
+        &self.topic.logs[partition as usize]
+    }
+
+    pub(crate) fn cursor(&self, partition: u32) -> &Arc<Cursor> {
+        &self.partitions[partition as usize].cursor
+    }
+
+    pub(crate) fn upstream(&self, partition: u32) -> &Upstream {
+        &self.partitions[partition as usize].upstream
+    }
+
+    pub(crate) fn source(&self, partition: u32) -> &Source {
+        &self.partitions[partition as usize].source
+    }
+
+    pub(crate) fn committed(&self, partition: u32) -> u64 {
+        self.cursor(partition).sequence().offset()
+    }
+
+    /// Runs an operation on a partition's window, and then its effects.
+    pub(crate) fn update<R>(
+        &self,
+        partition: u32,
+        operation: impl FnOnce(&mut Progress) -> R,
+    ) -> R {
+        let (result, effects) = self.cursor(partition).update(operation);
+        self.apply(partition, effects);
+        result
+    }
+
+    /// Carries out the effects of a window operation.
+    pub(crate) fn apply(&self, partition: u32, mut effects: Effects) {
+        if effects.sequence_moved {
+            let GroupPartition { cursor, source, .. } = &self.partitions[partition as usize];
+            effects.wake |= source.after_commit(cursor);
+            self.log(partition).after_commit();
+        }
+
+        // An expired lease always sets `wake`, so the membership has no work unless `wake` or
+        // `timer` is set.
+        if effects.wake || effects.timer.is_some() {
+            self.membership.apply(partition, effects);
+        }
+    }
+
+    /// Tells a durable topic's storage about a change other than a commit.
+    pub(crate) fn notify_storage(&self) {
+        if self.topic.is_durable() {
+            self.log(0).wake_commit_waiters();
+        }
+    }
+}

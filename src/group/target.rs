@@ -1,0 +1,67 @@
+//! Finding the offset at which a group starts, or to which it seeks.
+//!
+//! That takes two steps. [`prepare_target`] does what can block or fail. [`resolve_target`] does the
+//! rest while the log keeps publishers from overwriting the result.
+
+use super::offset_store::load_offset;
+use super::topic::TopicLogs;
+use crate::log::Log;
+use crate::types::error::Error;
+use crate::types::policy::StartAt;
+use crate::types::store::OffsetStore;
+
+/// Rejects a start beyond the end of the log. Unlike a seek, the creation of a group has no result
+/// that would show that it receives earlier records than it has asked for.
+pub(super) fn check_start(start: StartAt, log: &Log) -> Result<(), Error> {
+    match start {
+        StartAt::Offset(offset) if offset > log.ring().end() => {
+            let (start, end) = log.bounds();
+            let valid = start.offset..=end;
+            Err(Error::OffsetOutOfRange { offset, valid })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Validates a start or seek target, and replaces `Committed` with what the store has.
+pub(super) fn prepare_target(
+    target: StartAt,
+    store: Option<&dyn OffsetStore>,
+    group: &str,
+    topic: &TopicLogs,
+    partition: u32,
+) -> Result<StartAt, Error> {
+    let log = &topic.logs[partition as usize];
+
+    match target {
+        StartAt::Time(_) if !log.config().timestamps => {
+            let reason = "`StartAt::Time` needs a topic with timestamps";
+            Err(Error::invalid("start", reason))
+        }
+        // This search reads from disk and can fail, so it cannot run while the log is retained.
+        StartAt::Time(time) if topic.is_durable() => Ok(StartAt::Offset(log.find_time(time)?)),
+        StartAt::Committed => {
+            let Some(store) = store else {
+                let reason = "`StartAt::Committed` needs an offset store";
+                return Err(Error::invalid("start", reason));
+            };
+
+            let offset = load_offset(store, group, topic, partition)?;
+            Ok(offset.map_or(StartAt::Earliest, StartAt::Offset))
+        }
+        _ => Ok(target),
+    }
+}
+
+/// Returns the offset of a prepared target in a log that retains `start..end`.
+pub(super) fn resolve_target(target: StartAt, log: &Log, start: u64, end: u64) -> u64 {
+    let offset = match target {
+        StartAt::Earliest | StartAt::Committed => start,
+        StartAt::Latest => end,
+        StartAt::Offset(offset) => offset,
+        StartAt::LastN(count) => end.saturating_sub(count),
+        StartAt::Time(time) => log.ring().find_time(start, time).0,
+    };
+
+    offset.clamp(start, end)
+}

@@ -1,0 +1,32 @@
+//! What a group knows about its topic.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::blocked_calls::BlockedCalls;
+use crate::log::Log;
+
+/// The name and the logs of a topic.
+pub(crate) struct TopicLogs {
+    pub(crate) name: Arc<str>,
+    pub(crate) log_id: u64,
+    pub(crate) logs: Arc<[Arc<Log>]>,
+    /// The weight of each partition, or nothing if the topic has no priorities.
+    pub(crate) priority_weights: Box<[u32]>,
+    /// The age above which no record is delivered, even if its log has not removed it yet.
+    pub(crate) max_age: Option<Duration>,
+    pub(crate) blocked_calls: BlockedCalls,
+}
+
+impl TopicLogs {
+    pub(crate) fn is_durable(&self) -> bool {
+        self.logs[0].external().is_some()
+    }
+
+    /// Makes everything that waits for a commit in any partition check its condition again.
+    pub(super) fn wake_commit_waiters(&self) {
+        for log in self.logs.iter() {
+            log.wake_commit_waiters();
+        }
+    }
+}

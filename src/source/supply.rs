@@ -1,0 +1,88 @@
+//! What one member can offer to the window during one acquire.
+//!
+//! The window asks for records under the cursor's lock, so nothing here blocks or runs user code.
+//! If a record or its key is missing, the acquire returns, and the member gets it and tries again.
+
+use std::sync::Arc;
+
+use super::upstream::{Upstream, UpstreamState};
+use crate::delivery::acquire::Available;
+use crate::ring::Reader;
+
+/// The key hashes of consecutive records.
+#[derive(Default)]
+pub(crate) struct KeyHashes {
+    pub(crate) first_offset: u64,
+    pub(crate) hashes: Vec<u64>,
+    /// The message with which the key function has panicked for the record after those.
+    pub(crate) failure: Option<Arc<str>>,
+}
+
+/// The records and the key hashes that one member can supply to the window.
+pub(crate) struct Supply<'a> {
+    pub(crate) reader: &'a mut Reader,
+    pub(crate) upstream: &'a Upstream,
+    pub(crate) log_start: u64,
+    /// In key order, the key hashes that the member computed last.
+    pub(crate) keys: Option<&'a KeyHashes>,
+    /// Whether this acquire continues one that stopped to compute `keys`.
+    pub(crate) has_new_keys: bool,
+    /// The lowest record that the member has just failed to read from storage. It tries no later
+    /// one.
+    pub(crate) unreadable: Option<u64>,
+}
+
+impl Available for Supply<'_> {
+    fn end(&self) -> u64 {
+        self.reader.end().min(self.upstream.limit())
+    }
+
+    fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
+        // The ring of a remote topic would report a record that has not been fetched as lost.
+        if self.upstream.is_unstored(offset) {
+            return Some(0);
+        }
+
+        // A record below the start is a copy, which had passed the upstream groups when it was
+        // made.
+        if self.upstream.is_empty() || offset < self.log_start {
+            return self.reader.fetch_with_copies(offset, max);
+        }
+
+        // The member skips a withheld record when the window reports it as lost.
+        let UpstreamState::Processed(end) = self.upstream.state(offset) else {
+            return None;
+        };
+
+        if self.unreadable.is_some_and(|first| offset >= first) {
+            return Some(0);
+        }
+        self.reader.fetch_with_copies(offset, max.min(end - offset))
+    }
+
+    fn truncate(&mut self, end: u64) {
+        self.reader.truncate(end);
+    }
+
+    fn has_new_keys(&self) -> bool {
+        self.has_new_keys
+    }
+
+    fn key_hash(&self, offset: u64) -> Option<u64> {
+        let keys = self.keys?;
+        let index = offset.checked_sub(keys.first_offset)?;
+
+        keys.hashes.get(usize::try_from(index).ok()?).copied()
+    }
+
+    fn key_failure(&self, offset: u64) -> Option<Arc<str>> {
+        let keys = self.keys?;
+        let failed_offset = keys.first_offset + keys.hashes.len() as u64;
+
+        if offset == failed_offset {
+            keys.failure.clone()
+        } else {
+            None
+        }
+    }
+}

@@ -1,0 +1,174 @@
+//! The offsets that a group must stay below: those of its upstream groups, and the high watermark.
+//!
+//! A stage acquires only below the committed offsets of the groups that it runs after. On a durable
+//! or remote topic, the log's high watermark limits every group in the same way.
+//!
+//! # Withheld records
+//!
+//! A record is *withheld* if an upstream group has committed it without processing it, as it does
+//! with a dead letter. A stage skips such records, and learns of them without a lock as follows:
+//!
+//! 1. An upstream cursor raises `withheld_end` before it commits past a withheld record.
+//! 2. The stage loads the committed offset, and then `withheld_end`. The first load acquires the
+//!    commit, so the second sees every withheld record below that offset.
+//! 3. Only if `withheld_end` is ahead of the stage does it lock the upstream window.
+//!
+//! A stage may hold its own lock at that point. The groups form no cycle, so neither do the locks.
+
+use std::sync::Arc;
+
+use crate::delivery::cursor::Cursor;
+use crate::log::Log;
+use crate::ring::GatingSequence;
+use crate::types::stats::PartitionStatus;
+use crate::wait::WaitList;
+
+/// The limit of a group that has nothing upstream.
+const NO_LIMIT: u64 = u64::MAX;
+
+/// Everything that must pass a record of one partition before one group may receive it.
+#[derive(Clone)]
+pub(crate) struct Upstream {
+    /// The cursors of the groups that this one runs after.
+    groups: Arc<[Arc<Cursor>]>,
+    /// The end of the stored records, if the topic is durable or remote.
+    high_watermark: Option<Arc<GatingSequence>>,
+}
+
+/// What the upstream groups have done with the records from some offset up to the given end.
+#[derive(Clone, Copy)]
+pub(crate) enum UpstreamState {
+    /// They have processed these records, if there are any.
+    Processed(u64),
+    /// They have committed these records, but at least one group has not processed them.
+    Withheld(u64),
+}
+
+impl Upstream {
+    pub(crate) fn new(log: &Log, groups: Vec<Arc<Cursor>>) -> Self {
+        // Most groups are not stages, and the default slice needs no allocation.
+        let groups = if groups.is_empty() {
+            Arc::default()
+        } else {
+            groups.into()
+        };
+
+        Self {
+            groups,
+            high_watermark: log.external().map(|log| log.high_watermark.clone()),
+        }
+    }
+
+    /// Returns `true` if the group may acquire a record as soon as it is published.
+    #[inline(always)]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.groups.is_empty() && self.high_watermark.is_none()
+    }
+
+    /// Returns `true` if the group runs after other groups.
+    pub(crate) fn has_groups(&self) -> bool {
+        !self.groups.is_empty()
+    }
+
+    /// Returns the length of the longest chain of groups that this one runs after.
+    pub(crate) fn depth(&self) -> usize {
+        let depths = self.groups.iter().map(|cursor| cursor.depth() + 1);
+        depths.max().unwrap_or(0)
+    }
+
+    fn sequences(&self) -> impl Iterator<Item = &Arc<GatingSequence>> {
+        let committed = self.groups.iter().map(|cursor| cursor.sequence());
+        committed.chain(&self.high_watermark)
+    }
+
+    /// Returns the first offset that the group may not have yet, or `u64::MAX` if there is none.
+    pub(crate) fn limit(&self) -> u64 {
+        let offsets = self.sequences().map(|sequence| sequence.offset());
+        offsets.min().unwrap_or(NO_LIMIT)
+    }
+
+    /// Returns `true` if the record at `offset` is not below the high watermark.
+    pub(crate) fn is_unstored(&self, offset: u64) -> bool {
+        match &self.high_watermark {
+            Some(high_watermark) => high_watermark.offset() <= offset,
+            None => false,
+        }
+    }
+
+    /// Returns the status of a record that no member has, although the window would deliver it.
+    pub(crate) fn pending_status(&self, offset: u64) -> PartitionStatus {
+        if offset < self.limit() {
+            PartitionStatus::Pending
+        } else if self.is_unstored(offset) {
+            PartitionStatus::WaitingForStorage
+        } else {
+            PartitionStatus::WaitingForUpstream
+        }
+    }
+
+    /// Returns the list of `log` that is woken whenever the limit rises.
+    pub(crate) fn waiters<'a>(&self, log: &'a Log) -> &'a Arc<WaitList> {
+        match log.external() {
+            // The commits of other groups need not wake a group that only waits for the disk.
+            Some(external) if !self.has_groups() => &external.waiters,
+            _ => log.commit_waiters(),
+        }
+    }
+
+    /// Returns `true` if the limit is not above `offset`. Its next rise then wakes the waiter that
+    /// the caller has armed; see [`GatingSequence::synchronize`].
+    pub(crate) fn holds_back(&self, offset: u64) -> bool {
+        for sequence in self.sequences() {
+            if sequence.synchronize() <= offset {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns what the upstream groups have done with the stored records from `offset` on.
+    #[inline]
+    pub(crate) fn state(&self, offset: u64) -> UpstreamState {
+        let stored_end = match &self.high_watermark {
+            Some(high_watermark) => high_watermark.offset(),
+            None => NO_LIMIT,
+        };
+        self.state_below(offset, stored_end)
+    }
+
+    /// Does what [`state`](Self::state) does, but includes the records that are not stored yet.
+    pub(crate) fn state_of_groups(&self, offset: u64) -> UpstreamState {
+        self.state_below(offset, NO_LIMIT)
+    }
+
+    #[inline(always)]
+    fn state_below(&self, offset: u64, mut end: u64) -> UpstreamState {
+        // The end of the longest run of withheld records that includes `offset`.
+        let mut withheld_end = 0;
+
+        for upstream in self.groups.iter() {
+            end = end.min(upstream.sequence().offset());
+            if end <= offset || !upstream.may_withhold_from(offset) {
+                continue;
+            }
+
+            // A seek may have moved the group back, which also forgets withheld records.
+            let (committed, next_withheld) = upstream.next_withheld(offset);
+            end = end.min(committed);
+
+            match next_withheld {
+                Some(next) if next.start <= offset => withheld_end = withheld_end.max(next.end),
+                Some(next) => end = end.min(next.start),
+                None => {}
+            }
+        }
+
+        // A withheld record is skipped only when all upstream groups have committed it.
+        let withheld_end = withheld_end.min(end);
+        if withheld_end > offset {
+            UpstreamState::Withheld(withheld_end)
+        } else {
+            UpstreamState::Processed(end.max(offset))
+        }
+    }
+}
