@@ -1,18 +1,20 @@
 //! Groups that run after other groups on the same topic.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, mpsc};
 use std::task::Poll;
 use std::time::Duration;
 
 use ringlog::PublishErrorKind::{Full, WouldDeadlock};
-use ringlog::config::{MemberConfig, RetentionPolicy, WaitStrategy};
+use ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
 use ringlog::stats::PartitionStatus;
 use ringlog::store::MemoryOffsetStore;
 use ringlog::testing::Simulator;
+use ringlog::time::{Clock, Timestamp};
 use ringlog::{
-    Error, Failure, Group, GroupConfig, Order, Overflow, PublishError, RecvError, RetryPolicy,
-    StartAt, Topic, TopicConfig,
+    Broker, Consumer, Error, Failure, Group, GroupConfig, Order, Overflow, PublishError, RecvError,
+    RetryPolicy, StartAt, Topic, TopicConfig,
 };
 
 use crate::support::*;
@@ -344,6 +346,57 @@ fn paused_stage_of_a_closed_broker_is_woken_when_its_upstream_member_leaves() ->
     drop(upstream);
     assert!(waker.take());
     assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Closed);
+    Ok(())
+}
+
+#[test]
+fn paused_stage_notices_an_upstream_member_that_leaves_during_its_poll() -> TestResult {
+    thread_local! {
+        /// A consumer, and how many more times this thread reads the clock before it leaves.
+        static LEAVING: Cell<Option<(Consumer<u64>, u32)>> = const { Cell::new(None) };
+    }
+
+    struct LeavingClock;
+
+    impl Clock for LeavingClock {
+        fn now(&self) -> Timestamp {
+            match LEAVING.take() {
+                Some((consumer, reads @ 1..)) => LEAVING.set(Some((consumer, reads - 1))),
+                leaving => drop(leaving),
+            }
+            Timestamp::ZERO
+        }
+    }
+
+    for reads in 0.. {
+        // With an age limit, the stage also waits for its last record to expire.
+        let broker = Broker::with_config(BrokerConfig::new().clock(LeavingClock));
+        let config = TopicConfig::new().max_age(Duration::from_secs(3600));
+        let topic = broker.create_topic("topic", config)?;
+        let upstream = topic
+            .group("first", GroupConfig::earliest())?
+            .consumer("m")?;
+        let stage = topic.group("second", after(["first"]))?;
+        let mut consumer = stage.consumer("m")?;
+
+        topic.publish(0)?;
+        stage.pause();
+        broker.close_timeout(Duration::ZERO);
+
+        let waker = Arc::<CountingWaker>::default();
+        LEAVING.set(Some((upstream, reads)));
+        let polled = waker.poll(&mut consumer);
+
+        // The member has now left at each point at which the poll reads the clock.
+        if LEAVING.take().is_some() {
+            assert!(reads > 0);
+            break;
+        }
+        assert!(
+            polled.is_ready() || waker.take(),
+            "missed after {reads} reads"
+        );
+    }
     Ok(())
 }
 
