@@ -99,7 +99,7 @@ fn run_steps(harness: &Mutex<Harness>, count: usize) {
         else {
             break;
         };
-        lock().apply(operation);
+        lock().apply_and_check_sleepers(operation);
         finish_step(skips_stats);
         if lock().resume_handlers() {
             finish_step(skips_stats);
@@ -112,6 +112,18 @@ fn run_steps(harness: &Mutex<Harness>, count: usize) {
                 break;
             }
             finish_step(skips_stats);
+        }
+
+        // Consumers, unlike publishers, must all fall asleep once nothing else happens.
+        let mut polls = 0;
+        while !skips_polls && lock().poll_woken_consumer() {
+            finish_step(skips_stats);
+
+            polls += 1;
+            assert!(
+                polls < waiters::SPIN_LIMIT,
+                "an idle consumer keeps being woken"
+            );
         }
     }
 }

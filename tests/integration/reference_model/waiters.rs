@@ -3,6 +3,9 @@
 //! The harness keeps their futures and polls them itself, so the model knows the time of each
 //! attempt. Each poll has a new waker that only sets a flag. After every step, a future whose flag
 //! is not set must have no way to complete, which the model tries on a copy of itself.
+//!
+//! Conversely, a consumer that has nothing to do must stop being woken, and an operation on another
+//! group must not wake it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -15,10 +18,14 @@ use ringlog::{Consumer, Order, Position, Producer, PublishError, Topic};
 use self_cell::{MutBorrow, self_cell};
 
 use super::super::model::{BatchSize, Event, Refusal, Stored};
+use super::super::scenario::Operation;
 use super::{Handle, Harness, Member, Payload, Received, Seen, refusal};
 
 /// The most polls of woken futures after one step.
 pub(super) const MAX_POLLS: usize = 4;
+
+/// The number of further polls after one step from which the consumers are taken to be spinning.
+pub(super) const SPIN_LIMIT: usize = 100;
 
 /// The most publishers that wait at once. A further one replaces the oldest.
 const MAX_PUBLISHERS: usize = 3;
@@ -314,10 +321,7 @@ impl Harness {
 
     /// Polls one of the futures that have been woken. Returns `false` if there is none.
     pub(super) fn poll_woken_waiter(&mut self, choice: usize) -> bool {
-        let consumers = self.select_members(|handle| match handle {
-            Handle::Waiting(consumer) => consumer.woken.is_set(),
-            _ => false,
-        });
+        let consumers = self.woken_consumers();
         let publishers = 0..self.publishers.len();
         let publishers = Vec::from_iter(publishers.filter(|&i| self.publishers[i].woken.is_set()));
         let Some(index) = choice.checked_rem(consumers.len() + publishers.len()) else {
@@ -329,6 +333,71 @@ impl Harness {
             None => self.resume_publisher(publishers[index - consumers.len()]),
         }
         true
+    }
+
+    /// Polls one of the consumers that have been woken. Returns `false` if there is none.
+    pub(super) fn poll_woken_consumer(&mut self) -> bool {
+        let Some(&member) = self.woken_consumers().first() else {
+            return false;
+        };
+
+        self.resume_consumer(member, false);
+        true
+    }
+
+    fn woken_consumers(&self) -> Vec<usize> {
+        self.select_members(|handle| match handle {
+            Handle::Waiting(consumer) => consumer.woken.is_set(),
+            _ => false,
+        })
+    }
+
+    /// Applies an operation, and checks that it wakes no consumer to which it cannot give work.
+    pub(super) fn apply_and_check_sleepers(&mut self, operation: Operation) {
+        let unaffected = match self.only_group_of(&operation) {
+            Some(group) => self.sleepers_outside(group),
+            None => Vec::new(),
+        };
+
+        self.apply(operation);
+
+        for (id, woken) in unaffected {
+            assert!(!woken.is_set(), "consumer {id} was woken by another group");
+        }
+    }
+
+    /// Returns the group that an operation acts on, if it acts on nothing else.
+    fn only_group_of(&self, operation: &Operation) -> Option<usize> {
+        match *operation {
+            Operation::Seek { group, .. }
+            | Operation::Commit { group, .. }
+            | Operation::SetPaused { group, .. } => group.checked_rem(self.groups.len()),
+            Operation::Receive { member, .. }
+            | Operation::Wait { member, .. }
+            | Operation::AckThrough { member, .. } => {
+                Some(self.members[self.idle_consumer(member)?].group)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the id and the flag of each sleeping consumer of a group other than `except`.
+    ///
+    /// Stages are left out, because they share one wait list, which any group's commit wakes.
+    fn sleepers_outside(&self, except: usize) -> Vec<(usize, Arc<Woken>)> {
+        let mut sleepers = Vec::new();
+
+        for Member { group, id, handle } in &self.members {
+            let Handle::Waiting(consumer) = handle else {
+                continue;
+            };
+
+            let is_stage = self.model.groups[*group].spec.after != 0;
+            if *group != except && !is_stage && !consumer.woken.is_set() {
+                sleepers.push((*id, consumer.woken.clone()));
+            }
+        }
+        sleepers
     }
 
     /// Checks that each future that could complete has been woken.
