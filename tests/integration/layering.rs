@@ -55,7 +55,6 @@ const LAYERS: &[(&str, &[&str])] = &[
 const KNOWN_CYCLES: &[&str] = &[
     "backend",
     "broker",
-    "group",
     "log",
 ];
 
