@@ -162,8 +162,9 @@ pub use broker::any_topic::AnyTopic;
 pub use broker::config::{GroupConfig, TopicConfig};
 pub use broker::confirmed::{ConfirmError, ConfirmedPublisher};
 pub use broker::group::Group;
+pub use broker::producer::Producer;
 pub use broker::subscription::Subscription;
-pub use broker::topic::{Producer, Topic};
+pub use broker::topic::Topic;
 pub use broker::wildcard::WildcardSubscription;
 pub use driver::batch::{Batch, BatchIter};
 pub use driver::consumer::Consumer;
@@ -221,7 +222,7 @@ pub mod config {
 /// most a short lock, but a nack can run the group's dead-letter hook.
 #[cfg(feature = "async")]
 pub mod future {
-    pub use crate::broker::publish_async::Publish;
+    pub use crate::broker::publish::future::Publish;
     pub use crate::driver::owned_record::OwnedRecord;
     pub use crate::driver::stream::Deliveries;
 }

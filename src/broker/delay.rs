@@ -28,49 +28,65 @@ thread_local! {
     static IN_PASS: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A value whose type is erased.
+/// A delayed record, without the type of its value.
 trait Payload: Send {
-    /// Does what [`Log::retry_append`] does with this value.
-    fn retry_append(
+    /// Appends the record to a partition, or returns how to sleep until that may be possible.
+    fn append(
         &mut self,
-        position: (u32, &Log),
-        timestamp: Option<Timestamp>,
-        synchronize: bool,
-    ) -> Result<Result<u64, AppendError>, Sleep>;
+        partition: u32,
+        log: &Log,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> Result<(), Sleep>;
 
     /// Returns the `Option` that contains the value.
     fn value(&mut self) -> &mut dyn Any;
 }
 
-/// The value to publish, or after a successful push the value that it has displaced, if any. The
-/// second field is the weight.
-struct Delayed<T>(Option<T>, Option<u64>);
+struct Delayed<T> {
+    /// The value to publish, or after a successful push the value that it has displaced, if any.
+    value: Option<T>,
+    weight: Option<u64>,
+}
 
 impl<T: Send + 'static> Payload for Delayed<T> {
-    fn retry_append(
+    fn append(
         &mut self,
-        (partition, log): (u32, &Log),
-        timestamp: Option<Timestamp>,
-        synchronize: bool,
-    ) -> Result<Result<u64, AppendError>, Sleep> {
-        let Self(value, weight) = self;
+        partition: u32,
+        log: &Log,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> Result<(), Sleep> {
         let mut writer = MultiWriter;
-        let mut pending = PendingValues::new(&mut writer, (partition, log), value, 1);
+        let mut pending = PendingValues::new(&mut writer, (partition, log), &mut self.value, 1);
+        let mut record = NewRecord::new(&mut pending, log.before_append(), self.weight);
 
-        log.retry_append(
-            &mut NewRecord::new(&mut pending, timestamp, *weight),
-            synchronize,
-        )
+        // The waker is armed only if the partition is full.
+        let result = match log.poll_append(&mut record, registration, None) {
+            Ok(result) => result,
+            Err(_) => log.poll_append(&mut record, registration, waker)?,
+        };
+
+        match result {
+            Ok(_) => Ok(()),
+            // Nothing reports that memory has become available.
+            Err(AppendError::OutOfMemory) => Err(Sleep {
+                recheck: true,
+                ..Sleep::UNTIL_WOKEN
+            }),
+            // A log is sealed only after its queue, which ends the pass.
+            Err(_) => Err(Sleep::UNTIL_WOKEN),
+        }
     }
 
     fn value(&mut self) -> &mut dyn Any {
-        &mut self.0
+        &mut self.value
     }
 }
 
 impl<T> Drop for Delayed<T> {
     fn drop(&mut self) {
-        unwind::drop_contained(self.0.take());
+        unwind::drop_contained(self.value.take());
     }
 }
 
@@ -95,15 +111,12 @@ struct State {
 impl State {
     /// Returns the earliest record of the lowest partition from `partition` on that has any.
     fn first_from(&self, partition: u32) -> Option<Key> {
-        self.records
-            .range(
-                Key {
-                    partition,
-                    ..Key::default()
-                }..,
-            )
-            .next()
-            .map(|(&key, _)| key)
+        let from = Key {
+            partition,
+            ..Key::default()
+        };
+
+        self.records.range(from..).next().map(|(&key, _)| key)
     }
 }
 
@@ -125,7 +138,7 @@ impl DelayQueue {
         runtime: &Runtime,
         payload_size: usize,
     ) -> Result<Arc<Self>, ErrorCode> {
-        let new = Arc::new(Self {
+        let queue = Arc::new(Self {
             logs,
             clock: runtime.clock.clone(),
             payload_size,
@@ -134,17 +147,17 @@ impl DelayQueue {
             waiters: Arc::default(),
         });
 
-        let queue = Arc::downgrade(&new);
         let job = DelayJob {
-            queue,
+            queue: Arc::downgrade(&queue),
             payload_size,
             registration: None,
             full: HashMap::new(),
         };
         runtime
             .spawn(DELAY_THREAD, job)
-            .map(|()| new)
-            .map_err(|_| ErrorCode::Spawn)
+            .map_err(|_| ErrorCode::Spawn)?;
+
+        Ok(queue)
     }
 
     pub(super) fn len(&self) -> u64 {
@@ -163,7 +176,8 @@ impl DelayQueue {
     /// Moves the value from `value` to the queue, unless that has `capacity` records or is sealed.
     pub(super) fn insert<T: Send + 'static>(
         &self,
-        (partition, due): (u32, Timestamp),
+        partition: u32,
+        due: Timestamp,
         value: &mut Option<T>,
         weight: Option<u64>,
         capacity: usize,
@@ -171,41 +185,55 @@ impl DelayQueue {
         let mut state = self.state.lock();
         if state.sealed {
             return Err(ErrorCode::Closed);
-        } else if state.len >= capacity {
+        }
+        if state.len >= capacity {
             return Err(ErrorCode::DelayQueueFull);
         }
+
+        // The closure runs only if the allocation succeeds, so a failure leaves the value in place.
+        let record = try_box(|| Delayed {
+            value: value.take(),
+            weight,
+        });
+        let record = record.ok_or(ErrorCode::OutOfMemory)?;
+
         let key = Key {
             partition,
             due,
             sequence: state.next_sequence,
         };
-        let record = try_box(|| Delayed(value.take(), weight));
-        state
-            .records
-            .insert(key, record.ok_or(ErrorCode::OutOfMemory)?);
+        state.records.insert(key, record);
         state.next_sequence += 1;
         state.len += 1;
+
+        // The job sleeps until the first record of some partition is due.
         let is_first = state.first_from(partition) == Some(key);
         drop(state);
         if is_first {
             self.job.wake();
         }
+
         Ok(())
     }
 
     /// Removes the records, and returns them in the order of their times.
     pub(super) fn take<T: 'static>(&self, wait: Wait<'_>) -> Vec<(Timestamp, T)> {
         let mut records = Vec::new();
+
         // A pass may put a record back, so this repeats until none is in progress.
         let take_all = self.condition(|| {
             let mut state = self.state.lock();
             state.len -= state.records.len();
             records.extend(mem::take(&mut state.records));
+
             !state.in_pass || IN_PASS.get()
         });
         let _ = wait.block_on(&mut Parker::default(), take_all);
+
+        // The job's next deadline has changed, and a drain may be waiting for an empty queue.
         self.job.wake();
         self.waiters.wake();
+
         records.sort_by_key(|(key, _)| (key.due, key.sequence));
         let values = records.into_iter().map(|(key, mut record)| {
             let value = record.value().downcast_mut().and_then(Option::<T>::take);
@@ -234,22 +262,33 @@ impl DelayQueue {
         self.condition(|| {
             let pass = || self.pass(&mut HashMap::new(), None);
             let is_done = with_stack_for(self.payload_size, pass).is_some();
+
             if is_done {
                 // The job may have found this pass in progress.
                 self.job.wake();
             }
+
             is_done || IN_PASS.get()
         })
     }
 
+    /// Turns `check` into the condition of a wait, which is woken after each pass.
     fn condition(
         &self,
         mut check: impl FnMut() -> bool,
     ) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
         let mut registration = None;
+
         move |waker| {
-            waker.inspect(|waker| self.waiters.arm_and_fence(&mut registration, waker));
-            check().then_some(()).ok_or(Sleep::UNTIL_WOKEN)
+            if let Some(waker) = waker {
+                self.waiters.arm_and_fence(&mut registration, waker);
+            }
+
+            if check() {
+                Ok(())
+            } else {
+                Err(Sleep::UNTIL_WOKEN)
+            }
         }
     }
 
@@ -263,63 +302,62 @@ impl DelayQueue {
         let _pass = Pass::begin(self)?;
         let now = self.clock.now();
         let mut state = self.state.lock();
+
         // Publishers could keep the pass running, so it stops at records that they add meanwhile.
         let first_new = state.next_sequence;
-        let (mut from, mut sleep) = (0, Sleep::UNTIL_WOKEN);
-        while let Some(key) = state.first_from(from).filter(|_| !state.sealed) {
-            from = key.partition;
-            let mut wait = Sleep::until(key.due);
-            if key.due <= now && key.sequence < first_new {
-                let mut record = state.records.remove(&key).expect("the key was just found");
-                drop(state);
-                let log = &self.logs[key.partition as usize];
-                let registration = full.entry(key.partition).or_default();
-                match append((key.partition, log), &mut *record, registration, waker) {
-                    Ok(()) => {
-                        // A handler that receives the record can use its place in the queue.
-                        self.state.lock().len -= 1;
-                        log.wake_consumers();
-                        log.reclaim();
-                        drop(record);
-                        state = self.state.lock();
-                        continue;
-                    }
-                    Err(until_capacity) => wait = until_capacity,
-                }
-                state = self.state.lock();
-                state.records.insert(key, record);
-            }
-            sleep.until = sleep.until.min(wait.until);
-            sleep.recheck |= wait.recheck;
-            from += 1;
-        }
-        Some(if state.sealed {
-            Step::Done
-        } else {
-            Step::Idle(sleep)
-        })
-    }
-}
 
-/// Appends a record, or returns how to sleep until the log may have capacity.
-fn append(
-    (partition, log): (u32, &Log),
-    record: &mut dyn Payload,
-    registration: &mut Option<Registration>,
-    waker: Option<&Waker>,
-) -> Result<(), Sleep> {
-    let timestamp = log.before_append();
-    let mut check = |synchronize| record.retry_append((partition, log), timestamp, synchronize);
-    let result = check(false).or_else(|_| log.check_commits(registration, waker, check))?;
-    match result {
-        Ok(_) => Ok(()),
-        // Nothing reports that memory has become available.
-        Err(AppendError::OutOfMemory) => Err(Sleep {
-            recheck: true,
-            ..Sleep::UNTIL_WOKEN
-        }),
-        // A log is sealed only after its queue, which ends the pass.
-        Err(_) => Err(Sleep::UNTIL_WOKEN),
+        let mut partition = 0;
+        let mut sleep = Sleep::UNTIL_WOKEN;
+        while !state.sealed {
+            let Some(key) = state.first_from(partition) else {
+                return Some(Step::Idle(sleep));
+            };
+            partition = key.partition;
+
+            let mut next = Sleep::until(key.due);
+            if key.due <= now && key.sequence < first_new {
+                let record = state.records.remove(&key).expect("the key was just found");
+                drop(state);
+
+                let appended = self.append(key, record, full.entry(partition).or_default(), waker);
+                state = self.state.lock();
+
+                let Err(until_capacity) = appended else {
+                    continue;
+                };
+                next = until_capacity;
+            }
+
+            // The partition's other records must wait behind this one.
+            sleep.until = sleep.until.min(next.until);
+            sleep.recheck |= next.recheck;
+            partition += 1;
+        }
+
+        Some(Step::Done)
+    }
+
+    /// Appends a record that a pass has removed from the queue. If that fails, this puts it back
+    /// and returns how to sleep.
+    fn append(
+        &self,
+        key: Key,
+        mut record: Box<dyn Payload>,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> Result<(), Sleep> {
+        let log = &self.logs[key.partition as usize];
+        if let Err(sleep) = record.append(key.partition, log, registration, waker) {
+            self.state.lock().records.insert(key, record);
+            return Err(sleep);
+        }
+
+        // A handler that receives the record can use its place in the queue.
+        self.state.lock().len -= 1;
+        log.wake_consumers();
+        log.reclaim();
+
+        Ok(())
     }
 }
 
@@ -332,7 +370,11 @@ struct Pass<'a> {
 impl<'a> Pass<'a> {
     fn begin(queue: &'a DelayQueue) -> Option<Self> {
         let is_taken = mem::replace(&mut queue.state.lock().in_pass, true);
-        (!is_taken).then(|| Self {
+        if is_taken {
+            return None;
+        }
+
+        Some(Self {
             queue,
             was_in_pass: IN_PASS.replace(true),
         })
@@ -360,10 +402,14 @@ impl Job for DelayJob {
         let Some(queue) = self.queue.upgrade() else {
             return Step::Done;
         };
-        waker.inspect(|waker| queue.job.arm_and_fence(&mut self.registration, waker));
-        queue
-            .pass(&mut self.full, waker)
-            .unwrap_or(Step::Idle(Sleep::UNTIL_WOKEN))
+
+        if let Some(waker) = waker {
+            queue.job.arm_and_fence(&mut self.registration, waker);
+        }
+
+        // If another thread is making a pass, it wakes the job afterwards.
+        let step = queue.pass(&mut self.full, waker);
+        step.unwrap_or(Step::Idle(Sleep::UNTIL_WOKEN))
     }
 
     fn payload_size(&self) -> usize {

@@ -26,9 +26,8 @@ pub(crate) mod monitor;
 mod outputs;
 pub(crate) mod partitioner;
 pub(crate) mod presets;
-mod publish;
-#[cfg(feature = "async")]
-pub(crate) mod publish_async;
+pub(crate) mod producer;
+pub(crate) mod publish;
 mod registry;
 mod save_offsets;
 pub(crate) mod subscription;

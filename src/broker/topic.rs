@@ -1,18 +1,14 @@
-//! The handles that publish to a topic.
+//! The handle of a topic.
 
-use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::outputs::OutputEdge;
-use super::publish::{MultiWriter, Publisher, Router, Writer};
 #[cfg(feature = "async")]
-use super::publish_async::{self, Publish};
+use super::publish::future::{self, Publish};
+use super::publish::{MultiWriter, Publisher, Router};
 use super::topic_state::TopicState;
-use crate::log::{Log, Pending};
-use crate::ring::{Permit, SingleWriter, Values};
-use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::dead_letter::DeadLetter;
@@ -32,8 +28,9 @@ use crate::wait::CancellationToken;
 ///
 /// [`try_publish`](Self::try_publish) takes no lock and waits for no other thread, not even for a
 /// suspended one. Neither does any other immediate publish, unless its partition is full and it has
-/// to wait for capacity. This also holds for durable topics and for a [`Producer`], on every
-/// target that has 64-bit atomics. These are the exceptions:
+/// to wait for capacity. This also holds for durable topics and for a
+/// [`Producer`](crate::Producer), on every target that has 64-bit atomics. These are the
+/// exceptions:
 ///
 /// - **User code.** A publish can call the key function, the partitioner, the weigher, the clock,
 ///   the destructors of old values, the wakers of consumers and the global allocator. Waking a
@@ -69,8 +66,8 @@ use crate::wait::CancellationToken;
 /// # Ok::<(), ringlog::Error>(())
 /// ```
 pub struct Topic<T> {
-    publisher: Publisher,
-    router: Router<T>,
+    pub(super) publisher: Publisher,
+    pub(super) router: Router<T>,
 }
 
 impl<T: Send + Sync + 'static> Topic<T> {
@@ -79,8 +76,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
     }
 
     /// Turns this handle into the [output](crate::Group::output) of a group.
-    pub(super) fn into_output(mut self, stage: Arc<OutputEdge>) -> Self {
-        self.publisher.stage = Some(stage);
+    pub(super) fn into_output(mut self, output: Arc<OutputEdge>) -> Self {
+        self.publisher.output = Some(output);
         self
     }
 
@@ -289,15 +286,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn publish_after(&self, value: T, delay: Duration) -> Result<(), PublishError<T>> {
-        self.publish_at(
-            value,
-            self.state()
-                .context
-                .runtime
-                .clock
-                .now()
-                .saturating_add(delay),
-        )
+        let now = self.state().context.runtime.clock.now();
+
+        self.publish_at(value, now.saturating_add(delay))
     }
 
     /// Publishes a record once the broker's clock has reached `time`, which may be in the past.
@@ -305,8 +296,9 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// This never waits for capacity. See [`publish_after`](Self::publish_after) for the errors and
     /// panics.
     pub fn publish_at(&self, value: T, time: Timestamp) -> Result<(), PublishError<T>> {
-        self.publisher
-            .publish_at(self.router.route(&value), value, time)
+        let partition = self.router.route(&value);
+
+        self.publisher.publish_at(partition, value, time)
     }
 
     /// Removes the delayed records that have not been published, and returns them with their times,
@@ -329,10 +321,11 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn take_delayed(&self) -> Vec<(Timestamp, T)> {
-        let wait = self.state().context.runtime.wait(Duration::MAX);
-        self.state()
-            .delay_queue()
-            .map_or_else(Vec::new, |queue| queue.take(wait))
+        let Some(queue) = self.state().delay_queue() else {
+            return Vec::new();
+        };
+
+        queue.take(self.state().context.runtime.wait(Duration::MAX))
     }
 
     /// Returns the partition that [`publish`](Self::publish) would choose, or `None` if the topic
@@ -383,16 +376,22 @@ impl<T: Send + Sync + 'static> Topic<T> {
         T: Clone,
     {
         let mut result = Ok(());
-        dead_letters.retain(|dead_letter| match dead_letter.payload() {
-            Some(value) if result.is_ok() => {
-                result = self
-                    .publish(value.clone())
-                    .map(drop)
-                    .map_err(PublishError::without_value);
-                result.is_err()
+
+        // `retain` leaves the vector correct even if a clone or the key function panics.
+        dead_letters.retain(|dead_letter| {
+            let Some(value) = dead_letter.payload() else {
+                return true;
+            };
+            if result.is_err() {
+                return true;
             }
-            _ => true,
+
+            if let Err(error) = self.publish(value.clone()) {
+                result = Err(error.without_value());
+            }
+            result.is_err()
         });
+
         result
     }
 
@@ -511,7 +510,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// # }
     /// ```
     pub async fn publish_batch_async(&self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
-        publish_async::publish_batch(&self.publisher, None, &self.router, values).await
+        future::publish_batch(&self.publisher, None, &self.router, values).await
     }
 }
 
@@ -521,6 +520,7 @@ impl<P: Send + Sync + 'static> Topic<Message<P>> {
         let TopicState { context, topic, .. } = &**self.state();
         let id = context.ids.next_id(MESSAGE_PREFIX);
         let now = context.runtime.clock.now();
+
         Message::new(id, topic.name.clone(), payload, now)
     }
 }
@@ -539,269 +539,6 @@ impl<T> fmt::Debug for Topic<T> {
         let name = &self.publisher.state.topic.name;
         f.debug_struct("Topic")
             .field("name", name)
-            .finish_non_exhaustive()
-    }
-}
-
-/// The only publisher of a single-producer topic. It claims offsets without a compare-and-swap.
-///
-/// Create one with [`Broker::create_single_producer`](crate::Broker::create_single_producer).
-///
-/// # Examples
-///
-/// ```
-/// use ringlog::{Broker, TopicConfig};
-///
-/// let broker = Broker::new();
-/// let (ticks, mut producer) = broker.create_single_producer("ticks", TopicConfig::<u64>::new())?;
-/// ticks.subscribe(|tick| Ok(println!("{}", tick.value())))?;
-/// producer.publish(42)?;
-/// # Ok::<(), ringlog::Error>(())
-/// ```
-pub struct Producer<T> {
-    topic: Topic<T>,
-    /// One writer for each partition.
-    writers: Box<[SingleWriter<T>]>,
-}
-
-impl<T: 'static> Writer<T> for [SingleWriter<T>] {
-    const SINGLE: bool = true;
-
-    #[inline(always)]
-    fn push(
-        &mut self,
-        (partition, _): (u32, &Log),
-        values: &mut impl Values<T>,
-        max: u64,
-        timestamp: Option<Timestamp>,
-        permit: Option<&Permit>,
-    ) -> Option<u64> {
-        self[partition as usize].push(values, max, timestamp, permit)
-    }
-
-    #[inline(always)]
-    fn prepare_next(&mut self, (partition, log): (u32, &Log)) {
-        self[partition as usize].prepare_next(|| log.refresh_limit());
-    }
-}
-
-impl<T: Send + Sync + 'static> Producer<T> {
-    pub(super) fn new(topic: Topic<T>) -> Self {
-        let logs = topic.state().topic.logs.iter();
-        Self {
-            writers: logs
-                .map(|log| SingleWriter::new(log.ring().clone()))
-                .collect(),
-            topic,
-        }
-    }
-
-    /// Attaches a cancellation token; see [`Topic::with_cancellation`].
-    #[must_use]
-    pub fn with_cancellation(self, token: CancellationToken) -> Self {
-        Self {
-            topic: self.topic.with_cancellation(token),
-            ..self
-        }
-    }
-
-    /// Publishes a record; see [`Topic::publish`].
-    #[inline]
-    pub fn publish(&mut self, value: T) -> Result<Position, PublishError<T>> {
-        self.publish_timeout(value, Duration::MAX)
-    }
-
-    /// Publishes a record without waiting; see [`Topic::try_publish`].
-    #[inline]
-    pub fn try_publish(&mut self, value: T) -> Result<Position, PublishError<T>> {
-        self.publish_timeout(value, Duration::ZERO)
-    }
-
-    /// Publishes a record, waiting for at most `timeout`; see [`Topic::publish_timeout`].
-    #[inline(always)]
-    pub fn publish_timeout(
-        &mut self,
-        value: T,
-        timeout: Duration,
-    ) -> Result<Position, PublishError<T>> {
-        let Topic { publisher, router } = &self.topic;
-        match &mut *self.writers {
-            // With a constant partition, a publish takes a sixth fewer instructions.
-            writers @ [_] => publisher.publish(writers, 0, value, timeout),
-            writers => {
-                let (partition, value) = router.route_owned(value);
-                publisher.publish(writers, partition, value, timeout)
-            }
-        }
-    }
-
-    /// Publishes a record to the given partition; see [`Topic::publish_to`].
-    #[inline]
-    pub fn publish_to(&mut self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
-        self.topic
-            .publisher
-            .publish(&mut *self.writers, partition, value, Duration::MAX)
-    }
-
-    /// Publishes the values in order; see [`Topic::publish_batch`].
-    #[inline]
-    pub fn publish_batch(&mut self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
-        self.topic
-            .publisher
-            .publish_batch(&mut *self.writers, &self.topic.router, values)
-    }
-
-    /// Publishes a record by overwriting an old value in its slot, so that the record can reuse the
-    /// old value's allocations.
-    ///
-    /// This waits for capacity as [`Topic::publish`] does. `fill` then receives an earlier record's
-    /// value, or a default value, and must overwrite all of it.
-    ///
-    /// A topic with a [byte limit](crate::TopicConfig::max_bytes) keeps no old values to reuse, and
-    /// must weigh a record first. There `fill` receives a default value before any wait. The same
-    /// happens while a group with a [filter](crate::GroupConfig::filter) is full.
-    ///
-    /// # Errors
-    ///
-    /// See [`Topic::publish`]. If the broker closes during the call, `fill` may already have run.
-    ///
-    /// # Panics
-    ///
-    /// If `fill` panics, nothing is published and the panic continues.
-    ///
-    /// # Examples
-    ///
-    /// ```
-    /// use ringlog::{Broker, TopicConfig};
-    ///
-    /// let broker = Broker::new();
-    /// let config = TopicConfig::<String>::new();
-    /// let (_, mut producer) = broker.create_single_producer("lines", config)?;
-    /// producer.publish_in_place(0, |line| {
-    ///     line.clear();
-    ///     line.push_str("no allocation once the ring is warm");
-    /// })?;
-    /// # Ok::<(), ringlog::Error>(())
-    /// ```
-    #[inline]
-    pub fn publish_in_place(
-        &mut self,
-        partition: u32,
-        fill: impl FnOnce(&mut T),
-    ) -> Result<Position, PublishError<()>>
-    where
-        T: Default,
-    {
-        if self.topic.publisher.weigher.is_some() {
-            let mut value = T::default();
-            fill(&mut value);
-            return self
-                .publish_to(partition, value)
-                .map_err(PublishError::without_value);
-        }
-
-        let Self {
-            topic: Topic { publisher, .. },
-            writers,
-        } = self;
-        let pending = |_| InPlace {
-            writer: &mut writers[partition as usize],
-            fill: Some(fill),
-            filled: None,
-        };
-        match publisher.append(true, partition, None, Duration::MAX, pending) {
-            Ok(offset) => Ok(Position { partition, offset }),
-            Err(kind) => Err(publisher
-                .error(kind, partition, None, Duration::MAX)
-                .with_value(())),
-        }
-    }
-}
-
-/// These methods need the `async` feature. They do not block the thread to wait for capacity.
-///
-/// Tasks go to sleep often, so create a single-producer topic for async consumers
-/// [without `membarrier`](crate::TopicConfig::without_membarrier).
-#[cfg(feature = "async")]
-impl<T: Send + Sync + 'static> Producer<T> {
-    /// Publishes a record; see [`Topic::publish_async`].
-    ///
-    /// # Cancel safety
-    ///
-    /// See [`Publish`].
-    #[inline]
-    pub fn publish_async(&mut self, value: T) -> Publish<'_, T> {
-        let (partition, value) = self.topic.router.route_owned(value);
-        self.publish_to_async(partition, value)
-    }
-
-    /// Publishes a record to the given partition; see [`Topic::publish_to_async`].
-    ///
-    /// # Cancel safety
-    ///
-    /// See [`Publish`].
-    #[inline]
-    pub fn publish_to_async(&mut self, partition: u32, value: T) -> Publish<'_, T> {
-        Publish::new(
-            &self.topic.publisher,
-            Some(&mut self.writers),
-            (partition, value),
-        )
-    }
-
-    /// Publishes the values in order; see [`Topic::publish_batch_async`].
-    ///
-    /// # Cancel safety
-    ///
-    /// See [`Topic::publish_batch_async`].
-    pub async fn publish_batch_async(
-        &mut self,
-        values: &mut Vec<T>,
-    ) -> Result<(), PublishError<()>> {
-        let Topic { publisher, router } = &self.topic;
-        publish_async::publish_batch(publisher, Some(&mut self.writers), router, values).await
-    }
-}
-
-/// A record that [`Producer::publish_in_place`] has yet to fill.
-struct InPlace<'a, T, F> {
-    writer: &'a mut SingleWriter<T>,
-    fill: Option<F>,
-    /// The value, if a filter has had to see it before it could have a slot. After the publish,
-    /// this is the value that it has displaced.
-    filled: Option<T>,
-}
-
-impl<T: Default + 'static, F: FnOnce(&mut T)> Pending for InPlace<'_, T, F> {
-    fn value(&mut self) -> Option<&dyn Any> {
-        if let Some(fill) = self.fill.take() {
-            fill(self.filled.insert(T::default()));
-        }
-
-        // There is no value if a join or a seek has interrupted a push that had filled its slot.
-        Some(self.filled.as_ref()?)
-    }
-
-    #[inline(always)]
-    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
-        if self.filled.is_some() {
-            return self.writer.push(&mut self.filled, 1, timestamp, permit);
-        }
-        self.writer.push_in_place(&mut self.fill, timestamp)
-    }
-}
-
-impl<T, F> Drop for InPlace<'_, T, F> {
-    #[inline]
-    fn drop(&mut self) {
-        unwind::drop_contained(self.filled.take());
-    }
-}
-
-impl<T> fmt::Debug for Producer<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Producer")
-            .field("topic", &self.topic)
             .finish_non_exhaustive()
     }
 }

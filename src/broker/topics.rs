@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use super::config::{TopicConfig, validate_name};
 use super::handle::Broker;
+use super::producer::Producer;
 use super::publish::Publisher;
-use super::topic::{Producer, Topic};
+use super::topic::Topic;
 use super::topic_state::{Entry, TopicState};
 use super::wildcard::{self, Rollback, Wildcard};
 use crate::backend::{Capability, NewTopic, TopicBackend};

@@ -6,7 +6,7 @@ use std::task::Waker;
 
 use super::batch::Batch;
 use super::current::Scope;
-pub(crate) use super::current::{current_member, current_worker, running_worker};
+pub(crate) use super::current::{current_member, running_worker};
 use super::fetch::Fetcher;
 pub(crate) use super::handler::call;
 use super::handler::{action_for, describe};

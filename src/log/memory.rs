@@ -8,7 +8,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::LogConfig;
+use super::config::LogConfig;
 use crate::ring::{SlotLayout, initial_bytes};
 use crate::types::error::Error;
 
@@ -57,11 +57,8 @@ pub(crate) fn check_memory(
     let bytes = bytes_per_log.saturating_mul(partitions as usize);
 
     let reason = "the page tables of all partitions would take more than 1 GiB";
-    Error::require(
-        single_producer || bytes <= MAX_TABLE_BYTES,
-        "capacity",
-        reason,
-    )?;
+    let has_small_tables = single_producer || bytes <= MAX_TABLE_BYTES;
+    Error::require(has_small_tables, "capacity", reason)?;
 
     let asks_kernel = cfg!(all(target_os = "linux", not(miri))) && bytes > MAX_UNCHECKED_BYTES;
     if asks_kernel && available_bytes(Path::new("/")).is_some_and(|free| free < bytes as u64) {
@@ -74,6 +71,7 @@ pub(crate) fn check_memory(
     probe
         .try_reserve_exact(bytes)
         .map_err(|_| not_enough_memory())?;
+
     // The compiler may otherwise remove the allocation, and assume that it succeeds.
     std::hint::black_box(&mut probe);
     Ok(())

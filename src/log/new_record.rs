@@ -15,6 +15,7 @@ pub(crate) trait Pending {
     fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64>;
 }
 
+/// A record with what the attempts to append it have found out.
 pub(crate) struct NewRecord<'a> {
     pending: &'a mut dyn Pending,
     timestamp: Option<Timestamp>,
@@ -24,17 +25,19 @@ pub(crate) struct NewRecord<'a> {
     exemptions: Vec<Weak<dyn AdvanceSequence>>,
     /// The queue whose owner has last refused an exemption, so that the record waits for it.
     pub(crate) needed_queue: Option<QueueId>,
-    /// What has refused the record in the last attempt that failed.
-    pub(crate) obstacle: Obstacle,
+    /// The limit that has refused the record in the last attempt that found the log full.
+    pub(crate) reached_limit: Limit,
 }
 
 /// The limit that keeps a record out of a full log. A record may pass the queue of a group that
 /// filters, so the log alone cannot tell.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Obstacle {
+pub(crate) enum Limit {
     /// A limit on the number of records that applies to every record.
     Capacity,
+    /// The queue of a group that filters or conflates, or its copies.
     Queue(QueueId),
+    /// The limit on the total weight of the records.
     Bytes,
 }
 
@@ -68,7 +71,7 @@ impl<'a> NewRecord<'a> {
             weight,
             exemptions: Vec::new(),
             needed_queue: None,
-            obstacle: Obstacle::Capacity,
+            reached_limit: Limit::Capacity,
         }
     }
 
@@ -83,14 +86,15 @@ impl<'a> NewRecord<'a> {
             return false;
         };
 
-        let is_exempt = self
-            .pending
-            .value()
-            .is_some_and(|value| sequence_owner.exempts(value));
-        if is_exempt {
-            self.exemptions.push(owner.clone());
+        let Some(value) = self.pending.value() else {
+            return false;
+        };
+        if !sequence_owner.exempts(value) {
+            return false;
         }
-        is_exempt
+
+        self.exemptions.push(owner.clone());
+        true
     }
 
     pub(super) fn has_exemptions(&self) -> bool {
@@ -102,6 +106,7 @@ impl<'a> NewRecord<'a> {
         let GatingRole::Queue(Some(owner)) = &sequence.role else {
             return false;
         };
+
         self.exemptions
             .iter()
             .any(|exemption| exemption.ptr_eq(owner))

@@ -722,6 +722,37 @@ async fn async_handler_gets_would_deadlock_when_a_release_completes_its_cycle() 
     Ok(())
 }
 
+#[tokio::test(start_paused = true)]
+async fn async_handler_gets_would_deadlock_when_a_rebalance_completes_its_cycle() -> TestResult {
+    let broker = paused_broker();
+    let topic = broker.create_topic("t", unlimited(1).partitions(2))?;
+    let group = topic.group("g", GroupConfig::latest())?;
+
+    let previous_owner = group.consumer(MemberConfig::new("previous").partitions([1]))?;
+    topic.publish_to(1, 2)?;
+
+    let own = topic.clone();
+    let (sender, results) = mpsc::channel();
+    tokio::spawn(group.consumer("m")?.run(1, move |record| {
+        let own = own.clone();
+        let sender = sender.clone();
+        async move {
+            if *record == 0 {
+                sender.send(own.publish_to_async(1, 1).await)?;
+            }
+            Ok(())
+        }
+    }));
+    topic.publish_to(0, 0)?;
+    sleep(secs(1)).await;
+    assert!(results.try_recv().is_err());
+
+    drop(previous_owner);
+    sleep(secs(1)).await;
+    assert!(results.try_recv().is_ok_and(|result| is_deadlock(&result)));
+    Ok(())
+}
+
 #[test]
 fn full_queue_of_the_own_group_is_a_deadlock_only_for_a_record_that_its_filter_accepts()
 -> TestResult {

@@ -55,14 +55,13 @@ const LAYERS: &[(&str, &[&str])] = &[
 const KNOWN_CYCLES: &[&str] = &[
     "backend",
     "broker",
-    "log",
 ];
 
 /// The modules that do not know where records are stored.
 const STORAGE_INDEPENDENT: [&str; 5] = ["delivery", "driver", "log", "ring", "source"];
 
 /// Those of them that still have a `cfg` for a storage feature.
-const KNOWN_STORAGE_CFGS: &[&str] = &["log"];
+const KNOWN_STORAGE_CFGS: &[&str] = &[];
 
 /// The settings of the delivery state machines, apart from the types named `...Config`.
 const DELIVERY_SETTINGS: &[&str] = &["FilterResult"];

@@ -10,12 +10,19 @@ use super::call::{Awaited, BlockedCall};
 use super::hold::Hold;
 use crate::group::blocked_calls::{BlockedCalls, address};
 use crate::group::{GroupState, TopicLogs};
-use crate::log::Deadlock;
 use crate::types::error::Error;
 use crate::wait::{Parker, Sleep, Wait};
 
 /// The lock of step 4. It is global because a cycle can include topics of several brokers.
 static REPORTING: std::sync::Mutex<()> = std::sync::Mutex::new(());
+
+/// Whether a call would wait for something that cannot happen until it returns.
+pub(crate) enum Deadlock {
+    No,
+    /// It could become so without anything waking the caller.
+    Possible,
+    Certain,
+}
 
 /// Keeps a call registered as blocked until it is dropped.
 pub(crate) struct Blocked(Arc<BlockedCall>);

@@ -7,21 +7,24 @@ use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
-use super::publish::{ErrorCode, Publisher, Router};
+use super::error_code::ErrorCode;
+use super::publisher::Publisher;
+use super::router::Router;
+use super::slow::{Call, SlowAppend, Waiter};
 use crate::driver::push::{current_member, running_worker};
-use crate::executor::TaskWait;
-use crate::group::SuspendedLeases;
-use crate::group::deadlock::{Awaited, Blocked, Hold};
-use crate::log::{AppendError, Deadlock, Log, NewRecord, Pending};
+use crate::executor::{Runtime, TaskWait};
+use crate::group::deadlock::Hold;
+use crate::log::{Log, Pending};
 use crate::ring::{Permit, SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::publish_error::{PublishError, PublishErrorKind};
-use crate::wait::Registration;
+use crate::wait::{CancellationToken, Interrupted, Sleep, Wait};
 
 /// A publish yields to other tasks once each time that its partition has grown by this many
 /// records. The offset serves as the counter, because a future lasts for only one publish.
@@ -69,14 +72,13 @@ pub struct Publish<'a, T> {
 
 impl<'a, T> Publish<'a, T> {
     #[inline]
-    pub(super) fn new(
+    pub(in crate::broker) fn new(
         publisher: &'a Publisher,
         writers: Option<&'a mut [SingleWriter<T>]>,
         (partition, value): (u32, T),
     ) -> Self {
-        let append = Append::new(publisher, writers, partition);
         Self {
-            append,
+            append: Append::new(publisher, writers, partition),
             value: Some(value),
         }
     }
@@ -101,7 +103,8 @@ impl<T: 'static> Future for Publish<'_, T> {
             value.is_some(),
             "`Publish` was polled after it had completed"
         );
-        Poll::Ready(match ready!(append.poll(cx.waker(), value, 1)) {
+
+        let result = match ready!(append.poll(cx.waker(), value, 1)) {
             Ok(offset) => {
                 // The option now holds the value that the new one has displaced, if any.
                 unwind::drop_contained(value.take());
@@ -110,13 +113,14 @@ impl<T: 'static> Future for Publish<'_, T> {
                     offset,
                 })
             }
-            Err(kind) => {
+            Err(code) => {
                 let value = value
                     .take()
                     .expect("a failed publish does not take the value");
-                Err(append.error(kind).with_value(value))
+                Err(append.error(code).with_value(value))
             }
-        })
+        };
+        Poll::Ready(result)
     }
 }
 
@@ -130,7 +134,7 @@ impl<T> fmt::Debug for Publish<'_, T> {
 }
 
 /// The async counterpart of [`Publisher::publish_batch`].
-pub(super) async fn publish_batch<T: 'static>(
+pub(in crate::broker) async fn publish_batch<T: 'static>(
     publisher: &Publisher,
     writers: Option<&mut [SingleWriter<T>]>,
     router: &Router<T>,
@@ -138,12 +142,15 @@ pub(super) async fn publish_batch<T: 'static>(
 ) -> Result<(), PublishError<()>> {
     let mut append = Append::new(publisher, writers, 0);
     let mut values = ValueBatch::new(values);
+
     while let Some((first, len)) = values.peek() {
-        let max;
-        (append.partition, max) = router.route_batch(first, len);
+        let (partition, max) = router.route_batch(first, len);
+        append.partition = partition;
+
         let result = poll_fn(|cx| append.poll(cx.waker(), &mut values, max)).await;
-        result.map_err(|kind| append.error(kind).with_value(()))?;
+        result.map_err(|code| append.error(code).with_value(()))?;
     }
+
     Ok(())
 }
 
@@ -155,7 +162,8 @@ struct Append<'a, T> {
     partition: u32,
     /// The weight of the next value, once it has been polled on a topic with a byte limit.
     weight: Option<u64>,
-    waiting: Option<Box<Waiting>>,
+    /// Present while the future waits for capacity.
+    suspended: Option<Box<SlowAppend<TaskWait>>>,
     /// Whether this future has let other tasks run.
     has_yielded: bool,
 }
@@ -172,20 +180,10 @@ impl<'a, T> Append<'a, T> {
             writers,
             partition,
             weight: None,
-            waiting: None,
+            suspended: None,
             has_yielded: false,
         }
     }
-}
-
-/// The state of an append that has found its partition full.
-struct Waiting {
-    wait: TaskWait,
-    registration: Option<Registration>,
-    /// Present between two polls by an async handler.
-    blocked: Option<Blocked>,
-    timestamp: Option<Timestamp>,
-    _leases: SuspendedLeases,
 }
 
 impl<T: 'static> Append<'_, T> {
@@ -197,60 +195,56 @@ impl<T: 'static> Append<'_, T> {
         values: &mut impl Values<T>,
         max: u64,
     ) -> Poll<Result<u64, ErrorCode>> {
-        let Self {
-            publisher,
-            writers,
-            partition,
-            weight,
-            waiting,
-            has_yielded,
-        } = self;
-        let mut earlier = waiting.take();
-        let log = publisher.open_log(writers.is_some(), *partition, Some(waker))?;
+        let publisher = self.publisher;
+        let partition = self.partition;
+
+        // Any return that does not put this back ends the wait.
+        let mut suspended = self.suspended.take();
+        let log = publisher.open_log(self.writers.is_some(), partition, Some(waker))?;
 
         // A future that has waited for capacity has yielded too.
-        *has_yielded |= earlier.is_some();
-        if !*has_yielded && ends_turn(log, max) {
-            *has_yielded = true;
+        self.has_yielded |= suspended.is_some();
+        if !self.has_yielded && ends_turn(log, max) {
+            self.has_yielded = true;
             waker.wake_by_ref();
             return Poll::Pending;
         }
 
-        let (timestamp, weight) = match &mut earlier {
-            Some(earlier) => {
+        let (timestamp, weight) = match &mut suspended {
+            Some(suspended) => {
                 // A call that may be storing its record must not count as blocked.
-                earlier.blocked = None;
-                (earlier.timestamp, *weight)
+                suspended.unblock();
+                (suspended.timestamp, self.weight)
             }
             None if log.has_fast_append() => (None, None),
             None => {
-                *weight = publisher.weigh(values.first());
-                (log.before_append(), *weight)
+                self.weight = publisher.weigh(values.first());
+                (log.before_append(), self.weight)
             }
         };
-        let max = weight.map_or(max, |_| 1);
-        let writer = writers
-            .as_mut()
-            .map(|writers| &mut writers[*partition as usize]);
+
+        let writers = self.writers.as_mut();
         let mut pending = AsyncValues {
-            writer,
+            writer: writers.map(|writers| &mut writers[partition as usize]),
             log,
             values,
-            max,
+            // Under a byte limit, each record makes its own reservation.
+            max: if weight.is_some() { 1 } else { max },
         };
-        let pushed = if weight.is_none() {
-            pending.push(timestamp, None)
-        } else {
-            None
+
+        // Only the log can reserve a weight.
+        let pushed = match weight {
+            None => pending.push(timestamp, None),
+            Some(_) => None,
         };
         let offset = match pushed {
             Some(offset) => offset,
             None => {
-                *waiting = earlier;
-                ready!(poll_capacity(
+                self.suspended = suspended;
+                ready!(poll_slow(
                     publisher,
-                    (*partition, log),
-                    waiting,
+                    partition,
+                    &mut self.suspended,
                     waker,
                     timestamp,
                     weight,
@@ -258,96 +252,82 @@ impl<T: 'static> Append<'_, T> {
                 ))?
             }
         };
+
         log.wake_consumers();
         log.reclaim();
         Poll::Ready(Ok(offset))
     }
 
-    fn error(&self, kind: ErrorCode) -> PublishErrorKind {
+    fn error(&self, code: ErrorCode) -> PublishErrorKind {
         self.publisher
-            .error(kind, self.partition, self.weight, Duration::MAX)
+            .error(code, self.partition, self.weight, Duration::MAX)
     }
 }
 
-/// Returns `true` if a publish that has found no capacity would wait for itself.
-fn would_deadlock(
+/// Continues the `suspended` append, or begins one. It is left there if the result is `Pending`.
+#[cold]
+fn poll_slow(
     publisher: &Publisher,
     partition: u32,
-    awaited: Awaited,
-    waiting: &mut Waiting,
-) -> bool {
-    let of_handler = Hold::of_async_handler(running_worker());
-    let is_async_handler = of_handler.is_some();
-    let holds = of_handler.unwrap_or_else(|| Hold::of_thread(running_worker()));
-
-    let Some(call) = publisher.register_blocked(partition, awaited, Duration::MAX, holds) else {
-        return false;
-    };
-    let is_certain = matches!(call.check(), Deadlock::Certain);
-
-    // Other code that polls this future can return while it is pending.
-    waiting.blocked = is_async_handler.then_some(call);
-    is_certain
-}
-
-/// The async counterpart of [`Log::append_slow`].
-#[cold]
-fn poll_capacity(
-    publisher: &Publisher,
-    (partition, log): (u32, &Log),
-    waiting: &mut Option<Box<Waiting>>,
+    suspended: &mut Option<Box<SlowAppend<TaskWait>>>,
     waker: &Waker,
     timestamp: Option<Timestamp>,
     weight: Option<u64>,
     pending: &mut dyn Pending,
 ) -> Poll<Result<u64, ErrorCode>> {
-    let runtime = &publisher.state.context.runtime;
-    let member = current_member(runtime);
-    let mut record = NewRecord::new(pending, timestamp, weight);
-    let mut result = log
-        .try_append(&mut record, false)
-        .unwrap_or(Err(AppendError::Full));
-    if result == Err(AppendError::Full) && waiting.is_none() {
-        *waiting = publisher
-            .wait(log, Duration::MAX, member.as_deref(), Some(waker))
-            .map(|wait| {
-                log.count_blocked();
-                publisher.trace_blocked(partition, record.obstacle);
-                Box::new(Waiting {
-                    wait: TaskWait::new(runtime, wait),
-                    registration: None,
-                    blocked: None,
-                    timestamp,
-                    _leases: publisher.suspend_leases(Some(waker)),
-                })
-            });
-    }
-    if let (Err(AppendError::Full), Some(waiting)) = (result, waiting.as_deref_mut()) {
-        let check = |synchronize| log.retry_append(&mut record, synchronize);
-        let mut checked = log.check_commits(&mut waiting.registration, Some(waker), check);
-        let awaited = Awaited::Capacity {
-            weight,
-            queue: record.needed_queue,
-        };
-        if checked.is_err() && would_deadlock(publisher, partition, awaited, waiting) {
-            checked = Ok(Err(AppendError::WouldDeadlock));
-        }
-        let waited = ready!(waiting.wait.poll(waker, checked));
-        result = waited.unwrap_or_else(|interrupted| Err(interrupted.into()));
+    let member = current_member(publisher.runtime());
+    let call = Call {
+        publisher,
+        partition,
+        timeout: Duration::MAX,
+        member: member.as_deref(),
+        task: Some(waker),
+    };
 
-        if result.is_err_and(|error| publisher.must_wait_again(error, Some(waker))) {
-            waiting
-                .wait
-                .set_tokens([publisher.token.as_ref(), None, None]);
-            waker.wake_by_ref();
-            return Poll::Pending;
-        }
+    // Most appends that get here need not wait, so the state is boxed only when one does.
+    let mut new = SlowAppend::new(timestamp, weight);
+    let append = suspended.as_deref_mut().unwrap_or(&mut new);
+
+    if let Poll::Ready(result) = append.poll(&call, pending) {
+        *suspended = None;
+        return Poll::Ready(result);
     }
-    *waiting = None;
-    Poll::Ready(result.map_err(|error| {
-        log.count_failure(error);
-        publisher.on_append_error(error, record.obstacle, member.as_deref())
-    }))
+
+    // Code other than an async handler can return while this future is pending.
+    if Hold::of_async_handler(running_worker()).is_none() {
+        append.unblock();
+    }
+
+    if suspended.is_none() {
+        *suspended = Some(Box::new(new));
+    }
+    Poll::Pending
+}
+
+impl<'a> Waiter<'a> for TaskWait {
+    fn begin(runtime: &Arc<Runtime>, wait: Wait<'a>) -> Self {
+        Self::new(runtime, wait)
+    }
+
+    fn holds() -> Vec<Hold> {
+        // A push handler or a hook can block its thread on this future.
+        Hold::of_async_handler(running_worker())
+            .unwrap_or_else(|| Hold::of_thread(running_worker()))
+    }
+
+    fn keep_only(&mut self, token: Option<&'a CancellationToken>) {
+        self.set_tokens([token, None, None]);
+    }
+
+    fn until<R>(
+        &mut self,
+        task: Option<&Waker>,
+        mut check: impl FnMut(Option<&Waker>) -> Result<R, Sleep>,
+    ) -> Poll<Result<R, Interrupted>> {
+        let waker = task.expect("the publish is async");
+
+        self.poll(waker, check(task))
+    }
 }
 
 /// Returns `true` if appending `count` records would pass a multiple of [`RECORDS_PER_TURN`].

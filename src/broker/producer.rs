@@ -1,0 +1,261 @@
+//! The handle that publishes to a single-producer topic.
+
+use std::any::Any;
+use std::fmt;
+use std::time::Duration;
+
+#[cfg(feature = "async")]
+use super::publish::future::{self, Publish};
+use super::topic::Topic;
+use crate::log::Pending;
+use crate::ring::{Permit, SingleWriter};
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::publish_error::PublishError;
+use crate::wait::CancellationToken;
+
+/// The only publisher of a single-producer topic. It claims offsets without a compare-and-swap.
+///
+/// Create one with [`Broker::create_single_producer`](crate::Broker::create_single_producer).
+///
+/// # Examples
+///
+/// ```
+/// use ringlog::{Broker, TopicConfig};
+///
+/// let broker = Broker::new();
+/// let (ticks, mut producer) = broker.create_single_producer("ticks", TopicConfig::<u64>::new())?;
+/// ticks.subscribe(|tick| Ok(println!("{}", tick.value())))?;
+/// producer.publish(42)?;
+/// # Ok::<(), ringlog::Error>(())
+/// ```
+pub struct Producer<T> {
+    topic: Topic<T>,
+    /// One writer for each partition.
+    writers: Box<[SingleWriter<T>]>,
+}
+
+impl<T: Send + Sync + 'static> Producer<T> {
+    pub(super) fn new(topic: Topic<T>) -> Self {
+        let logs = topic.state().topic.logs.iter();
+        let writers = logs
+            .map(|log| SingleWriter::new(log.ring().clone()))
+            .collect();
+
+        Self { topic, writers }
+    }
+
+    /// Attaches a cancellation token; see [`Topic::with_cancellation`].
+    #[must_use]
+    pub fn with_cancellation(self, token: CancellationToken) -> Self {
+        Self {
+            topic: self.topic.with_cancellation(token),
+            ..self
+        }
+    }
+
+    /// Publishes a record; see [`Topic::publish`].
+    #[inline]
+    pub fn publish(&mut self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::MAX)
+    }
+
+    /// Publishes a record without waiting; see [`Topic::try_publish`].
+    #[inline]
+    pub fn try_publish(&mut self, value: T) -> Result<Position, PublishError<T>> {
+        self.publish_timeout(value, Duration::ZERO)
+    }
+
+    /// Publishes a record, waiting for at most `timeout`; see [`Topic::publish_timeout`].
+    #[inline(always)]
+    pub fn publish_timeout(
+        &mut self,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        let Topic { publisher, router } = &self.topic;
+
+        match &mut *self.writers {
+            // With a constant partition, a publish takes a sixth fewer instructions.
+            writers @ [_] => publisher.publish(writers, 0, value, timeout),
+            writers => {
+                let (partition, value) = router.route_owned(value);
+                publisher.publish(writers, partition, value, timeout)
+            }
+        }
+    }
+
+    /// Publishes a record to the given partition; see [`Topic::publish_to`].
+    #[inline]
+    pub fn publish_to(&mut self, partition: u32, value: T) -> Result<Position, PublishError<T>> {
+        self.topic
+            .publisher
+            .publish(&mut *self.writers, partition, value, Duration::MAX)
+    }
+
+    /// Publishes the values in order; see [`Topic::publish_batch`].
+    #[inline]
+    pub fn publish_batch(&mut self, values: &mut Vec<T>) -> Result<(), PublishError<()>> {
+        self.topic
+            .publisher
+            .publish_batch(&mut *self.writers, &self.topic.router, values)
+    }
+
+    /// Publishes a record by overwriting an old value in its slot, so that the record can reuse the
+    /// old value's allocations.
+    ///
+    /// This waits for capacity as [`Topic::publish`] does. `fill` then receives an earlier record's
+    /// value, or a default value, and must overwrite all of it.
+    ///
+    /// A topic with a [byte limit](crate::TopicConfig::max_bytes) keeps no old values to reuse, and
+    /// must weigh a record first. There `fill` receives a default value before any wait. The same
+    /// happens while a group with a [filter](crate::GroupConfig::filter) is full.
+    ///
+    /// # Errors
+    ///
+    /// See [`Topic::publish`]. If the broker closes during the call, `fill` may already have run.
+    ///
+    /// # Panics
+    ///
+    /// If `fill` panics, nothing is published and the panic continues.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use ringlog::{Broker, TopicConfig};
+    ///
+    /// let broker = Broker::new();
+    /// let config = TopicConfig::<String>::new();
+    /// let (_, mut producer) = broker.create_single_producer("lines", config)?;
+    /// producer.publish_in_place(0, |line| {
+    ///     line.clear();
+    ///     line.push_str("no allocation once the ring is warm");
+    /// })?;
+    /// # Ok::<(), ringlog::Error>(())
+    /// ```
+    #[inline]
+    pub fn publish_in_place(
+        &mut self,
+        partition: u32,
+        fill: impl FnOnce(&mut T),
+    ) -> Result<Position, PublishError<()>>
+    where
+        T: Default,
+    {
+        // A weight must be reserved before the slot is claimed, so the value must exist by then.
+        if self.topic.publisher.weigher.is_some() {
+            let mut value = T::default();
+            fill(&mut value);
+
+            return self
+                .publish_to(partition, value)
+                .map_err(PublishError::without_value);
+        }
+
+        let publisher = &self.topic.publisher;
+        let writers = &mut self.writers;
+        let pending = |_| InPlace {
+            writer: &mut writers[partition as usize],
+            fill: Some(fill),
+            filled: None,
+        };
+
+        match publisher.append(true, partition, None, Duration::MAX, pending) {
+            Ok(offset) => Ok(Position { partition, offset }),
+            Err(code) => {
+                let kind = publisher.error(code, partition, None, Duration::MAX);
+                Err(kind.with_value(()))
+            }
+        }
+    }
+}
+
+/// These methods need the `async` feature. They do not block the thread to wait for capacity.
+///
+/// Tasks go to sleep often, so create a single-producer topic for async consumers
+/// [without `membarrier`](crate::TopicConfig::without_membarrier).
+#[cfg(feature = "async")]
+impl<T: Send + Sync + 'static> Producer<T> {
+    /// Publishes a record; see [`Topic::publish_async`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Publish`].
+    #[inline]
+    pub fn publish_async(&mut self, value: T) -> Publish<'_, T> {
+        let (partition, value) = self.topic.router.route_owned(value);
+        self.publish_to_async(partition, value)
+    }
+
+    /// Publishes a record to the given partition; see [`Topic::publish_to_async`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Publish`].
+    #[inline]
+    pub fn publish_to_async(&mut self, partition: u32, value: T) -> Publish<'_, T> {
+        Publish::new(
+            &self.topic.publisher,
+            Some(&mut self.writers),
+            (partition, value),
+        )
+    }
+
+    /// Publishes the values in order; see [`Topic::publish_batch_async`].
+    ///
+    /// # Cancel safety
+    ///
+    /// See [`Topic::publish_batch_async`].
+    pub async fn publish_batch_async(
+        &mut self,
+        values: &mut Vec<T>,
+    ) -> Result<(), PublishError<()>> {
+        let Topic { publisher, router } = &self.topic;
+        future::publish_batch(publisher, Some(&mut self.writers), router, values).await
+    }
+}
+
+/// A record that [`Producer::publish_in_place`] has yet to fill.
+struct InPlace<'a, T, F> {
+    writer: &'a mut SingleWriter<T>,
+    fill: Option<F>,
+    /// The value, if a filter has had to see it before it could have a slot. After the publish,
+    /// this is the value that it has displaced.
+    filled: Option<T>,
+}
+
+impl<T: Default + 'static, F: FnOnce(&mut T)> Pending for InPlace<'_, T, F> {
+    fn value(&mut self) -> Option<&dyn Any> {
+        if let Some(fill) = self.fill.take() {
+            fill(self.filled.insert(T::default()));
+        }
+
+        // There is no value if a join or a seek has interrupted a push that had filled its slot.
+        Some(self.filled.as_ref()?)
+    }
+
+    #[inline(always)]
+    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+        if self.filled.is_some() {
+            return self.writer.push(&mut self.filled, 1, timestamp, permit);
+        }
+
+        self.writer.push_in_place(&mut self.fill, timestamp)
+    }
+}
+
+impl<T, F> Drop for InPlace<'_, T, F> {
+    #[inline]
+    fn drop(&mut self) {
+        unwind::drop_contained(self.filled.take());
+    }
+}
+
+impl<T> fmt::Debug for Producer<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Producer")
+            .field("topic", &self.topic)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,232 @@
+//! The publishes of threads: immediate, batched and delayed.
+
+use std::sync::Arc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use super::error_code::ErrorCode;
+use super::publisher::Publisher;
+use super::router::Router;
+use super::slow::{Call, SlowAppend, Waiter};
+use super::writer::{PendingValues, Writer};
+use crate::driver::push::{current_member, running_worker};
+use crate::executor::Runtime;
+use crate::group::deadlock::Hold;
+use crate::log::{Log, Pending};
+use crate::ring::ValueBatch;
+use crate::sync::unwind;
+use crate::time::Timestamp;
+use crate::types::Position;
+use crate::types::publish_error::PublishError;
+use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
+
+impl Publisher {
+    /// Publishes one value. The common case is tried inline, where the value can stay in registers,
+    /// which saves more than a third of the instructions.
+    #[inline(always)]
+    pub(in crate::broker) fn publish<T: 'static, W: Writer<T> + ?Sized>(
+        &self,
+        writer: &mut W,
+        partition: u32,
+        mut value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        let is_open = (W::SINGLE || !self.single_producer) && !self.closing.is_cancelled();
+        let log = self.logs.get(partition as usize);
+
+        if let Some(log) = log.filter(|log| is_open && log.has_fast_append()) {
+            let mut pending = Some(value);
+            if let Some(offset) = writer.push((partition, log), &mut pending, 1, None, None) {
+                log.wake_consumers();
+                writer.prepare_next((partition, log));
+
+                // The option now holds the value that the new one has displaced, if any.
+                unwind::drop_contained(pending);
+                return Ok(Position { partition, offset });
+            }
+
+            value = pending.expect("a failed push does not take the value");
+        }
+
+        self.publish_general(writer, partition, value, timeout)
+    }
+
+    #[inline(never)]
+    fn publish_general<T: 'static, W: Writer<T> + ?Sized>(
+        &self,
+        writer: &mut W,
+        partition: u32,
+        value: T,
+        timeout: Duration,
+    ) -> Result<Position, PublishError<T>> {
+        let weight = self.weigh(&value);
+        let mut value = Some(value);
+
+        let result = self.append(W::SINGLE, partition, weight, timeout, |log| {
+            PendingValues::new(writer, (partition, log), &mut value, 1)
+        });
+
+        match result {
+            Ok(offset) => {
+                // The option now holds the value that the new one has displaced, if any.
+                unwind::drop_contained(value);
+                Ok(Position { partition, offset })
+            }
+            Err(code) => {
+                let value = value.expect("a failed publish does not take the value");
+                Err(self
+                    .error(code, partition, weight, timeout)
+                    .with_value(value))
+            }
+        }
+    }
+
+    #[inline(always)]
+    pub(in crate::broker) fn publish_batch<T: 'static, W: Writer<T> + ?Sized>(
+        &self,
+        writer: &mut W,
+        router: &Router<T>,
+        values: &mut Vec<T>,
+    ) -> Result<(), PublishError<()>> {
+        let mut values = ValueBatch::new(values);
+
+        while let Some((first, len)) = values.peek() {
+            // Under a byte limit, each record makes its own reservation.
+            let weight = self.weigh(first);
+            let len = if weight.is_some() { 1 } else { len };
+            let (partition, max) = router.route_batch(first, len);
+
+            let result = self.append(W::SINGLE, partition, weight, Duration::MAX, |log| {
+                PendingValues::new(&mut *writer, (partition, log), &mut values, max)
+            });
+            if let Err(code) = result {
+                let kind = self.error(code, partition, weight, Duration::MAX);
+                return Err(kind.with_value(()));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Pushes what `pending` returns for the partition's log until that succeeds, waiting for
+    /// capacity for at most `timeout`. `weight` is the result of [`weigh`](Self::weigh).
+    #[inline(always)]
+    pub(in crate::broker) fn append<'a, P: Pending>(
+        &'a self,
+        is_single_writer: bool,
+        partition: u32,
+        weight: Option<u64>,
+        timeout: Duration,
+        pending: impl FnOnce(&'a Log) -> P,
+    ) -> Result<u64, ErrorCode> {
+        let log = self.open_log(is_single_writer, partition, None)?;
+        let timestamp = log.before_append();
+        let mut pending = pending(log);
+
+        // Only the log can reserve a weight.
+        let pushed = match weight {
+            None => pending.push(timestamp, None),
+            Some(_) => None,
+        };
+        let offset = match pushed {
+            Some(offset) => offset,
+            None => self.append_slow(partition, weight, timeout, timestamp, &mut pending)?,
+        };
+
+        log.wake_consumers();
+        log.reclaim();
+        Ok(offset)
+    }
+
+    #[cold]
+    fn append_slow(
+        &self,
+        partition: u32,
+        weight: Option<u64>,
+        timeout: Duration,
+        timestamp: Option<Timestamp>,
+        pending: &mut dyn Pending,
+    ) -> Result<u64, ErrorCode> {
+        let member = current_member(self.runtime());
+        let call = Call {
+            publisher: self,
+            partition,
+            timeout,
+            member: member.as_deref(),
+            task: None,
+        };
+
+        let mut append = SlowAppend::<Wait<'_>>::new(timestamp, weight);
+        match append.poll(&call, pending) {
+            Poll::Ready(result) => result,
+            Poll::Pending => unreachable!("a thread blocks instead"),
+        }
+    }
+
+    /// Adds a value to the topic's delay queue.
+    pub(in crate::broker) fn publish_at<T: Send + 'static>(
+        &self,
+        partition: u32,
+        value: T,
+        due: Timestamp,
+    ) -> Result<(), PublishError<T>> {
+        let weight = self.weigh(&value);
+        let mut value = Some(value);
+
+        let Err(code) = self.delay(partition, due, &mut value, weight) else {
+            return Ok(());
+        };
+
+        if let (ErrorCode::Closed, Some(member)) = (code, current_member(self.runtime())) {
+            self.interrupt(&member);
+        }
+
+        let value = value.expect("a failed publish does not take the value");
+        Err(self
+            .error(code, partition, weight, Duration::ZERO)
+            .with_value(value))
+    }
+
+    fn delay<T: Send + 'static>(
+        &self,
+        partition: u32,
+        due: Timestamp,
+        value: &mut Option<T>,
+        weight: Option<u64>,
+    ) -> Result<(), ErrorCode> {
+        let log = self.open_log(false, partition, None)?;
+
+        // When the record is due, there is no caller to return it to.
+        if log.is_too_large(weight) {
+            return Err(ErrorCode::TooLarge);
+        }
+        if log.external().is_some() {
+            return Err(ErrorCode::DelayNotDurable);
+        }
+
+        let queue = self.state.start_delay_queue(size_of::<T>())?;
+        queue.insert(partition, due, value, weight, self.state.delay_capacity)
+    }
+}
+
+impl<'a> Waiter<'a> for Wait<'a> {
+    fn begin(_: &Arc<Runtime>, wait: Wait<'a>) -> Self {
+        wait
+    }
+
+    fn holds() -> Vec<Hold> {
+        Hold::of_thread(running_worker())
+    }
+
+    fn keep_only(&mut self, token: Option<&'a CancellationToken>) {
+        self.tokens = [token, None, None];
+    }
+
+    fn until<R>(
+        &mut self,
+        _: Option<&Waker>,
+        check: impl FnMut(Option<&Waker>) -> Result<R, Sleep>,
+    ) -> Poll<Result<R, Interrupted>> {
+        Poll::Ready(self.block_on(&mut Parker::default(), check))
+    }
+}

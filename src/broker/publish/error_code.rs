@@ -1,0 +1,30 @@
+//! The reason for a failed publish, without the details.
+
+use crate::log::{AppendError, Limit};
+
+/// Stands for the [`PublishErrorKind`](crate::PublishErrorKind) of the same name. It is small, so
+/// that returning it costs a success nothing.
+#[derive(Clone, Copy)]
+pub(in crate::broker) enum ErrorCode {
+    Full(Limit),
+    TooLarge,
+    OutOfMemory,
+    Closed,
+    Cancelled,
+    WouldDeadlock,
+    PartitionNotFound,
+    SingleProducer,
+    DelayQueueFull,
+    DelayNotDurable,
+    Spawn,
+}
+
+impl From<AppendError> for ErrorCode {
+    fn from(error: AppendError) -> Self {
+        match error {
+            AppendError::TooLarge => Self::TooLarge,
+            AppendError::OutOfMemory => Self::OutOfMemory,
+            AppendError::Sealed => Self::Closed,
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! The publish path that topics and producers share.
+//!
+//! 1. The [`Router`] chooses a partition.
+//! 2. The [`Publisher`] checks that the caller may publish to it.
+//! 3. A [`Writer`](writer::Writer) pushes the value to the partition's ring. Normally that succeeds, and the
+//!    publish only has to wake the consumers. `blocking` and `future` have this path for threads
+//!    and tasks.
+//! 4. Otherwise both continue in `slow`, which asks the log for capacity and waits for it.
+//! 5. A failure travels as an [`ErrorCode`], which `error` expands for the caller.
+
+mod blocking;
+mod error;
+mod error_code;
+#[cfg(feature = "async")]
+pub(crate) mod future;
+mod publisher;
+mod router;
+mod slow;
+mod writer;
+
+pub(super) use error_code::ErrorCode;
+#[allow(unused_imports, reason = "only remote topics need it")]
+pub(super) use publisher::is_processing;
+pub(super) use publisher::{Publisher, Weigher};
+pub(super) use router::{DigestKey, RouteByKey, Router, partition_of};
+pub(super) use writer::{MultiWriter, PendingValues};

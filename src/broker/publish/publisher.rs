@@ -1,0 +1,184 @@
+//! Who may publish to a topic, and for how long they may wait.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use super::error_code::ErrorCode;
+use crate::broker::context::Context;
+use crate::broker::outputs::OutputEdge;
+use crate::broker::topic_state::TopicState;
+use crate::driver::push::current_member;
+use crate::executor::Runtime;
+use crate::group::{Member, deadlock};
+use crate::log::Log;
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::unwind::{self, ContainedArc};
+use crate::types::policy::WhenFull;
+use crate::wait::{CancellationToken, Wait};
+
+/// Returns the weight of a value, which must have the topic's payload type.
+pub(in crate::broker) type Weigher = dyn Fn(&dyn Any) -> u64 + Send + Sync;
+
+/// The weight of a value whose weigher has panicked. It exceeds every limit, so the publish returns
+/// the value.
+const UNKNOWN_WEIGHT: u64 = u64::MAX;
+
+/// Returns `true` if this thread is running a dead-letter hook, or a handler of this broker.
+fn is_in_handler(runtime: &Arc<Runtime>) -> bool {
+    deadlock::is_building_dead_letter() || current_member(runtime).is_some()
+}
+
+/// Returns `true` if the caller is processing a record, and may therefore publish while the broker
+/// drains. `task` is present if the publish is async.
+pub(in crate::broker) fn is_processing(context: &Context, task: Option<&Waker>) -> bool {
+    if is_in_handler(&context.runtime) {
+        return true;
+    }
+
+    context.closing.is_cancelled() && context.consumers.caller_has_records(task)
+}
+
+/// A topic, and the rules under which one handle waits for it.
+#[derive(Clone)]
+pub(in crate::broker) struct Publisher {
+    pub(in crate::broker) state: Arc<TopicState>,
+    // These three are copied from `state` to save loads on each publish.
+    pub(super) logs: Arc<[Arc<Log>]>,
+    pub(super) single_producer: bool,
+    pub(super) closing: CancellationToken,
+    pub(in crate::broker) weigher: Option<ContainedArc<Weigher>>,
+    pub(in crate::broker) token: Option<CancellationToken>,
+    /// Set if the handle is an [output](crate::Group::output).
+    pub(in crate::broker) output: Option<Arc<OutputEdge>>,
+}
+
+impl Publisher {
+    pub(in crate::broker) fn new(
+        state: Arc<TopicState>,
+        weigher: Option<ContainedArc<Weigher>>,
+    ) -> Self {
+        Self {
+            logs: state.topic.logs.clone(),
+            single_producer: state.single_producer,
+            closing: state.context.closing.clone(),
+            state,
+            weigher,
+            token: None,
+            output: None,
+        }
+    }
+
+    pub(super) fn runtime(&self) -> &Arc<Runtime> {
+        &self.state.context.runtime
+    }
+
+    /// Returns the weight of a value if the topic has a byte limit.
+    #[inline(always)]
+    pub(super) fn weigh(&self, value: &dyn Any) -> Option<u64> {
+        let weigher = self.weigher.as_ref()?;
+
+        Some(unwind::contain(|| weigher(value)).unwrap_or(UNKNOWN_WEIGHT))
+    }
+
+    /// Returns a partition's log if the caller may publish to it. `task` is present if the publish
+    /// is async.
+    #[inline(always)]
+    pub(super) fn open_log(
+        &self,
+        is_single_writer: bool,
+        partition: u32,
+        task: Option<&Waker>,
+    ) -> Result<&Log, ErrorCode> {
+        let Some(log) = self.logs.get(partition as usize) else {
+            return Err(ErrorCode::PartitionNotFound);
+        };
+
+        if !is_single_writer && self.single_producer {
+            return Err(ErrorCode::SingleProducer);
+        }
+        if self.closing.is_cancelled() && !self.may_publish_while_closing(task) {
+            return Err(ErrorCode::Closed);
+        }
+
+        Ok(log)
+    }
+
+    #[cold]
+    fn may_publish_while_closing(&self, task: Option<&Waker>) -> bool {
+        self.output.is_some() || is_processing(&self.state.context, task)
+    }
+
+    /// Returns `true` if the handle's own token has been cancelled.
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.token
+            .as_ref()
+            .is_some_and(CancellationToken::is_cancelled)
+    }
+
+    /// Returns how long a call with this timeout may wait for capacity.
+    pub(super) fn max_wait(&self, log: &Log, timeout: Duration) -> Duration {
+        // Only the storage's writer can free the capacity of a durable topic.
+        if !self.state.backend.prepare_to_block() {
+            return Duration::ZERO;
+        }
+
+        match log.config().when_full {
+            WhenFull::Block(limit) if self.output.is_none() => timeout.min(limit),
+            _ => timeout,
+        }
+    }
+
+    /// Returns the settings of a wait for capacity, or `None` if the call may not wait. `member` is
+    /// the member whose handler is publishing, if any.
+    pub(super) fn wait<'a>(
+        &'a self,
+        log: &Log,
+        timeout: Duration,
+        member: Option<&'a Member>,
+        task: Option<&Waker>,
+    ) -> Option<Wait<'a>> {
+        let max_wait = self.max_wait(log, timeout);
+        if max_wait.is_zero() {
+            return None;
+        }
+
+        // The start of a close does not end the wait of a caller that the close has to drain.
+        let shutdown = match &self.output {
+            Some(output) => Some(&output.group_deleted),
+            None if self.may_publish_while_closing(task) => None,
+            None => Some(&self.closing),
+        };
+        let member_stopping = member.map(|member| &member.stopping);
+
+        Some(Wait {
+            tokens: [self.token.as_ref(), shutdown, member_stopping],
+            ..self.runtime().wait(max_wait)
+        })
+    }
+
+    /// Returns `true` if the cancelled wait was that of a pull consumer, which must continue to
+    /// wait although a close has begun. Until then, the broker does not look for consumers that
+    /// have no lease.
+    pub(super) fn must_wait_again(&self, task: Option<&Waker>) -> bool {
+        // The waits of outputs and handlers do not end when a close begins.
+        let is_ended_by_close =
+            !self.is_cancelled() && self.output.is_none() && !is_in_handler(self.runtime());
+
+        is_ended_by_close && self.may_publish_while_closing(task)
+    }
+
+    /// Notes that a publish by the handler of `member` has been refused or cancelled. The member is
+    /// marked as interrupted if it is stopping, or if the broker is.
+    pub(super) fn interrupt(&self, member: &Member) {
+        // The handler may still be able to publish to other topics.
+        if self.state.deletion.get().is_some() {
+            return;
+        }
+
+        if member.stopping.is_cancelled() || self.closing.is_cancelled() {
+            member.interrupted.store(true, Relaxed);
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! The rest of a publish whose plain push has failed, for threads and for tasks.
+//!
+//! The log first gets a chance to raise its claim limit. If it is really full, the publisher
+//! suspends the leases of its caller, and then repeats these steps:
+//!
+//! 1. It arms its waker and tries again, in [`Log::poll_append`].
+//! 2. It checks whether it is waiting for itself.
+//! 3. It sleeps. This is the only step in which a thread and a task differ; see [`Waiter`].
+
+use std::any::Any;
+use std::cell::Cell;
+use std::sync::Arc;
+use std::task::{Poll, Waker, ready};
+use std::time::Duration;
+
+use super::error_code::ErrorCode;
+use super::publisher::Publisher;
+use crate::driver::push::running_worker;
+use crate::executor::Runtime;
+use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Deadlock, Hold};
+use crate::group::{Member, SuspendedLeases};
+use crate::log::{Attempt, Limit, Log, NewRecord, Pending};
+use crate::ring::Permit;
+use crate::time::Timestamp;
+use crate::trace;
+use crate::types::refusal::Backpressure;
+use crate::wait::{CancellationToken, Interrupted, Registration, Sleep, Wait};
+
+/// The way in which a publisher waits: by blocking its thread, or by suspending its task.
+pub(super) trait Waiter<'a> {
+    fn begin(runtime: &Arc<Runtime>, wait: Wait<'a>) -> Self;
+
+    /// Returns what cannot proceed while the publisher waits.
+    fn holds() -> Vec<Hold>;
+
+    /// Makes `token` the only one that ends the wait.
+    fn keep_only(&mut self, token: Option<&'a CancellationToken>);
+
+    /// Waits until `check` succeeds, as [`Wait::block_on`] does. Only a task gets `Pending`.
+    fn until<R>(
+        &mut self,
+        task: Option<&Waker>,
+        check: impl FnMut(Option<&Waker>) -> Result<R, Sleep>,
+    ) -> Poll<Result<R, Interrupted>>;
+}
+
+/// Who is publishing, and where to.
+pub(super) struct Call<'a> {
+    pub(super) publisher: &'a Publisher,
+    pub(super) partition: u32,
+    pub(super) timeout: Duration,
+    /// The member whose handler is publishing, if any.
+    pub(super) member: Option<&'a Member>,
+    /// Present if the publish is async.
+    pub(super) task: Option<&'a Waker>,
+}
+
+/// What a publish keeps from one poll to the next.
+pub(super) struct SlowAppend<W> {
+    pub(super) timestamp: Option<Timestamp>,
+    weight: Option<u64>,
+    /// Present once the publish has found its partition full.
+    waiting: Option<Waiting<W>>,
+}
+
+struct Waiting<W> {
+    waiter: W,
+    registration: Option<Registration>,
+    /// The entry for deadlock detection, while the task is suspended.
+    blocked: Option<Blocked>,
+    _leases: SuspendedLeases,
+}
+
+impl<W> SlowAppend<W> {
+    pub(super) fn new(timestamp: Option<Timestamp>, weight: Option<u64>) -> Self {
+        Self {
+            timestamp,
+            weight,
+            waiting: None,
+        }
+    }
+
+    /// Makes deadlock detection ignore this publish until it is polled again.
+    #[cfg(feature = "async")]
+    pub(super) fn unblock(&mut self) {
+        if let Some(waiting) = &mut self.waiting {
+            waiting.blocked = None;
+        }
+    }
+
+    /// Appends what is `pending`, waiting for capacity if the call may, and returns its offset.
+    pub(super) fn poll<'a>(
+        &mut self,
+        call: &Call<'a>,
+        pending: &mut dyn Pending,
+    ) -> Poll<Result<u64, ErrorCode>>
+    where
+        W: Waiter<'a>,
+    {
+        let blocked = Cell::new(None);
+        let mut pending = UnblockOnPush {
+            pending,
+            blocked: &blocked,
+        };
+        let mut record = NewRecord::new(&mut pending, self.timestamp, self.weight);
+
+        let result = match call.log().try_append(&mut record) {
+            Attempt::Appended(offset) => Ok(offset),
+            Attempt::Failed(error) => Err(error.into()),
+            Attempt::Full(_) => ready!(self.poll_capacity(call, &mut record, &blocked)),
+        };
+
+        if let Err(code) = result {
+            call.note_failure(code);
+        }
+        Poll::Ready(result)
+    }
+
+    /// Waits until a record that has found the log full is appended.
+    fn poll_capacity<'a>(
+        &mut self,
+        call: &Call<'a>,
+        record: &mut NewRecord<'_>,
+        blocked: &Cell<Option<Blocked>>,
+    ) -> Poll<Result<u64, ErrorCode>>
+    where
+        W: Waiter<'a>,
+    {
+        if self.waiting.is_none() {
+            self.waiting = call.begin_wait(record.reached_limit);
+        }
+        let Some(waiting) = &mut self.waiting else {
+            return Poll::Ready(Err(ErrorCode::Full(record.reached_limit)));
+        };
+        debug_assert!(waiting.blocked.is_none(), "the caller has unblocked");
+
+        let weight = self.weight;
+        loop {
+            let check = |waker: Option<&Waker>| {
+                let registration = &mut waiting.registration;
+                let sleep = match call.log().poll_append(record, registration, waker) {
+                    Ok(result) => return Ok(result.map_err(ErrorCode::from)),
+                    Err(sleep) => sleep,
+                };
+
+                let queue = record.needed_queue;
+                match call.check_deadlock::<W>(Awaited::Capacity { weight, queue }, blocked) {
+                    Deadlock::No => Err(sleep),
+                    // A task that rechecked would keep a paused runtime from skipping ahead.
+                    Deadlock::Possible if call.task.is_some() => Err(sleep),
+                    Deadlock::Possible => Err(Sleep {
+                        recheck: true,
+                        ..sleep
+                    }),
+                    Deadlock::Certain => Ok(Err(ErrorCode::WouldDeadlock)),
+                }
+            };
+
+            let Poll::Ready(waited) = waiting.waiter.until(call.task, check) else {
+                waiting.blocked = blocked.take();
+                return Poll::Pending;
+            };
+
+            let code = match waited {
+                Ok(result) => return Poll::Ready(result),
+                Err(Interrupted::TimedOut) => ErrorCode::Full(record.reached_limit),
+                Err(Interrupted::Cancelled) if call.publisher.must_wait_again(call.task) => {
+                    // This is a second wait, but it keeps the deadline and the suspended leases.
+                    call.log().count_blocked();
+                    waiting.waiter.keep_only(call.publisher.token.as_ref());
+                    continue;
+                }
+                Err(Interrupted::Cancelled) if call.publisher.is_cancelled() => {
+                    ErrorCode::Cancelled
+                }
+                Err(Interrupted::Cancelled) => ErrorCode::Closed,
+            };
+            return Poll::Ready(Err(code));
+        }
+    }
+}
+
+impl<'a> Call<'a> {
+    fn log(&self) -> &'a Log {
+        &self.publisher.logs[self.partition as usize]
+    }
+
+    /// Prepares to wait for capacity. Returns `None` if the call may not wait.
+    fn begin_wait<W: Waiter<'a>>(&self, limit: Limit) -> Option<Waiting<W>> {
+        let publisher = self.publisher;
+        let log = self.log();
+        let wait = publisher.wait(log, self.timeout, self.member, self.task)?;
+
+        trace::publisher_blocked(&publisher.state.topic.name, self.partition, || {
+            let group = log.gating_group(limit)?;
+            Some((group.name, group.status))
+        });
+        let leases = self.suspend_leases();
+        log.count_blocked();
+
+        Some(Waiting {
+            waiter: W::begin(publisher.runtime(), wait),
+            registration: None,
+            blocked: None,
+            _leases: leases,
+        })
+    }
+
+    /// Suspends the leases of the records that the caller is processing.
+    fn suspend_leases(&self) -> SuspendedLeases {
+        let Publisher { state, output, .. } = self.publisher;
+        let group = output.as_ref().and_then(|output| output.group.upgrade());
+
+        let consumers = &state.context.consumers;
+        consumers.suspend_leases(
+            running_worker(),
+            self.task,
+            group,
+            &Backpressure::new(state),
+        )
+    }
+
+    /// Checks whether the call waits for itself, and leaves it registered in `blocked`.
+    fn check_deadlock<W: Waiter<'a>>(
+        &self,
+        awaited: Awaited,
+        blocked: &Cell<Option<Blocked>>,
+    ) -> Deadlock {
+        // An earlier registration is outdated if the record now waits for another queue.
+        let mut entry = blocked.take().filter(|entry| entry.awaited() == awaited);
+        if entry.is_none() {
+            entry = self.register_blocked(awaited, W::holds());
+        }
+        let Some(entry) = entry else {
+            return Deadlock::No;
+        };
+
+        let deadlock = entry.check();
+        blocked.set(Some(entry));
+        deadlock
+    }
+
+    /// Registers the call as blocked, if it has `holds` and so could deadlock.
+    fn register_blocked(&self, awaited: Awaited, holds: Vec<Hold>) -> Option<Blocked> {
+        if holds.is_empty() {
+            return None;
+        }
+
+        let state = &self.publisher.state;
+        Some(Blocked::register(BlockedCall {
+            topic: state.topic.clone(),
+            partition: self.partition,
+            awaited,
+            time_limit: self.publisher.max_wait(self.log(), self.timeout),
+            holds,
+            backpressure: Some(Backpressure::new(state)),
+        }))
+    }
+
+    /// Records a failure in the log's stats, or in the member whose handler is publishing.
+    fn note_failure(&self, code: ErrorCode) {
+        match (code, self.member) {
+            (ErrorCode::Full(_) | ErrorCode::WouldDeadlock, _) => self.log().count_rejected(),
+            (ErrorCode::Closed | ErrorCode::Cancelled, Some(member)) => {
+                self.publisher.interrupt(member);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Unregisters a blocked call before each push, because the push may succeed.
+struct UnblockOnPush<'a> {
+    pending: &'a mut dyn Pending,
+    blocked: &'a Cell<Option<Blocked>>,
+}
+
+impl Pending for UnblockOnPush<'_> {
+    fn value(&mut self) -> Option<&dyn Any> {
+        self.pending.value()
+    }
+
+    fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
+        self.blocked.set(None);
+        self.pending.push(timestamp, permit)
+    }
+}

@@ -1,0 +1,232 @@
+//! Appending a record that a plain push could not.
+//!
+//! A push fails at the ring's cached claim limit, which may be outdated, and cannot reserve a
+//! weight. The publisher then calls [`Log::try_append`]. If the log is really full and the
+//! publisher may wait, it repeats [`Log::poll_append`]. Neither call sleeps, so threads, tasks and
+//! the delay queue all use them, and each sleeps in its own way.
+
+use std::sync::Weak;
+use std::task::Waker;
+
+use super::claim_limit::Advanceable;
+use super::new_record::{Limit, NewRecord, QueueId};
+use super::state::Log;
+use crate::ring::{Advance, Capacity, SettledRecords};
+use crate::time::Timestamp;
+use crate::wait::{Registration, Sleep};
+
+/// A failure that waiting for capacity does not resolve.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AppendError {
+    TooLarge,
+    OutOfMemory,
+    Sealed,
+}
+
+/// The result of one attempt to append a record.
+#[derive(Clone, Copy)]
+pub(crate) enum Attempt {
+    /// The record has this offset. The caller must wake the consumers and call [`Log::reclaim`].
+    Appended(u64),
+    Failed(AppendError),
+    /// The record has [reached a limit](NewRecord::reached_limit).
+    Full(Sleep),
+}
+
+impl Attempt {
+    fn is_full(self) -> bool {
+        matches!(self, Self::Full(_))
+    }
+
+    /// Returns the attempt in the form that the check of a wait has.
+    pub(crate) fn finished(self) -> Result<Result<u64, AppendError>, Sleep> {
+        match self {
+            Self::Appended(offset) => Ok(Ok(offset)),
+            Self::Failed(error) => Ok(Err(error)),
+            Self::Full(sleep) => Err(sleep),
+        }
+    }
+}
+
+impl Log {
+    /// Returns the timestamp for a record that is about to be appended, and removes old records.
+    #[inline(always)]
+    pub(crate) fn before_append(&self) -> Option<Timestamp> {
+        if !self.config.timestamps {
+            return None;
+        }
+
+        let now = self.clock.now();
+        self.expire(now);
+        Some(now)
+    }
+
+    /// Appends a record if the limits allow that now. This takes a lock only at the limit of a
+    /// group that filters or keeps copies.
+    pub(crate) fn try_append(&self, record: &mut NewRecord<'_>) -> Attempt {
+        self.attempt(record, false)
+    }
+
+    /// Tries to append the record of a caller that is waiting for capacity. If the log is still
+    /// full, `waker` will be woken when that may have changed.
+    ///
+    /// Such a caller may take the groups' locks, so it also makes them skip their expired records.
+    pub(crate) fn poll_append(
+        &self,
+        record: &mut NewRecord<'_>,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+    ) -> Result<Result<u64, AppendError>, Sleep> {
+        self.check_commits(registration, waker, |synchronize| {
+            let attempt = self.attempt(record, synchronize);
+            if attempt.is_full() && self.skip_expired() {
+                return self.attempt(record, synchronize).finished();
+            }
+
+            attempt.finished()
+        })
+    }
+
+    /// `synchronize` is set if the caller will sleep after a failure; see
+    /// [`check_commits`](Self::check_commits).
+    fn attempt(&self, record: &mut NewRecord<'_>, synchronize: bool) -> Attempt {
+        if self.is_too_large(record.weight) {
+            return Attempt::Failed(AppendError::TooLarge);
+        }
+
+        let attempt = self.append_within_limits(record, synchronize);
+        if attempt.is_full() && self.skip_expired_of_filtering_groups(record.weight) {
+            return self.append_within_limits(record, synchronize);
+        }
+
+        attempt
+    }
+
+    /// Pushes the record until that succeeds or it reaches a limit that this thread cannot raise.
+    fn append_within_limits(&self, record: &mut NewRecord<'_>, synchronize: bool) -> Attempt {
+        loop {
+            let mut advanceable = None;
+            let capacity = if record.has_exemptions() {
+                // The cached limit applies to every publisher, so this record needs its own.
+                let is_exempt = |sequence: &_| record.is_exempt_from(sequence);
+                self.ring.request_permit(|end| {
+                    self.claim_limit_except(is_exempt, end, synchronize, &mut advanceable)
+                })
+            } else {
+                self.ring
+                    .refresh_limit(|end| self.claim_limit(end, synchronize, &mut advanceable))
+            };
+
+            match capacity {
+                Capacity::Available(permit) => {
+                    let failed_allocations = self.ring.failed_allocations();
+                    match self.reserve_and_push(record, permit.as_ref(), synchronize) {
+                        Ok(Some(offset)) => return Attempt::Appended(offset),
+                        Err(sleep) => return Attempt::Full(sleep),
+                        // The capacity may be gone already, for example to another publisher.
+                        Ok(None) => {}
+                    }
+
+                    if self.ring.failed_allocations() != failed_allocations {
+                        return Attempt::Failed(AppendError::OutOfMemory);
+                    }
+                }
+                Capacity::Full => {
+                    if let Err(sleep) = self.pass_limit(record, advanceable) {
+                        return Attempt::Full(sleep);
+                    }
+                }
+                Capacity::Sealed => return Attempt::Failed(AppendError::Sealed),
+            }
+        }
+    }
+
+    /// Advances the sequence that limits the record, or exempts the record from it. Returns how to
+    /// sleep if neither is possible.
+    fn pass_limit(
+        &self,
+        record: &mut NewRecord<'_>,
+        advanceable: Option<Advanceable>,
+    ) -> Result<(), Sleep> {
+        let Some(Advanceable { owner, end }) = advanceable else {
+            record.reached_limit = Limit::Capacity;
+            return Err(Sleep::UNTIL_WOKEN);
+        };
+        let queue = QueueId::of_owner(&owner);
+        record.reached_limit = Limit::Queue(queue);
+
+        let advance = match owner.upgrade() {
+            Some(owner) => owner.advance(end),
+            None => Advance::Done,
+        };
+
+        // The owner's borrow may have kept acknowledged records alive.
+        self.reclaim();
+
+        if matches!(advance, Advance::Done) {
+            return Ok(());
+        }
+
+        // A record that the group's filter rejects needs no place in the group's queue.
+        if record.request_exemption(&owner) {
+            return Ok(());
+        }
+
+        if matches!(advance, Advance::Unpublished) {
+            // The publisher that is still writing a record does not wake other publishers.
+            return Err(Sleep {
+                recheck: true,
+                ..Sleep::UNTIL_WOKEN
+            });
+        }
+
+        record.needed_queue = Some(queue);
+        Err(Sleep::UNTIL_WOKEN)
+    }
+
+    /// Makes the groups skip their expired records. Returns `false` if no group has any.
+    ///
+    /// An expired record uses no capacity. But until its group skips it, that group cannot commit
+    /// the later records that it has settled, so its stages cannot receive them.
+    fn skip_expired(&self) -> bool {
+        let Some(trim_groups) = self.trim_groups.get() else {
+            return false;
+        };
+        let Some(last_removed) = self.ring.retention_start().checked_sub(1) else {
+            return false;
+        };
+
+        let slowest = self.min_committed(last_removed);
+        if slowest.is_none_or(|committed| committed > last_removed) {
+            return false;
+        }
+
+        trim_groups();
+        true
+    }
+
+    /// Skips the expired records of each filtering or conflating group that keeps a record of this
+    /// weight out of the log. Returns `false` if no such group has expired records.
+    fn skip_expired_of_filtering_groups(&self, weight: Option<u64>) -> bool {
+        if self.config.max_age.is_none() {
+            return false;
+        }
+
+        let mut owners = Vec::new();
+        self.gating.for_each(|sequence| {
+            let Some(SettledRecords::Unlisted(owner)) = sequence.settled() else {
+                return;
+            };
+
+            let has_expired = sequence.offset() < self.ring.retention_start();
+            if has_expired && (self.is_limited_by(sequence) || self.lacks_bytes(sequence, weight)) {
+                owners.push(owner.clone());
+            }
+        });
+
+        for owner in owners.iter().filter_map(Weak::upgrade) {
+            owner.skip_expired();
+        }
+        !owners.is_empty()
+    }
+}

@@ -1,0 +1,130 @@
+//! How far publishers may advance: to the lowest gating sequence plus its capacity.
+
+use std::sync::Weak;
+
+use super::state::Log;
+use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, UNLIMITED};
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::types::policy::{RetentionPolicy, WhenFull};
+
+/// A gating sequence that allows no more claims, but that a publisher can try to advance.
+pub(super) struct Advanceable {
+    pub(super) owner: Weak<dyn AdvanceSequence>,
+    /// The end of the log when the sequence was read.
+    pub(super) end: u64,
+}
+
+impl Log {
+    /// Returns how far publishers may get ahead of a group that has no overflow policy.
+    pub(crate) fn gating_capacity(&self) -> u64 {
+        match self.config.when_full {
+            WhenFull::Block(_) if self.external().is_none() => self.ring.capacity(),
+            // A group that falls behind loses records, or reads them from the external log.
+            _ => UNLIMITED,
+        }
+    }
+
+    /// Raises the claim limit if the gating sequences allow that, without waiting.
+    #[cold]
+    pub(crate) fn refresh_limit(&self) {
+        self.ring
+            .refresh_limit(|end| self.claim_limit(end, false, &mut None));
+    }
+
+    /// Returns the first offset that producers may not claim, when the log ends at `end`. This sets
+    /// `advanceable` if the caller can advance the limiting sequence.
+    pub(super) fn claim_limit(
+        &self,
+        end: u64,
+        synchronize: bool,
+        advanceable: &mut Option<Advanceable>,
+    ) -> u64 {
+        self.claim_limit_except(|_| false, end, synchronize, advanceable)
+    }
+
+    /// Does what [`claim_limit`](Self::claim_limit) does, without the exempt sequences.
+    pub(super) fn claim_limit_except(
+        &self,
+        is_exempt: impl Fn(&GatingSequence) -> bool,
+        end: u64,
+        synchronize: bool,
+        advanceable: &mut Option<Advanceable>,
+    ) -> u64 {
+        let start = self.retention_start();
+        let mut backlog_start = end;
+
+        let limit = self.gating.min_or_floor(end, &self.limit_scan, |sequence| {
+            if is_exempt(sequence) {
+                return None;
+            }
+
+            // Removed records use no capacity, and neither do the settled ones that follow them.
+            let start = sequence.settled_end(start).unwrap_or(start);
+            let mut offset = sequence.offset().max(start);
+
+            // Only the sequence that the caller will wait for needs the expensive read.
+            if synchronize && offset + sequence.capacity <= end {
+                offset = sequence.synchronize().max(start);
+            }
+
+            let limit = offset + sequence.capacity;
+            match &sequence.role {
+                role if role.is_reader() => backlog_start = backlog_start.min(offset),
+                GatingRole::Copies(owner) | GatingRole::Queue(Some(owner)) if limit <= end => {
+                    let owner = owner.clone();
+                    *advanceable = Some(Advanceable { owner, end });
+                }
+                _ => {}
+            }
+            Some(limit)
+        });
+        let mut limit = limit.unwrap_or(UNLIMITED).min(UNLIMITED);
+
+        // Without groups, the backlog begins where the last of them has left it.
+        if self.keeps_backlog_without_groups() {
+            backlog_start = self.counters.consumed_end.load(Relaxed).max(start);
+            limit = limit.min(backlog_start + self.gating_capacity());
+        }
+
+        self.record_backlog(end.saturating_sub(backlog_start));
+        limit
+    }
+
+    /// Returns `true` if the log has no groups, and keeps its records for a future one.
+    pub(super) fn keeps_backlog_without_groups(&self) -> bool {
+        self.config.retention == RetentionPolicy::Backlog && !self.has_groups()
+    }
+
+    /// Returns the first offset that `sequence` does not allow producers to claim.
+    pub(super) fn limit_of(&self, sequence: &GatingSequence) -> u64 {
+        let start = self.retention_start();
+        let start = sequence.settled_end(start).unwrap_or(start);
+
+        sequence.offset().max(start) + sequence.capacity
+    }
+
+    /// Returns `true` if `sequence` allows no more claims.
+    pub(crate) fn is_limited_by(&self, sequence: &GatingSequence) -> bool {
+        let end = self.ring.end();
+        self.limit_of(sequence) <= end
+    }
+
+    /// Returns `false` if `sequence`, which is a group's committed offset, is certainly not the
+    /// first one that must advance for the log to have capacity.
+    pub(crate) fn may_wait_for(&self, sequence: &GatingSequence) -> bool {
+        if self.is_limited_by(sequence) {
+            return true;
+        }
+        if self.config.max_bytes.is_none() || !sequence.retains_bytes() {
+            return false;
+        }
+
+        // Whether the next record fits depends on its weight, but only the slowest groups can free
+        // any bytes. Expired records have none.
+        let offset = sequence.offset().max(self.retention_start());
+        let slowest = self.first_retained(0, false).unwrap_or(offset);
+        let is_slowest = offset <= slowest.max(self.retention_start());
+
+        is_slowest && offset < self.ring.end()
+    }
+}

@@ -1,0 +1,24 @@
+//! The settings that all logs of a topic share.
+
+use std::time::Duration;
+
+use crate::types::policy::{RetentionPolicy, WhenFull};
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogConfig {
+    pub(crate) capacity: usize,
+    pub(crate) max_bytes: Option<u64>,
+    pub(crate) when_full: WhenFull,
+    pub(crate) retention: RetentionPolicy,
+    pub(crate) max_age: Option<Duration>,
+    /// Always set if there is a `max_age`.
+    pub(crate) timestamps: bool,
+}
+
+impl LogConfig {
+    /// Returns `true` if records are removed, and their values dropped, before the ring needs their
+    /// slots and before they are too old.
+    pub(super) fn removes_early(&self) -> bool {
+        self.max_bytes.is_some() || self.retention == RetentionPolicy::Unacked
+    }
+}

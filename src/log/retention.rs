@@ -1,0 +1,189 @@
+//! Where a log starts, and the removal of records that are too old or that all groups have
+//! committed.
+
+use std::time::Duration;
+
+use super::state::Log;
+use crate::ring::{GatingRole, GatingSequence, UNLIMITED};
+use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
+use crate::sync::atomic::fence;
+use crate::time::Timestamp;
+use crate::types::LogStart;
+use crate::types::policy::RetentionPolicy;
+use crate::types::storage::StorageError;
+use crate::wait::Sleep;
+
+/// Returns when a record that was published at `time` is removed. A record that is exactly
+/// `max_age` old is kept.
+pub(crate) fn expiry(time: Timestamp, max_age: Duration) -> Timestamp {
+    time.saturating_add(max_age)
+        .saturating_add(Duration::from_nanos(1))
+}
+
+impl Log {
+    /// Returns the oldest offset that groups can read when the log ends at `end`.
+    pub(super) fn start(&self, end: u64) -> u64 {
+        let in_ring = self.ring.start(end);
+        let Some(external) = self.external() else {
+            return in_ring;
+        };
+
+        // Storage frees whole chunks, so it can still have records that have expired.
+        let expired_end = self.counters.expired_end.load(Relaxed);
+        in_ring.min(external.start()).max(expired_end).min(end)
+    }
+
+    /// Returns the offset below which no gating sequence retains a record.
+    pub(super) fn retention_start(&self) -> u64 {
+        match self.external() {
+            Some(_) => self.start(self.ring.end()),
+            None => self.ring.retention_start(),
+        }
+    }
+
+    /// Returns the start and the end of the log, after removing records that are too old.
+    pub(crate) fn bounds(&self) -> (LogStart, u64) {
+        self.expire_now();
+
+        let end = self.ring.end();
+        let offset = self.start(end);
+        let start = LogStart {
+            offset,
+            expired_end: self.counters.expired_end.load(Relaxed).min(offset),
+        };
+        (start, end)
+    }
+
+    /// Returns the bounds of the log for the group whose committed offset is `sequence`.
+    ///
+    /// One claim that is concurrent with a join or a seek can pass a sequence that applies
+    /// backpressure; see [`Ring::invalidate_limit`](crate::ring::Ring::invalidate_limit). The
+    /// records that it pushes out stay readable, so such a group must skip only what the log has
+    /// removed.
+    pub(crate) fn bounds_for(&self, sequence: &GatingSequence) -> (LogStart, u64) {
+        let (mut start, end) = self.bounds();
+
+        if sequence.capacity != UNLIMITED {
+            let removed_end = self.ring.retention_start();
+            start.offset = start.offset.min(removed_end).max(start.expired_end);
+        }
+        (start, end)
+    }
+
+    /// Returns the first offset whose timestamp is not before `time`, in the ring or before it.
+    pub(crate) fn find_time(&self, time: Timestamp) -> Result<u64, StorageError> {
+        let (in_ring, _) = self.ring.find_time(self.ring.start(self.ring.end()), time);
+        let Some(external) = self.external() else {
+            return Ok(in_ring);
+        };
+
+        // A record that was overwritten during that search is in the external log by now.
+        let stored = external.source.find_time(time, in_ring)?;
+        Ok(stored.map_or(in_ring, |stored| stored.min(in_ring)))
+    }
+
+    /// Announces that the external log is about to remove the records below `start`. The caller
+    /// must then trim the groups.
+    #[allow(dead_code, reason = "only the optional backends call this")]
+    pub(crate) fn advance_external_start(&self, start: LogStart) {
+        if start.expired_end > self.counters.expired_end.load(Relaxed) {
+            self.count_expired(self.start(self.ring.end()), start.expired_end);
+        }
+
+        self.set_external_start(start.offset);
+        self.wake_commit_waiters();
+    }
+
+    pub(crate) fn set_external_start(&self, offset: u64) {
+        if let Some(external) = self.external() {
+            // Relaxed: the caller's commit or lock orders this store. Pairs with
+            // `ExternalLog::start`.
+            external.start.store(offset, Relaxed);
+        }
+    }
+
+    /// Removes the records that are too old now, and returns when the next one will be.
+    pub(crate) fn expire_now(&self) -> Sleep {
+        // A log without a `max_age` need not read the clock.
+        match self.config.max_age {
+            Some(_) => self.expire(self.clock.now()),
+            None => Sleep::UNTIL_WOKEN,
+        }
+    }
+
+    /// Removes the records that are older than `max_age`, and returns when the next one will be.
+    pub(super) fn expire(&self, now: Timestamp) -> Sleep {
+        let Some(max_age) = self.config.max_age else {
+            return Sleep::UNTIL_WOKEN;
+        };
+
+        let end = self.ring.end();
+        let start = self.ring.start(end);
+        let (oldest, timestamp) = self.ring.find_time(start, now.saturating_sub(max_age));
+
+        if oldest > start {
+            self.count_expired(start, oldest);
+            self.ring.advance_retention_start(oldest);
+            self.ring.drop_removed_records();
+            self.wake_commit_waiters();
+        }
+
+        match timestamp {
+            Some(time) => Sleep::until(expiry(time, max_age)),
+            // If there is an oldest record, its publisher has not written its timestamp yet.
+            None => Sleep {
+                recheck: oldest < end,
+                ..Sleep::UNTIL_WOKEN
+            },
+        }
+    }
+
+    /// Under `Unacked` retention, removes the records that every group has committed.
+    #[inline(always)]
+    pub(crate) fn reclaim(&self) {
+        if self.config.retention == RetentionPolicy::Unacked {
+            self.reclaim_committed();
+        }
+    }
+
+    fn reclaim_committed(&self) {
+        // Of two threads that each publish, commit, remove a group or end a borrow and then call
+        // this method, at least one sees what the other has done.
+        fence(SeqCst);
+
+        let end = self.ring.end();
+        let start = self.ring.start(end);
+        let mut oldest = self.first_uncommitted(start, end);
+        self.record_backlog(end.saturating_sub(oldest));
+
+        if oldest > start {
+            // The scan may have missed a join or a seek whose target is one of these records.
+            self.counters.removing_end.fetch_max(oldest, Relaxed);
+            // Pairs with the fence in `with_retained`; see the documentation of `groups`. On a
+            // single-producer ring, it also pairs with the barrier in `Ring::synchronized_tail`.
+            fence(SeqCst);
+            oldest = oldest.min(self.first_uncommitted(start, end));
+        }
+
+        self.ring.advance_retention_start(oldest);
+
+        let has_refunded = self.ring.drop_removed_records();
+        if has_refunded {
+            self.wake_commit_waiters();
+        }
+    }
+
+    /// Returns the oldest offset from `start` on that a group, a join or a seek needs, or `end` if
+    /// there is none of them.
+    fn first_uncommitted(&self, start: u64, end: u64) -> u64 {
+        let needed_by = |sequence: &GatingSequence| {
+            let retains = sequence.role.is_reader() || matches!(sequence.role, GatingRole::Target);
+            retains.then(|| sequence.offset())
+        };
+
+        let oldest = self
+            .gating
+            .min_or_floor(start, &self.commit_scan, needed_by);
+        oldest.unwrap_or(end).max(start)
+    }
+}

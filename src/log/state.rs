@@ -1,0 +1,235 @@
+//! The state of a log, and waiting for it to change.
+
+use std::sync::{Arc, OnceLock};
+use std::task::Waker;
+
+use super::config::LogConfig;
+use super::external::ExternalLog;
+use super::memory::not_enough_memory;
+use crate::ring::{
+    GatingSequence, Ring, RingConfig, ScanStart, SequenceList, SlotLayout, UNLIMITED,
+};
+use crate::sync::atomic::AtomicU64;
+use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::{AsymmetricBarrier, CachePadded};
+use crate::time::Clock;
+use crate::types::error::Error;
+use crate::types::policy::WhenFull;
+use crate::types::storage::{StorageError, StorageErrorKind};
+use crate::wait::{Registration, Sleep, WaitList};
+
+pub(crate) struct Log {
+    pub(super) ring: Arc<Ring>,
+    pub(super) config: LogConfig,
+    /// Whether records can leave the log before a group has committed them.
+    lossy: bool,
+    fast_append: bool,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) gating: SequenceList<GatingSequence>,
+    /// Where the scans for the claim limit start.
+    pub(super) limit_scan: ScanStart,
+    /// Where the scans for the lowest committed offset start.
+    pub(super) commit_scan: ScanStart,
+    /// Consumers that wait for a record.
+    record_waiters: Arc<WaitList>,
+    /// Publishers, drains and stages that wait for a group to commit.
+    commit_waiters: Arc<WaitList>,
+    pub(super) counters: CachePadded<LogCounters>,
+    /// Makes the groups skip their expired records. It is set if there is a `max_age`.
+    pub(super) trim_groups: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    external: Option<Box<ExternalLog>>,
+}
+
+#[derive(Default)]
+pub(super) struct LogCounters {
+    /// Records below this offset have been considered for `dropped` and `expired`.
+    pub(super) counted_end: AtomicU64,
+    /// The offset that all groups had committed when one of them was last removed.
+    pub(super) consumed_end: AtomicU64,
+    /// The end of the last record that was removed by age.
+    pub(super) expired_end: AtomicU64,
+    /// The end of the last record that a thread has begun to remove, other than by age.
+    pub(super) removing_end: AtomicU64,
+    pub(super) dropped: AtomicU64,
+    pub(super) expired: AtomicU64,
+    pub(super) blocked: AtomicU64,
+    pub(super) rejected: AtomicU64,
+    pub(super) peak_backlog: AtomicU64,
+}
+
+impl Log {
+    pub(crate) fn new(
+        config: LogConfig,
+        layout: SlotLayout,
+        single_producer: Option<AsymmetricBarrier>,
+        clock: Arc<dyn Clock>,
+        external: Option<Box<ExternalLog>>,
+    ) -> Result<Self, Error> {
+        debug_assert!(config.timestamps || config.max_age.is_none());
+
+        let first_offset = match &external {
+            None => 0,
+            // The ring of a remote topic holds no records, so it starts above all of them.
+            Some(external) if external.is_remote => UNLIMITED,
+            Some(external) => external.high_watermark.offset(),
+        };
+        let ring = Ring::new(RingConfig {
+            layout,
+            capacity: config.capacity,
+            first_offset,
+            timestamps: config.timestamps,
+            eager_drop: config.removes_early(),
+            weights: config.max_bytes.is_some(),
+            single_producer,
+        });
+        let ring = ring.ok_or_else(not_enough_memory)?;
+
+        let gating = SequenceList::default();
+        let counters = LogCounters::default();
+        if let Some(stored) = external.as_ref().filter(|external| !external.is_remote) {
+            // The ring may overwrite only what has been stored.
+            gating.insert(&stored.high_watermark);
+
+            // Records that were removed before the log was opened are not counted again.
+            let expired_end = stored.initial_expired_end;
+            counters.counted_end.store(stored.start(), Relaxed);
+            counters.expired_end.store(expired_end, Relaxed);
+        }
+
+        let drops_oldest = config.when_full == WhenFull::DropOldest;
+        Ok(Self {
+            ring: Arc::new(ring),
+            config,
+            lossy: drops_oldest || config.max_age.is_some() || external.is_some(),
+            fast_append: !config.timestamps && !config.removes_early(),
+            clock,
+            gating,
+            limit_scan: ScanStart::default(),
+            commit_scan: ScanStart::default(),
+            record_waiters: Arc::default(),
+            commit_waiters: Arc::default(),
+            counters: CachePadded::new(counters),
+            trim_groups: OnceLock::new(),
+            external,
+        })
+    }
+
+    /// Sets the function with which a waiting publisher makes the groups skip their expired
+    /// records.
+    pub(crate) fn set_trim_groups(&self, trim: impl Fn() + Send + Sync + 'static) {
+        self.trim_groups.get_or_init(|| Box::new(trim));
+    }
+
+    #[inline(always)]
+    pub(crate) fn ring(&self) -> &Arc<Ring> {
+        &self.ring
+    }
+
+    pub(crate) fn config(&self) -> &LogConfig {
+        &self.config
+    }
+
+    pub(crate) fn external(&self) -> Option<&ExternalLog> {
+        self.external.as_deref()
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_remote(&self) -> bool {
+        self.external().is_some_and(|external| external.is_remote)
+    }
+
+    /// Returns `false` if the topic is remote and this process may not deliver its records now.
+    /// Members then acquire none until the high watermark is raised again.
+    #[inline(always)]
+    pub(crate) fn check_session(&self) -> bool {
+        match self.external() {
+            Some(external) if external.is_remote => {
+                external.source.check_session(&external.high_watermark)
+            }
+            _ => true,
+        }
+    }
+
+    /// Returns the failure after which the external log stores no more records. A close is not a
+    /// failure, because it stores every record first.
+    pub(crate) fn storage_failure(&self) -> Option<&StorageError> {
+        let failure = self.external()?.failure.get();
+        failure.filter(|error| error.kind() != StorageErrorKind::Closed)
+    }
+
+    #[inline(always)]
+    pub(crate) fn is_lossy(&self) -> bool {
+        self.lossy
+    }
+
+    /// Returns `true` if appending needs neither [`before_append`](Self::before_append) nor
+    /// [`reclaim`](Self::reclaim).
+    #[inline(always)]
+    pub(crate) fn has_fast_append(&self) -> bool {
+        self.fast_append
+    }
+
+    /// Makes all later appends fail, and returns the final end of the log.
+    pub(crate) fn seal(&self) -> u64 {
+        let end = self.ring.seal();
+
+        // The publishers that wait for capacity must fail too.
+        self.wake_commit_waiters();
+        end
+    }
+
+    /// Returns the list of consumers that wait for records. Before it sleeps, a consumer arms its
+    /// registration and calls [`Ring::synchronize`].
+    pub(crate) fn record_waiters(&self) -> &Arc<WaitList> {
+        &self.record_waiters
+    }
+
+    /// Wakes sleeping consumers. The caller has just published.
+    #[inline(always)]
+    pub(crate) fn wake_consumers(&self) {
+        self.record_waiters.wake();
+    }
+
+    /// Returns the list of threads that wait for a commit; see
+    /// [`check_commits`](Self::check_commits).
+    pub(crate) fn commit_waiters(&self) -> &Arc<WaitList> {
+        &self.commit_waiters
+    }
+
+    /// Runs `check`. If that fails, `waker` will be woken when a group commits, joins or leaves and
+    /// when the log is sealed, and the sleep ends when a record expires.
+    ///
+    /// When `check` receives `true` the caller is about to sleep, so `check` must read the gating
+    /// sequence that it waits for with [`GatingSequence::synchronize`].
+    pub(crate) fn check_commits<R>(
+        &self,
+        registration: &mut Option<Registration>,
+        waker: Option<&Waker>,
+        check: impl FnOnce(bool) -> Result<R, Sleep>,
+    ) -> Result<R, Sleep> {
+        // Arm before the check, so that a commit is either seen by the check or wakes the caller.
+        if let Some(waker) = waker {
+            self.commit_waiters.arm_and_fence(registration, waker);
+        }
+
+        // An expiry can satisfy the check too, and no other thread may be there to notice it.
+        let next_expiry = self.expire_now();
+
+        check(waker.is_some()).map_err(|sleep| Sleep {
+            until: sleep.until.min(next_expiry.until),
+            recheck: sleep.recheck || next_expiry.recheck,
+        })
+    }
+
+    /// Wakes waiting publishers and drains. The caller has just advanced a gating sequence.
+    #[inline(always)]
+    pub(crate) fn after_commit(&self) {
+        self.reclaim();
+        self.commit_waiters.wake();
+    }
+
+    /// Makes the callers of [`check_commits`](Self::check_commits) check again.
+    pub(crate) fn wake_commit_waiters(&self) {
+        self.commit_waiters.fence_and_wake();
+    }
+}
