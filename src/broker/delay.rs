@@ -329,8 +329,7 @@ impl DelayQueue {
             }
 
             // The partition's other records must wait behind this one.
-            sleep.until = sleep.until.min(next.until);
-            sleep.recheck |= next.recheck;
+            sleep = sleep.earlier(next);
             partition += 1;
         }
 

@@ -29,6 +29,7 @@ pub(crate) mod presets;
 pub(crate) mod producer;
 pub(crate) mod publish;
 mod registry;
+mod rollback;
 mod save_offsets;
 pub(crate) mod subscription;
 #[cfg(all(test, not(ringlog_loom)))]

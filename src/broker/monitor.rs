@@ -41,15 +41,12 @@ impl Monitor {
 
     /// Reads the topics one after another. A broker that has been dropped has none.
     pub(crate) fn topics(&self) -> impl Iterator<Item = TopicSnapshot> {
-        let states = |registry: &Registry| -> Vec<_> {
-            registry
-                .by_name
-                .values()
-                .map(|entry| entry.state.clone())
-                .collect()
+        let states = match self.0.upgrade() {
+            Some(registry) => registry.read(Registry::topics),
+            None => Vec::new(),
         };
-        let topics = self.0.upgrade().map(|topics| topics.read(states));
-        topics.into_iter().flatten().map(read_topic)
+
+        states.into_iter().map(read_topic)
     }
 }
 
@@ -66,15 +63,16 @@ fn read_topic(state: Arc<TopicState>) -> TopicSnapshot {
 
 fn read_group(group: &Arc<GroupState>) -> GroupSnapshot {
     let stats = group.stats();
-    let timestamps = (0..)
-        .zip(&stats.partitions)
-        .map(|(i, p)| group.timestamp(i, p.committed));
-    let identity = Arc::<GroupState>::downgrade(group);
-    let has_generated_name = group.settings.has_generated_name;
+
+    let mut timestamps = Vec::new();
+    for (index, partition) in (0..).zip(&stats.partitions) {
+        timestamps.push(group.timestamp(index, partition.committed));
+    }
+
     GroupSnapshot {
-        identity,
-        has_generated_name,
-        timestamps: timestamps.collect(),
+        identity: Arc::<GroupState>::downgrade(group),
+        has_generated_name: group.settings.has_generated_name,
+        timestamps,
         stats,
     }
 }

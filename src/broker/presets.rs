@@ -36,11 +36,10 @@ pub mod handbook {
     /// Returns a topic with a capacity of 1,024, timestamps, [`Crc32`] routing and
     /// [`RetentionPolicy::Backlog`]. A publish waits for up to one second.
     pub fn topic<T>() -> TopicConfig<T> {
-        let config = TopicConfig::new()
+        TopicConfig::new()
             .capacity(1024)
             .block(Duration::from_secs(1))
-            .timestamps();
-        config
+            .timestamps()
             .partitioner(Crc32::new())
             .retention(RetentionPolicy::Backlog)
     }
@@ -49,6 +48,7 @@ pub mod handbook {
     /// that doubles from 1 ms up to 50 ms.
     pub fn group<T: Clone + Send + Sync + 'static>() -> GroupConfig<T> {
         let retry = RetryPolicy::exponential(3, Duration::from_millis(1));
+
         GroupConfig::earliest().retry(retry.max_delay(Duration::from_millis(50)))
     }
 }
@@ -88,11 +88,10 @@ pub mod lease {
     /// Returns a topic with [`JavaString`] routing and [`RetentionPolicy::Unacked`]. Only the
     /// caller's timeout limits how long a publish waits.
     pub fn topic<T>(partitions: u32, capacity: usize) -> TopicConfig<T> {
-        let config = TopicConfig::new()
+        TopicConfig::new()
             .partitions(partitions)
             .capacity(capacity)
-            .block(Duration::MAX);
-        config
+            .block(Duration::MAX)
             .partitioner(JavaString::new())
             .retention(RetentionPolicy::Unacked)
     }
@@ -103,6 +102,7 @@ pub mod lease {
     pub fn group<T: Send + Sync + 'static>() -> GroupConfig<T> {
         let mut config = GroupConfig::without_clone(StartAt::Latest);
         config.settings.prefetch = Some(10);
+
         config
             .lease(Duration::from_secs(30))
             .retry(RetryPolicy::unlimited())
@@ -155,6 +155,7 @@ pub mod mailbox {
     /// 100 ms and 200 ms.
     pub fn group<T: Clone + Send + Sync + 'static>(overflow: Overflow) -> GroupConfig<T> {
         let retry = RetryPolicy::linear(3, Duration::from_millis(100));
+
         GroupConfig::latest()
             .overflow(overflow)
             .retry(retry)

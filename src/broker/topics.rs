@@ -7,9 +7,10 @@ use super::config::{TopicConfig, validate_name};
 use super::handle::Broker;
 use super::producer::Producer;
 use super::publish::Publisher;
+use super::rollback::Rollback;
 use super::topic::Topic;
 use super::topic_state::{Entry, TopicState};
-use super::wildcard::{self, Rollback, Wildcard};
+use super::wildcard::{self, Wildcard};
 use crate::backend::{Capability, NewTopic, TopicBackend};
 use crate::executor::mode::{Mode, complete};
 use crate::group::TopicLogs;
@@ -342,7 +343,8 @@ impl Broker {
             Some(state) => {
                 state.delete();
 
-                // The name of an in-memory topic is free by now, and a new durable topic may have it.
+                // The name of an in-memory topic is free by now, and a new durable topic may have
+                // it.
                 if !state.backend.is_durable() {
                     return Ok(());
                 }

@@ -215,10 +215,7 @@ impl Log {
         // An expiry can satisfy the check too, and no other thread may be there to notice it.
         let next_expiry = self.expire_now();
 
-        check(waker.is_some()).map_err(|sleep| Sleep {
-            until: sleep.until.min(next_expiry.until),
-            recheck: sleep.recheck || next_expiry.recheck,
-        })
+        check(waker.is_some()).map_err(|sleep| sleep.earlier(next_expiry))
     }
 
     /// Wakes waiting publishers and drains. The caller has just advanced a gating sequence.

@@ -106,9 +106,8 @@ impl Failure {
     /// Creates a retryable failure that the library detected, such as an expired lease.
     #[cold]
     pub(crate) fn internal(kind: &'static str, message: &str) -> Failure {
-        let disposition = Disposition::Retry;
         Self(Box::new(Inner {
-            disposition,
+            disposition: Disposition::Retry,
             refusal: None,
             kind,
             error: message.into(),
@@ -154,6 +153,8 @@ impl Failure {
     fn new<E: Into<BoxError>>(disposition: Disposition, error: E) -> Self {
         let kind = kind_of(type_name::<E>());
         let error: BoxError = error.into();
+
+        // A rejection dead-letters the record even if a publish was to blame.
         let refusal = match disposition {
             Disposition::Retry | Disposition::RetryAfter(_) => Refusal::find(&*error),
             Disposition::Reject => None,
@@ -212,6 +213,7 @@ fn kind_of(type_name: &'static str) -> &'static str {
         }
         name = rest;
     }
+
     match name.rsplit([':', '&']).next() {
         Some("str" | "String" | "Cow" | "Box" | "Arc") | None => "Error",
         Some(_) if name.contains("dyn ") => "Error",

@@ -22,7 +22,9 @@ pub(crate) enum Refusal {
 impl Refusal {
     /// Searches `error` and its sources. This runs user code.
     pub(crate) fn find(error: &(dyn Error + 'static)) -> Option<Self> {
-        for error in iter::successors(Some(error), |&error| error.source()).take(MAX_SOURCES) {
+        let chain = iter::successors(Some(error), |&error| error.source());
+
+        for error in chain.take(MAX_SOURCES) {
             if let Some(backpressure) = error.downcast_ref::<Backpressure>() {
                 return Some(Self::Backpressure(backpressure.clone()));
             }
@@ -30,6 +32,7 @@ impl Refusal {
                 return Some(Self::Closed(closed.clone()));
             }
         }
+
         None
     }
 }

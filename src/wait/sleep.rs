@@ -27,4 +27,12 @@ impl Sleep {
             recheck: false,
         }
     }
+
+    /// Returns the sleep that ends as soon as either of the two does.
+    pub(crate) fn earlier(self, other: Self) -> Self {
+        Self {
+            until: self.until.min(other.until),
+            recheck: self.recheck || other.recheck,
+        }
+    }
 }

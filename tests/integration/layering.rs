@@ -60,9 +60,6 @@ const KNOWN_CYCLES: &[&str] = &[
 /// The modules that do not know where records are stored.
 const STORAGE_INDEPENDENT: [&str; 5] = ["delivery", "driver", "log", "ring", "source"];
 
-/// Those of them that still have a `cfg` for a storage feature.
-const KNOWN_STORAGE_CFGS: &[&str] = &[];
-
 /// The settings of the delivery state machines, apart from the types named `...Config`.
 const DELIVERY_SETTINGS: &[&str] = &["FilterResult"];
 
@@ -262,7 +259,7 @@ fn core_modules_have_no_cfg_for_storage() {
         }
     }
 
-    assert_eq!(Vec::from_iter(modules), KNOWN_STORAGE_CFGS);
+    assert_none(modules);
 }
 
 #[test]

@@ -2,9 +2,9 @@
 //!
 //! 1. The [`Router`] chooses a partition.
 //! 2. The [`Publisher`] checks that the caller may publish to it.
-//! 3. A [`Writer`](writer::Writer) pushes the value to the partition's ring. Normally that succeeds, and the
-//!    publish only has to wake the consumers. `blocking` and `future` have this path for threads
-//!    and tasks.
+//! 3. A [`Writer`](writer::Writer) pushes the value to the partition's ring. Normally that
+//!    succeeds, and the publish only has to wake the consumers. `blocking` and `future` have this
+//!    path for threads and tasks.
 //! 4. Otherwise both continue in `slow`, which asks the log for capacity and waits for it.
 //! 5. A failure travels as an [`ErrorCode`], which `error` expands for the caller.
 

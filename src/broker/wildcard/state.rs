@@ -1,0 +1,58 @@
+//! The state that a wildcard shares with the handles of its subscription.
+
+use std::any::{Any, TypeId};
+use std::sync::{Arc, Weak};
+
+use super::pattern::Pattern;
+use crate::broker::topic_state::{Entry, TopicState};
+use crate::group::GroupState;
+use crate::sync::Mutex;
+use crate::types::dead_letter::AnyDeadLetter;
+use crate::types::error::Error;
+use crate::types::stats::GroupStats;
+use crate::types::storage::StorageError;
+
+pub(super) struct Shared {
+    pub(super) pattern: Pattern,
+    /// The name of the groups.
+    pub(super) name: String,
+    /// The type of the handles of the topics that get a group.
+    pub(super) topic_type: TypeId,
+    pub(super) state: Mutex<State>,
+}
+
+#[derive(Clone)]
+pub(super) enum State {
+    /// The references are weak, so that deleting a topic frees its records.
+    Running(Vec<WeakGroup>),
+    /// A call is draining or deleting these groups, and any other call joins it.
+    Stopping(Vec<TopicGroup>),
+    Stopped(Arc<Outcome>),
+}
+
+/// What the groups had when the subscription stopped.
+pub(super) struct Outcome {
+    pub(super) stats: Vec<GroupStats>,
+    pub(super) dead_letters: Vec<AnyDeadLetter>,
+    /// Whether the groups of durable topics were stored.
+    pub(super) saved: Result<(), Error>,
+    /// The failure of storage that had stopped a group.
+    pub(super) storage_error: Option<StorageError>,
+}
+
+pub(super) type WeakGroup = (Weak<TopicState>, Weak<GroupState>);
+pub(super) type TopicGroup = (Arc<TopicState>, Arc<GroupState>);
+
+impl Shared {
+    pub(super) fn is_running(&self) -> bool {
+        matches!(*self.state.lock(), State::Running(_))
+    }
+
+    pub(super) fn matches_name(&self, entry: &Entry) -> bool {
+        self.pattern.matches(&entry.state.topic.name)
+    }
+
+    pub(super) fn matches_type(&self, entry: &Entry) -> bool {
+        Any::type_id(&*entry.handle) == self.topic_type
+    }
+}

@@ -1,0 +1,335 @@
+//! The handle that observes and stops a wildcard subscription.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use super::attach::Wildcard;
+use super::state::{Outcome, Shared, State, TopicGroup, WeakGroup};
+use crate::broker::registry::Registry;
+use crate::driver::push::current_member;
+use crate::group::GroupState;
+use crate::sync::ArcCell;
+use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
+use crate::types::error::Error;
+use crate::types::stats::GroupStats;
+use crate::types::storage::StorageError;
+use crate::wait::{Parker, Sleep, Wait};
+
+/// A handle to the groups of [`Broker::group_matching`](crate::Broker::group_matching) or
+/// [`Broker::subscribe_matching`](crate::Broker::subscribe_matching).
+///
+/// Dropping the handle detaches it: the subscription continues until the broker closes.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # let broker = Broker::new();
+/// let audit = broker.subscribe_matching::<u32>("orders.*", |_| Ok(()))?;
+/// broker.create_topic("orders.eu", TopicConfig::<u32>::new())?.publish(7)?;
+/// broker.create_topic("orders.notes", TopicConfig::<String>::new())?;
+/// assert_eq!(audit.mismatched_topics(), ["orders.notes"]);
+///
+/// audit.unsubscribe(std::time::Duration::from_secs(60))?;
+/// let groups = audit.stats();
+/// assert_eq!((&*groups[0].topic, groups[0].counters.acked), ("orders.eu", 1));
+/// # Ok::<(), Error>(())
+/// ```
+#[derive(Clone)]
+pub struct WildcardSubscription {
+    shared: Arc<Shared>,
+    registry: Arc<ArcCell<Registry>>,
+}
+
+impl WildcardSubscription {
+    pub(super) fn new(shared: Arc<Shared>, registry: Arc<ArcCell<Registry>>) -> Self {
+        Self { shared, registry }
+    }
+
+    /// Returns the name of the subscription's groups, for
+    /// [`Topic::find_group`](crate::Topic::find_group).
+    pub fn name(&self) -> &str {
+        &self.shared.name
+    }
+
+    /// Returns the stats of the groups that have not been deleted, ordered by topic. Once the
+    /// subscription has stopped, these are the final stats of the groups that it had then.
+    pub fn stats(&self) -> Vec<GroupStats> {
+        // The copy lets the groups be read without the lock.
+        let state = self.shared.state.lock().clone();
+
+        match state {
+            State::Running(groups) => stats_of(&live(&groups)),
+            State::Stopping(groups) => stats_of(&groups),
+            State::Stopped(outcome) => outcome.stats.clone(),
+        }
+    }
+
+    /// Returns a copy of the groups' dead letters, ordered by topic, also after the subscription
+    /// has stopped. Their payloads can be downcast to the topics' type.
+    pub fn dead_letters(&self) -> Vec<DeadLetter<dyn Any + Send + Sync>> {
+        let state = self.shared.state.lock().clone();
+
+        match state {
+            State::Running(groups) => dead_letters_of(&live(&groups)),
+            State::Stopping(groups) => dead_letters_of(&groups),
+            State::Stopped(outcome) => outcome.dead_letters.clone(),
+        }
+    }
+
+    /// Returns the sorted names of the topics that match the pattern but have another payload type.
+    pub fn mismatched_topics(&self) -> Vec<String> {
+        self.registry.read(|registry| {
+            let mut names = Vec::new();
+            for entry in registry.by_name.values() {
+                let is_local = !entry.state.backend.is_remote();
+                let matches_name = is_local && self.shared.matches_name(entry);
+
+                if matches_name && !self.shared.matches_type(entry) {
+                    names.push(entry.state.topic.name.to_string());
+                }
+            }
+            names
+        })
+    }
+
+    /// Blocks for at most `timeout` until the groups have settled the records published so far, and
+    /// then does what [`stop`](Self::stop) does. The groups receive no later records.
+    ///
+    /// Called from a handler of the same broker, this does not wait for the groups.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::TimedOut`] if records remain after `timeout`, and [`Error::Storage`] if a
+    /// failure of storage has stopped a group or keeps it from being stored. Returns
+    /// [`Error::Incomplete`] if records remain for another reason: a group has no members or is
+    /// deleted, the broker closes, or the subscription has stopped. The subscription stops anyway,
+    /// and its [stats](Self::stats) show which topics the records belong to.
+    pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
+        // The callback is dropped last, because its destructor is user code.
+        let (groups, _wildcards) = self.stop_matching();
+
+        let mut storage_error = None;
+        let mut in_time = true;
+
+        // A handler could be waiting for its own record.
+        let runtime = groups.first().map(|(_, group)| group.runtime());
+        if let Some(runtime) = runtime.filter(|runtime| current_member(runtime).is_none()) {
+            let wait = runtime.wait(timeout);
+            for (_, group) in &groups {
+                let logs = group.topic.logs.iter();
+                let ends: Vec<_> = logs.map(|log| log.ring().end()).collect();
+                group.seal(&ends);
+            }
+
+            in_time = delete_when_drained(&groups, wait, &mut storage_error);
+        }
+
+        let outcome = self.delete_groups(&groups, storage_error);
+        outcome.saved.clone()?;
+        if let Some(error) = &outcome.storage_error {
+            return Err(error.clone().into());
+        }
+
+        let unacked = outcome.stats.iter().map(|stats| stats.unacked).sum();
+        if unacked > 0 && !in_time {
+            return Err(Error::TimedOut);
+        }
+        Error::require_settled(unacked)
+    }
+
+    /// Stops matching new topics, and [deletes](crate::Group::delete) the groups without waiting
+    /// for their members.
+    ///
+    /// The group of a durable topic is not erased from disk. This blocks until its offsets and
+    /// dead letters are stored, and a later group with the same name resumes from them. Until then,
+    /// [`Group::delete`](crate::Group::delete) erases them.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Storage`] if they cannot be stored. The subscription stops anyway.
+    pub fn stop(&self) -> Result<(), Error> {
+        let (groups, _wildcards) = self.stop_matching();
+        self.delete_groups(&groups, None).saved.clone()
+    }
+
+    /// Removes the wildcard from the registry. Returns the groups that remain to be deleted, and
+    /// the old wildcards, which keep the callback alive.
+    fn stop_matching(&self) -> (Vec<TopicGroup>, Vec<Wildcard>) {
+        let mut state = self.shared.state.lock();
+
+        // A topic can be dropped with the last reference to it, which must not happen under a lock.
+        let upgraded = match &*state {
+            State::Running(groups) => Some(upgrade(groups)),
+            _ => None,
+        };
+        if let Some(upgraded) = &upgraded {
+            *state = State::Stopping(without_deleted(upgraded));
+        }
+
+        let groups = match &*state {
+            State::Stopping(groups) => groups.clone(),
+            _ => Vec::new(),
+        };
+        drop(state);
+
+        let wildcards = self.registry.update(|old| {
+            let mut new = old.clone();
+            new.wildcards
+                .retain(|wildcard| !Arc::ptr_eq(&wildcard.shared, &self.shared));
+            (new, old.wildcards.clone())
+        });
+
+        (groups, wildcards)
+    }
+
+    /// Stores and deletes the groups, and returns the outcome of the first call that has done so.
+    fn delete_groups(
+        &self,
+        groups: &[TopicGroup],
+        storage_error: Option<StorageError>,
+    ) -> Arc<Outcome> {
+        let mut saved = Ok(());
+        for (topic, group) in groups {
+            saved = saved.and(topic.save_and_delete_group(group));
+        }
+
+        let outcome = Arc::new(Outcome {
+            stats: stats_of(groups),
+            dead_letters: dead_letters_of(groups),
+            saved,
+            storage_error,
+        });
+
+        let mut state = self.shared.state.lock();
+        if let State::Stopped(first) = &*state {
+            return first.clone();
+        }
+
+        *state = State::Stopped(outcome.clone());
+        outcome
+    }
+}
+
+/// Waits for all sealed groups at once, and deletes each one when it has committed its records. If
+/// such a group stayed until the others had finished, it would block its topic's publishers.
+///
+/// Returns `false` on timeout. It sets `storage_error` if a failure has stopped a group.
+fn delete_when_drained(
+    groups: &[TopicGroup],
+    wait: Wait<'_>,
+    storage_error: &mut Option<StorageError>,
+) -> bool {
+    let mut pending = Vec::new();
+    for (topic, group) in groups {
+        pending.push((topic, group, until_drained(group)));
+    }
+
+    let waited = wait.block_on(&mut Parker::default(), |waker| {
+        let mut sleep = Sleep::UNTIL_WOKEN;
+
+        pending.retain_mut(|(topic, group, is_drained)| {
+            if let Err(next) = is_drained(waker) {
+                sleep = sleep.earlier(next);
+                return true;
+            }
+
+            // A deleted group no longer reports its failure.
+            if storage_error.is_none() {
+                let mut partitions = group.partitions();
+                *storage_error = partitions.find_map(|p| group.blocking_storage_error(p));
+            }
+
+            // A failure to store is permanent, so the caller finds it when it repeats this call.
+            let _ = topic.save_and_delete_group(group);
+            false
+        });
+
+        if pending.is_empty() {
+            Ok(())
+        } else {
+            Err(sleep)
+        }
+    });
+
+    waited.is_ok()
+}
+
+/// Returns a condition that holds when a sealed group has committed all records that it can.
+fn until_drained(group: &Arc<GroupState>) -> impl FnMut(Option<&Waker>) -> Result<(), Sleep> {
+    let mut conditions = Vec::new();
+    for partition in group.partitions() {
+        let end = group.partition_stats(partition).end;
+        let give_up = move || {
+            group.blocking_storage_error(partition).is_some() || group.is_abandoned(partition)
+        };
+        conditions.push(group.has_committed(partition, end, give_up));
+    }
+
+    move |waker| {
+        let mut sleep = Sleep::UNTIL_WOKEN;
+
+        conditions.retain_mut(|check| {
+            let Err(next) = check(waker) else {
+                return false;
+            };
+            sleep = sleep.earlier(next);
+            true
+        });
+
+        if conditions.is_empty() {
+            Ok(())
+        } else {
+            Err(sleep)
+        }
+    }
+}
+
+/// Returns the groups that have not been deleted, ordered by topic.
+fn live(groups: &[WeakGroup]) -> Vec<TopicGroup> {
+    without_deleted(&upgrade(groups))
+}
+
+/// Returns the groups that have not been dropped, ordered by topic.
+fn upgrade(groups: &[WeakGroup]) -> Vec<TopicGroup> {
+    let mut upgraded = Vec::new();
+    for (topic, group) in groups {
+        if let (Some(topic), Some(group)) = (topic.upgrade(), group.upgrade()) {
+            upgraded.push((topic, group));
+        }
+    }
+
+    upgraded.sort_by_key(|(_, group)| group.topic.name.clone());
+    upgraded
+}
+
+fn without_deleted(groups: &[TopicGroup]) -> Vec<TopicGroup> {
+    groups
+        .iter()
+        .filter(|(_, group)| !group.deleted.is_cancelled())
+        .cloned()
+        .collect()
+}
+
+fn stats_of(groups: &[TopicGroup]) -> Vec<GroupStats> {
+    groups.iter().map(|(_, group)| group.stats()).collect()
+}
+
+fn dead_letters_of(groups: &[TopicGroup]) -> Vec<AnyDeadLetter> {
+    groups
+        .iter()
+        .flat_map(|(_, group)| group.dead_letters.snapshot())
+        .collect()
+}
+
+impl fmt::Debug for WildcardSubscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WildcardSubscription")
+            .field("pattern", &self.shared.pattern.as_str())
+            .field("name", &self.shared.name)
+            .finish_non_exhaustive()
+    }
+}
