@@ -22,6 +22,8 @@ use super::membership::{Member, Worker};
 use super::settling::Action;
 use super::state::GroupState;
 use crate::delivery::window::{DeliveryId, Outcome, Resume, Suspension};
+use crate::sync::unwind;
+use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Closed, Refusal};
@@ -287,6 +289,7 @@ struct SuspendedPartition {
     group: Arc<GroupState>,
     partition: u32,
     suspensions: Vec<Suspension>,
+    suspended_at: Timestamp,
     /// The consumers that have the deliveries. Their poll deadlines are suspended too.
     consumers: Vec<Arc<Worker>>,
 }
@@ -308,13 +311,16 @@ impl SuspendedPartition {
             group: group.clone(),
             partition,
             suspensions,
+            suspended_at: moment.now,
             consumers,
         }
     }
 
     fn resume(&self) {
         let group = &self.group;
-        let now = group.runtime().clock.now();
+
+        // The leases and poll deadlines must resume even if the clock panics.
+        let now = unwind::contain(|| group.runtime().clock.now()).unwrap_or(self.suspended_at);
 
         group.update(self.partition, |progress| {
             progress.window.resume_leases(&self.suspensions, now);

@@ -298,6 +298,60 @@ fn panic_in_the_clock_or_in_a_payload_loses_no_record() -> TestResult {
     Ok(())
 }
 
+/// Makes the clock panic at each point of `call` in turn, and checks that the consumer still misses
+/// its poll deadline afterwards. `call` also receives a full topic, for which it cannot wait.
+fn check_poll_deadline_after_a_clock_panic(
+    call: fn(&mut Consumer<u64>, &Topic<u64>),
+) -> TestResult {
+    const LEASE: Duration = Duration::from_millis(10);
+
+    for n in 0.. {
+        println!("a panic at clock read {n}");
+        let clock = ManualClock::new();
+        let config = BrokerConfig::new().clock(InterruptingClock(clock.clone()));
+        let broker = Broker::with_config(config);
+
+        let token = CancellationToken::new();
+        token.cancel();
+        let config = TopicConfig::new().capacity(1);
+        let full = broker.create_topic("full", config.retention(RetentionPolicy::Backlog))?;
+        full.publish(0)?;
+        let full = full.with_cancellation(token);
+
+        let topic = broker.create_topic("t", TopicConfig::new())?;
+        let group = topic.group("g", GroupConfig::earliest().lease(LEASE))?;
+        let mut owner = group.consumer("owner")?;
+        let _standby = group.consumer("standby")?;
+        topic.publish(7)?;
+        let receipt = owner.recv(1)?.detach();
+
+        let call = || catch_unwind(AssertUnwindSafe(|| call(&mut owner, &full)));
+        if interrupt(n, || resume_unwind(Box::new(())), call).is_none() {
+            assert!(n > 0, "the call does not read the clock");
+            break;
+        }
+
+        // Without a record in flight, only the poll deadline can stall the consumer.
+        receipt.ack()?;
+        clock.advance(LEASE);
+        wait_until(|| group.stats().members[0].stalled);
+    }
+
+    Ok(())
+}
+
+#[test]
+fn panic_in_the_clock_during_a_receive_keeps_the_poll_deadline() -> TestResult {
+    check_poll_deadline_after_a_clock_panic(|consumer, _| {
+        assert!(consumer.recv_timeout(1, Duration::ZERO).is_err());
+    })
+}
+
+#[test]
+fn panic_in_the_clock_during_a_blocked_publish_keeps_the_poll_deadline() -> TestResult {
+    check_poll_deadline_after_a_clock_panic(|_, full| assert!(full.publish(1).is_err()))
+}
+
 // B-23
 #[test]
 fn record_published_before_the_cancellation_is_received() -> TestResult {

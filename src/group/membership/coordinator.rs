@@ -499,20 +499,13 @@ impl Membership {
         worker: &Worker,
         wait: impl FnOnce() -> R,
     ) -> R {
-        if let Some(deadline) = &worker.poll_deadline {
-            deadline.set_exempt(true);
-        }
+        // A guard ends the exemption even if `wait` unwinds, because the clock has panicked.
+        let _exemption = worker
+            .poll_deadline
+            .as_deref()
+            .map(|deadline| Exemption::begin(self, deadline));
 
-        let result = wait();
-
-        if let Some(deadline) = &worker.poll_deadline {
-            // The old deadline may have passed during the wait, so it is renewed before it applies.
-            deadline.renew();
-            deadline.set_exempt(false);
-            self.schedule_poll_check();
-        }
-
-        result
+        wait()
     }
 }
 
@@ -598,6 +591,34 @@ impl Membership {
     pub(crate) fn is_abandoned(&self, partition: u32) -> bool {
         let state = self.state.lock();
         state.is_closed && !state.members().any(|member| member.may_read(partition))
+    }
+}
+
+/// Exempts a blocked consumer from its poll deadline until it is dropped.
+struct Exemption<'a> {
+    membership: &'a Arc<Membership>,
+    deadline: &'a PollDeadline,
+}
+
+impl<'a> Exemption<'a> {
+    fn begin(membership: &'a Arc<Membership>, deadline: &'a PollDeadline) -> Self {
+        deadline.set_exempt(true);
+
+        Self {
+            membership,
+            deadline,
+        }
+    }
+}
+
+impl Drop for Exemption<'_> {
+    fn drop(&mut self) {
+        // The old deadline may have passed during the wait, so it is renewed before it applies
+        // again. If the clock panics, the consumer is at worst stalled until its next fetch.
+        unwind::contain(|| self.deadline.renew());
+
+        self.deadline.set_exempt(false);
+        self.membership.schedule_poll_check();
     }
 }
 
