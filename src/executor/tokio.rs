@@ -81,6 +81,7 @@ impl BlockedTime {
 impl TokioClock {
     pub(crate) fn new(handle: Handle) -> Self {
         let _context = handle.enter();
+
         // If the runtime has no time driver, this panics here and not later in the timer's task.
         let start = sleep_until(Instant::now()).deadline();
 

@@ -178,7 +178,8 @@ impl State {
             None => None,
         };
 
-        // If the record has been overwritten, the timestamp is that of a later one, so the sample can be
+        // If the record has been overwritten, the timestamp is that of a later one, so the sample
+        // can be
         // earlier.
         [timestamp, sampled].into_iter().flatten().min()
     }

@@ -153,6 +153,7 @@ impl Ring {
             "the ring has a single producer"
         );
         debug_assert!(max > 0);
+
         loop {
             // Acquire: the page table and the claim limit are at least as recent as this tail.
             // Pairs with the claim below, `synchronized_tail` and `seal`.
@@ -181,6 +182,7 @@ impl Ring {
                 .compare_exchange_weak(tail, tail + count, AcqRel, Relaxed);
             if claimed.is_ok() {
                 preemption_point();
+
                 // SAFETY: The type was checked above. The claim gives this thread `count` slots of
                 // the page (invariants 1 and 2).
                 unsafe { write(page, tail, count, values, timestamp) };

@@ -144,6 +144,7 @@ impl Page {
         let timestamps = zeroed_words(if timestamps { len } else { 0 })?;
 
         let page_layout = layout.page_layout(len);
+
         // SAFETY: The size is not zero, because every slot contains a sequence word.
         let slots = NonNull::new(unsafe { alloc::alloc(page_layout) })?;
 
@@ -203,6 +204,7 @@ impl Page {
         let remaining = self.remaining(offset);
         let mut slot = self.slot(offset);
         let stride = self.layout.size();
+
         // A record often ends on the next cache line. A reader that is waiting for the record thus
         // fetches both lines at once.
         prefetch::for_read(slot.addr().get() + stride);
@@ -245,6 +247,7 @@ impl Page {
 
             // Skip the batch without loading its other words.
             expected += SEQUENCE_STEP * (later + 1);
+
             // SAFETY: The result is at most one past the end of the allocation.
             slot = unsafe { slot.add((later as usize + 1) * stride) };
         }
@@ -430,6 +433,7 @@ impl<T> SlotPtr<T> {
         self.header().value_accesses.write();
 
         let has_old = mem::needs_drop::<T>() && self.is_occupied();
+
         // SAFETY: The caller owns the slot, and an occupied slot contains a value.
         let old = has_old.then(|| unsafe { self.value().read() });
 

@@ -50,6 +50,7 @@ impl Reader {
             let key = eager.hazards.insert(&word);
             Hazard { word, key }
         });
+
         Self {
             page: None,
             base: UNUSED,
@@ -151,6 +152,7 @@ impl Reader {
         }
 
         let page = self.ring.pages.pin(offset)?;
+
         // SAFETY: The reader drops the guard before its reference to the ring.
         self.page = Some(unsafe { page.extend_lifetime() });
 

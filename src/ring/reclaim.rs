@@ -184,6 +184,7 @@ impl<'a> Reclaimer<'a> {
                         unsafe { page.drop_value(offset) };
                     }
                 }
+
                 // The page has been replaced, so its values are on a spare page.
                 Err(_) => self.pages.drop_spare_values(),
             }

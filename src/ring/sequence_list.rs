@@ -54,6 +54,7 @@ impl<S: Send + Sync + 'static> SequenceList<S> {
         self.0.read(|list| {
             let first = start.0.load(Relaxed);
             let mut min = None;
+
             for (key, sequence) in list.iter_from(first) {
                 let Some(value) = f(sequence) else { continue };
 

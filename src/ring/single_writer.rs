@@ -124,6 +124,7 @@ impl<T: 'static> SingleWriter<T> {
         let ring = &*self.ring;
         let first = self.tail;
         debug_assert!(first < self.page_end, "the page pointer is stale");
+
         // Release: as for the last store below, because `Ring::end` may read this one instead.
         ring.tail.store(first | BUSY, Release);
 
@@ -146,6 +147,7 @@ impl<T: 'static> SingleWriter<T> {
         publish(unsafe { self.page.as_ref() }, first, count);
 
         self.tail = first + count;
+
         // Release: a thread that sees this end also sees the records. Pairs with `Ring::end`.
         ring.tail.store(first + count, Release);
         Some(first)
@@ -184,6 +186,7 @@ impl<T: 'static> SingleWriter<T> {
         // SAFETY: `new` checked the type, `prepare_page` set the pointer, and the ring keeps the
         // page alive.
         let slot = unsafe { self.page.as_ref().slots::<T>(self.tail) };
+
         // SAFETY: Only this writer can claim the slot, other threads touch only published slots,
         // and the page was unpinned when it was installed (invariant 3).
         let value = unsafe { slot.get_or_default() };
@@ -195,6 +198,7 @@ impl<T: 'static> SingleWriter<T> {
 
         self.claim(1, None, |page, offset, _| {
             page.set_timestamps(offset, 1, timestamp);
+
             // SAFETY: This is the slot of the claimed offset, and it contains a value.
             unsafe { slot.publish(offset) };
         })

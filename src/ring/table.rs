@@ -142,6 +142,7 @@ impl PageTable {
             let page = table
                 .find(first_base)
                 .expect("no other thread has the table");
+
             for offset in first_base..first_offset {
                 page.publish_empty(offset);
             }
@@ -298,6 +299,7 @@ impl PageTable {
             self.failed_allocations.fetch_add(1, Relaxed);
             return None;
         };
+
         for word in &new.get().weights {
             word.store(0, Relaxed);
         }

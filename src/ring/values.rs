@@ -40,6 +40,7 @@ pub(super) unsafe fn write<T>(
     debug_assert!(count <= page.remaining(first), "the claim leaves the page");
 
     page.set_timestamps(first, count, timestamp);
+
     // SAFETY: The caller owns `count` slots of this page, and `Values::store` passes each index
     // below `count` once. All later slots are therefore published before the first one.
     unsafe {
@@ -69,6 +70,7 @@ impl<T> Values<T> for Option<T> {
     #[inline(always)]
     fn store(&mut self, count: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
         debug_assert_eq!(count, 1, "more slots were claimed than there are values");
+
         *self = store(0, self.take().expect("a value is published once"));
     }
 }
@@ -91,6 +93,7 @@ impl<'a, T> ValueBatch<'a, T> {
     #[inline]
     pub(crate) fn new(buffer: &'a mut Vec<T>) -> Self {
         let len = buffer.len();
+
         // SAFETY: Shortening a vector is always valid. This type now owns the elements.
         unsafe { buffer.set_len(0) };
 
@@ -160,6 +163,7 @@ impl<T> Drop for ValueBatch<'_, T> {
 
         let elements = self.buffer.as_mut_ptr();
         let unpublished = self.len - self.next;
+
         // SAFETY: This moves the initialized elements to the front, and returns them to the vector.
         unsafe {
             ptr::copy(elements.add(self.next), elements, unpublished);

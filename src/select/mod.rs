@@ -125,13 +125,14 @@ impl Select {
     ) -> Result<usize, RecvError> {
         let clock = consumers.first().ok_or(RecvError::Closed)?.clock();
 
-        let mut strategy = WaitStrategy::Park;
+        let strategies = consumers
+            .iter()
+            .filter_map(|consumer| consumer.own_strategy());
+        let strategy = strategies.fold(WaitStrategy::Park, WaitStrategy::faster);
+
         // A `Wait` has room for only a few tokens, so each step checks those of the consumers.
         let mut tokens = Vec::new();
         for consumer in consumers.iter() {
-            if let Some(own) = consumer.own_strategy() {
-                strategy = strategy.faster(own);
-            }
             if let Some(token) = consumer.token() {
                 tokens.push((token.clone(), None));
             }

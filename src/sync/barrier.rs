@@ -131,6 +131,7 @@ mod tests {
             barrier.uses_membarrier,
             membarrier_query().contains_command(MembarrierCommand::PrivateExpedited)
         );
+
         // This panics if the process is not registered.
         barrier.heavy();
     }

@@ -214,6 +214,7 @@ mod model {
             }
 
             let guard = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+
             // Relaxed is enough: if `wake_one` locked first, the lock makes the new value visible.
             if self.value.load(Ordering::Relaxed) != expected {
                 return;

@@ -186,6 +186,7 @@ impl<T> BlockingQueue<T> {
             // SAFETY: This thread has swapped the stack out, and so owns its nodes (invariant 1).
             let older = unsafe { &*newest }.next.swap(oldest, Relaxed);
             debug_assert_ne!(older, Node::UNLINKED, "invariant 1");
+
             oldest = newest;
             newest = older;
         }

@@ -340,6 +340,7 @@ impl<T: Clone> BlockingHandler<T> {
     {
         let mut record_start = self.started.handler();
         let is_released = self.is_released.clone();
+
         move |record| {
             record_start(record)?;
 

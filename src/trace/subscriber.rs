@@ -93,6 +93,7 @@ fn start_thread() -> SyncSender<Event> {
             emit(event);
         }
     });
+
     sender
 }
 

@@ -47,6 +47,7 @@ impl<'a> Wait<'a> {
             Duration::MAX => Timestamp::MAX,
             _ => clock.now().saturating_add(timeout),
         };
+
         Self {
             clock,
             strategy,
