@@ -28,7 +28,6 @@ pub(super) struct Schedule {
     last_sequence: u64,
     /// The waker of the timer's own task while that is idle, and the end of its sleep.
     pub(super) idle_task: Option<(Waker, Sleep)>,
-    pub(super) is_started: bool,
     pub(super) is_stopped: bool,
 }
 

@@ -3,7 +3,6 @@
 //! The timer checks leases, and wakes consumers and tasks that have no thread of their own. It
 //! starts when it is first needed, and sleeps without a timeout while nothing is scheduled.
 
-use std::mem;
 use std::sync::Arc;
 use std::task::Waker;
 
@@ -18,6 +17,8 @@ use crate::wait::Sleep;
 pub(crate) struct Timer {
     clock: Arc<dyn Clock>,
     schedule: Arc<Mutex<Schedule>>,
+    /// Whether the timer's task has started. No user code runs while a thread starts it.
+    is_started: Mutex<bool>,
 }
 
 impl Timer {
@@ -25,6 +26,7 @@ impl Timer {
         Self {
             clock,
             schedule: Arc::default(),
+            is_started: Mutex::new(false),
         }
     }
 
@@ -33,20 +35,19 @@ impl Timer {
         &self,
         spawn: impl FnOnce(TimerJob) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let was_started = mem::replace(&mut self.schedule.lock().is_started, true);
-        if was_started {
+        // The lock is held during the spawn, because a concurrent call must not report success
+        // before that has succeeded.
+        let mut is_started = self.is_started.lock();
+        if *is_started {
             return Ok(());
         }
 
-        let result = spawn(TimerJob {
+        spawn(TimerJob {
             clock: self.clock.clone(),
             schedule: self.schedule.clone(),
-        });
-        if result.is_err() {
-            // Let the next call try again.
-            self.schedule.lock().is_started = false;
-        }
-        result
+        })?;
+        *is_started = true;
+        Ok(())
     }
 
     /// Wakes `waker` when the clock reaches `time`, unless `owner` is dropped first.
@@ -152,8 +153,45 @@ impl Job for TimerJob {
 
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+    use std::{io, thread};
+
     use super::*;
     use crate::time::ManualClock;
+
+    #[test]
+    fn start_does_not_rely_on_a_concurrent_start_that_fails() {
+        let timer = &Timer::new(Arc::new(ManualClock::new()));
+        let (returned, second_has_returned) = mpsc::channel();
+        let mut is_spawned = false;
+
+        let second_start = || {
+            let result = timer.start(|_| {
+                is_spawned = true;
+                Ok(())
+            });
+            returned.send(()).unwrap();
+            result
+        };
+
+        thread::scope(|scope| {
+            let mut second = None;
+            let first = timer.start(|_| {
+                second = Some(scope.spawn(second_start));
+
+                // A correct second call waits for this one, so this can only give it time to go
+                // wrong.
+                let _ = second_has_returned.recv_timeout(Duration::from_millis(100));
+                Err(Error::Spawn(io::Error::other("no thread").into()))
+            });
+
+            assert!(first.is_err());
+            assert!(second.unwrap().join().unwrap().is_ok());
+        });
+
+        assert!(is_spawned);
+    }
 
     #[test]
     fn alarm_has_at_most_one_wake_up_of_each_kind() {
