@@ -6,10 +6,8 @@ use std::task::Waker;
 
 use super::batch::Batch;
 use super::current::Scope;
-pub(crate) use super::current::{current_member, running_worker};
 use super::fetch::Fetcher;
-pub(crate) use super::handler::call;
-use super::handler::{action_for, describe};
+use super::handler::{action_for, call, describe};
 use super::no_records::NoRecords;
 use super::record::Record;
 use crate::executor::{Alarm, Job, Scheduler, Step, Turn};

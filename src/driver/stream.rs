@@ -14,7 +14,7 @@ use super::caller;
 use super::consumer::Consumer;
 use super::fetch::Fetcher;
 use super::handler;
-pub(crate) use super::owned_record::OwnedRecord;
+use super::owned_record::OwnedRecord;
 use super::receipt::Receipt;
 use crate::types::error::{Error, RecvError, SettleError};
 use crate::types::failure::Failure;

@@ -9,7 +9,7 @@ use super::publisher::Publisher;
 use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
 use super::writer::{PendingValues, Writer};
-use crate::driver::push::{current_member, running_worker};
+use crate::driver::current::{current_member, running_worker};
 use crate::executor::Runtime;
 use crate::group::deadlock::Hold;
 use crate::log::{Log, Pending};

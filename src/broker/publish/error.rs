@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
 use crate::driver::caller;
-use crate::driver::push::running_worker;
+use crate::driver::current::running_worker;
 use crate::group::deadlock::Hold;
 use crate::log::Limit;
 use crate::types::publish_error::PublishErrorKind;

@@ -15,7 +15,7 @@ use super::error_code::ErrorCode;
 use super::publisher::Publisher;
 use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
-use crate::driver::push::{current_member, running_worker};
+use crate::driver::current::{current_member, running_worker};
 use crate::executor::{Runtime, TaskWait};
 use crate::group::deadlock::Hold;
 use crate::log::{Log, Pending};

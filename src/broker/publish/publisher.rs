@@ -9,7 +9,7 @@ use super::error_code::ErrorCode;
 use crate::broker::context::Context;
 use crate::broker::outputs::OutputEdge;
 use crate::broker::topic_state::TopicState;
-use crate::driver::push::current_member;
+use crate::driver::current::current_member;
 use crate::executor::Runtime;
 use crate::group::{Member, deadlock};
 use crate::log::Log;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
-use crate::driver::push::running_worker;
+use crate::driver::current::running_worker;
 use crate::executor::Runtime;
 use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Deadlock, Hold};
 use crate::group::{Member, SuspendedLeases};

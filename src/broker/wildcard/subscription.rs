@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::attach::Wildcard;
 use super::state::{Outcome, Shared, State, TopicGroup, WeakGroup};
 use crate::broker::registry::Registry;
-use crate::driver::push::current_member;
+use crate::driver::current::current_member;
 use crate::group::GroupState;
 use crate::sync::ArcCell;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
