@@ -132,12 +132,12 @@ impl Borrow<'_> {
             return true;
         }
 
-        let Some(select) = &self.group.settings.batch_filter else {
+        let Some(filter) = &self.group.settings.batch_filter else {
             return false;
         };
 
         let mut results = Vec::new();
-        select(&self.reader, &mut results);
+        filter(&self.reader, &mut results);
 
         matches!(results[..], [FilterResult::Filtered])
     }
