@@ -29,5 +29,6 @@ mod traits;
 
 pub(crate) use any_codec::AnyCodec;
 pub(crate) use memory::Memory;
+#[cfg(feature = "async")]
 pub(crate) use operation::Operation;
 pub(crate) use traits::{Backend, Capability, NewGroup, NewTopic, TopicBackend, TopicHost};

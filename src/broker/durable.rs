@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::config::BrokerConfig;
 use super::handle::Broker;
 use super::topic::Topic;
-use crate::backend::redb::{Storage, StorageConfig};
+use crate::backend::redb::{self, StorageConfig};
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::types::Position;
 use crate::types::error::Error;
@@ -47,7 +47,7 @@ impl Broker {
         let broker = Self::with_config(config);
         let context = &broker.0.context;
 
-        let storage = Storage::open(storage, &context.runtime)?;
+        let storage = redb::open(storage, &context.runtime)?;
         context.local_backend.get_or_init(|| Box::new(storage));
 
         Ok(broker)

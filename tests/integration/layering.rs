@@ -50,13 +50,6 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("testing", &[]),
 ];
 
-/// The modules whose files still import each other.
-#[rustfmt::skip]
-const KNOWN_CYCLES: &[&str] = &[
-    "backend",
-    "broker",
-];
-
 /// The modules that do not know where records are stored.
 const STORAGE_INDEPENDENT: [&str; 5] = ["delivery", "driver", "log", "ring", "source"];
 
@@ -162,7 +155,7 @@ fn files_form_no_import_cycles() {
         }
     }
 
-    assert_eq!(Vec::from_iter(modules), KNOWN_CYCLES);
+    assert_eq!(Vec::from_iter(modules), [""; 0]);
 }
 
 /// A glob would hide from the other tests which file defines a name.

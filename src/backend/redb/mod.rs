@@ -13,9 +13,10 @@ mod memory;
 mod partition;
 mod storage;
 pub(crate) mod store;
+mod topic;
 mod writer;
 
 pub use config::StorageConfig;
 #[cfg(any(ringlog_loom, miri))]
 pub use memory::MemoryStore;
-pub(crate) use storage::Storage;
+pub(crate) use writer::open;

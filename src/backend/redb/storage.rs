@@ -13,9 +13,8 @@ use super::format::{Key, PartitionRow, TopicRow, parse};
 use super::group::{read_rows, restore};
 use super::partition::{Chunks, PartitionWriter};
 use super::store::Store;
-use super::writer::{TopicWriter, Writer};
+use super::topic::TopicWriter;
 use crate::backend::TopicHost;
-use crate::executor::Runtime;
 use crate::group::{GroupState, RestoredGroup, TopicLogs};
 use crate::log::ExternalLog;
 use crate::sync::Mutex;
@@ -72,24 +71,23 @@ struct CatalogEntry {
 }
 
 impl Storage {
-    /// Opens the store and starts the writer.
-    pub(crate) fn open(config: StorageConfig, runtime: &Runtime) -> Result<Arc<Self>, Error> {
+    /// Opens the store, and reads the names of its topics.
+    pub(super) fn open(config: StorageConfig, clock: Arc<dyn Clock>) -> Result<Arc<Self>, Error> {
         let store = config.open_store()?;
         let state = State {
             topics: read_catalog(&*store)?,
             ..State::default()
         };
-        let storage = Arc::new(Self {
+
+        Ok(Arc::new(Self {
             store,
             save_interval: config.save_interval,
-            clock: runtime.clock.clone(),
+            clock,
             state: Mutex::new(state),
             writer: Arc::default(),
             waiters: Arc::default(),
             finished: CancellationToken::new(),
-        });
-        runtime.spawn("ringlog-storage", Writer::new(storage.clone()))?;
-        Ok(storage)
+        }))
     }
 
     pub(super) fn now(&self) -> Timestamp {

@@ -25,23 +25,20 @@
 //!    record that an upstream group has dead-lettered, that dead letter is stored too.
 
 use std::cell::Cell;
-use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use super::format::{Key, TopicRow};
-use super::group::{GroupWriter, Snapshot};
+use super::config::StorageConfig;
+use super::format::Key;
 use super::partition::PartitionWriter;
 use super::storage::{Request, Storage};
 use super::store::Change;
-use crate::backend::AnyCodec;
-use crate::backend::TopicHost;
-use crate::executor::{Job, Step};
+use super::topic::TopicWriter;
+use crate::executor::{Job, Runtime, Step};
 use crate::group::GroupState;
-use crate::sync::unwind::ContainedArc;
 use crate::time::Timestamp;
+use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
 use crate::wait::{Registration, Sleep};
 
@@ -66,151 +63,15 @@ pub(crate) fn is_writer_thread() -> bool {
     IS_WRITING.with(Cell::get)
 }
 
-struct GroupSnapshot {
-    group: Arc<GroupState>,
-    snapshot: Snapshot,
-    /// Whether it was taken in step 4.
-    is_late: bool,
+/// Opens a directory and starts its writer.
+pub(crate) fn open(config: StorageConfig, runtime: &Runtime) -> Result<Arc<Storage>, Error> {
+    let storage = Storage::open(config, runtime.clock.clone())?;
+    runtime.spawn("ringlog-storage", Writer::new(storage.clone()))?;
+
+    Ok(storage)
 }
 
-/// The writer's state for one topic.
-pub(super) struct TopicWriter {
-    pub(super) row: TopicRow,
-    pub(super) codec: ContainedArc<dyn AnyCodec>,
-    pub(super) host: Arc<dyn TopicHost>,
-    pub(super) partitions: Vec<PartitionWriter>,
-    pub(super) groups: BTreeMap<Arc<str>, GroupWriter>,
-}
-
-impl TopicWriter {
-    /// Returns `true` if some group differs from what is stored.
-    fn has_changed_group(&self) -> bool {
-        self.host
-            .groups()
-            .iter()
-            .filter(|group| group.settings.is_stored())
-            .any(|group| {
-                let writer = self
-                    .groups
-                    .get(&group.name)
-                    .filter(|writer| writer.is_for(group));
-                writer.is_none_or(|writer| writer.has_changed(group))
-            })
-    }
-
-    /// Reads the state of all groups, or only of those that the writer has not seen before.
-    fn snapshots(
-        &mut self,
-        storage: &Storage,
-        only_new: bool,
-    ) -> Result<Vec<GroupSnapshot>, StorageError> {
-        // A wildcard subscription deletes its groups without erasing them.
-        self.groups.retain(|_, writer| !writer.is_obsolete());
-
-        let (all, mut selected) = (self.host.groups(), Vec::new());
-        for group in all.iter().filter(|group| group.settings.is_stored()) {
-            let is_new = !self
-                .groups
-                .get(&group.name)
-                .is_some_and(|writer| writer.is_for(group));
-            if is_new {
-                self.groups.insert(
-                    group.name.clone(),
-                    GroupWriter::new(&*storage.store, group)?,
-                );
-            }
-            selected.extend((is_new || !only_new).then_some(group));
-        }
-        for upstream in all.iter().flat_map(|group| &group.settings.upstream) {
-            self.groups
-                .get_mut(&upstream.name)
-                .into_iter()
-                .for_each(|up| up.has_stages = true);
-        }
-        // Read a stage before its upstream groups (invariant 4).
-        selected.sort_by_key(|group| Reverse(group.cursor(0).depth()));
-        let snapshot = |group: &Arc<GroupState>| GroupSnapshot {
-            snapshot: self.groups[&group.name].snapshot(group),
-            group: group.clone(),
-            is_late: only_new,
-        };
-        Ok(selected.into_iter().map(snapshot).collect())
-    }
-
-    /// Adds the changes for the next records below `ends`, and for retention.
-    fn append(
-        &mut self,
-        ends: &[u64],
-        now: Timestamp,
-        encoded: &mut Result<(), StorageError>,
-        changes: &mut Vec<Change>,
-    ) -> Result<(), StorageError> {
-        for ((index, partition), &end) in (0..).zip(&mut self.partitions).zip(ends) {
-            *encoded = encoded.clone().and(partition.append(end, changes));
-            if partition.apply_retention(now, changes)? {
-                self.host
-                    .groups()
-                    .iter()
-                    .for_each(|group| _ = group.trim(index));
-            }
-            partition.save_row(changes);
-        }
-        Ok(())
-    }
-
-    /// Returns the end of the stored or prepared records of each partition.
-    fn prepared_ends(&self) -> Vec<u64> {
-        self.partitions.iter().map(PartitionWriter::end).collect()
-    }
-
-    /// Adds the changes to groups. Only the last transaction of a round saves acknowledgements
-    /// (invariant 1). Earlier ones save the starts of new groups (invariant 2).
-    fn save_groups(
-        &mut self,
-        snapshots: &[GroupSnapshot],
-        is_last: bool,
-        changes: &mut Vec<Change>,
-    ) -> Result<(), StorageError> {
-        let ends = self.prepared_ends();
-        for GroupSnapshot {
-            group,
-            snapshot,
-            is_late,
-        } in snapshots
-        {
-            let writer = self
-                .groups
-                .get_mut(&group.name)
-                .filter(|writer| writer.is_for(group));
-            if let Some(writer) = writer.filter(|writer| is_last || writer.is_new()) {
-                writer.save(snapshot, *is_late || !is_last, &ends, &*self.codec, changes)?;
-            }
-        }
-        Ok(())
-    }
-
-    pub(super) fn fail(&self, error: &StorageError) {
-        self.partitions
-            .iter()
-            .for_each(|partition| partition.fail(error));
-        self.host.seal();
-
-        // A close or a deletion has already stopped the groups. After a failure, an ack or a seek
-        // would succeed, although it can never be stored.
-        if error.kind() != StorageErrorKind::Closed {
-            for group in self
-                .host
-                .groups()
-                .iter()
-                .filter(|group| group.settings.is_stored())
-            {
-                group.make_read_only();
-            }
-        }
-    }
-}
-
-pub(super) struct Writer {
+struct Writer {
     storage: Arc<Storage>,
     topics: Vec<TopicWriter>,
     /// When the changes to groups are saved if no record needs a transaction before.
@@ -221,7 +82,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(storage: Arc<Storage>) -> Self {
+    fn new(storage: Arc<Storage>) -> Self {
         let outcome = Err(StorageError::new(
             StorageErrorKind::Io,
             "the storage thread has stopped",
@@ -353,7 +214,7 @@ impl Writer {
         let snapshots = self
             .topics
             .iter_mut()
-            .map(|topic| topic.snapshots(&self.storage, false));
+            .map(|topic| topic.snapshots(&*self.storage.store, false));
         let mut snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
         for topic in self.storage.take_new_topics() {
             self.add_topic(topic, &mut changes);
@@ -368,7 +229,7 @@ impl Writer {
         };
         let ends: Vec<_> = self.topics.iter().map(ends_of).collect();
         for (topic, snapshots) in self.topics.iter_mut().zip(&mut snapshots) {
-            snapshots.extend(topic.snapshots(&self.storage, true)?);
+            snapshots.extend(topic.snapshots(&*self.storage.store, true)?);
         }
         loop {
             // The records before one that cannot be encoded are still committed.
