@@ -1,7 +1,5 @@
 //! Saving and restoring a group's progress, for backends that keep it outside the process.
 
-#![allow(dead_code, reason = "a build may have no backend that stores groups")]
-
 use super::progress::Progress;
 use super::withheld::Withheld;
 

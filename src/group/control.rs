@@ -94,7 +94,6 @@ impl GroupState {
 
     /// Fences all deliveries of a remote partition and continues at `offset`. Unless that is a
     /// seek, other processes have settled or will settle the records in between.
-    #[allow(dead_code, reason = "only an optional backend has remote partitions")]
     pub(crate) fn restart(&self, partition: u32, offset: u64, is_seek: bool) {
         self.source(partition).before_seek();
 

@@ -23,7 +23,7 @@ mod backpressure;
 mod blocked_calls;
 mod control;
 mod create;
-mod dead_letters;
+pub(crate) mod dead_letters;
 pub(crate) mod deadlock;
 mod diagnosis;
 mod filter;
@@ -41,8 +41,6 @@ mod topic;
 
 pub(crate) use backpressure::{SuspendedLeases, WaitingDeliveries};
 pub(crate) use create::RestoredGroup;
-#[cfg(feature = "durable")]
-pub(crate) use dead_letters::DeadLetterIds;
 pub(crate) use dead_letters::{CopyPayload, DeadLetterConfig, ReadOnly};
 pub(crate) use filter::{AnyFilter, BatchFilter};
 pub(crate) use membership::{Member, MemberKind, Worker};

@@ -17,7 +17,6 @@
 //!
 //! All records of a remote topic are in the external log. Its ring only tracks the end, and its
 //! high watermark is the end of the records that the process has fetched and may deliver.
-#![allow(dead_code, reason = "only the optional backends create one")]
 
 use std::sync::{Arc, OnceLock};
 

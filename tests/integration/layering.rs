@@ -51,7 +51,7 @@ const LAYERS: &[(&str, &[&str])] = &[
 ];
 
 /// The modules that do not know where records are stored.
-const STORAGE_INDEPENDENT: [&str; 5] = ["delivery", "driver", "log", "ring", "source"];
+const STORAGE_INDEPENDENT: [&str; 6] = ["delivery", "driver", "group", "log", "ring", "source"];
 
 /// The settings of the delivery state machines, apart from the types named `...Config`.
 const DELIVERY_SETTINGS: &[&str] = &["FilterResult"];

@@ -9,7 +9,8 @@ use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{decode_dead_letter, encode_dead_letter};
 use crate::delivery::checkpoint::Checkpoint;
 use crate::delivery::withheld::Withheld;
-use crate::group::{DeadLetterIds, GroupState, RestoredGroup, TopicLogs};
+use crate::group::dead_letters::DeadLetterIds;
+use crate::group::{GroupState, RestoredGroup, TopicLogs};
 use crate::types::dead_letter::AnyDeadLetter;
 use crate::types::storage::StorageError;
 
