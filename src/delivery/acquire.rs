@@ -38,6 +38,11 @@ pub(crate) trait Available {
     /// Returns the key hash of a record, if the caller has computed it. Only key order calls this.
     fn key_hash(&self, offset: u64) -> Option<u64>;
 
+    /// Returns `false` if an upstream group withholds a record, or has not committed it.
+    fn has_passed_upstream(&self, _offset: u64) -> bool {
+        true
+    }
+
     /// Returns the message with which the key function has panicked for a record, if it has.
     fn key_failure(&self, _offset: u64) -> Option<Arc<str>> {
         None
@@ -197,7 +202,9 @@ impl Progress {
             let Some(key) = available.key_hash(offset) else {
                 break;
             };
-            if !self.window.admit_if_busy(key) {
+
+            // An upstream group may have been moved back since the member computed this key.
+            if !available.has_passed_upstream(offset) || !self.window.admit_if_busy(key) {
                 break;
             }
 
@@ -224,13 +231,12 @@ impl Progress {
         let waits_for_retry = !awaits_record && eligible.next_due != Timestamp::MAX;
         let is_held_back = has_blocked || waits_for_retry;
 
-        // A sealed partition also finishes if its last records are removed.
-        let is_finishing = is_sealed && (has_asked_log || self.window.config().has_filter);
-
+        // It can also remove the last undelivered records of a sealed partition. That ends a
+        // consumer that collects records, even one that is at `max_in_flight`.
         WakeOn {
             record: awaits_record.then_some(eligible.offsets.start),
             at: eligible.next_due,
-            removal: is_held_back || is_finishing,
+            removal: is_held_back || is_sealed,
             ..WakeOn::WINDOW
         }
     }

@@ -49,7 +49,6 @@
 //! update or a later one without any further ordering.
 
 use std::ops::Range;
-use std::sync::atomic::AtomicU8;
 use std::sync::{Arc, OnceLock, Weak};
 
 use rustc_hash::FxHashSet;
@@ -59,8 +58,8 @@ use crate::delivery::config::WindowConfig;
 use crate::delivery::progress::Progress;
 use crate::delivery::window::{DeliveryId, ExpiredLease, FailedAttempts, Moment, Window};
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, SettledRecords, UNLIMITED};
-use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use crate::sync::atomic::{AtomicU8, AtomicU64};
 use crate::sync::{ArcCell, Mutex, preemption_point};
 use crate::time::Timestamp;
 use crate::trace;
@@ -100,7 +99,7 @@ pub(crate) struct CursorLimits {
 /// Whether a member has records in flight.
 struct Holding {
     member: MemberId,
-    /// One of the constants below. It synchronizes nothing, so loom need not see it.
+    /// One of the constants below. It is written under the lock.
     state: AtomicU8,
 }
 
@@ -439,7 +438,10 @@ impl Cursor {
 
         // A member that finds its own lease expired is evidently not stalled.
         let mut effects = self.finish(&mut state, committed);
-        effects.stalled.take_if(|member| *member == caller.member);
+        if effects.stalled == Some(caller.member) {
+            effects.stalled = None;
+            state.progress.window.finish_stall(caller.member);
+        }
 
         (Some(acquired), effects)
     }
@@ -541,6 +543,11 @@ impl Cursor {
             Holding::FAST_PATH => self.sequence.word.load(Relaxed) & (FAST | BUSY) != FAST,
             state => state == Holding::RECORDS,
         }
+    }
+
+    /// Notes that the caller has marked the member of [`Effects::stalled`] as stalled.
+    pub(crate) fn finish_stall(&self, member: MemberId) {
+        self.state.lock().progress.window.finish_stall(member);
     }
 
     /// Reads the up-to-date window without revoking the fast path.

@@ -15,8 +15,8 @@
 //! does.
 
 use std::cell::Cell;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
@@ -27,6 +27,7 @@ use crate::executor::Runtime;
 use crate::group::deadlock::HeldRecord;
 use crate::group::{GroupState, GroupWorker, SuspendedLeases, WaitingDeliveries, Worker, deadlock};
 use crate::sync::ArcCell;
+use crate::sync::atomic::AtomicBool;
 use crate::types::publish_error::PublishErrorKind;
 use crate::types::refusal::{Backpressure, Closed};
 

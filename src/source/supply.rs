@@ -75,6 +75,15 @@ impl Available for Supply<'_> {
         keys.hashes.get(usize::try_from(index).ok()?).copied()
     }
 
+    fn has_passed_upstream(&self, offset: u64) -> bool {
+        // A record below the start is a copy, as in `fetch`.
+        if !self.upstream.has_groups() || offset < self.log_start {
+            return true;
+        }
+
+        matches!(self.upstream.state(offset), UpstreamState::Processed(end) if end > offset)
+    }
+
     fn key_failure(&self, offset: u64) -> Option<Arc<str>> {
         let keys = self.keys?;
         let failed_offset = keys.first_offset + keys.hashes.len() as u64;

@@ -17,7 +17,7 @@ pub(super) use imp::{sync::atomic::AtomicU32, thread};
 
 pub(crate) mod atomic {
     pub(crate) use super::imp::sync::atomic::{
-        AtomicBool, AtomicIsize, AtomicPtr, AtomicUsize, Ordering, fence,
+        AtomicBool, AtomicIsize, AtomicPtr, AtomicU8, AtomicUsize, Ordering, fence,
     };
     #[cfg(ringlog_loom)]
     pub(crate) use loom::sync::atomic::AtomicU64;

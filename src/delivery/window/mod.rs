@@ -72,6 +72,8 @@ pub(crate) struct Window {
     /// Present in key order.
     keys: Option<Box<Keys>>,
     leases: Leases,
+    /// The members whose leases have expired, and that have not been marked as stalled yet.
+    pending_stalls: Vec<MemberId>,
     /// In shared and key order, the end of the last delivery if that was a retry, and otherwise
     /// zero. Retries below it let one other delivery go first, so that records which keep failing
     /// cannot starve the later ones.
@@ -99,6 +101,7 @@ impl Window {
             spans: Spans::new(start),
             keys: (config.order == Order::Key).then(Box::default),
             leases: Leases::new(config.lease),
+            pending_stalls: Vec::new(),
             next_retry: 0,
             last_id: DeliveryId::default(),
             assigned: None,
@@ -668,8 +671,22 @@ impl Window {
             // In the other orders, the other members can already acquire the records.
             if self.config.is_partition_order() {
                 self.notifications.stalled = Some(member);
+                self.pending_stalls.push(member);
             }
         }
+    }
+
+    /// Notes that the notification of a stalled member has been handled.
+    pub(super) fn finish_stall(&mut self, member: MemberId) {
+        self.pending_stalls.retain(|&pending| pending != member);
+    }
+
+    /// Returns `true` if a lease of `member` is running, or has expired and the thread that was
+    /// notified has yet to mark the member as stalled.
+    pub(crate) fn may_stall(&self, member: MemberId) -> bool {
+        let mut own = self.deliveries().filter(|&(_, holder, _)| holder == member);
+
+        self.pending_stalls.contains(&member) || own.any(|(id, _, _)| self.is_lease_running(id))
     }
 
     /// Keeps the leases of `ids`, which must be sorted, from expiring until the result is passed to

@@ -128,9 +128,35 @@ impl Membership {
         self.state.lock().readers(partition)
     }
 
-    /// Returns the workers that read a partition, or could if its owner were stalled.
+    /// Returns the workers that read a partition, or may come to read it while its owner waits.
     pub(crate) fn candidates(&self, partition: u32) -> Vec<Arc<Worker>> {
-        self.state.lock().candidates(partition)
+        let state = self.state.lock();
+        let mut candidates = state.candidates(partition);
+
+        let Some(owner) = state.exclusive_owner(partition) else {
+            return candidates;
+        };
+
+        // A stalled worker takes its own partitions back when it asks for records again.
+        if !self.may_stall(owner) {
+            candidates.retain(|worker| Arc::ptr_eq(worker, owner) || worker.is_stalled());
+        }
+        candidates
+    }
+
+    /// Returns `false` if `worker` is not stalled, and cannot become so while it waits in a
+    /// publish. The caller has locked the membership, and this locks windows.
+    fn may_stall(&self, worker: &Worker) -> bool {
+        let deadline = worker.poll_deadline.as_deref().and_then(PollDeadline::get);
+        if worker.is_stalled() || deadline.is_some() {
+            return true;
+        }
+
+        // A window remembers a stall until it has been marked, which needs the caller's lock.
+        (0..).zip(&self.cursors).any(|(partition, cursor)| {
+            worker.covers(partition)
+                && cursor.inspect(|progress| progress.window.may_stall(worker.member.id))
+        })
     }
 
     /// Returns a number for each task or thread that waits for one of the consumers.
@@ -368,6 +394,8 @@ impl Membership {
                 }
             }
         });
+
+        self.cursors[partition as usize].finish_stall(member);
     }
 
     fn report_expired_lease(&self, partition: u32, lease: ExpiredLease) {

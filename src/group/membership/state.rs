@@ -220,6 +220,12 @@ impl State {
             .collect()
     }
 
+    /// Returns the worker that reads a partition in partition order, if there is one.
+    pub(super) fn exclusive_owner(&self, partition: u32) -> Option<&Arc<Worker>> {
+        let owner = self.owners[partition as usize].as_ref();
+        owner.filter(|_| self.is_partition_order())
+    }
+
     /// Makes a member remember its current partitions as its last ones, unless it has left.
     pub(super) fn save_last_partitions(&self, member: &Member) {
         let workers = self.workers_of(member.id);

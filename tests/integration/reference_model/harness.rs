@@ -615,6 +615,14 @@ impl Harness {
                 );
             }
             Operation::Seek {
+                group, partition, ..
+            }
+            | Operation::Commit {
+                group, partition, ..
+            } if self
+                .model
+                .has_ended_a_stage(group.checked_rem(groups)?, partition) => {}
+            Operation::Seek {
                 group,
                 partition,
                 to,
