@@ -359,9 +359,38 @@ impl Membership {
         self.readers_in(&self.state.lock(), partition)
     }
 
-    /// Returns the workers that read a partition, or would if its reader were stalled.
+    /// Returns the workers that read a partition, or may come to read it while its reader waits.
     pub(super) fn candidates(&self, partition: u32) -> Vec<Arc<Worker>> {
-        self.state.lock().workers().filter(|worker| worker.shares(partition)).cloned().collect()
+        let state = self.state.lock();
+        let owner = self.assignor.and(state.owners[partition as usize].as_ref());
+        let may_move = owner.is_none_or(|owner| self.may_stall(owner));
+
+        // A stalled worker takes its own partitions back when it asks for records again.
+        let is_candidate = |worker: &&Arc<Worker>| {
+            may_move || worker.stalled.load(Relaxed) || self.reads(&state, worker, partition)
+        };
+        let sharing = state.workers().filter(|worker| worker.shares(partition));
+        sharing.filter(is_candidate).cloned().collect()
+    }
+
+    /// Returns `false` if `worker` is not stalled, and cannot become so until the publish that has
+    /// suspended its leases returns. This locks windows.
+    fn may_stall(&self, worker: &Worker) -> bool {
+        let deadline = worker.poll_deadline.as_ref().and_then(|deadline| deadline.get());
+        if worker.stalled.load(Relaxed) || deadline.is_some() {
+            return true;
+        }
+
+        let mut leases_running = Vec::new();
+        for partition in self.partitions().filter(|&partition| worker.covers(partition)) {
+            self.cursors[partition as usize].inspect(|window| {
+                let own = window.deliveries().filter(|&(_, member, _)| member == worker.member.id);
+                leases_running.extend(own.map(|(id, _, _)| window.is_lease_running(id)));
+            });
+        }
+
+        // A worker without a delivery may have just lost it, and be about to be marked as stalled.
+        leases_running.is_empty() || leases_running.contains(&true)
     }
 
     /// Reads the clock for a window operation, and derives the jitter from the time.

@@ -160,6 +160,48 @@ fn handler_waits_when_its_lease_will_pass_its_record_to_another_member() -> Test
 }
 
 #[test]
+fn cycle_is_found_through_another_partition_of_a_member_whose_lease_is_suspended() {
+    with_watchdog(WATCHDOG, || {
+        let broker = threaded_broker();
+        let input = broker.create_topic("input", unlimited(1).partitions(3))?;
+        let output = broker.create_topic("output", unlimited(1))?;
+        let barrier = Arc::new(Barrier::new(3));
+        let (sender, results) = mpsc::channel();
+
+        // The idle member could read every partition, but no lease expires to give it one.
+        let group = input.group("g", GroupConfig::latest().lease(2 * WATCHDOG))?;
+        group.subscribe("blocked", forward(&output, &barrier, &sender))?;
+        group.subscribe("idle", |_| Ok(()))?;
+        let [held, full] = group.stats().members[0].partitions[..] else {
+            panic!("the first member has two partitions");
+        };
+
+        output.subscribe({
+            let input = input.clone();
+            let barrier = barrier.clone();
+            move |record| {
+                if *record == 0 {
+                    barrier.wait();
+                    sender.send(input.publish_to(full, 1))?;
+                }
+                Ok(())
+            }
+        })?;
+
+        output.publish(0)?;
+        input.publish_to(held, 0)?;
+        wait_until(|| group.stats().partitions[held as usize].in_flight == 1);
+        input.publish_to(full, 2)?;
+        barrier.wait();
+
+        let results = Vec::from_iter(results.iter().take(2));
+        assert_eq!(results.iter().filter(|result| is_deadlock(result)).count(), 1, "{results:?}");
+        assert_eq!(results.iter().filter(|result| result.is_err()).count(), 1, "{results:?}");
+        Ok(())
+    });
+}
+
+#[test]
 fn hook_that_publishes_to_its_own_full_topic_gets_would_deadlock() {
     each_driver_with(&ORDERS, &[1], |f| {
         let topic = f.topic(TopicConfig::new());
