@@ -58,14 +58,13 @@
 //! update or a later one without any further ordering.
 
 use std::ops::Range;
-use std::sync::atomic::AtomicU8;
 use std::sync::{Arc, OnceLock, Weak};
 
 use rustc_hash::FxHashSet;
 
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Reader, SettledRecords, UNLIMITED};
-use crate::sync::atomic::AtomicU64;
 use crate::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
+use crate::sync::atomic::{AtomicU8, AtomicU64};
 use crate::sync::{ArcCell, Mutex, preemption_point};
 use crate::time::Timestamp;
 use crate::trace;
@@ -111,7 +110,7 @@ pub(crate) struct LogLimits {
 /// Whether a member has records in flight.
 struct Holding {
     member: MemberId,
-    /// One of the constants below. It synchronizes nothing, so loom need not see it.
+    /// One of the constants below. It is written under the lock.
     state: AtomicU8,
 }
 

@@ -9,8 +9,8 @@
 //! close, and is noted only by a receive that takes a lock, as the first one during a close does.
 
 use std::cell::Cell;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
@@ -23,6 +23,7 @@ use crate::group::{
     Group, GroupWorker, MemberKind, SuspendedLeases, WaitingDeliveries, Worker, deadlock,
 };
 use crate::sync::ArcCell;
+use crate::sync::atomic::AtomicBool;
 use crate::types::error::PublishError;
 use crate::types::refusal::{Backpressure, Closed};
 

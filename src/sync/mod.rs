@@ -33,7 +33,7 @@ pub(crate) use imp::thread::yield_now;
 
 pub(crate) mod atomic {
     pub(crate) use super::imp::sync::atomic::{
-        AtomicBool, AtomicIsize, AtomicPtr, AtomicUsize, Ordering, fence,
+        AtomicBool, AtomicIsize, AtomicPtr, AtomicU8, AtomicUsize, Ordering, fence,
     };
     #[cfg(ringlog_loom)]
     pub(crate) use loom::sync::atomic::AtomicU64;

@@ -1,10 +1,13 @@
 //! Closing against publishers and consumers. A record that was accepted is delivered.
 
+use std::pin::Pin;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
-use ringlog::RecvError;
+use ringlog::stats::BrokerState;
+use ringlog::{Error, Order, RecvError, StartAt};
 
-use crate::fixture::{Fixture, Producers, capacity, consume, consume_all};
+use crate::fixture::{Fixture, Producers, capacity, consume, consume_all, start_at};
 use crate::harness::{check, race};
 
 fn publish_against_close(producers: Producers) {
@@ -77,5 +80,96 @@ fn close_waits_for_a_push_member() {
         let task = fixture.take_task();
         let ((), report) = race(|| task.run(), || fixture.broker.close_timeout(Duration::MAX));
         (report.groups[0].counters.acked, report.running_members.len())
+    });
+}
+
+/// Runs a close until it waits for a record. The broker then refuses ordinary publishes, but has
+/// not sealed the topic.
+fn begin_close(close: Pin<&mut impl Future>) {
+    assert!(close.poll(&mut Context::from_waker(Waker::noop())).is_pending());
+}
+
+/// What happens to the publish of a consumer that has settled its records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum LatePublish {
+    AcceptedBeforeClose,
+    AcceptedDuringClose,
+    Refused,
+}
+
+/// What another thread does while the consumer runs.
+enum Rival {
+    BeginClose,
+    /// The close has already begun, and the thread takes the consumer off the fast path.
+    Revoke,
+}
+
+/// A consumer publishes before and after its ack. The first publish must succeed.
+fn publish_around_ack(order: Order, rival: Rival) -> LatePublish {
+    let fixture = Fixture::new(capacity(4));
+    let group = fixture.topic.group("group", start_at(StartAt::Earliest).order(order)).unwrap();
+    let mut consumer = group.consumer("first").unwrap();
+
+    // The second record is never received, so the close keeps waiting.
+    fixture.publish_batch([0, 1]);
+    let mut close = Box::pin(fixture.broker.close_timeout_async(Duration::MAX));
+
+    let process = || {
+        let batch = consumer.try_recv(1).unwrap();
+        assert!(fixture.try_publish(2).is_some(), "refused a consumer with a record in flight");
+        batch.ack().unwrap();
+
+        let was_running = fixture.broker.state() == BrokerState::Running;
+        match fixture.try_publish(3) {
+            Some(_) if was_running => LatePublish::AcceptedBeforeClose,
+            Some(_) => LatePublish::AcceptedDuringClose,
+            None => LatePublish::Refused,
+        }
+    };
+
+    match rival {
+        Rival::BeginClose => race(process, || begin_close(close.as_mut())).0,
+        Rival::Revoke => {
+            begin_close(close.as_mut());
+            race(process, || group.resume()).0
+        }
+    }
+}
+
+#[test]
+fn consumer_publishes_during_close_only_with_a_record_in_flight() {
+    for order in [Order::Partition, Order::Shared] {
+        let expected = [LatePublish::AcceptedBeforeClose, LatePublish::Refused];
+        check(1, expected, move || publish_around_ack(order, Rival::BeginClose));
+    }
+}
+
+/// In the middle of a revoke, a publish cannot tell whether the consumer has a record, and is
+/// accepted.
+#[test]
+fn consumer_publishes_during_close_against_revoke() {
+    let expected = [LatePublish::AcceptedDuringClose, LatePublish::Refused];
+    check(2, expected, || publish_around_ack(Order::Partition, Rival::Revoke));
+}
+
+/// Either the join fails, or the close knows the consumer and accepts its publish.
+#[test]
+fn consumer_joins_against_close() {
+    check(2, [Err(Error::Closed.to_string()), Ok(true)], || {
+        let fixture = Fixture::new(capacity(2));
+        let group = fixture.group("group");
+
+        // This consumer never receives the record, so the close keeps waiting.
+        let _idle = fixture.consumer("idle");
+        fixture.publish(0);
+        let mut close = Box::pin(fixture.broker.close_timeout_async(Duration::MAX));
+
+        let join_and_publish = || {
+            let mut consumer = group.consumer("late").map_err(|error| error.to_string())?;
+            let _batch = consumer.try_recv(1).unwrap();
+            Ok(fixture.try_publish(1).is_some())
+        };
+
+        race(join_and_publish, || begin_close(close.as_mut())).0
     });
 }
