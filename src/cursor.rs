@@ -542,7 +542,10 @@ impl Cursor {
             }
             let mut effects = self.finish(&mut state, committed);
             // A member that finds its own lease expired is evidently not stalled.
-            effects.stalled.take_if(|member| *member == caller.member);
+            if effects.stalled == Some(caller.member) {
+                effects.stalled = None;
+                state.window.finish_stall(caller.member);
+            }
             return (Some(acquired), effects);
         };
         let mut effects = self.finish(&mut state, committed);
@@ -582,6 +585,11 @@ impl Cursor {
         let committed = self.revoke(&mut state);
         let result = operation(&mut state.window);
         (result, self.finish(&mut state, committed))
+    }
+
+    /// Notes that the caller has marked the member of [`Effects::stalled`] as stalled.
+    pub(crate) fn finish_stall(&self, member: MemberId) {
+        self.state.lock().window.finish_stall(member);
     }
 
     /// Makes [`may_have_in_flight`](Self::may_have_in_flight) recognize these members.

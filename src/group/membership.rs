@@ -34,7 +34,7 @@ use crate::types::error::Error;
 use crate::types::policy::Assignor;
 use crate::types::stats::MemberStats;
 use crate::wait::{CancellationToken, WaitList};
-use crate::window::{ExpiredLease, Moment};
+use crate::window::{ExpiredLease, Moment, Window};
 
 /// How a member receives records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -373,24 +373,23 @@ impl Membership {
         sharing.filter(is_candidate).cloned().collect()
     }
 
-    /// Returns `false` if `worker` is not stalled, and cannot become so until the publish that has
-    /// suspended its leases returns. This locks windows.
+    /// Returns `false` if `worker` is not stalled, and cannot become so while it waits in a
+    /// publish. The caller has locked the membership, and this locks windows.
     fn may_stall(&self, worker: &Worker) -> bool {
         let deadline = worker.poll_deadline.as_ref().and_then(|deadline| deadline.get());
         if worker.stalled.load(Relaxed) || deadline.is_some() {
             return true;
         }
 
-        let mut leases_running = Vec::new();
-        for partition in self.partitions().filter(|&partition| worker.covers(partition)) {
-            self.cursors[partition as usize].inspect(|window| {
-                let own = window.deliveries().filter(|&(_, member, _)| member == worker.member.id);
-                leases_running.extend(own.map(|(id, _, _)| window.is_lease_running(id)));
-            });
-        }
+        // A stall stays pending until it has been marked, which needs the lock that the caller has.
+        let member = worker.member.id;
+        let may_expire = |window: &Window| {
+            let mut own = window.deliveries().filter(|&(_, holder, _)| holder == member);
+            window.has_pending_stall(member) || own.any(|(id, _, _)| window.is_lease_running(id))
+        };
 
-        // A worker without a delivery may have just lost it, and be about to be marked as stalled.
-        leases_running.is_empty() || leases_running.contains(&true)
+        let mut covered = self.partitions().filter(|&partition| worker.covers(partition));
+        covered.any(|partition| self.cursors[partition as usize].inspect(may_expire))
     }
 
     /// Reads the clock for a window operation, and derives the jitter from the time.
@@ -542,6 +541,7 @@ impl Membership {
                 changed
                     .extend(stalled.inspect(|worker| worker.stalled.store(true, Relaxed)).cloned());
             });
+            self.cursors[partition as usize].finish_stall(member);
         }
         if effects.wake {
             self.readers(partition).iter().for_each(Worker::notify);

@@ -330,6 +330,8 @@ pub(crate) struct Window {
     awaiting_ack: bool,
     /// The deliveries whose leases cannot expire, each with its number of suspensions.
     suspended: BTreeMap<DeliveryId, u32>,
+    /// The members whose leases have expired, and that have not been marked as stalled yet.
+    pending_stalls: Vec<MemberId>,
     counters: Counters,
     notifications: Notifications,
 }
@@ -353,6 +355,7 @@ impl Window {
             deleted: false,
             awaiting_ack: false,
             suspended: BTreeMap::new(),
+            pending_stalls: Vec::new(),
             counters: Counters::default(),
             notifications: Notifications::default(),
             config,
@@ -1037,8 +1040,20 @@ impl Window {
             }
             if self.is_partition_order() {
                 self.notifications.stalled = Some(member);
+                self.pending_stalls.push(member);
             }
         }
+    }
+
+    /// Returns `true` if an expiry has reported `member` as stalled, and the thread that received
+    /// that notification has yet to act on it.
+    pub(crate) fn has_pending_stall(&self, member: MemberId) -> bool {
+        self.pending_stalls.contains(&member)
+    }
+
+    /// Notes that the notification of a stalled member has been handled.
+    pub(crate) fn finish_stall(&mut self, member: MemberId) {
+        self.pending_stalls.retain(|&pending| pending != member);
     }
 
     /// Returns the earliest deadline of a delivery, or `Timestamp::MAX`.

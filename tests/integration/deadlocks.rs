@@ -202,6 +202,34 @@ fn cycle_is_found_through_another_partition_of_a_member_whose_lease_is_suspended
 }
 
 #[test]
+fn handler_without_a_delivery_that_publishes_to_its_own_full_partition_gets_would_deadlock()
+-> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = simulator.broker().create_topic("t", unlimited(1).block(secs(60)))?;
+    let group = topic.group("g", GroupConfig::latest().lease(secs(1)))?;
+    let (sender, results) = mpsc::channel();
+
+    // After its ack the handler has no lease, so no expiry can give its partition to the other.
+    let own = topic.clone();
+    group.subscribe_batch("blocked", move |batch| {
+        if batch.iter().any(|record| record.offset() == 0) {
+            batch.ack_through(0)?;
+            own.publish(2)?;
+            sender.send(own.publish(1))?;
+        }
+        Ok(())
+    })?;
+    group.subscribe("idle", |_| Ok(()))?;
+
+    topic.publish(0)?;
+    simulator.advance(secs(60));
+
+    let result = results.try_recv().unwrap();
+    assert!(is_deadlock(&result), "{result:?}");
+    Ok(())
+}
+
+#[test]
 fn hook_that_publishes_to_its_own_full_topic_gets_would_deadlock() {
     each_driver_with(&ORDERS, &[1], |f| {
         let topic = f.topic(TopicConfig::new());
