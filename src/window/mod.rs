@@ -477,9 +477,13 @@ impl Window {
                 let awaits_record = wanted > 0 || (free > 0 && self.final_end.is_none());
                 let has_blocked = self.keys.as_ref().is_some_and(|keys| keys.has_blocked_records());
                 self.awaiting_ack |= !awaits_record || has_blocked;
-                let awaits_loss = has_blocked
-                    || (!awaits_record && until != Timestamp::MAX)
-                    || ((wanted > 0 || self.config.selects) && self.final_end.is_some());
+
+                // Retention can remove a record that is holding others back, which ends the wait.
+                let is_held_back = has_blocked || (!awaits_record && until != Timestamp::MAX);
+
+                // It can also remove the last undelivered records of a sealed partition. That ends
+                // a consumer that collects records, even one that is at `max_in_flight`.
+                let awaits_loss = is_held_back || self.final_end.is_some();
                 Acquired::Empty { awaiting: awaits_record.then_some(first), until, awaits_loss }
             }
             Some(_) if needs_keys && available.key_failure(first).is_none() => Acquired::NeedsKeys,

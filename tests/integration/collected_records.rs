@@ -498,3 +498,24 @@ async fn stalled_stream_that_has_yielded_every_record_has_no_error() -> TestResu
     assert!(busy.error().or(quiet.error()).is_none(), "{:?}", busy.error());
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn collector_at_max_in_flight_is_closed_when_the_last_records_expire() -> TestResult {
+    for order in ORDERS {
+        let broker = paused_broker();
+        let config = TopicConfig::<u64>::new().key_with(|value| *value).max_age(secs(10));
+        let topic = broker.create_topic("t", config)?;
+        let mut consumer = topic.consumer(GroupConfig::earliest().order(order).max_in_flight(1))?;
+
+        topic.publish_batch(&mut vec![0, 1])?;
+        let receipt = consumer.try_recv(1)?.detach();
+        broker.close_timeout_async(Duration::ZERO).await;
+
+        let start = Instant::now();
+        let received = tokio::time::timeout(secs(60), consumer.recv_async(1)).await;
+        assert!(matches!(received, Ok(Err(RecvError::Closed))), "{order:?} order");
+        assert!(start.elapsed() < secs(11), "{order:?} order");
+        receipt.ack()?;
+    }
+    Ok(())
+}
