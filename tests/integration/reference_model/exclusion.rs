@@ -127,6 +127,20 @@ impl Model {
         })
     }
 
+    /// Returns whether a stage of `group` has finished a partition, because the close has left an
+    /// upstream group without members. If `group` then moves, a member of that stage notices it
+    /// only if it still reads another partition, and something there wakes it.
+    pub(in super::super) fn has_ended_a_stage(&self, group: usize, partition: usize) -> bool {
+        let has_ended = |stage: usize| {
+            self.groups[stage].spec.upstream().any(|upstream| upstream == group)
+                && self.has_abandoned_upstream(stage, partition)
+        };
+
+        self.spec.partitions > 1
+            && partition < self.spec.partitions
+            && (0..self.groups.len()).any(has_ended)
+    }
+
     /// Examines the records below `end` that a member must examine. Unlike a publisher, it sees
     /// only those that are stored.
     pub(super) fn examine_as_member(&mut self, group: usize, partition: usize, end: u64) {

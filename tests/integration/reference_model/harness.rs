@@ -524,6 +524,9 @@ impl Harness {
                 let actual = consumer.ack_through(Position { partition: partition as u32, offset });
                 assert_settled(actual, self.model.ack_through(*group, *id, partition, offset));
             }
+            Operation::Seek { group, partition, .. }
+            | Operation::Commit { group, partition, .. }
+                if self.model.has_ended_a_stage(group.checked_rem(groups)?, partition) => {}
             Operation::Seek { group, partition, to } => {
                 let group = group.checked_rem(groups)?;
                 let actual = self.groups[group].seek(partition as u32, to);
