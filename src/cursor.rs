@@ -293,6 +293,15 @@ impl Available for Source<'_> {
         hashes.get(usize::try_from(offset.checked_sub(*first_offset)?).ok()?).copied()
     }
 
+    fn has_passed_upstream(&self, offset: u64) -> bool {
+        // A record below the start is a copy, as in `fetch`.
+        if self.cursor.upstream.is_empty() || offset < self.log_start {
+            return true;
+        }
+
+        matches!(self.cursor.upstream_state(offset), UpstreamState::Processed(end) if end > offset)
+    }
+
     fn key_failure(&self, offset: u64) -> Option<Arc<str>> {
         let KeyHashes { first_offset, hashes, failure } = self.keys?;
         failure.clone().filter(|_| offset == first_offset + hashes.len() as u64)

@@ -141,6 +141,11 @@ pub(crate) trait Available {
     /// Returns the key hash of a record, if the caller has computed it. Only key order calls this.
     fn key_hash(&self, offset: u64) -> Option<u64>;
 
+    /// Returns `false` if an upstream group withholds a record, or has not committed it.
+    fn has_passed_upstream(&self, _offset: u64) -> bool {
+        true
+    }
+
     /// Returns the message with which the key function has panicked for a record, if it has.
     fn key_failure(&self, _offset: u64) -> Option<Arc<str>> {
         None
@@ -583,10 +588,14 @@ impl Window {
         let mut count = 0;
         while count < max && self.admissible() > 0 {
             let next = self.spans.next();
-            match (&mut self.keys, available.key_hash(next)) {
-                (Some(keys), Some(key)) if keys.is_busy(key) => keys.push(next, key),
-                _ => break,
+            let (Some(keys), Some(key)) = (&mut self.keys, available.key_hash(next)) else { break };
+
+            // An upstream group may have been moved back since the member computed this key.
+            if !keys.is_busy(key) || !available.has_passed_upstream(next) {
+                break;
             }
+
+            keys.push(next, key);
             self.admit(next + 1, State::Blocked);
             count += 1;
         }

@@ -571,3 +571,24 @@ fn deep_graph_of_diamonds_receives_and_closes() -> TestResult {
     assert!(simulator.broker().close().groups.iter().all(|group| group.counters.acked == 2));
     Ok(())
 }
+
+#[test]
+fn stage_in_key_order_skips_a_record_that_was_withheld_after_its_key_was_computed() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let first = topic.group("first", GroupConfig::earliest())?;
+    let second = topic.group("second", after(["first"]).order(Order::Key))?;
+    let mut consumer = second.consumer("m")?;
+
+    // This receive computes the keys of both records.
+    topic.publish_batch(&mut vec![7, 7])?;
+    first.consumer("m")?.try_recv(2)?.ack()?;
+    let _receipt = consumer.try_recv(1)?.detach();
+
+    first.seek(0, StartAt::Offset(1))?;
+    first.seek(0, StartAt::Latest)?;
+
+    assert_eq!(consumer.try_recv(1).unwrap_err(), RecvError::Empty);
+    assert_eq!(second.stats().counters.withheld, 1);
+    Ok(())
+}
