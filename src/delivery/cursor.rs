@@ -38,8 +38,8 @@
 //!
 //! # Later stages
 //!
-//! The groups that run after this one read its committed offset and `withheld_end` without the lock.
-//! `source::upstream` has that protocol.
+//! The groups that run after this one read its committed offset and `withheld_end` without the
+//! lock. `source::upstream` has that protocol.
 //!
 //! # Closing
 //!
@@ -326,7 +326,8 @@ impl Cursor {
         self.withheld_end.load(Relaxed) > offset
     }
 
-    /// Returns the committed offset, and the first run of withheld records that ends after `offset`.
+    /// Returns the committed offset, and the first run of withheld records that ends after
+    /// `offset`.
     pub(crate) fn next_withheld(&self, offset: u64) -> (u64, Option<Range<u64>>) {
         let state = self.state.lock();
         (self.sequence.offset(), state.progress.withheld.next(offset))

@@ -8,7 +8,8 @@ use crate::time::Timestamp;
 /// registers the result with the wait lists.
 ///
 /// Changes of the window itself, such as an ack that frees a key, a seek or a rebalance, are not
-/// listed. They need no registration, because the operation that makes the change wakes the members.
+/// listed. They need no registration, because the operation that makes the change wakes the
+/// members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WakeOn {
     /// The record at this offset becomes available: it is published, every upstream group has

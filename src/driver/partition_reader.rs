@@ -1,9 +1,9 @@
 //! Acquiring a batch from one partition.
 //!
-//! A reader first tries the cursor's fast path, which reads the ring directly. Otherwise it asks the
-//! window under the lock. The window cannot run user code or block, so it may answer with work for
-//! the member instead: hashing keys, loading a record, or building a dead letter. The reader does
-//! that work and asks again, until it has records or knows what it is waiting for.
+//! A reader first tries the cursor's fast path, which reads the ring directly. Otherwise it asks
+//! the window under the lock. The window cannot run user code or block, so it may answer with work
+//! for the member instead: hashing keys, loading a record, or building a dead letter. The reader
+//! does that work and asks again, until it has records or knows what it is waiting for.
 
 use std::mem;
 use std::ops::Range;

@@ -3,8 +3,8 @@
 //! # Protocol
 //!
 //! For each list, the worker arms its entry, synchronizes with the threads that wake that list, and
-//! then checks whether the event has already happened. Either such a thread sees the armed entry, or
-//! the worker sees the event and acquires again.
+//! then checks whether the event has already happened. Either such a thread sees the armed entry,
+//! or the worker sees the event and acquires again.
 //!
 //! | Event | List | Synchronization |
 //! |---|---|---|

@@ -45,7 +45,8 @@ impl GroupState {
         self.source(partition).fetch(offset, reader) == Fetched::Records
     }
 
-    /// Deals with a record that `reader` has failed to fetch, so that the next acquire gets further.
+    /// Deals with a record that `reader` has failed to fetch, so that the next acquire gets
+    /// further.
     ///
     /// Returns the start of the log, to which that acquire must skip, or `None` if the record is
     /// stored but cannot be read.

@@ -1,7 +1,7 @@
 //! Finding the offset at which a group starts, or to which it seeks.
 //!
-//! That takes two steps. [`prepare_target`] does what can block or fail. [`resolve_target`] does the
-//! rest while the log keeps publishers from overwriting the result.
+//! That takes two steps. [`prepare_target`] does what can block or fail. [`resolve_target`] does
+//! the rest while the log keeps publishers from overwriting the result.
 
 use super::offset_store::load_offset;
 use super::topic::TopicLogs;
