@@ -70,8 +70,8 @@ impl<T: Clone + Send + Sync + 'static> GroupConfig<T> {
 }
 
 impl<T: Send + Sync + 'static> GroupConfig<T> {
-    /// Returns the default settings for a payload type that is not `Clone`. The group's dead
-    /// letters have no payload.
+    /// Returns the default settings for a payload type that is not `Clone`. The group's
+    /// dead letters have no payload.
     ///
     /// # Examples
     ///
