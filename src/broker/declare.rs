@@ -200,7 +200,8 @@ impl<T: Send + Sync + 'static> Topic<T> {
             // The storage limits the withheld records of the groups that it stores.
             u64::MAX
         } else {
-            // A publish that races with a join or a seek can get up to a page further than it should.
+            // A publish that races with a join or a seek can get up to a page further than it
+            // should.
             log.ring().capacity() + log.ring().page_len()
         };
 

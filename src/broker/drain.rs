@@ -17,7 +17,7 @@ use crate::types::error::Error;
 
 impl Broker {
     /// Blocks until every group has settled every record, including those that stages publish in
-    /// the meantime and [delayed](Topic::publish_after) ones.
+    /// the meantime and [delayed](crate::Topic::publish_after) ones.
     ///
     /// Publishers are not stopped. A group that has records and is paused or has no members keeps
     /// this waiting. Called from a handler or a dead-letter hook of this broker, it does not block,
@@ -106,8 +106,8 @@ impl Broker {
         })
     }
 
-    /// Returns the number of records that the drain has stopped waiting for. `listed` has the groups
-    /// that still belong to their topics.
+    /// Returns the number of records that the drain has stopped waiting for. `listed` has the
+    /// groups that still belong to their topics.
     fn count_left_over(&self, seen: &Seen, listed: &[Arc<GroupState>]) -> u64 {
         let listed: HashSet<_> = listed.iter().map(Arc::as_ptr).collect();
 

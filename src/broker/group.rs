@@ -523,8 +523,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     ///
     /// Returns [`Error::OffsetOutOfRange`] if `new` is not in the log,
     /// [`Error::PartitionNotFound`], [`Error::InvalidConfig`] if the group cannot seek or runs
-    /// [after](GroupConfig::after) other groups, [`Error::Storage`] if its storage has failed, or
-    /// [`Error::Closed`] if the group is deleted or a close has stored it.
+    /// [after](crate::GroupConfig::after) other groups, [`Error::Storage`] if its storage has
+    /// failed, or [`Error::Closed`] if the group is deleted or a close has stored it.
     ///
     /// # Examples
     ///
@@ -577,8 +577,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// partition and offset. This changes nothing and needs no member, so it shows what a close has
     /// left behind.
     ///
-    /// A close keeps an [ephemeral](GroupConfig::ephemeral) group that has such records. For a
-    /// [`Topic::subscribe`], pass [`Subscription::name`] to [`Topic::find_group`].
+    /// A close keeps an [ephemeral](crate::GroupConfig::ephemeral) group that has such records. For
+    /// a [`Topic::subscribe`], pass [`Subscription::name`] to [`Topic::find_group`].
     ///
     /// While the broker runs, records that are published or settled during the call may or may not
     /// be visited. The call runs the group's filter, and on a durable topic it can read from disk.
@@ -899,8 +899,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// Deliveries in flight are fenced, consumers get
     /// [`RecvError::Closed`](crate::RecvError::Closed), and push members stop after their current
     /// call. This does not wait for them. The stats and the dead letters stay readable through
-    /// existing handles. The groups that run [after](GroupConfig::after) this one are deleted too.
-    /// On a durable topic, this blocks until their offsets and dead letters are erased from disk.
+    /// existing handles. The groups that run [after](crate::GroupConfig::after) this one are
+    /// deleted too. On a durable topic, this blocks until their offsets and dead letters are erased
+    /// from disk.
     ///
     /// # Errors
     ///

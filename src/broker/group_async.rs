@@ -98,7 +98,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     }
 
     /// Does what [`redrive`](Self::redrive) does with an async handler, such as the one given to
-    /// [`Consumer::run`]. The calls run one after another.
+    /// [`Consumer::run`](crate::Consumer::run). The calls run one after another.
     ///
     /// # Errors
     ///

@@ -155,8 +155,8 @@ impl Broker {
     /// [`Consumer::until_settled`](crate::Consumer::until_settled).
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
-    /// records as unacknowledged. It publishes the [delayed](Topic::publish_after) records that are
-    /// due, and reports the others without waiting for them.
+    /// records as unacknowledged. It publishes the [delayed](crate::Topic::publish_after) records
+    /// that are due, and reports the others without waiting for them.
     ///
     /// A later call waits up to `timeout` for the first one and returns its report. If the first
     /// call has not finished by then, the report is [in progress](CloseReport::in_progress).
@@ -213,7 +213,8 @@ impl Broker {
         }
     }
 
-    /// Returns the time on the broker's clock, for example as a base for [`Topic::publish_at`].
+    /// Returns the time on the broker's clock, for example as a base for
+    /// [`Topic::publish_at`](crate::Topic::publish_at).
     pub fn now(&self) -> Timestamp {
         self.0.context.runtime.clock.now()
     }

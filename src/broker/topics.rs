@@ -259,7 +259,8 @@ impl Broker {
     /// Returns a local topic. Finding one takes no lock, and also works after the broker has
     /// closed.
     ///
-    /// With [`BrokerConfig::auto_create`], this creates a missing topic.
+    /// With [`auto_create`](crate::config::BrokerConfig::auto_create), this creates a missing
+    /// topic.
     ///
     /// # Errors
     ///

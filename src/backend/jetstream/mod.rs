@@ -1,9 +1,9 @@
 //! The tasks that connect a broker to NATS JetStream. This layer does not know the payload type.
 //!
-//! Each process has an ordinary [group](crate::group::GroupState) for a remote one. Its logs have no
-//! records of their own: members read decoded copies from the [`buffer`], as a group that is behind
-//! on a durable topic reads them from disk. The window of a partition that the process does not own
-//! stays at the end of its log.
+//! Each process has an ordinary [group](crate::group::GroupState) for a remote one. Its logs have
+//! no records of their own: members read decoded copies from the [`buffer`], as a group that is
+//! behind on a durable topic reads them from disk. The window of a partition that the process does
+//! not own stays at the end of its log.
 //!
 //! # Invariants
 //!
