@@ -391,7 +391,7 @@ mod tests {
         assert_eq!(at(2).saturating_duration_since(at(5)), Duration::ZERO);
     }
 
-    // timestamps count from the Unix epoch.
+    // Timestamps count from the Unix epoch.
     #[test]
     #[cfg_attr(miri, ignore = "Miri has no wall clock")]
     fn system_clock_starts_at_wall_time_and_advances() {
@@ -420,7 +420,6 @@ mod tests {
         assert_eq!(Stopped.wake_at(at(5), Waker::noop()), Some(Duration::ZERO));
     }
 
-    // A-16, A-T23, B-29
     #[test]
     fn manual_clock_never_goes_backwards() {
         let clock = ManualClock::new();
@@ -432,7 +431,7 @@ mod tests {
         assert_eq!(clock.now(), Timestamp::MAX);
     }
 
-    // B-34: advancing the clock wakes a sleeper.
+    // Advancing the clock wakes a sleeper.
     #[test]
     fn advance_wakes_once_at_earliest_deadline_after_unlocking() {
         let clock = ManualClock::new();

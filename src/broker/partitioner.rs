@@ -382,7 +382,7 @@ mod tests {
         assert_eq!(bytes(None::<&str>), None);
     }
 
-    // X10. The constant is the published XXH3 hash of the empty input.
+    // The constant is the published XXH3 hash of the empty input.
     #[test]
     fn key_hash_is_stable() {
         assert_eq!(
@@ -395,7 +395,6 @@ mod tests {
         );
     }
 
-    // B-V13
     #[test]
     fn crc32_matches_zlib() {
         let crc = Crc32::new();
@@ -408,7 +407,6 @@ mod tests {
         assert_eq!(["user-a", "user-b"].map(|key| route(&crc, key, 2)), [0, 0]);
     }
 
-    // B-1, B-V13
     #[test]
     fn java_string_matches_hash_code_and_floor_mod() {
         let java = JavaString::new();
@@ -420,7 +418,6 @@ mod tests {
         assert_eq!(NAMES.map(|key| route(&java, key, 2)), [0, 1, 1]);
     }
 
-    //
     #[test]
     fn records_without_key_use_fallback() {
         let keyless =
@@ -436,7 +433,6 @@ mod tests {
         assert_eq!(keyless(&Crc32::with_fallback(Sticky::new())), [0; 4]);
     }
 
-    //
     #[test]
     fn round_robin_ignores_keys_and_is_shared() {
         let partitioner = RoundRobin::new();
@@ -453,7 +449,6 @@ mod tests {
         assert_eq!(used, Vec::from_iter(0..200));
     }
 
-    //
     #[test]
     fn sticky_fills_batches_and_hashes_keys() {
         let sticky = Sticky::new();

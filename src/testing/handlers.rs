@@ -391,7 +391,6 @@ mod tests {
         }
     }
 
-    // A-T23
     #[test]
     fn wait_for_sees_records_from_clones() {
         let recorder = RecordingHandler::new();
@@ -407,7 +406,6 @@ mod tests {
         thread.join().unwrap();
     }
 
-    // A-T23
     #[test]
     fn keys_in_order_filters_by_key() {
         let recorder = RecordingHandler::new();
@@ -420,7 +418,6 @@ mod tests {
         assert_eq!(recorder.keys_in_order("alice"), [0, 2]);
     }
 
-    // A-T23
     #[test]
     fn flaky_fails_first_attempts_and_poison_records() {
         let flaky = FlakyHandler::new(2).poison(|&payload| payload == "bad");

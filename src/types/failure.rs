@@ -263,7 +263,6 @@ mod tests {
         assert_eq!(Failure::reject("x").disposition(), Disposition::Reject);
     }
 
-    //
     #[test]
     fn kind_is_short_type_name() {
         let expected = "ConsumerError: cannot process";

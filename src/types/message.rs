@@ -209,7 +209,6 @@ mod tests {
         Message::new("m1".into(), "orders".into(), 7, Timestamp::from_nanos(5))
     }
 
-    // A-25, and the payload part of A-26.
     #[test]
     fn new_message_has_no_key_or_headers() {
         let message = message();
@@ -222,7 +221,7 @@ mod tests {
         assert_eq!(message.into_payload(), 7);
     }
 
-    // a message owns its headers.
+    // A message owns its headers.
     #[test]
     fn builders_replace_values_without_affecting_clones() {
         let first = message().with_key("alice").with_header("region", "eu");
@@ -237,7 +236,6 @@ mod tests {
         );
     }
 
-    //
     #[test]
     fn sequential_ids_count_per_prefix() {
         let ids = SequentialIds::new();

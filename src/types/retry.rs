@@ -226,7 +226,6 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    //
     #[test]
     fn exponential_doubles_up_to_max_delay() {
         let policy = RetryPolicy::exponential(3, ms(1)).max_delay(ms(50));
@@ -240,7 +239,6 @@ mod tests {
         );
     }
 
-    // X7
     #[test]
     fn delays_are_exact_and_not_capped() {
         for (policy, expected) in [
@@ -285,7 +283,7 @@ mod tests {
         );
     }
 
-    // there is no jitter unless it is set.
+    // There is no jitter unless it is set.
     #[test]
     fn jitter_only_shortens_delay() {
         let delays = |policy: RetryPolicy| {
@@ -302,7 +300,7 @@ mod tests {
         );
     }
 
-    // A `Duration` cannot be negative.
+    // A negative delay needs no case, because a `Duration` cannot be negative.
     #[test]
     fn validate_names_invalid_field() {
         let field = |policy: RetryPolicy| policy.validate().unwrap_err().0;

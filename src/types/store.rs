@@ -157,7 +157,6 @@ mod tests {
         StoredOffset { log_id: 9, offset }
     }
 
-    //
     #[test]
     fn entries_are_per_group_topic_and_partition() {
         let store = MemoryOffsetStore::new();
@@ -181,7 +180,6 @@ mod tests {
         }
     }
 
-    // A-17, A-T18
     #[test]
     fn advance_is_compare_and_set() {
         let store = MemoryOffsetStore::new();
@@ -196,7 +194,6 @@ mod tests {
         assert_eq!(store.offset(&key), 2);
     }
 
-    //
     #[test]
     fn snapshot_is_a_copy() {
         let store = MemoryOffsetStore::new();

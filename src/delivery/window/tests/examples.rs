@@ -151,7 +151,6 @@ fn handover_wakes_the_new_member_after_the_last_ack() {
     fixture.receive(B, 1, 1..2);
 }
 
-// B-8
 #[test]
 fn lease_ends_when_its_expiry_is_detected() {
     let config = WindowConfig {
