@@ -10,7 +10,7 @@ use crate::types::Position;
 ///
 /// Each value is stored once and shared by all groups; use `record.value().clone()` to keep it,
 /// because `record.clone()` copies only the borrow. A record dereferences to its value, and
-/// displays as `topic/partition@offset value`. To print only the value, use `record.value()`.
+/// displays as that value.
 ///
 /// # Examples
 ///
@@ -153,6 +153,6 @@ impl<T: fmt::Debug> fmt::Debug for Record<'_, T> {
 
 impl<T: fmt::Display> fmt::Display for Record<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{} {}", self.topic, self.position, self.value)
+        self.value.fmt(f)
     }
 }

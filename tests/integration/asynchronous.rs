@@ -716,10 +716,7 @@ mod stream {
         topic.publish_to(1, 6)?;
         topic.publish_to(1, 7)?;
         let delivery = stream.next().await.unwrap();
-        assert_eq!(
-            (delivery.to_string(), delivery.gap()),
-            ("t/1@1 7".into(), 1)
-        );
+        assert_eq!((delivery.to_string(), delivery.gap()), ("7".into(), 1));
         assert!(delivery.timestamp().is_some());
         delivery.release()?;
         assert_eq!(stream.next().await.unwrap().attempt(), 1);

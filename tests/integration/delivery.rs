@@ -107,9 +107,11 @@ fn handler_receives_the_message_with_its_position() -> TestResult {
     topic.subscribe(recorder.handler())?;
     let log = lines.clone();
     topic.subscribe(move |record| {
-        log.lock()
-            .unwrap()
-            .push(format!("{record} in {}", record.topic()));
+        log.lock().unwrap().push(format!(
+            "{record} at {} in {}",
+            record.position(),
+            record.topic()
+        ));
         Ok(())
     })?;
 
@@ -130,7 +132,7 @@ fn handler_receives_the_message_with_its_position() -> TestResult {
         (message.header("trace"), message.created()),
         (Some("t-1"), simulator.now())
     );
-    assert_eq!(*lines.lock().unwrap(), ["orders/1@0 created in orders"]);
+    assert_eq!(*lines.lock().unwrap(), ["created at 1@0 in orders"]);
     Ok(())
 }
 
