@@ -97,7 +97,7 @@ impl Borrow<'_> {
             }
 
             // This bypasses the group's history, in which a failed read would stop delivery.
-            let copies = external.source.read(offset)?;
+            let copies = external.records.read(offset)?;
             self.reader.set_copies(copies.map(Arc::new));
         } else {
             self.group

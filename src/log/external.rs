@@ -30,7 +30,7 @@ use crate::wait::WaitList;
 
 /// Reads the stored records of one partition. The methods block and may run user code, but they do
 /// not panic.
-pub(crate) trait LogSource: Send + Sync {
+pub(crate) trait ReadStored: Send + Sync {
     /// Returns at least one record from `offset` on, or `None` if the high watermark has moved back
     /// since the caller checked it.
     fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError>;
@@ -44,13 +44,15 @@ pub(crate) trait LogSource: Send + Sync {
     fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError>;
 
     /// Returns `false`, and lowers the high watermark, if the process may not deliver records now.
+    /// That happens when the session in which it owns a remote partition has timed out or ended.
     fn check_session(&self, _high_watermark: &GatingSequence) -> bool {
         true
     }
 }
 
 pub(crate) struct ExternalLog {
-    pub(crate) source: Box<dyn LogSource>,
+    /// The backend's access to the stored records.
+    pub(crate) records: Box<dyn ReadStored>,
     pub(crate) is_remote: bool,
     /// The end of the stored records.
     pub(crate) high_watermark: Arc<GatingSequence>,
@@ -68,13 +70,13 @@ pub(crate) struct ExternalLog {
 
 impl ExternalLog {
     pub(crate) fn new(
-        source: Box<dyn LogSource>,
+        records: Box<dyn ReadStored>,
         start: LogStart,
         end: u64,
         ring_capacity: usize,
     ) -> Box<Self> {
         Box::new(Self {
-            source,
+            records,
             is_remote: false,
             high_watermark: GatingSequence::high_watermark(end, ring_capacity as u64),
             waiters: Arc::default(),

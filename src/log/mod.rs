@@ -32,7 +32,7 @@ pub(crate) use append::{AppendError, Attempt};
 pub(crate) use config::LogConfig;
 pub(crate) use external::ExternalLog;
 #[allow(unused_imports, reason = "only the optional backends implement it")]
-pub(crate) use external::LogSource;
+pub(crate) use external::ReadStored;
 pub(crate) use memory::check_memory;
 pub(crate) use new_record::{Limit, NewRecord, Pending, QueueId};
 pub(crate) use retention::expiry;

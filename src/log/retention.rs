@@ -78,7 +78,7 @@ impl Log {
         };
 
         // A record that was overwritten during that search is in the external log by now.
-        let stored = external.source.find_time(time, in_ring)?;
+        let stored = external.records.find_time(time, in_ring)?;
         Ok(stored.map_or(in_ring, |stored| stored.min(in_ring)))
     }
 

@@ -144,7 +144,7 @@ impl Log {
     pub(crate) fn check_session(&self) -> bool {
         match self.external() {
             Some(external) if external.is_remote => {
-                external.source.check_session(&external.high_watermark)
+                external.records.check_session(&external.high_watermark)
             }
             _ => true,
         }

@@ -91,7 +91,7 @@ impl StoredRecords {
             return Ok(Some(copies));
         }
 
-        let copies = self.external().source.read(offset)?;
+        let copies = self.external().records.read(offset)?;
         Ok(copies.map(Arc::new))
     }
 
@@ -113,7 +113,7 @@ impl StoredRecords {
     /// Returns the timestamp of a stored record, if it can be read.
     #[cfg(feature = "metrics")]
     pub(super) fn timestamp(&self, offset: u64) -> Option<crate::time::Timestamp> {
-        self.external().source.timestamp(offset)
+        self.external().records.timestamp(offset)
     }
 
     /// Drops the copies if all of them are below `committed`. Returns `true` if the group has

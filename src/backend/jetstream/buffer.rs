@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::backend::AnyCodec;
-use crate::log::{ExternalLog, Log, LogSource};
+use crate::log::{ExternalLog, Log, ReadStored};
 use crate::ring::{CopiedRecords, GatingSequence};
 use crate::sync::Mutex;
 use crate::sync::unwind::ContainedArc;
@@ -182,7 +182,7 @@ impl Buffer {
     }
 }
 
-impl LogSource for Arc<Buffer> {
+impl ReadStored for Arc<Buffer> {
     fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError> {
         let state = self.state.lock();
         if !state.offsets().contains(&offset) {

@@ -7,7 +7,7 @@ use std::task::Waker;
 use super::config::StoredTopicConfig;
 use super::format::{Chunk, ChunkBuilder, Key, PartitionRow, corrupt};
 use super::store::{Change, Store};
-use crate::log::{ExternalLog, Log, LogSource, expiry};
+use crate::log::{ExternalLog, Log, ReadStored, expiry};
 use crate::ring::{CopiedRecords, Reader};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::yield_now;
@@ -24,7 +24,7 @@ const MAX_SLOT_BYTES: usize = 256 * 1024;
 /// The most bytes that one transaction appends to a partition, which bounds the writer's memory.
 const MAX_APPEND_BYTES: u64 = 8 << 20;
 
-/// The chunks of one partition. Groups read them through [`LogSource`].
+/// The chunks of one partition. Groups read them through [`ReadStored`].
 #[derive(Clone)]
 pub(super) struct Chunks {
     pub(super) store: Arc<dyn Store>,
@@ -72,7 +72,7 @@ impl Chunks {
     }
 }
 
-impl LogSource for Chunks {
+impl ReadStored for Chunks {
     fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError> {
         // The bytes are copied, so that the codec does not run inside the store's transaction.
         let (mut values, mut len) = (Vec::new(), 0);
