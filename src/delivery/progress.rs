@@ -64,16 +64,19 @@ impl Progress {
         self.intake.drop_overflow(&mut self.window, end);
     }
 
-    /// Returns the records below `end` that the filter has yet to see. The start is `u64::MAX` if
-    /// it will see no more.
-    pub(crate) fn unfiltered(&self, end: u64) -> Range<u64> {
+    /// Returns the next record for the filter, published or not, or `None` if there will be none.
+    pub(crate) fn first_unfiltered(&self) -> Option<u64> {
         let first = self.accepted_end();
-        let limit = self.window.limit();
+        let has_ended = self.window.is_deleted() || first >= self.window.limit();
 
-        if self.window.is_deleted() || first >= limit {
-            return u64::MAX..u64::MAX;
-        }
-        first..end.min(limit)
+        (!has_ended).then_some(first)
+    }
+
+    /// Returns the records below `end` that the filter has yet to see, or `None` if it will see no
+    /// more. An empty range starts at the record that the filter is waiting for.
+    pub(crate) fn unfiltered(&self, end: u64) -> Option<Range<u64>> {
+        let first = self.first_unfiltered()?;
+        Some(first..end.min(self.window.limit()))
     }
 
     /// Applies the filter's results for consecutive records, which start at `first`.
@@ -85,7 +88,7 @@ impl Progress {
         for (offset, result) in (first..).zip(results) {
             // The filter runs without the lock, so another thread may have applied a result for
             // this record, or moved the window.
-            if offset != self.unfiltered(u64::MAX).start {
+            if self.first_unfiltered() != Some(offset) {
                 continue;
             }
 

@@ -17,6 +17,7 @@ use super::wakeups::Wakeups;
 use crate::delivery::acquire::Acquired;
 use crate::delivery::cursor::{Cursor, MemberState};
 use crate::delivery::intake::Check;
+use crate::delivery::progress::Progress;
 use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::{DeliveryId, Exhausted, Moment};
 use crate::executor::Scheduler;
@@ -482,15 +483,13 @@ impl PartitionReader {
     ///
     /// If all accepted records wait for their keys, a later one may still be deliverable.
     fn filter_further(&mut self, call: &mut LockedAcquire) -> bool {
-        if call.unfiltered.is_some() {
+        if call.unfiltered.is_some() || !self.group.limits_filtering(self.partition) {
             return false;
         }
-        let Some(before) = self.group.first_unfiltered(self.partition) else {
-            return false;
-        };
 
+        let before = self.cursor.inspect(Progress::first_unfiltered);
         self.filter_new_records(call);
-        self.group.first_unfiltered(self.partition) != Some(before)
+        self.cursor.inspect(Progress::first_unfiltered) != before
     }
 
     /// Notes whether an acquire that has used up its budget must deliver nothing yet, because a

@@ -34,9 +34,6 @@ pub(crate) type AnyFilter = dyn Fn(&dyn Any) -> bool + Send + Sync;
 /// Appends the filter's results for the records that a reader has borrowed. It does not panic.
 pub(crate) type BatchFilter = dyn Fn(&Reader, &mut Vec<FilterResult>) + Send + Sync;
 
-/// Takes the place of the first unfiltered offset if no new record would let filtering continue.
-const STOPPED: u64 = u64::MAX;
-
 /// A group's filter and conflation in one partition.
 pub(super) struct PartitionFilter {
     pub(super) batch_filter: Arc<BatchFilter>,
@@ -66,12 +63,11 @@ impl PartitionFilter {
         apply: impl Fn(Effects),
     ) -> Option<u64> {
         let upstream_state = |offset| self.upstream.state(offset);
-        let next = self.filter_with(upstream_state, reader, end, budget, apply);
-
-        (next != STOPPED).then_some(next)
+        self.filter_with(upstream_state, reader, end, budget, apply)
     }
 
-    /// Filters all the records below `end` that it can, and returns the first offset that is left.
+    /// Filters all the records below `end` that it can, and returns the first of them that is left
+    /// for a later call, or `end` if there is none.
     fn filter_as_publisher(&self, end: u64) -> u64 {
         let mut reader = Reader::new(self.log.ring().clone());
         let mut budget = u64::MAX;
@@ -81,11 +77,12 @@ impl PartitionFilter {
         let upstream_state = |offset| self.upstream.state_of_groups(offset);
         let apply = |effects| self.apply_as_publisher(effects);
 
-        self.filter_with(upstream_state, &mut reader, end, &mut budget, apply)
+        let next = self.filter_with(upstream_state, &mut reader, end, &mut budget, apply);
+        next.map_or(end, |next| next.min(end))
     }
 
     /// Filters the records below `end` that `upstream_state` allows. Returns the first offset that
-    /// is left, or [`STOPPED`].
+    /// is left, or `None` if no new record would let filtering continue.
     fn filter_with(
         &self,
         upstream_state: impl Fn(u64) -> UpstreamState,
@@ -93,11 +90,11 @@ impl PartitionFilter {
         end: u64,
         budget: &mut u64,
         apply: impl Fn(Effects),
-    ) -> u64 {
+    ) -> Option<u64> {
         let mut results = Vec::new();
         let mut offsets = self
             .cursor
-            .inspect(|progress| self.to_filter(progress, end));
+            .inspect(|progress| self.to_filter(progress, end))?;
 
         while !offsets.is_empty() && *budget > 0 {
             let first = offsets.start;
@@ -116,7 +113,7 @@ impl PartitionFilter {
                         None => match self.source.fetch(first, reader) {
                             Fetched::Records => continue,
                             Fetched::NotYet => break,
-                            Fetched::Failed => return STOPPED,
+                            Fetched::Failed => return None,
                             // The record is lost, but a member that has pinned its page could
                             // deliver it. Only a group that keeps copies still needs a result
                             // after the trim.
@@ -135,33 +132,26 @@ impl PartitionFilter {
                 self.to_filter(progress, end)
             });
             apply(effects);
-            offsets = remaining;
+            offsets = remaining?;
         }
 
-        offsets.start
+        Some(offsets.start)
     }
 
-    /// Returns the offsets below `end` that may be filtered now.
-    fn to_filter(&self, progress: &Progress, end: u64) -> Range<u64> {
-        // A group can be far behind in storage. Its queue must not grow with its lag.
-        if self.source.is_storage() && progress.queued() >= self.log.ring().capacity() {
-            return STOPPED..STOPPED;
+    /// Returns the offsets below `end` that may be filtered now, or `None` if no new record would
+    /// let filtering continue.
+    fn to_filter(&self, progress: &Progress, end: u64) -> Option<Range<u64>> {
+        if self.limits_queue() && progress.queued() >= self.log.ring().capacity() {
+            return None;
         }
 
         progress.unfiltered(end)
     }
 
-    /// If this filters only a limited number of records ahead of the window, returns the end of
-    /// those that it has filtered.
-    pub(super) fn limited_end(&self) -> Option<u64> {
-        if !self.source.is_storage() {
-            return None;
-        }
-
-        let unfiltered = self
-            .cursor
-            .inspect(|progress| progress.unfiltered(u64::MAX));
-        Some(unfiltered.start)
+    /// Returns `true` if filtering stops while the queue is as long as the ring.
+    pub(super) fn limits_queue(&self) -> bool {
+        // A group can be far behind in storage. Its queue must not grow with its lag.
+        self.source.is_storage()
     }
 
     /// Appends the filter's results for the `count` records that `reader` has borrowed.
@@ -214,7 +204,7 @@ impl PartitionFilter {
 
 impl FilterAhead for PartitionFilter {
     fn needed_records(&self, end: u64) -> (u64, Vec<Range<u64>>) {
-        let filtered_end = end.min(self.filter_as_publisher(end));
+        let filtered_end = self.filter_as_publisher(end);
         let needed = self
             .cursor
             .inspect(|progress| progress.needed_records(progress.accepted_end()));

@@ -34,10 +34,11 @@ impl GroupState {
         filter.filter_as_member(reader, end, budget, apply)
     }
 
-    /// If the group filters or conflates an external log, returns the end of the records that it
-    /// has filtered. Such a group filters only a limited number ahead of its window.
-    pub(crate) fn first_unfiltered(&self, partition: u32) -> Option<u64> {
-        self.filter(partition)?.limited_end()
+    /// Returns `true` if the group filters or conflates, but only a limited number of records ahead
+    /// of its window.
+    pub(crate) fn limits_filtering(&self, partition: u32) -> bool {
+        self.filter(partition)
+            .is_some_and(|filter| filter.limits_queue())
     }
 
     /// Gives `reader` a copy of a record that is not in the ring. Returns `false` if there is none.

@@ -168,8 +168,11 @@ impl BlockedCall {
         }
 
         // The publisher can filter new records itself, which may make room in the queue.
-        if group.settings.window.has_filter && !progress.unfiltered(log.ring().end()).is_empty() {
-            return false;
+        if group.settings.window.has_filter {
+            let unfiltered = progress.unfiltered(log.ring().end());
+            if unfiltered.is_some_and(|offsets| !offsets.is_empty()) {
+                return false;
+            }
         }
 
         // If the group filters, the publisher's own record may not need the queue at all.

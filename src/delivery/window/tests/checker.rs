@@ -152,7 +152,7 @@ impl Checker {
             }
             Operation::SkipLost => progress.skip_to(log.start),
             Operation::Offer(count) if self.config.has_filter => {
-                let new = progress.unfiltered(log.end());
+                let new = progress.unfiltered(log.end()).unwrap_or_default();
                 // Another thread may have offered the first result already.
                 let first = new.start.saturating_sub(count % 2);
                 let end = new.end.min(log.end()).min(new.start.saturating_add(count));
