@@ -99,15 +99,37 @@ pub(crate) struct CursorLimits {
 /// Whether a member has records in flight.
 struct Holding {
     member: MemberId,
-    /// One of the constants below. It is written under the lock.
-    state: AtomicU8,
+    /// A [`Held`]. It is written under the lock.
+    held: AtomicU8,
+}
+
+#[derive(Clone, Copy)]
+enum Held {
+    Nothing,
+    Records,
+    /// The member is on the fast path, so the cursor's word has the answer.
+    FastPath,
 }
 
 impl Holding {
-    const NOTHING: u8 = 0;
-    const RECORDS: u8 = 1;
-    /// The member is on the fast path, so the cursor's word has the answer.
-    const FAST_PATH: u8 = 2;
+    fn new(member: MemberId) -> Self {
+        Self {
+            member,
+            held: AtomicU8::new(Held::Nothing as u8),
+        }
+    }
+
+    fn set(&self, held: Held) {
+        self.held.store(held as u8, Relaxed);
+    }
+
+    fn get(&self) -> Held {
+        match self.held.load(Relaxed) {
+            held if held == Held::Records as u8 => Held::Records,
+            held if held == Held::FastPath as u8 => Held::FastPath,
+            _ => Held::Nothing,
+        }
+    }
 }
 
 /// What publishers know about a group's own queue. It is updated under the lock.
@@ -501,11 +523,7 @@ impl Cursor {
 
     /// Makes [`may_have_in_flight`](Self::may_have_in_flight) recognize these members.
     pub(crate) fn begin_close(&self, consumers: &[MemberId]) {
-        let new_holding = |&member| Holding {
-            member,
-            state: AtomicU8::new(Holding::NOTHING),
-        };
-        let holdings = consumers.iter().map(new_holding).collect();
+        let holdings = consumers.iter().copied().map(Holding::new).collect();
 
         let mut state = self.state.lock();
         self.holdings.get_or_init(|| holdings);
@@ -521,12 +539,12 @@ impl Cursor {
         let holders: FxHashSet<_> = state.progress.window.holders().collect();
 
         for holding in holdings {
-            let new = match state.fast_path {
-                Some((_, member)) if member == holding.member => Holding::FAST_PATH,
-                _ if holders.contains(&holding.member) => Holding::RECORDS,
-                _ => Holding::NOTHING,
+            let held = match state.fast_path {
+                Some((_, member)) if member == holding.member => Held::FastPath,
+                _ if holders.contains(&holding.member) => Held::Records,
+                _ => Held::Nothing,
             };
-            holding.state.store(new, Relaxed);
+            holding.set(held);
         }
     }
 
@@ -538,11 +556,12 @@ impl Cursor {
             return false;
         };
 
-        match holding.state.load(Relaxed) {
+        match holding.get() {
+            Held::Nothing => false,
+            Held::Records => true,
             // If `fast` is clear, a revoke has not updated the holding yet, and may find a batch.
             // Relaxed: the result matters only to the thread or the task that sets `busy`.
-            Holding::FAST_PATH => self.sequence.word.load(Relaxed) & (FAST | BUSY) != FAST,
-            state => state == Holding::RECORDS,
+            Held::FastPath => self.sequence.word.load(Relaxed) & (FAST | BUSY) != FAST,
         }
     }
 
