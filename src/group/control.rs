@@ -5,7 +5,7 @@ use super::target::{prepare_target, resolve_target};
 use crate::delivery::progress::Progress;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::error::Error;
-use crate::types::policy::{Overflow, StartAt};
+use crate::types::policy::StartAt;
 
 impl GroupState {
     /// Fences all deliveries of a partition and continues at `target`. Returns its offset.
@@ -83,13 +83,10 @@ impl GroupState {
     }
 
     fn check_can_seek(&self) -> Result<(), Error> {
-        let window = &self.settings.window;
-        let reason = match window.overflow {
-            Some(Overflow::DropNewest(_)) => "a drop-newest group cannot seek",
-            _ => "a drop-oldest group that filters or conflates cannot seek",
-        };
-
-        Error::require(!window.keeps_copies(), "seek", reason)
+        match self.settings.window.reason_to_refuse_seek() {
+            Some(reason) => Err(Error::invalid("seek", reason)),
+            None => Ok(()),
+        }
     }
 
     /// Fences all deliveries of a remote partition and continues at `offset`. Unless that is a

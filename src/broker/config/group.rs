@@ -498,7 +498,7 @@ impl<T: Send + Sync + 'static> GroupConfig<T> {
         match window.overflow {
             Some(Overflow::Block(_)) => self.validate_block(log)?,
             Some(Overflow::DropNewest(_)) => self.validate_drop_newest()?,
-            _ => {}
+            Some(Overflow::DropOldest(_)) | None => {}
         }
         if window.keeps_copies() {
             self.validate_copies(log)?;

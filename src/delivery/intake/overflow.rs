@@ -2,6 +2,10 @@
 //!
 //! Delivery does not match on the policy anywhere else. It asks the questions below, and every
 //! match here is exhaustive, so the compiler lists the questions that a new policy must answer.
+//!
+//! The answers can express only policies that keep the oldest or the newest records. One that
+//! chooses among them must also change [`Queue::acceptable`] and [`Queue::offer`]. The settings
+//! that a policy excludes are checked in `GroupConfig::validate`.
 
 use super::queue::Queue;
 use crate::delivery::config::WindowConfig;
@@ -32,6 +36,17 @@ impl WindowConfig {
             // The newest records that pass a filter can be older than any record in the log.
             Some(DropOldest(_)) => self.has_filter,
             Some(Block(_)) | None => false,
+        }
+    }
+
+    /// If the group [keeps copies](Self::keeps_copies), returns the message for a refused seek.
+    pub(crate) fn reason_to_refuse_seek(&self) -> Option<&'static str> {
+        match self.overflow? {
+            DropNewest(_) => Some("a drop-newest group cannot seek"),
+            DropOldest(_) if self.has_filter => {
+                Some("a drop-oldest group that filters or conflates cannot seek")
+            }
+            DropOldest(_) | Block(_) => None,
         }
     }
 
