@@ -5,6 +5,9 @@
 //! behind on a durable topic reads them from disk. The window of a partition that the process does
 //! not own stays at the end of its log.
 //!
+//! A record passes through the [`outbox`] of the process that publishes it, and then through the
+//! [`stream_reader`] and the [`buffer`] of the process that owns its [`partition`].
+//!
 //! # Invariants
 //!
 //! 1. Every write to the bucket is a compare-and-set, and no entry expires. After a write whose
@@ -25,11 +28,11 @@ mod buffer;
 mod config;
 mod connection;
 mod dead_letters;
-mod fetcher;
 mod group;
 mod outbox;
 mod partition;
 mod sessions;
+mod stream_reader;
 mod streams;
 mod tasks;
 

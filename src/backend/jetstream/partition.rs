@@ -11,9 +11,9 @@ use tokio::time::timeout;
 
 use super::buffer::{Buffer, Generation, SessionDeadline};
 use super::dead_letters::DeadLetterStream;
-use super::fetcher::StreamReader;
 use super::outbox::Outboxes;
 use super::sessions::Sessions;
+use super::stream_reader::StreamReader;
 use super::streams::{PartitionStream, Streams};
 use super::tasks::{AbortOnDrop, LastError, POLL_INTERVAL, unique_id};
 use crate::group::GroupState;
