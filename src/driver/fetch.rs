@@ -185,7 +185,7 @@ impl Fetcher {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
         if let [only] = &mut self.partitions[..] {
             if !self.worker.has_changed()
-                && (only.is_unchecked || (!self.notes_fetches && !only.may_be_out_of_bounds()))
+                && (only.needs_no_checks || (!self.notes_fetches && !only.may_be_out_of_bounds()))
             {
                 if let Some(result) = only.acquire_fast(max, 0) {
                     return result.map(|()| 0);
@@ -533,7 +533,7 @@ impl Fetcher {
 
         for reader in &mut self.partitions {
             reader.max_batch = max_batch;
-            reader.is_unchecked = !reader.has_bounds && !self.notes_fetches;
+            reader.needs_no_checks = !reader.has_bounds && !self.notes_fetches;
         }
     }
 }

@@ -53,8 +53,8 @@ pub(super) struct PartitionReader {
     pub(super) on_fast_path: bool,
     /// Whether the start of the log or an upstream group can limit what the group acquires.
     pub(super) has_bounds: bool,
-    /// Whether there are neither such bounds nor a poll deadline. One flag is cheaper to test.
-    pub(super) is_unchecked: bool,
+    /// Whether there are no such bounds and no fetch is noted. One flag is cheaper to test.
+    pub(super) needs_no_checks: bool,
     /// Whether a per-record handler needs more than a call and an ack for each record.
     pub(super) needs_checked_loop: bool,
     pub(super) max_batch: u64,
@@ -118,7 +118,7 @@ impl PartitionReader {
             delivery: InFlightBatch::new(partition),
             on_fast_path: false,
             has_bounds: group.is_lossy() || !upstream.is_empty(),
-            is_unchecked: false,
+            needs_no_checks: false,
             max_batch: 1,
             filter_budget: FILTER_BUDGET,
             wake_on: WakeOn::WINDOW,
