@@ -1,8 +1,9 @@
 //! Where topics keep their records and the state of their groups.
 //!
 //! The broker uses every backend through two traits, [`Backend`] and [`TopicBackend`]. Both are for
-//! cold paths. A publish writes to the ring, and a member reads from the ring or from the
-//! partition's [external log](crate::log::ExternalLog), without calling them.
+//! cold paths. A publish writes to the ring, or to the outbox of a remote topic, and a member reads
+//! from the ring or from the partition's [external log](crate::log::ExternalLog), without calling
+//! them.
 //!
 //! | Backend | Records | Offsets and dead letters |
 //! |---|---|---|
@@ -11,7 +12,12 @@
 //! | `jetstream` | on the server | on the server |
 //!
 //! A new backend is a module here that implements both traits, and a method of `Broker` that
-//! installs it. It overrides the methods in which it differs from [`Memory`].
+//! installs it. It overrides the methods in which it differs from [`Memory`]. If it stores
+//! records, it also implements [`ReadStored`](crate::log::ReadStored) for each partition, and
+//! raises the high watermark and wakes its waiters as records become safe.
+//!
+//! Another embedded database needs less: it implements `redb::store::Store`, and shares the writer
+//! and the format.
 
 mod any_codec;
 #[cfg(any(feature = "durable", feature = "jetstream"))]

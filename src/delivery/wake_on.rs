@@ -15,7 +15,8 @@ pub(crate) struct WakeOn {
     /// The record at this offset becomes available: it is published, every upstream group has
     /// committed it, and it is below the high watermark.
     pub(crate) record: Option<u64>,
-    /// This offset is published, even if the group may not acquire it yet.
+    /// This offset is published, even if the group may not acquire it yet. A member waits for that
+    /// if the publish could cause a `removal`.
     pub(crate) publish: Option<u64>,
     /// The clock reaches this time. It is [`Timestamp::MAX`] if time cannot end the wait.
     pub(crate) at: Timestamp,

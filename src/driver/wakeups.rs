@@ -54,6 +54,7 @@ impl Wakeups {
         let mut must_recheck = wake_on.immediately;
         let mut unpublished = wake_on.record;
 
+        // The high watermark is upstream too, so this includes every durable and remote topic.
         let needs_upstream = wake_on.record.is_some() || wake_on.upstream_stop;
         if needs_upstream && !group.upstream(partition).is_empty() {
             let offset = wake_on.record.unwrap_or(NEVER);

@@ -14,6 +14,9 @@
 //! | `groups` | Joins, seeks and leaves, which race with publishers and with removals |
 //! | `gating_group` | Which group is to blame for a full log |
 //! | `stats` | Counting what has happened to the records |
+//!
+//! `external` is the part of a durable or remote log that is outside the ring. `memory` checks that
+//! a new topic fits in the available memory.
 
 mod append;
 mod byte_limit;

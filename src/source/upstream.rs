@@ -87,7 +87,8 @@ impl Upstream {
         offsets.min().unwrap_or(NO_LIMIT)
     }
 
-    /// Returns `true` if the record at `offset` is not below the high watermark.
+    /// Returns `true` if the record at `offset` is not below the high watermark. On a remote topic
+    /// the server may have that record, but this process has not fetched it or may not deliver it.
     pub(crate) fn is_unstored(&self, offset: u64) -> bool {
         match &self.high_watermark {
             Some(high_watermark) => high_watermark.offset() <= offset,
