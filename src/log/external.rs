@@ -44,7 +44,7 @@ pub(crate) trait ReadStored: Send + Sync {
     fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError>;
 
     /// Returns `false`, and lowers the high watermark, if the process may not deliver records now.
-    /// That happens when the session in which it owns a remote partition has timed out or ended.
+    /// It may while it owns the remote partition in a live session, and is not handing it over.
     fn check_session(&self, _high_watermark: &GatingSequence) -> bool {
         true
     }
