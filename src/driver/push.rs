@@ -17,21 +17,33 @@ use crate::trace;
 use crate::types::failure::Failure;
 use crate::wait::Sleep;
 
+/// The group and the member of a handler. They are also in the fetcher, but a batch borrows that
+/// mutably.
+pub(crate) struct HandlerContext {
+    group: Arc<GroupState>,
+    member: Arc<Member>,
+}
+
+impl HandlerContext {
+    /// Decides what happens to the records for which the handler has failed.
+    fn action_for(&self, failure: Failure) -> Action {
+        action_for(failure, &self.group, &self.member)
+    }
+}
+
 /// Processes and settles a batch.
 pub(crate) trait Handler<T>: Send + 'static {
     /// Whether the handler is called once for each record.
     const PER_RECORD: bool;
 
-    /// Passes the records to the handler and settles them. `on_failure` decides what happens to
-    /// those for which it fails.
+    /// Passes the records to the handler and settles them.
     ///
     /// `turn` is present on a pool. The records that remain when it is over are released.
     fn handle(
         &mut self,
         batch: Batch<'_, T>,
-        member: &Member,
+        context: &HandlerContext,
         turn: Option<&mut Turn<'_>>,
-        on_failure: impl Fn(Failure) -> Action,
     );
 }
 
@@ -48,18 +60,19 @@ where
     fn handle(
         &mut self,
         batch: Batch<'_, T>,
-        member: &Member,
+        context: &HandlerContext,
         turn: Option<&mut Turn<'_>>,
-        on_failure: impl Fn(Failure) -> Action,
     ) {
+        let handler = &mut self.0;
+
         // Even a disabled span in the loop would nearly double the cost of each record.
         if turn.is_some() || trace::Span::may_be_enabled() {
-            return handle_with_checks(&mut self.0, batch, member, turn, on_failure);
+            return handle_with_checks(handler, batch, context, turn);
         }
 
-        batch.settle_each(|record| match call(|| (self.0)(record)) {
+        batch.settle_each(move |record| match call(|| handler(record)) {
             Ok(()) => Action::Ack,
-            Err(failure) => on_failure(failure),
+            Err(failure) => context.action_for(failure),
         });
     }
 }
@@ -70,10 +83,10 @@ where
 fn handle_with_checks<T: 'static>(
     handler: &mut dyn FnMut(Record<'_, T>) -> Result<(), Failure>,
     batch: Batch<'_, T>,
-    member: &Member,
+    context: &HandlerContext,
     mut turn: Option<&mut Turn<'_>>,
-    on_failure: impl Fn(Failure) -> Action,
 ) {
+    let member = &*context.member;
     let first = batch.offsets().start;
     let has_spans = trace::Span::may_be_enabled();
 
@@ -94,7 +107,7 @@ fn handle_with_checks<T: 'static>(
 
         match result {
             Ok(()) => Action::Ack,
-            Err(failure) => on_failure(failure),
+            Err(failure) => context.action_for(failure),
         }
     });
 }
@@ -112,10 +125,11 @@ where
     fn handle(
         &mut self,
         batch: Batch<'_, T>,
-        member: &Member,
+        context: &HandlerContext,
         turn: Option<&mut Turn<'_>>,
-        on_failure: impl Fn(Failure) -> Action,
     ) {
+        let member = &*context.member;
+
         // A pool limits each turn by time, so it must know how long the call takes.
         let timed_turn = turn.map(|turn| (turn, member.runtime.clock.now()));
 
@@ -126,7 +140,7 @@ where
         // If the batch is fenced, the group has already decided what happens to its records.
         let _ = match result {
             Ok(()) => batch.ack(),
-            Err(failure) => batch.settle_rest(on_failure(failure)),
+            Err(failure) => batch.settle_rest(context.action_for(failure)),
         };
 
         if let Some((turn, start)) = timed_turn {
@@ -178,9 +192,7 @@ pub(crate) struct PushJob<T, H> {
     /// `None` only while the job is being dropped.
     handler: Option<H>,
     fetcher: Fetcher,
-    /// The group and the member are also in the fetcher, but a batch borrows that mutably.
-    group: Arc<GroupState>,
-    member: Arc<Member>,
+    context: HandlerContext,
     /// The worker, which [`Scope`] moves into a thread-local variable during each poll.
     scope: Option<Arc<GroupWorker>>,
     payload: PhantomData<fn(&T)>,
@@ -195,8 +207,10 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
 
         Self {
             handler: Some(handler),
-            group: fetcher.group.clone(),
-            member: fetcher.member().clone(),
+            context: HandlerContext {
+                group: fetcher.group.clone(),
+                member: fetcher.member().clone(),
+            },
             scope: Some(fetcher.group_worker()),
             fetcher,
             payload: PhantomData,
@@ -222,8 +236,7 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
         };
 
         let batch = Batch::new(&mut self.fetcher.partitions[index]);
-        let on_failure = |failure| action_for(failure, &self.group, &self.member);
-        handler.handle(batch, &self.member, turn, on_failure);
+        handler.handle(batch, &self.context, turn);
 
         Step::Progress
     }
@@ -243,7 +256,7 @@ impl<T: 'static, H: Handler<T>> Job for PushJob<T, H> {
     }
 
     fn set_alarm(&self, alarm: &mut Alarm, sleep: Sleep, waker: &Waker) {
-        self.member.runtime.set_alarm(alarm, sleep, waker);
+        self.context.member.runtime.set_alarm(alarm, sleep, waker);
     }
 
     fn set_scheduler(&mut self, scheduler: &Arc<Scheduler>) {
