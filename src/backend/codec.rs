@@ -79,6 +79,7 @@ pub struct Postcard;
 impl<T: Serialize + DeserializeOwned> Codec<T> for Postcard {
     fn encode(&self, value: &T, buffer: &mut Vec<u8>) -> Result<(), CodecError> {
         *buffer = postcard::to_extend(value, std::mem::take(buffer))?;
+
         if cfg!(debug_assertions) {
             let advice =
                 "the type needs a self-describing codec, because postcard cannot decode it";
@@ -131,6 +132,7 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         let value = value
             .downcast_ref()
             .expect("the value has the topic's payload type");
+
         buffer.clear();
         call(|| self.0.encode(value, buffer))
     }
@@ -141,10 +143,12 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
         offset: u64,
         buffer: &mut Vec<u8>,
     ) -> Result<(), String> {
-        let record = reader
+        let (value, ..) = reader
             .records::<T>()
-            .and_then(|records| records.get(offset));
-        self.encode(record.expect("the record is borrowed").0, buffer)
+            .and_then(|records| records.get(offset))
+            .expect("the record is borrowed");
+
+        self.encode(value, buffer)
     }
 
     fn decode(&self, bytes: &[u8]) -> Result<Arc<dyn Any + Send + Sync>, String> {
@@ -170,6 +174,7 @@ impl<T: Send + Sync + 'static, C: Codec<T>> AnyCodec for Erased<C, T> {
             match decoded {
                 Ok(()) => {}
                 Err(message) if offset == first_offset => return Err(message),
+                // The error is reported when a read starts at this record.
                 Err(_) => break,
             }
         }

@@ -124,6 +124,7 @@ impl fmt::Debug for RestoredError {
 impl fmt::Display for RestoredError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
+
         let Some(reason) = &self.decode_error else {
             return Ok(());
         };

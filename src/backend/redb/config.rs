@@ -48,11 +48,10 @@ impl StorageConfig {
     pub(crate) fn with_store(
         open: impl Fn(usize) -> Result<Arc<dyn Store>, StorageError> + Send + Sync + 'static,
     ) -> Self {
-        let save_interval = Duration::from_millis(100);
         Self {
             open: Arc::new(open),
             cache_bytes: 16 << 20,
-            save_interval,
+            save_interval: Duration::from_millis(100),
         }
     }
 

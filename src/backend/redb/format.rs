@@ -95,10 +95,12 @@ fn append(bytes: &mut Vec<u8>, row: &impl Serialize) {
     *bytes = postcard::to_extend(row, std::mem::take(bytes)).expect("a row can be encoded");
 }
 
+/// Decodes a value from the front of `bytes`, and advances `bytes` past it.
 fn take<'a, R: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<R, StorageError> {
-    let row;
-    (row, *bytes) = postcard::take_from_bytes(bytes)
+    let (row, rest) = postcard::take_from_bytes(bytes)
         .map_err(|error| corrupt(format_args!("a row is malformed: {error}")))?;
+
+    *bytes = rest;
     Ok(row)
 }
 
@@ -144,7 +146,9 @@ pub(super) struct Chunk<'a> {
 
 impl<'a> Chunk<'a> {
     pub(super) fn parse(mut bytes: &'a [u8]) -> Result<Self, StorageError> {
-        let [start, end, max_time] = take::<[[u8; 8]; 3]>(&mut bytes)?.map(u64::from_le_bytes);
+        let header: [[u8; 8]; 3] = take(&mut bytes)?;
+        let [start, end, max_time] = header.map(u64::from_le_bytes);
+
         Ok(Self {
             offsets: start..end,
             max_time: Timestamp::from_nanos(max_time),
@@ -152,14 +156,32 @@ impl<'a> Chunk<'a> {
         })
     }
 
+    /// Returns the offset of the first record whose timestamp is at least `time`.
+    pub(super) fn find_time(&self, time: Timestamp) -> Result<Option<u64>, StorageError> {
+        if self.max_time < time {
+            return Ok(None);
+        }
+
+        for record in self.records() {
+            let (offset, timestamp, _) = record?;
+            if timestamp >= time {
+                return Ok(Some(offset));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns the offset, the timestamp and the payload of each record.
     pub(super) fn records(
         &self,
     ) -> impl Iterator<Item = Result<(u64, Timestamp, &'a [u8]), StorageError>> + use<'a> {
-        let (mut bytes, mut time) = (self.records, 0_u64);
+        let mut bytes = self.records;
+        let mut time = 0_u64;
+
         self.offsets.clone().map(move |offset| {
             let (change, payload) = take::<(i64, &[u8])>(&mut bytes)?;
             time = time.wrapping_add_signed(change);
+
             Ok((offset, Timestamp::from_nanos(time), payload))
         })
     }
@@ -181,13 +203,12 @@ pub(super) struct ChunkBuilder {
 
 impl ChunkBuilder {
     pub(super) fn new(row: &PartitionRow, max_len: usize) -> Self {
-        let (offsets, max_time) = (row.end..row.end, row.max_time);
         Self {
             max_len,
             bytes: Vec::new(),
-            offsets,
+            offsets: row.end..row.end,
             last_time: 0,
-            max_time,
+            max_time: row.max_time,
             finished: Vec::new(),
             finished_len: 0,
         }
@@ -202,36 +223,48 @@ impl ChunkBuilder {
         if self.bytes.len() + MAX_RECORD_HEADER_LEN + payload.len() > self.max_len {
             self.finish_chunk();
         }
+
+        // The header is filled in when the chunk is finished.
         if self.bytes.is_empty() {
             self.bytes.reserve(self.max_len);
             self.bytes.resize(HEADER_LEN, 0);
         }
+
+        // The change from the previous timestamp takes fewer bytes than the timestamp itself.
         let time = timestamp.as_nanos();
-        append(
-            &mut self.bytes,
-            &(time.wrapping_sub(self.last_time) as i64, payload.len()),
-        );
+        let change = time.wrapping_sub(self.last_time) as i64;
+        append(&mut self.bytes, &(change, payload.len()));
         self.bytes.extend_from_slice(payload);
-        (self.last_time, self.max_time) = (time, self.max_time.max(time));
+
+        self.last_time = time;
+        self.max_time = self.max_time.max(time);
         self.offsets.end += 1;
     }
 
     fn finish_chunk(&mut self) {
-        let Range { start, end } = self.offsets;
-        if start < end {
-            let header = [start, end, self.max_time].map(u64::to_le_bytes);
-            self.bytes[..HEADER_LEN].copy_from_slice(header.as_flattened());
-            self.bytes.shrink_to_fit();
-            self.finished_len += self.bytes.len();
-            self.finished.push((end, std::mem::take(&mut self.bytes)));
-            (self.offsets.start, self.last_time) = (end, 0);
+        if self.offsets.is_empty() {
+            return;
         }
+
+        let Range { start, end } = self.offsets;
+        let header = [start, end, self.max_time].map(u64::to_le_bytes);
+        self.bytes[..HEADER_LEN].copy_from_slice(header.as_flattened());
+
+        self.bytes.shrink_to_fit();
+        self.finished_len += self.bytes.len();
+        self.finished.push((end, std::mem::take(&mut self.bytes)));
+
+        // Each chunk is decoded on its own, so its first timestamp is relative to zero.
+        self.offsets.start = end;
+        self.last_time = 0;
     }
 
     /// Returns the end and the value of each chunk, and updates `row` to include them.
     pub(super) fn finish(mut self, row: &mut PartitionRow) -> Vec<(u64, Vec<u8>)> {
         self.finish_chunk();
-        (row.end, row.max_time) = (self.offsets.end, self.max_time);
+
+        row.end = self.offsets.end;
+        row.max_time = self.max_time;
         self.finished
     }
 }

@@ -20,7 +20,9 @@ const MAX_UNUSED_WITHHELD: usize = 1024;
 
 /// Returns the values of the rows whose keys start with `prefix`.
 pub(super) fn read_rows(store: &dyn Store, prefix: &Key) -> Result<Vec<Vec<u8>>, StorageError> {
-    let (Range { start, end }, mut values) = (prefix.prefixed(), Vec::new());
+    let Range { start, end } = prefix.prefixed();
+
+    let mut values = Vec::new();
     store.scan(&start[..]..&end[..], &mut |_, value| {
         values.push(value.to_vec());
         ControlFlow::Continue(())
@@ -35,27 +37,32 @@ pub(super) fn restore(
     topic: &TopicLogs,
     name: &Arc<str>,
 ) -> Result<RestoredGroup, StorageError> {
-    let read = |field| read_rows(store, &Key::group(&topic.name, name).field(field));
-    let (offsets, withheld) = (read(GroupField::Offset)?, read(GroupField::Withheld)?);
-    if offsets.len() != withheld.len() || ![0, topic.logs.len()].contains(&offsets.len()) {
-        return Err(corrupt(format_args!(
-            "some offsets of {}/{name} are missing",
-            topic.name
-        )));
+    let key = Key::group(&topic.name, name);
+    let offsets = read_rows(store, &key.field(GroupField::Offset))?;
+    let withheld = read_rows(store, &key.field(GroupField::Withheld))?;
+
+    // The first save of a group writes both rows of every partition in one transaction.
+    let has_all_or_none = offsets.is_empty() || offsets.len() == topic.logs.len();
+    if !has_all_or_none || withheld.len() != offsets.len() {
+        let details = format!("some offsets of {}/{name} are missing", topic.name);
+        return Err(corrupt(details));
     }
+
     let mut restored = RestoredGroup::default();
     for (offset, ranges) in offsets.iter().zip(&withheld) {
         let mut withheld = Withheld::new(0);
         for range in parse::<Vec<Range<u64>>>(ranges)? {
             withheld.insert(range, 0);
         }
+
         restored.partitions.push((parse(offset)?, withheld));
     }
-    for value in read(GroupField::DeadLetter)? {
-        restored
-            .dead_letters
-            .push(decode_dead_letter(parse(&value)?, codec, &topic.name, name));
+
+    for value in read_rows(store, &key.field(GroupField::DeadLetter))? {
+        let dead_letter = decode_dead_letter(parse(&value)?, codec, &topic.name, name);
+        restored.dead_letters.push(dead_letter);
     }
+
     Ok(restored)
 }
 
@@ -81,12 +88,14 @@ pub(super) struct GroupWriter {
 impl GroupWriter {
     pub(super) fn new(store: &dyn Store, group: &Arc<GroupState>) -> Result<Self, StorageError> {
         let key = Key::group(&group.topic.name, &group.name);
+        let has_stages = !read_rows(store, &key.field(GroupField::HasStages))?.is_empty();
+
         Ok(Self {
             group: Arc::downgrade(group),
-            has_stages: !read_rows(store, &key.field(GroupField::HasStages))?.is_empty(),
             key,
             partitions: Vec::new(),
             dead_letter_ids: DeadLetterIds::default(),
+            has_stages,
             saved_has_stages: false,
         })
     }
@@ -108,43 +117,57 @@ impl GroupWriter {
     /// Returns `true` if the group differs from what is stored. This synchronizes with the group's
     /// gating sequences.
     pub(super) fn has_changed(&self, group: &GroupState) -> bool {
-        let offsets = group
-            .partitions()
-            .map(|p| group.cursor(p).sequence().synchronize());
-        !offsets.eq(self.partitions.iter().map(|saved| saved.committed))
-            || !group.dead_letters.has_ids(&self.dead_letter_ids)
+        for partition in group.partitions() {
+            let committed = group.cursor(partition).sequence().synchronize();
+
+            let saved = self.partitions.get(partition as usize);
+            if saved.is_none_or(|saved| saved.committed != committed) {
+                return true;
+            }
+        }
+
+        !group.dead_letters.has_ids(&self.dead_letter_ids)
     }
 
     /// Reads the group's state, and makes it forget the withheld ranges that no stage needs.
     pub(super) fn snapshot(&self, group: &GroupState) -> Snapshot {
-        let read = |partition| {
+        let mut partitions = Vec::new();
+        for partition in group.partitions() {
             let checkpoint = group
                 .cursor(partition)
                 .inspect(|progress| progress.checkpoint());
-            let withheld = &checkpoint.withheld;
-            // No stage can read the records that retention has removed.
-            let mut end = group.log(partition).bounds().0.offset;
-            if !self.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
-                let last = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2);
-                end = end.max(last.map_or(0, |range| range.end));
-            }
-            if withheld
-                .ranges()
-                .nth(1)
-                .is_some_and(|first| first.end <= end)
-            {
-                group.update(partition, |progress| progress.withhold_below(end));
-            }
-            checkpoint
-        };
-        let partitions = group.partitions().map(read).collect();
+
+            self.trim_withheld(group, partition, &checkpoint.withheld);
+            partitions.push(checkpoint);
+        }
+
         // A dead letter is queued before its record is committed, so none of them is missed.
         let (dead_letter_ids, new_dead_letters) =
             group.dead_letters.since(self.dead_letter_ids.next);
+
         Snapshot {
             partitions,
             dead_letter_ids,
             new_dead_letters,
+        }
+    }
+
+    /// Makes a partition join the oldest of its `withheld` ranges, if no stage needs them.
+    fn trim_withheld(&self, group: &GroupState, partition: u32, withheld: &Withheld) {
+        // No stage can read the records that retention has removed.
+        let (log_start, _) = group.log(partition).bounds();
+        let mut end = log_start.offset;
+
+        if !self.has_stages && withheld.len() > MAX_UNUSED_WITHHELD {
+            if let Some(last_unused) = withheld.ranges().nth_back(MAX_UNUSED_WITHHELD / 2) {
+                end = end.max(last_unused.end);
+            }
+        }
+
+        // The ranges below `end` become one, which saves memory only if there are at least two.
+        let second = withheld.ranges().nth(1);
+        if second.is_some_and(|second| second.end <= end) {
+            group.update(partition, |progress| progress.withhold_below(end));
         }
     }
 
@@ -163,40 +186,66 @@ impl GroupWriter {
             // Restored dead letters have new ids, so the old rows are replaced.
             changes.push(Change::Remove(self.key.prefixed()));
         }
-        if self.has_stages && !std::mem::replace(&mut self.saved_has_stages, true) {
+
+        if self.has_stages && !self.saved_has_stages {
             changes.push(self.key.field(GroupField::HasStages).put(&()));
+            self.saved_has_stages = true;
         }
+
         let mut partitions = snapshot.partitions.clone();
         for (partition, new) in partitions.iter_mut().enumerate() {
             if at_start {
-                (new.committed, new.unreported) = (new.start, 0);
+                new.committed = new.start;
+                new.unreported = 0;
             }
+
             // A group that starts at or seeks to the end can be ahead of the stored records.
             new.committed = new.committed.min(ends[partition]);
-            let old = self.partitions.get(partition);
-            let key = |field| self.key.field(field).number(partition as u64);
-            if old.is_none_or(|old| old.offset() != new.offset()) {
-                changes.push(key(GroupField::Offset).put(&new.offset()));
-            }
-            if old.is_none_or(|old| old.withheld != new.withheld) {
-                changes.push(key(GroupField::Withheld).put(&Vec::from_iter(new.withheld.ranges())));
-            }
+            self.save_partition(partition, new, changes);
         }
 
+        self.save_dead_letters(snapshot, codec, changes)?;
+
+        self.partitions = partitions;
+        self.dead_letter_ids = snapshot.dead_letter_ids.clone();
+        Ok(())
+    }
+
+    /// Adds the rows in which `new` differs from what is stored for a partition.
+    fn save_partition(&self, partition: usize, new: &Checkpoint, changes: &mut Vec<Change>) {
+        let old = self.partitions.get(partition);
+        let key = |field| self.key.field(field).number(partition as u64);
+
+        if old.is_none_or(|old| old.offset() != new.offset()) {
+            changes.push(key(GroupField::Offset).put(&new.offset()));
+        }
+
+        if old.is_none_or(|old| old.withheld != new.withheld) {
+            let ranges = Vec::from_iter(new.withheld.ranges());
+            changes.push(key(GroupField::Withheld).put(&ranges));
+        }
+    }
+
+    /// Removes the stored dead letters that `snapshot` no longer has, and adds its new ones.
+    fn save_dead_letters(
+        &self,
+        snapshot: &Snapshot,
+        codec: &dyn AnyCodec,
+        changes: &mut Vec<Change>,
+    ) -> Result<(), StorageError> {
         let key = self.key.field(GroupField::DeadLetter);
-        let new = &snapshot.dead_letter_ids;
+
         for stored in self.dead_letter_ids.present.iter() {
-            for removed in new.present.gaps(stored) {
+            for removed in snapshot.dead_letter_ids.present.gaps(stored) {
                 changes.push(Change::Remove(key.numbered(removed)));
             }
         }
+
         for (id, dead_letter) in &snapshot.new_dead_letters {
-            changes.push(
-                key.number(*id)
-                    .put(&encode_dead_letter(dead_letter, codec)?),
-            );
+            let row = encode_dead_letter(dead_letter, codec)?;
+            changes.push(key.number(*id).put(&row));
         }
-        (self.partitions, self.dead_letter_ids) = (partitions, new.clone());
+
         Ok(())
     }
 }

@@ -41,14 +41,19 @@ impl MemoryStore {
 impl Store for MemoryStore {
     fn scan(&self, keys: Range<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), StorageError> {
         preemption_point();
+
         let rows = self.0.lock().unwrap();
-        let mut rows = rows.range(keys.start.to_vec()..keys.end.to_vec());
-        let _ = rows.try_for_each(|(key, value)| visit(key, value));
+        for (key, value) in rows.range(keys.start.to_vec()..keys.end.to_vec()) {
+            if visit(key, value).is_break() {
+                break;
+            }
+        }
         Ok(())
     }
 
     fn commit(&self, changes: Vec<Change>) -> Result<(), StorageError> {
         preemption_point();
+
         let mut rows = self.0.lock().unwrap();
         for change in changes {
             match change {

@@ -20,6 +20,8 @@ use crate::wait::Registration;
 const MIN_READ_BYTES: usize = 32 * 1024;
 /// The most memory for the slots of the records that one read decodes.
 const MAX_SLOT_BYTES: usize = 256 * 1024;
+/// An estimate of the memory that a slot needs besides its payload.
+const SLOT_OVERHEAD: usize = 16;
 
 /// The most bytes that one transaction appends to a partition, which bounds the writer's memory.
 const MAX_APPEND_BYTES: u64 = 8 << 20;
@@ -44,9 +46,11 @@ impl Chunks {
         offset: u64,
         mut visit: impl FnMut(&[u8]) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        let Range { start, end } = self.key().numbered(offset + 1..u64::MAX);
+        // The key of a chunk has its end.
+        let keys = self.key().numbered(offset + 1..u64::MAX);
+
         self.store
-            .scan(&start[..]..&end[..], &mut |_, value| visit(value))
+            .scan(&keys.start[..]..&keys.end[..], &mut |_, value| visit(value))
     }
 
     /// Calls `read` with the first chunk that ends after `offset` and its length, if there is one.
@@ -60,37 +64,51 @@ impl Chunks {
             result = Some(Chunk::parse(value).and_then(|chunk| read(chunk, value.len())));
             ControlFlow::Break(())
         })?;
+
         result.transpose()
     }
 
     /// Returns an error about the record at `offset`.
     fn error(&self, kind: StorageErrorKind, offset: u64, reason: &str) -> StorageError {
-        let Self {
-            topic, partition, ..
-        } = self;
-        StorageError::new(kind, format_args!("{topic}/{partition}@{offset}: {reason}"))
+        let details = format!("{}/{}@{offset}: {reason}", self.topic, self.partition);
+        StorageError::new(kind, details)
     }
-}
 
-impl ReadStored for Chunks {
-    fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError> {
-        // The bytes are copied, so that the codec does not run inside the store's transaction.
-        let (mut values, mut len) = (Vec::new(), 0);
+    /// Returns copies of the chunks for one read, starting with the first that ends after `offset`.
+    fn copy_from(&self, offset: u64) -> Result<Vec<Vec<u8>>, StorageError> {
+        let mut values = Vec::new();
+        let mut len = 0;
+
         self.scan(offset, |value| {
             values.push(value.to_vec());
             len += value.len();
+
             if len < MIN_READ_BYTES {
                 ControlFlow::Continue(())
             } else {
                 ControlFlow::Break(())
             }
         })?;
-        let max_records = (MAX_SLOT_BYTES / (self.config.codec.payload_size() + 16)).max(1);
+        Ok(values)
+    }
+}
+
+impl ReadStored for Chunks {
+    fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError> {
+        let codec = &self.config.codec;
+        let max_records = (MAX_SLOT_BYTES / (codec.payload_size() + SLOT_OVERHEAD)).max(1);
+
+        // The bytes are copied, so that the codec does not run inside the store's transaction.
+        let values = self.copy_from(offset)?;
+
         let mut records = Vec::new();
         for value in &values {
             for record in Chunk::parse(value)?.records() {
                 let (found, timestamp, payload) = record?;
-                if found == offset + records.len() as u64 && records.len() < max_records {
+
+                // The first chunk can start before `offset`.
+                let is_next = found == offset + records.len() as u64;
+                if is_next && records.len() < max_records {
                     records.push((timestamp, payload));
                 }
             }
@@ -98,43 +116,53 @@ impl ReadStored for Chunks {
         if records.is_empty() {
             return Err(self.error(StorageErrorKind::Corrupt, offset, "the record is missing"));
         }
-        let copies = self.config.codec.decode_records(offset, &records).map(Some);
-        copies.map_err(|message| self.error(StorageErrorKind::Decode, offset, &message))
+
+        match codec.decode_records(offset, &records) {
+            Ok(copies) => Ok(Some(copies)),
+            Err(message) => Err(self.error(StorageErrorKind::Decode, offset, &message)),
+        }
     }
 
     #[cfg(feature = "metrics")]
     fn timestamp(&self, offset: u64) -> Option<Timestamp> {
-        let found = self.find(offset, |chunk, _| {
-            Ok(chunk
-                .records()
-                .flatten()
-                .find(|(found, ..)| *found >= offset)
-                .map(|(_, t, _)| t))
+        let timestamp = self.find(offset, |chunk, _| {
+            for (found, timestamp, _) in chunk.records().flatten() {
+                if found >= offset {
+                    return Ok(Some(timestamp));
+                }
+            }
+            Ok(None)
         });
-        found.ok()??
+
+        timestamp.ok().flatten().flatten()
     }
 
     /// This is a binary search over the offsets.
     fn find_time(&self, time: Timestamp, end: u64) -> Result<Option<u64>, StorageError> {
-        let (mut candidates, mut first) = (0..end, None);
+        let mut candidates = 0..end;
+        let mut first = None;
+
         while !candidates.is_empty() {
             let middle = candidates.start.midpoint(candidates.end);
             let chunk = self.find(middle, |chunk, _| {
-                let mut records = chunk.records().take_while(|_| chunk.max_time >= time);
-                let found = records.find(|record| !matches!(record, Ok((_, t, _)) if *t < time));
-                let found = found.transpose()?.map(|(offset, ..)| offset);
-                Ok((chunk.offsets.clone(), chunk.max_time, found))
+                let found = chunk.find_time(time)?;
+                Ok((chunk.offsets, chunk.max_time, found))
             })?;
-            match chunk {
-                Some((offsets, max_time, _)) if max_time < time => candidates.start = offsets.end,
-                Some((offsets, _, found)) => {
-                    // The record that has the maximum is in an earlier chunk if none is found.
-                    first = found.or(Some(offsets.end));
-                    candidates.end = offsets.start.min(middle);
-                }
-                None => candidates.end = middle,
+
+            let Some((offsets, max_time, found)) = chunk else {
+                candidates.end = middle;
+                continue;
+            };
+
+            if max_time < time {
+                candidates.start = offsets.end;
+            } else {
+                // The record that has the maximum is in an earlier chunk if none is found.
+                first = Some(found.unwrap_or(offsets.end));
+                candidates.end = offsets.start.min(middle);
             }
         }
+
         Ok(first)
     }
 }
@@ -165,16 +193,15 @@ pub(super) struct PartitionWriter {
 
 impl PartitionWriter {
     pub(super) fn new(chunks: Chunks, log: Arc<Log>, row: PartitionRow) -> Self {
-        let (reader, record_waiter, commit_waiter) = (Reader::new(log.ring().clone()), None, None);
         Self {
             chunks,
+            reader: Reader::new(log.ring().clone()),
             log,
-            reader,
             row,
             stored: row,
             oldest: None,
-            record_waiter,
-            commit_waiter,
+            record_waiter: None,
+            commit_waiter: None,
         }
     }
 
@@ -218,37 +245,44 @@ impl PartitionWriter {
 
     /// Returns when retention will next have a chunk to remove.
     pub(super) fn next_removal(&mut self) -> Result<Timestamp, StorageError> {
-        let StoredTopicConfig {
-            max_bytes, max_age, ..
-        } = self.chunks.config;
-        let is_too_large = max_bytes.is_some_and(|max| self.row.footprint > max);
-        if self.row.start == self.stored.end || !(is_too_large || max_age.is_some()) {
+        let config = &self.chunks.config;
+        let is_too_large = config.max_bytes.is_some_and(|max| self.row.footprint > max);
+        let can_expire = config.max_age.is_some();
+
+        // Retention removes only the chunks that an earlier transaction has stored.
+        let has_stored_chunks = self.row.start != self.stored.end;
+        if !has_stored_chunks || !(is_too_large || can_expire) {
             return Ok(Timestamp::MAX);
         }
+
         let oldest = self.oldest()?;
-        Ok(if is_too_large {
-            Timestamp::ZERO
-        } else {
-            oldest.expiry
-        })
+        if is_too_large {
+            return Ok(Timestamp::ZERO);
+        }
+        Ok(oldest.expiry)
     }
 
     fn oldest(&mut self) -> Result<OldestChunk, StorageError> {
-        if self.oldest.is_none() {
-            let Chunks { store, config, .. } = &self.chunks;
-            let key_len = self.chunks.key().number(0_u64).0.len();
-            self.oldest = self.chunks.find(self.row.start, |chunk, len| {
-                let expiry = config
-                    .max_age
-                    .map_or(Timestamp::MAX, |a| expiry(chunk.max_time, a));
-                let footprint = store.footprint(key_len, len);
-                Ok(OldestChunk {
-                    end: chunk.offsets.end,
-                    footprint,
-                    expiry,
-                })
-            })?;
+        if let Some(oldest) = self.oldest {
+            return Ok(oldest);
         }
+
+        let Chunks { store, config, .. } = &self.chunks;
+        let key_len = self.chunks.key().number(0_u64).0.len();
+
+        self.oldest = self.chunks.find(self.row.start, |chunk, len| {
+            let expiry = match config.max_age {
+                Some(max_age) => expiry(chunk.max_time, max_age),
+                None => Timestamp::MAX,
+            };
+
+            Ok(OldestChunk {
+                end: chunk.offsets.end,
+                footprint: store.footprint(key_len, len),
+                expiry,
+            })
+        })?;
+
         self.oldest
             .ok_or_else(|| corrupt("the oldest records of a partition are missing"))
     }
@@ -263,11 +297,14 @@ impl PartitionWriter {
         if end == self.row.end {
             return Ok(());
         }
+
         let prefix = self.chunks.key();
         let key_len = prefix.number(end).0.len();
         let mut builder = ChunkBuilder::new(&self.row, self.chunks.store.chunk_len(key_len));
+
         let result = self.encode(self.row.end..end, &mut builder);
         self.reader.release();
+
         for (end, value) in builder.finish(&mut self.row) {
             self.row.footprint += self.chunks.store.footprint(key_len, value.len());
             changes.push(Change::Put(prefix.number(end).0, value));
@@ -280,37 +317,42 @@ impl PartitionWriter {
         mut offsets: Range<u64>,
         builder: &mut ChunkBuilder,
     ) -> Result<(), StorageError> {
-        let (Self { chunks, reader, .. }, mut payload) = (self, Vec::new());
+        let Self { chunks, reader, .. } = self;
+        let codec = &chunks.config.codec;
+
         // Retention frees space only after a transaction, so a transaction must be much smaller
         // than the limit.
-        let max_len = chunks
-            .config
-            .max_bytes
-            .map_or(u64::MAX, |max| max / 16)
-            .min(MAX_APPEND_BYTES);
+        let max_len = match chunks.config.max_bytes {
+            Some(max_bytes) => (max_bytes / 16).min(MAX_APPEND_BYTES),
+            None => MAX_APPEND_BYTES,
+        };
+
+        let mut payload = Vec::new();
         while !offsets.is_empty() {
-            let count = reader.fetch(offsets.start, offsets.end - offsets.start);
-            let count = count.expect("the high watermark retains the record");
+            let count = reader
+                .fetch(offsets.start, offsets.end - offsets.start)
+                .expect("the high watermark retains the record");
             if count == 0 {
                 // A publisher is between its claim and its publication, where no user code runs.
                 yield_now();
             }
+
             for offset in offsets.by_ref().take(count as usize) {
-                let encoded = chunks
-                    .config
-                    .codec
-                    .encode_record(reader, offset, &mut payload);
-                encoded
-                    .map_err(|message| chunks.error(StorageErrorKind::Encode, offset, &message))?;
+                if let Err(message) = codec.encode_record(reader, offset, &mut payload) {
+                    return Err(chunks.error(StorageErrorKind::Encode, offset, &message));
+                }
+
                 let timestamp = reader
                     .timestamp(offset)
                     .expect("a durable topic has timestamps");
                 builder.push(timestamp, &payload);
+
                 if builder.len() as u64 >= max_len {
                     return Ok(());
                 }
             }
         }
+
         Ok(())
     }
 
@@ -323,28 +365,31 @@ impl PartitionWriter {
     ) -> Result<bool, StorageError> {
         let is_due = |time| time != Timestamp::MAX && time <= now;
         while is_due(self.next_removal()?) {
-            let OldestChunk {
-                end,
-                footprint,
-                expiry,
-            } = self.oldest()?;
-            (self.row.start, self.oldest) = (end, None);
-            self.row.footprint = self.row.footprint.saturating_sub(footprint);
-            if expiry <= now {
-                self.row.expired_end = end;
+            let oldest = self.oldest()?;
+            self.oldest = None;
+
+            self.row.start = oldest.end;
+            self.row.footprint = self.row.footprint.saturating_sub(oldest.footprint);
+            if oldest.expiry <= now {
+                self.row.expired_end = oldest.end;
             }
         }
-        let PartitionRow {
-            start, expired_end, ..
-        } = self.row;
-        if start > self.stored.start {
-            self.log.advance_external_start(LogStart {
-                offset: start,
-                expired_end,
-            });
-            changes.push(Change::Remove(self.chunks.key().numbered(0..start + 1)));
+
+        let start = self.row.start;
+        if start <= self.stored.start {
+            return Ok(false);
         }
-        Ok(start > self.stored.start)
+
+        // The log's start advances before the commit that removes the chunks.
+        self.log.advance_external_start(LogStart {
+            offset: start,
+            expired_end: self.row.expired_end,
+        });
+
+        // The key of a chunk has its end, so this includes the chunk that ends at `start`.
+        let keys = self.chunks.key().numbered(0..start + 1);
+        changes.push(Change::Remove(keys));
+        Ok(true)
     }
 
     /// Adds the partition's own row if that has changed.
@@ -356,7 +401,10 @@ impl PartitionWriter {
 
     /// Lets groups and publishers continue, now that the prepared changes are on disk.
     pub(super) fn finish_commit(&mut self) {
-        if std::mem::replace(&mut self.stored, self.row).end < self.row.end {
+        let has_new_records = self.stored.end < self.row.end;
+        self.stored = self.row;
+
+        if has_new_records {
             // This read-modify-write makes armed waiters visible, so waking needs no fence. Pairs
             // with `GatingSequence::synchronize` in `confirm` and `Upstream::holds_back`.
             self.external().high_watermark.set(self.row.end);

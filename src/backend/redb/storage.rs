@@ -70,6 +70,15 @@ struct CatalogEntry {
     is_open: bool,
 }
 
+impl CatalogEntry {
+    fn closed(row: TopicRow) -> Self {
+        Self {
+            row,
+            is_open: false,
+        }
+    }
+}
+
 impl Storage {
     /// Opens the store, and reads the names of its topics.
     pub(super) fn open(config: StorageConfig, clock: Arc<dyn Clock>) -> Result<Arc<Self>, Error> {
@@ -110,32 +119,41 @@ impl Storage {
     ) -> Result<StoredTopic, Error> {
         // A seeded broker repeats its random numbers after a restart.
         let log_id = xxh3_64_with_seed(name.as_bytes(), random);
+
         let mut state = self.state.lock();
-        state.end.clone().map_or(Ok(()), Err)?;
+        if let Some(end) = &state.end {
+            return Err(end.clone().into());
+        }
+
         let is_new = !state.topics.contains_key(name);
-        let new = CatalogEntry {
-            row: TopicRow {
-                name: name.into(),
-                log_id,
-                partitions,
-            },
-            is_open: false,
+        let new_row = TopicRow {
+            name: name.into(),
+            log_id,
+            partitions,
         };
-        let entry = state.topics.entry(name.into()).or_insert(new);
+        let entry = state
+            .topics
+            .entry(name.into())
+            .or_insert(CatalogEntry::closed(new_row));
+
         if entry.is_open {
             return Err(Error::TopicExists(name.into()));
-        } else if entry.row.partitions != partitions {
-            let stored = entry.row.partitions;
+        }
+
+        let stored = entry.row.partitions;
+        if stored != partitions {
             let details = format!(
                 "topic `{name}` is stored with {stored} partitions and declared with {partitions}"
             );
             return Err(StorageError::new(StorageErrorKind::PartitionCount, details).into());
         }
+
         entry.is_open = true;
-        let (storage, row) = (self.clone(), entry.row.clone());
+        let row = entry.row.clone();
         drop(state);
+
         Ok(StoredTopic {
-            storage,
+            storage: self.clone(),
             row,
             config,
             is_new,
@@ -146,12 +164,15 @@ impl Storage {
     /// been declared and `is_declared` is `false`.
     pub(crate) fn request_erase_topic(&self, name: &str, is_declared: bool) -> Option<Ticket> {
         let mut state = self.state.lock();
-        state
-            .topics
-            .get_mut(name)
-            .filter(|entry| entry.is_open == is_declared)?
-            .is_open = true;
+        let entry = state.topics.get_mut(name)?;
+        if entry.is_open != is_declared {
+            return None;
+        }
+
+        // The name stays reserved until the writer has erased the topic.
+        entry.is_open = true;
         drop(state);
+
         Some(self.request(Request::RemoveTopic {
             name: name.into(),
             erase: true,
@@ -176,16 +197,18 @@ impl Storage {
     fn request(&self, request: Request) -> Ticket {
         let mut state = self.state.lock();
         state.requested.0 += 1;
-        let (ticket, end) = (state.requested, state.end.clone());
-        match end {
-            None => state.requests.push(request),
-            Some(end) => {
-                drop(state);
-                fail_request(request, &end);
-                return ticket;
-            }
+        let ticket = state.requested;
+
+        // The ticket is never completed, so a wait for it returns the same error.
+        if let Some(end) = state.end.clone() {
+            drop(state);
+            fail_request(request, &end);
+            return ticket;
         }
+
+        state.requests.push(request);
         drop(state);
+
         self.writer.fence_and_wake();
         ticket
     }
@@ -196,23 +219,28 @@ impl Storage {
         ticket: Ticket,
     ) -> impl FnMut(Option<&Waker>) -> Result<Result<(), StorageError>, Sleep> + use<'_> {
         let mut registration = None;
+
         move |waker| {
-            waker.inspect(|waker| self.waiters.arm_and_fence(&mut registration, waker));
+            if let Some(waker) = waker {
+                self.waiters.arm_and_fence(&mut registration, waker);
+            }
+
             let state = self.state.lock();
-            match state.completed >= ticket {
-                true => Ok(Ok(())),
-                false => state.end.clone().map(Err).ok_or(Sleep::UNTIL_WOKEN),
+            if state.completed >= ticket {
+                return Ok(Ok(()));
+            }
+
+            match &state.end {
+                Some(end) => Ok(Err(end.clone())),
+                None => Err(Sleep::UNTIL_WOKEN),
             }
         }
     }
 
     /// Returns the error with which the writer has finished, if any.
     pub(crate) fn failure(&self) -> Option<StorageError> {
-        self.state
-            .lock()
-            .end
-            .clone()
-            .filter(|end| end.kind() != StorageErrorKind::Closed)
+        let end = self.state.lock().end.clone();
+        end.filter(|end| end.kind() != StorageErrorKind::Closed)
     }
 
     /// Returns `true` if there are requests. Otherwise the next one wakes `waker`.
@@ -221,7 +249,10 @@ impl Storage {
         registration: &mut Option<Registration>,
         waker: Option<&Waker>,
     ) -> bool {
-        waker.inspect(|waker| self.writer.arm_and_fence(registration, waker));
+        if let Some(waker) = waker {
+            self.writer.arm_and_fence(registration, waker);
+        }
+
         !self.state.lock().requests.is_empty()
     }
 
@@ -234,6 +265,7 @@ impl Storage {
     /// Returns the topics that requests add, and leaves the other requests for the next round.
     pub(super) fn take_new_topics(&self) -> Vec<TopicWriter> {
         let mut state = self.state.lock();
+
         let mut topics = Vec::new();
         for request in std::mem::take(&mut state.requests) {
             match request {
@@ -248,36 +280,46 @@ impl Storage {
     /// removed, and whether each was erased.
     pub(super) fn complete(&self, ticket: Ticket, removed: Vec<(String, bool)>) {
         let mut state = self.state.lock();
+        debug_assert!(ticket >= state.completed, "requests are completed in order");
         state.completed = ticket;
+
         for (name, is_erased) in removed {
-            match is_erased {
-                true => drop(state.topics.remove(&name)),
-                false => state
-                    .topics
-                    .get_mut(&name)
-                    .into_iter()
-                    .for_each(|e| e.is_open = false),
+            if is_erased {
+                state.topics.remove(&name);
+            } else if let Some(entry) = state.topics.get_mut(&name) {
+                entry.is_open = false;
             }
         }
         drop(state);
+
         self.waiters.fence_and_wake();
     }
 
     /// Closes the store, and reports the writer's `outcome` to its topics and to all requests.
     pub(super) fn finish(&self, outcome: Result<(), StorageError>, topics: Vec<TopicWriter>) {
         let closing = self.store.close(outcome.as_ref().err());
-        let failure = outcome.and(closing).err();
-        failure.iter().for_each(trace::storage_failed);
-        let closed = || StorageError::new(StorageErrorKind::Closed, "the broker has closed");
-        let end = failure.unwrap_or_else(closed);
-        topics.iter().for_each(|topic| topic.fail(&end));
+        let end = match outcome.and(closing) {
+            Ok(()) => StorageError::new(StorageErrorKind::Closed, "the broker has closed"),
+            Err(failure) => {
+                trace::storage_failed(&failure);
+                failure
+            }
+        };
+
+        for topic in &topics {
+            topic.fail(&end);
+        }
+
+        // Once `end` is set, `request` fails each new request itself.
         let mut state = self.state.lock();
         state.end = Some(end.clone());
         let requests = std::mem::take(&mut state.requests);
         drop(state);
-        requests
-            .into_iter()
-            .for_each(|request| fail_request(request, &end));
+
+        for request in requests {
+            fail_request(request, &end);
+        }
+
         self.waiters.fence_and_wake();
         self.finished.cancel();
     }
@@ -290,7 +332,9 @@ fn fail_request(request: Request, error: &StorageError) {
 }
 
 fn read_catalog(store: &dyn Store) -> Result<BTreeMap<String, CatalogEntry>, StorageError> {
-    let (mut topics, Range { mut start, end }) = (BTreeMap::new(), Key::topics().prefixed());
+    let mut topics = BTreeMap::new();
+    let Range { mut start, end } = Key::topics().prefixed();
+
     loop {
         // A topic's own row is its first one.
         let mut next = None;
@@ -301,14 +345,10 @@ fn read_catalog(store: &dyn Store) -> Result<BTreeMap<String, CatalogEntry>, Sto
         let Some(row) = next.transpose()? else {
             return Ok(topics);
         };
+
+        // Skip the rows of the topic's groups and partitions.
         start = Key::topic(&row.name).prefixed().end;
-        topics.insert(
-            row.name.clone(),
-            CatalogEntry {
-                row,
-                is_open: false,
-            },
-        );
+        topics.insert(row.name.clone(), CatalogEntry::closed(row));
     }
 }
 
@@ -322,20 +362,21 @@ pub(crate) struct StoredTopic {
 
 impl StoredTopic {
     fn partition(&self, partition: u32) -> Result<(Chunks, PartitionRow), StorageError> {
-        let (store, topic) = (self.storage.store.clone(), Arc::from(&*self.row.name));
-        let rows = read_rows(&*store, &Key::partition(&topic, partition))?;
-        let row = rows
-            .first()
-            .map_or(Ok(PartitionRow::default()), |value| parse(value))?;
-        Ok((
-            Chunks {
-                store,
-                config: self.config.clone(),
-                topic,
-                partition,
-            },
-            row,
-        ))
+        let chunks = Chunks {
+            store: self.storage.store.clone(),
+            config: self.config.clone(),
+            topic: Arc::from(&*self.row.name),
+            partition,
+        };
+
+        // A partition has no row until its first record is stored.
+        let rows = read_rows(&*chunks.store, &Key::partition(&chunks.topic, partition))?;
+        let row = match rows.first() {
+            Some(value) => parse(value)?,
+            None => PartitionRow::default(),
+        };
+
+        Ok((chunks, row))
     }
 
     /// Returns the external log of a partition whose ring has this capacity.
@@ -344,20 +385,13 @@ impl StoredTopic {
         partition: u32,
         capacity: usize,
     ) -> Result<Box<ExternalLog>, StorageError> {
-        let (
-            chunks,
-            PartitionRow {
-                start,
-                expired_end,
-                end,
-                ..
-            },
-        ) = self.partition(partition)?;
+        let (chunks, row) = self.partition(partition)?;
         let start = LogStart {
-            offset: start,
-            expired_end,
+            offset: row.start,
+            expired_end: row.expired_end,
         };
-        Ok(ExternalLog::new(Box::new(chunks), start, end, capacity))
+
+        Ok(ExternalLog::new(Box::new(chunks), start, row.end, capacity))
     }
 
     /// Makes the writer store the records and the groups of `topic`.
@@ -366,15 +400,17 @@ impl StoredTopic {
         topic: &TopicLogs,
         host: Arc<dyn TopicHost>,
     ) -> Result<(), StorageError> {
-        let partitions = (0..).zip(topic.logs.iter()).map(|(partition, log)| {
+        let mut partitions = Vec::new();
+        for (partition, log) in (0..).zip(topic.logs.iter()) {
             let (chunks, row) = self.partition(partition)?;
-            Ok(PartitionWriter::new(chunks, log.clone(), row))
-        });
+            partitions.push(PartitionWriter::new(chunks, log.clone(), row));
+        }
+
         self.storage.request(Request::AddTopic(TopicWriter {
             row: self.row.clone(),
             codec: self.config.codec.clone(),
             host,
-            partitions: partitions.collect::<Result<_, StorageError>>()?,
+            partitions,
             groups: BTreeMap::new(),
         }));
         Ok(())
@@ -382,9 +418,8 @@ impl StoredTopic {
 
     /// Frees the name of a topic that could not be created. What was stored before stays.
     pub(crate) fn request_removal(&self) -> Ticket {
-        let name = self.row.name.clone();
         self.storage.request(Request::RemoveTopic {
-            name,
+            name: self.row.name.clone(),
             erase: self.is_new,
         })
     }

@@ -124,6 +124,14 @@ impl TopicWriter {
         Ok(())
     }
 
+    /// Returns the end of each partition, including the records that are not stored.
+    pub(super) fn log_ends(&self) -> Vec<u64> {
+        self.partitions
+            .iter()
+            .map(|partition| partition.log.ring().end())
+            .collect()
+    }
+
     /// Returns the end of the stored or prepared records of each partition.
     pub(super) fn prepared_ends(&self) -> Vec<u64> {
         self.partitions.iter().map(PartitionWriter::end).collect()

@@ -83,16 +83,15 @@ struct Writer {
 
 impl Writer {
     fn new(storage: Arc<Storage>) -> Self {
-        let outcome = Err(StorageError::new(
-            StorageErrorKind::Io,
-            "the storage thread has stopped",
-        ));
+        // This is the outcome if the job is dropped before it finishes.
+        let stopped = StorageError::new(StorageErrorKind::Io, "the storage thread has stopped");
+
         Self {
             storage,
             topics: Vec::new(),
             save_at: None,
             request_waiter: None,
-            outcome,
+            outcome: Err(stopped),
         }
     }
 
@@ -105,49 +104,66 @@ impl Writer {
     /// Returns when the next round is due. If that is in the future, `waker` will be woken
     /// when a request or a change to a group makes it earlier.
     fn next_round(&mut self, waker: Option<&Waker>) -> Result<Timestamp, StorageError> {
-        if self.storage.has_requests(&mut self.request_waiter, waker)
-            || self
-                .partitions()
-                .any(|partition| partition.new_records() > 0)
-        {
+        let has_requests = self.storage.has_requests(&mut self.request_waiter, waker);
+        if has_requests || self.partitions().any(|p| p.new_records() > 0) {
             return Ok(Timestamp::ZERO);
         }
+
+        // After the first change, further commits need not wake the writer.
         if self.save_at.is_none() {
-            // After the first change, further commits need not wake the writer.
-            waker.inspect(|waker| self.partitions().for_each(|p| p.wait_for_commit(waker)));
+            if let Some(waker) = waker {
+                for partition in self.partitions() {
+                    partition.wait_for_commit(waker);
+                }
+            }
+
             if self.topics.iter().any(TopicWriter::has_changed_group) {
-                self.save_at = Some(
-                    self.storage
-                        .now()
-                        .saturating_add(self.storage.save_interval),
-                );
+                let now = self.storage.now();
+                self.save_at = Some(now.saturating_add(self.storage.save_interval));
             }
         }
-        let save_at = self.save_at.unwrap_or(Timestamp::MAX);
-        self.partitions().try_fold(save_at, |due, partition| {
-            Ok(due.min(partition.next_removal()?))
-        })
+
+        let mut due = self.save_at.unwrap_or(Timestamp::MAX);
+        for partition in self.partitions() {
+            due = due.min(partition.next_removal()?);
+        }
+        Ok(due)
+    }
+
+    /// Arranges for the next publish to wake `waker`. Returns `true` if one has already begun, and
+    /// may not notice the waker.
+    fn wait_for_record(&mut self, waker: &Waker) -> bool {
+        for partition in self.partitions() {
+            if partition.wait_for_record(waker) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Spins while records keep arriving and no caller waits for them. Otherwise the first record
     /// of a burst would get a sync of its own, and the others would have to wait for that.
     fn linger(&mut self) {
         let start = Instant::now();
-        let (mut now, mut last_publish, mut seen) = (start, start, 0);
-        while now - start < MAX_LINGER
-            && now - last_publish < BURST_GAP
-            && !self.storage.has_requests(&mut self.request_waiter, None)
-            && !self.partitions().any(|partition| partition.is_urgent())
-        {
-            match self
-                .partitions()
-                .map(|partition| partition.new_records())
-                .sum()
-            {
-                0 => return,
-                count if count > seen => (seen, last_publish) = (count, now),
-                _ => {}
+        let mut now = start;
+        let mut last_publish = start;
+        let mut seen = 0;
+
+        while now - start < MAX_LINGER && now - last_publish < BURST_GAP {
+            let has_requests = self.storage.has_requests(&mut self.request_waiter, None);
+            if has_requests || self.partitions().any(|p| p.is_urgent()) {
+                return;
             }
+
+            let count: u64 = self.partitions().map(|p| p.new_records()).sum();
+            if count == 0 {
+                return;
+            }
+            if count > seen {
+                seen = count;
+                last_publish = now;
+            }
+
             while now.elapsed() < LINGER_INTERVAL {
                 std::hint::spin_loop();
             }
@@ -158,7 +174,10 @@ impl Writer {
     /// Runs one round. Returns `false` if it was the last one.
     fn run_round(&mut self) -> Result<bool, StorageError> {
         let (requests, ticket) = self.storage.take_requests();
-        let (mut changes, mut released, mut is_last) = (Vec::new(), Vec::new(), false);
+
+        let mut changes = Vec::new();
+        let mut released = Vec::new();
+        let mut is_last = false;
         for request in requests {
             match request {
                 Request::AddTopic(topic) => self.add_topic(topic, &mut changes),
@@ -167,12 +186,15 @@ impl Writer {
                     released.push((name, erase));
                 }
                 Request::EraseGroup(group) => self.erase_group(&group, &mut changes),
+                // Every round stores everything that has happened before it.
                 Request::Flush => {}
                 Request::Stop => is_last = true,
             }
         }
+
         self.store_topics(changes)?;
         self.save_at = None;
+
         self.storage.complete(ticket, released);
         Ok(!is_last)
     }
@@ -184,67 +206,75 @@ impl Writer {
 
     fn remove_topic(&mut self, name: &str, erase: bool, changes: &mut Vec<Change>) {
         if let Some(index) = self.topics.iter().position(|topic| topic.row.name == name) {
-            let error = format!("topic `{name}` has been deleted");
-            self.topics
-                .remove(index)
-                .fail(&StorageError::new(StorageErrorKind::Closed, error));
+            let topic = self.topics.remove(index);
+            let details = format!("topic `{name}` has been deleted");
+            topic.fail(&StorageError::new(StorageErrorKind::Closed, details));
         }
+
+        // A stored topic can be erased although it has not been declared.
         if erase {
-            let prefixes = [Key::topic(name), Key::chunks(name)];
-            changes.extend(prefixes.map(|prefix| Change::Remove(prefix.prefixed())));
+            changes.push(Change::Remove(Key::topic(name).prefixed()));
+            changes.push(Change::Remove(Key::chunks(name).prefixed()));
         }
     }
 
     fn erase_group(&mut self, group: &GroupState, changes: &mut Vec<Change>) {
-        if let Some(topic) = self
-            .topics
-            .iter_mut()
-            .find(|t| t.row.log_id == group.topic.log_id)
-        {
-            // If the name already has a new group, this makes the writer save all of it again.
-            topic.groups.remove(&group.name);
-            changes.push(Change::Remove(
-                Key::group(&topic.row.name, &group.name).prefixed(),
-            ));
-        }
+        let log_id = group.topic.log_id;
+        let Some(topic) = self.topics.iter_mut().find(|t| t.row.log_id == log_id) else {
+            return;
+        };
+
+        // If the name already has a new group, this makes the writer save all of it again.
+        topic.groups.remove(&group.name);
+
+        let key = Key::group(&topic.row.name, &group.name);
+        changes.push(Change::Remove(key.prefixed()));
     }
 
     /// Performs steps 2 to 6. `changes` are those of the requests.
     fn store_topics(&mut self, mut changes: Vec<Change>) -> Result<(), StorageError> {
-        let snapshots = self
-            .topics
-            .iter_mut()
-            .map(|topic| topic.snapshots(&*self.storage.store, false));
-        let mut snapshots = snapshots.collect::<Result<Vec<_>, _>>()?;
+        // Step 2. Acknowledgements are read before the ends of the partitions (invariant 1).
+        let mut snapshots = Vec::new();
+        for topic in &mut self.topics {
+            snapshots.push(topic.snapshots(&*self.storage.store, false)?);
+        }
+
+        // Step 3. A handler may have published its output to a new topic.
         for topic in self.storage.take_new_topics() {
             self.add_topic(topic, &mut changes);
             snapshots.push(Vec::new());
         }
-        let ends_of = |topic: &TopicWriter| -> Vec<_> {
-            topic
-                .partitions
-                .iter()
-                .map(|partition| partition.log.ring().end())
-                .collect()
-        };
-        let ends: Vec<_> = self.topics.iter().map(ends_of).collect();
+        let ends: Vec<_> = self.topics.iter().map(TopicWriter::log_ends).collect();
+        debug_assert_eq!(snapshots.len(), ends.len());
+
+        // Step 4. New groups are read after the ends (invariant 2).
         for (topic, snapshots) in self.topics.iter_mut().zip(&mut snapshots) {
             snapshots.extend(topic.snapshots(&*self.storage.store, true)?);
         }
+
         loop {
-            // The records before one that cannot be encoded are still committed.
-            let (now, mut encoded, mut is_last) = (self.storage.now(), Ok(()), true);
+            // Step 5. The records before one that cannot be encoded are still committed.
+            let now = self.storage.now();
+            let mut encoded = Ok(());
+            let mut is_last = true;
             for (topic, ends) in self.topics.iter_mut().zip(&ends) {
                 topic.append(ends, now, &mut encoded, &mut changes)?;
                 is_last &= topic.prepared_ends() == *ends;
             }
+
             for (topic, snapshots) in self.topics.iter_mut().zip(&snapshots) {
                 topic.save_groups(snapshots, is_last, &mut changes)?;
             }
+
             if !changes.is_empty() {
                 self.storage.store.commit(std::mem::take(&mut changes))?;
             }
-            self.partitions().for_each(PartitionWriter::finish_commit);
+
+            // Step 6.
+            for partition in self.partitions() {
+                partition.finish_commit();
+            }
+
             if is_last || encoded.is_err() {
                 return encoded;
             }
@@ -252,39 +282,44 @@ impl Writer {
     }
 
     fn step(&mut self, waker: Option<&Waker>) -> Result<Step, StorageError> {
-        // A publish that has already begun may not notice the waker.
-        let recheck = waker.is_some_and(|w| self.partitions().any(|p| p.wait_for_record(w)));
-        let due = self.next_round(waker)?;
-        if due == Timestamp::MAX || due > self.storage.now() {
-            return Ok(Step::Idle(Sleep {
-                until: due,
-                recheck,
-            }));
+        let recheck = match waker {
+            Some(waker) => self.wait_for_record(waker),
+            None => false,
+        };
+
+        let until = self.next_round(waker)?;
+        if until == Timestamp::MAX || until > self.storage.now() {
+            return Ok(Step::Idle(Sleep { until, recheck }));
         }
+
         self.linger();
-        Ok(if self.run_round()? {
-            Step::Progress
+
+        if self.run_round()? {
+            Ok(Step::Progress)
         } else {
-            Step::Done
-        })
+            Ok(Step::Done)
+        }
     }
 }
 
 impl Job for Writer {
     fn poll(&mut self, waker: Option<&Waker>) -> Step {
-        let outer = IS_WRITING.with(|is_writing| is_writing.replace(true));
+        let was_writing = IS_WRITING.with(|is_writing| is_writing.replace(true));
         let step = self.step(waker);
-        IS_WRITING.with(|is_writing| is_writing.set(outer));
-        if matches!(step, Ok(Step::Done) | Err(_)) {
-            self.outcome = step.clone().map(drop);
-        }
-        step.unwrap_or(Step::Done)
+        IS_WRITING.with(|is_writing| is_writing.set(was_writing));
+
+        self.outcome = match step {
+            Ok(Step::Done) => Ok(()),
+            Ok(step) => return step,
+            Err(error) => Err(error),
+        };
+        Step::Done
     }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.storage
-            .finish(self.outcome.clone(), std::mem::take(&mut self.topics));
+        let topics = std::mem::take(&mut self.topics);
+        self.storage.finish(self.outcome.clone(), topics);
     }
 }

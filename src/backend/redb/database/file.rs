@@ -16,6 +16,9 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 /// and writes whole pages. The first block of the file has the file header.
 pub(super) const BLOCK_LEN: usize = 4096;
 
+/// The stored checksum of a page that has been neither read nor written.
+const UNKNOWN_CHECKSUM: u32 = 0;
+
 /// The most bytes that opening reads and writes again at once.
 const MAX_REWRITE_LEN: usize = 1 << 20;
 
@@ -25,8 +28,8 @@ pub(super) struct DataFile {
     /// The first failed operation. redb fails all later ones without giving the cause.
     failure: OnceLock<StorageError>,
     /// For each page that has been read or written, the checksum of its first block, indexed by
-    /// block number. Zero means unknown. This takes 1 MiB per GiB of the file. Unless keys are
-    /// several kilobytes long, the other blocks contain only values, which have row checksums.
+    /// block number. This takes 1 MiB per GiB of the file. Unless keys are several kilobytes long,
+    /// the other blocks contain only values, which have row checksums.
     checksums: Mutex<Vec<u32>>,
     deferred: Mutex<Deferred>,
     unsynced: Mutex<UnsyncedPages>,
@@ -115,6 +118,7 @@ impl DataFile {
             deferred.needs_sync = true;
             return Ok(());
         }
+
         let Deferred {
             headers,
             needs_sync,
@@ -142,28 +146,37 @@ impl DataFile {
 
     /// Passes the stored and the actual checksum of a page's first block to `f`.
     fn with_checksum<R>(&self, offset: u64, page: &[u8], f: impl FnOnce(&mut u32, u32) -> R) -> R {
-        let actual = (xxh3_64(&page[..page.len().min(BLOCK_LEN)]) as u32).max(1);
+        let first_block = &page[..page.len().min(BLOCK_LEN)];
+        let actual = (xxh3_64(first_block) as u32).max(UNKNOWN_CHECKSUM + 1);
         let block = (offset / BLOCK_LEN as u64) as usize;
+
         let mut checksums = self.checksums.lock();
         if block >= checksums.len() {
-            checksums.resize(block + 1, 0);
+            checksums.resize(block + 1, UNKNOWN_CHECKSUM);
         }
+
         f(&mut checksums[block], actual)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), StorageError> {
         self.check(self.backend.read(offset, out))?;
-        let is_intact = offset == 0
-            || self.with_checksum(offset, out, |stored, actual| {
-                // This happens only while the file is being opened, when redb verifies the page.
-                if *stored == 0 {
-                    *stored = actual;
-                }
-                *stored == actual
-            });
+
+        // The file header is not a page.
+        if offset == 0 {
+            return Ok(());
+        }
+
+        let is_intact = self.with_checksum(offset, out, |stored, actual| {
+            // This happens only while the file is being opened, when redb verifies the page.
+            if *stored == UNKNOWN_CHECKSUM {
+                *stored = actual;
+            }
+            *stored == actual
+        });
         if is_intact {
             return Ok(());
         }
+
         let details = format!("the checksum of the page at byte {offset} does not match");
         Err(self.fail(self.error(StorageErrorKind::Corrupt, details)))
     }
@@ -178,6 +191,7 @@ impl DataFile {
             Some(Err(error)) => self.error(classify(&error), error),
             None => self.error(StorageErrorKind::Corrupt, "the database panicked"),
         };
+
         Err(self.failure.get().cloned().unwrap_or(error))
     }
 
@@ -208,12 +222,12 @@ impl StorageBackend for Backend {
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
-        if self.0.deferred.lock().is_read_only {
+        let file = &self.0;
+        if file.deferred.lock().is_read_only {
             return Err(BackendError::Unsupported);
         }
-        self.0
-            .check(self.0.backend.set_len(len))
-            .map_err(backend_error)
+
+        file.check(file.backend.set_len(len)).map_err(backend_error)
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
@@ -221,27 +235,28 @@ impl StorageBackend for Backend {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        let mut deferred = self.0.deferred.lock();
+        let file = &self.0;
+
+        let mut deferred = file.deferred.lock();
         if offset == 0 {
+            // The next sync writes the header, together with the list of the unsynced pages.
             deferred.headers.push(data.to_vec());
             return Ok(());
         }
-        // redb writes a page at this stage only when a rejected database is closed.
+
+        // redb writes a page at this point only when a rejected database is closed.
         if deferred.is_read_only {
             return Err(BackendError::Unsupported);
         }
         drop(deferred);
-        self.0
-            .with_checksum(offset, data, |stored, actual| *stored = actual);
-        self.0
-            .check(self.0.backend.write(offset, data))
+
+        file.with_checksum(offset, data, |stored, actual| *stored = actual);
+        file.check(file.backend.write(offset, data))
             .map_err(backend_error)?;
 
         // Listing the page earlier would let a concurrent sync remove it before it is written.
-        self.0
-            .unsynced
-            .lock()
-            .insert(offset..offset + data.len() as u64);
+        let page = offset..offset + data.len() as u64;
+        file.unsynced.lock().insert(page);
         Ok(())
     }
 }
@@ -277,6 +292,7 @@ fn classify(error: &redb::Error) -> StorageErrorKind {
 
 pub(super) fn io_error(path: impl Display, error: &io::Error) -> StorageError {
     use io::ErrorKind::{FileTooLarge, QuotaExceeded, StorageFull, UnexpectedEof};
+
     let kind = match error.kind() {
         StorageFull | QuotaExceeded | FileTooLarge => StorageErrorKind::DiskFull,
         UnexpectedEof => StorageErrorKind::Truncated,

@@ -82,8 +82,10 @@ impl RedbStore {
             initialize(&open_file(&new_path, true)?)?;
             fs::rename(new_path, &path).map_err(dir_error)?;
         }
+
         // An earlier process may have crashed between the rename and this sync.
         sync_dir(&dir).map_err(dir_error)?;
+
         Self::load(open_file(&path, false)?, Some(lock), cache_bytes)
     }
 
@@ -98,6 +100,7 @@ impl RedbStore {
         if file.len()? == 0 {
             initialize(&file)?;
         }
+
         Self::load(file, None, cache_bytes)
     }
 
@@ -122,6 +125,7 @@ impl RedbStore {
                 .set_check_integrity_on_open(true);
             Ok(builder.create_with_backend(file.backend())?)
         })?;
+
         let open = OpenDatabase {
             database,
             file: Arc::clone(&file),
@@ -130,20 +134,24 @@ impl RedbStore {
         let store = Self {
             open: RwLock::new(Ok(open)),
         };
+
         store.check_version(&file)?;
         file.apply_deferred_writes()?;
         Ok(store)
     }
 
     fn check_version(&self, file: &DataFile) -> Result<(), StorageError> {
-        let version =
-            self.with_database(
-                |database| match database.begin_read()?.open_table(VERSION) {
-                    Ok(table) => Ok(table.get(())?.map(|version| version.value())),
-                    Err(redb::TableError::Storage(error)) => Err(error.into()),
-                    Err(_) => Ok(None),
-                },
-            )?;
+        let version = self.with_database(|database| {
+            let transaction = database.begin_read()?;
+
+            match transaction.open_table(VERSION) {
+                Ok(table) => Ok(table.get(())?.map(|version| version.value())),
+                Err(redb::TableError::Storage(error)) => Err(error.into()),
+                // The table is missing, or has other types.
+                Err(_) => Ok(None),
+            }
+        })?;
+
         let details = match version {
             Some(FORMAT_VERSION) => return Ok(()),
             Some(version) => format!("found version {version}, expected {FORMAT_VERSION}"),
@@ -158,6 +166,7 @@ impl RedbStore {
     ) -> Result<R, StorageError> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         let open = open.as_ref().map_err(Clone::clone)?;
+
         open.file.run(|| operation(&open.database))
     }
 }
@@ -166,15 +175,12 @@ impl Store for RedbStore {
     fn scan(&self, keys: Range<&[u8]>, visit: &mut Visitor<'_>) -> Result<(), StorageError> {
         self.with_database(|database| {
             let table = database.begin_read()?.open_table(ROWS)?;
+
             for row in table.range(keys)? {
                 let (key, stored) = row?;
                 let key = key.value();
-                let Some((value, _)) = (stored.value().split_last_chunk())
-                    .filter(|(value, expected)| checksum(key, value) == **expected)
-                else {
-                    let details = format!("the checksum of row {key:02x?} does not match");
-                    return Err(redb::Error::Corrupted(details));
-                };
+                let value = verify_row(key, stored.value())?;
+
                 if visit(key, value).is_break() {
                     break;
                 }
@@ -187,6 +193,7 @@ impl Store for RedbStore {
         self.with_database(|database| {
             let transaction = database.begin_write()?;
             let mut table = transaction.open_table(ROWS)?;
+
             for change in changes {
                 match change {
                     Change::Put(key, mut value) => {
@@ -200,6 +207,7 @@ impl Store for RedbStore {
                     }
                 }
             }
+
             drop(table);
             Ok(transaction.commit()?)
         })
@@ -218,6 +226,7 @@ impl Store for RedbStore {
             // A large row has its own page, so the next row starts a page however small it is.
             (LEAF_HEADER_LEN + row_len).next_power_of_two() + BLOCK_LEN
         };
+
         // redb doubles a file that has no free page, so the pages in use must stay within the
         // retention limit. The margin is for branch pages, fragmentation and the rows that a
         // commit removes, whose pages become free only afterwards.
@@ -229,12 +238,15 @@ impl Store for RedbStore {
 
     fn close(&self, cause: Option<&StorageError>) -> Result<(), StorageError> {
         let mut guard = self.open.write().unwrap_or_else(PoisonError::into_inner);
-        let closed =
-            || StorageError::new(StorageErrorKind::Closed, "the data file has been released");
-        let error = cause.cloned().unwrap_or_else(closed);
+
+        let error = match cause {
+            Some(cause) => cause.clone(),
+            None => StorageError::new(StorageErrorKind::Closed, "the data file has been released"),
+        };
         let Ok(open) = std::mem::replace(&mut *guard, Err(error)) else {
             return Ok(());
         };
+
         open.file.run(|| Ok(open.database.close()?))
     }
 }
@@ -250,16 +262,30 @@ fn checksum(key: &[u8], value: &[u8]) -> [u8; CHECKSUM_LEN] {
     xxh3_64_with_seed(value, xxh3_64(key)).to_le_bytes()
 }
 
+/// Returns the value of a stored row without its checksum, if that matches.
+fn verify_row<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], redb::Error> {
+    match stored.split_last_chunk() {
+        Some((value, expected)) if checksum(key, value) == *expected => Ok(value),
+        _ => {
+            let details = format!("the checksum of row {key:02x?} does not match");
+            Err(redb::Error::Corrupted(details))
+        }
+    }
+}
+
 /// Writes a database without rows to an empty file.
 fn initialize(file: &Arc<DataFile>) -> Result<(), StorageError> {
     file.run(|| {
         let database = Database::builder().create_with_backend(file.backend())?;
+
         let transaction = database.begin_write()?;
         transaction
             .open_table(VERSION)?
             .insert((), FORMAT_VERSION)?;
+        // Opening a table for writing creates it, which a scan cannot do.
         transaction.open_table(ROWS)?;
         transaction.commit()?;
+
         Ok(database.close()?)
     })
 }
@@ -270,12 +296,11 @@ fn open_file(path: &Path, is_new: bool) -> Result<Arc<DataFile>, StorageError> {
         .write(true)
         .create(is_new)
         .truncate(is_new)
-        .open(path);
-    let file = file.map_err(|error| io_error(path.display(), &error))?;
-    Ok(DataFile::new(
-        path.display().to_string(),
-        FileBackend::new(file),
-    ))
+        .open(path)
+        .map_err(|error| io_error(path.display(), &error))?;
+
+    let name = path.display().to_string();
+    Ok(DataFile::new(name, FileBackend::new(file)))
 }
 
 /// Creates a directory and its missing ancestors.
@@ -330,6 +355,7 @@ impl DirectoryLock {
             .truncate(false)
             .open(path);
         let file = file.map_err(|error| io_error(path.display(), &error))?;
+
         match file.try_lock() {
             Ok(()) => Ok(Self(file)),
             Err(TryLockError::Error(error)) => Err(io_error(path.display(), &error)),
