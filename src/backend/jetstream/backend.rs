@@ -146,12 +146,9 @@ impl ServerTopic {
         F: Future<Output = Result<T, StorageError>> + Send + 'static,
     {
         let future = operation(self.coordinator(group));
+        let tasks = &self.connection.tasks;
 
-        Box::pin(
-            self.connection
-                .tasks
-                .run(waits, async { Ok(future.await?) }),
-        )
+        Box::pin(tasks.run(waits, async { Ok(future.await?) }))
     }
 }
 
@@ -179,11 +176,9 @@ impl TopicBackend for ServerTopic {
 
     fn flush<'a>(&'a self, waits: Waits<'a>) -> Operation<'a, ()> {
         Box::pin(async move {
-            let flushed = self
-                .connection
-                .tasks
-                .wait(waits, self.outbox.flush())
-                .await?;
+            let tasks = &self.connection.tasks;
+            let flushed = tasks.wait(waits, self.outbox.flush()).await?;
+
             flushed.map_err(|_| Error::Closed)
         })
     }
@@ -199,16 +194,12 @@ impl TopicBackend for ServerTopic {
             let (buffer, external) =
                 Buffer::new(self.codec.clone(), streams.topic.clone(), partition);
             let clock = group.runtime.clock.clone();
+            let log = Log::new(self.log, self.layout, None, clock, Some(external))?;
 
             buffers.push(buffer);
-            logs.push(Arc::new(Log::new(
-                self.log,
-                self.layout,
-                None,
-                clock,
-                Some(external),
-            )?));
+            logs.push(Arc::new(log));
         }
+
         group.topic = Arc::new(TopicLogs {
             name: group.topic.name.clone(),
             log_id: group.topic.log_id,

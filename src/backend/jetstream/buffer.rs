@@ -20,6 +20,11 @@ use crate::types::storage::{StorageError, StorageErrorKind};
 /// The most records, and the most memory for their slots, that one read decodes.
 const MAX_READ_RECORDS: usize = 256;
 const MAX_SLOT_BYTES: usize = 256 * 1024;
+/// An estimate of the memory that a slot needs besides its payload.
+const SLOT_OVERHEAD: usize = 16;
+
+/// The high watermark while the process may not deliver records.
+const NO_DELIVERY: u64 = 0;
 
 /// The right of a session to deliver records until a time.
 #[derive(Clone)]
@@ -53,10 +58,16 @@ impl State {
     }
 
     fn may_deliver(&self) -> bool {
-        let is_valid = |deadline: &SessionDeadline| {
-            self.owner.as_ref() == Some(&deadline.session) && Instant::now() < deadline.until
+        if self.is_handing_over {
+            return false;
+        }
+        let Some(deadline) = &self.deadline else {
+            return false;
         };
-        !self.is_handing_over && self.deadline.as_ref().is_some_and(is_valid)
+
+        // The deadline of a later session does not cover a claim by an earlier one.
+        let is_owner = self.owner.as_ref() == Some(&deadline.session);
+        is_owner && Instant::now() < deadline.until
     }
 }
 
@@ -80,6 +91,7 @@ impl Buffer {
             partition,
             state: Mutex::default(),
         });
+
         let mut external = ExternalLog::new(Box::new(buffer.clone()), LogStart::default(), 0, 0);
         external.is_remote = true;
         (buffer, external)
@@ -88,19 +100,23 @@ impl Buffer {
     /// Changes the state, and then makes the log and its waiting members follow it.
     fn update<R>(&self, log: &Log, change: impl FnOnce(&mut State) -> R) -> R {
         let external = log.external().expect("a remote topic has an external log");
+
         let mut state = self.state.lock();
         let result = change(&mut state);
         log.ring().extend(state.offsets().end);
+
         let end = if state.may_deliver() {
             state.offsets().end
         } else {
-            0
+            NO_DELIVERY
         };
         let has_grown = end > external.high_watermark.offset();
+
         // This read-modify-write makes armed waiters visible, so waking needs no fence. Pairs with
         // `GatingSequence::synchronize` in `Upstream::holds_back`.
         external.high_watermark.set(end);
         drop(state);
+
         if has_grown {
             external.waiters.wake();
         }
@@ -110,14 +126,19 @@ impl Buffer {
     /// Runs [`update`](Self::update) unless the buffer has been closed since `generation`.
     fn update_if(&self, log: &Log, generation: Generation, change: impl FnOnce(&mut State)) {
         self.update(log, |state| {
-            (state.generation == generation.0).then(|| change(state))
+            if state.generation == generation.0 {
+                change(state);
+            }
         });
     }
 
     /// Prepares a closed buffer for the records from `offset` on.
     pub(super) fn open(&self, log: &Log, session: Arc<str>, offset: u64) -> Generation {
         self.update(log, |state| {
-            (state.owner, state.first) = (Some(session), offset);
+            debug_assert!(state.records.is_empty(), "the buffer is closed");
+            state.owner = Some(session);
+            state.first = offset;
+
             Generation(state.generation)
         })
     }
@@ -125,10 +146,10 @@ impl Buffer {
     /// Discards the records, and stops their delivery.
     pub(super) fn close(&self, log: &Log) {
         self.update(log, |state| {
-            let (generation, deadline) = (state.generation + 1, state.deadline.take());
+            // The deadline belongs to the session, which outlasts its ownership of the partition.
             *state = State {
-                generation,
-                deadline,
+                generation: state.generation + 1,
+                deadline: state.deadline.take(),
                 ..State::default()
             };
         });
@@ -151,10 +172,11 @@ impl Buffer {
         stream_end: u64,
     ) {
         self.update_if(log, generation, |state| {
-            for record in records {
-                state.bytes += record.1.len();
-                state.records.push_back(record);
+            for (timestamp, payload) in records {
+                state.bytes += payload.len();
+                state.records.push_back((timestamp, payload));
             }
+
             log.ring().extend(stream_end);
         });
     }
@@ -163,7 +185,9 @@ impl Buffer {
     pub(super) fn skip_to(&self, log: &Log, generation: Generation, start: u64) {
         self.update_if(log, generation, |state| {
             state.records.clear();
-            (state.first, state.bytes) = (start, 0);
+            state.first = start;
+            state.bytes = 0;
+
             log.ring().extend(start);
             log.set_external_start(start);
         });
@@ -171,52 +195,60 @@ impl Buffer {
 
     /// Discards the records below `committed`. Returns the offsets and the size of the others.
     pub(super) fn trim(&self, generation: Generation, committed: u64) -> (Range<u64>, usize) {
-        let state = &mut *self.state.lock();
+        let mut state = self.state.lock();
+
         while state.generation == generation.0 && state.first < committed {
             let Some((_, payload)) = state.records.pop_front() else {
                 break;
             };
-            (state.first, state.bytes) = (state.first + 1, state.bytes - payload.len());
+            state.first += 1;
+            state.bytes -= payload.len();
         }
+
         (state.offsets(), state.bytes)
     }
 }
 
 impl ReadStored for Arc<Buffer> {
     fn read(&self, offset: u64) -> Result<Option<CopiedRecords>, StorageError> {
+        let slot_size = self.codec.payload_size() + SLOT_OVERHEAD;
+        let max_records = (MAX_SLOT_BYTES / slot_size).clamp(1, MAX_READ_RECORDS);
+
         let state = self.state.lock();
         if !state.offsets().contains(&offset) {
             return Ok(None);
         }
-        let max = (MAX_SLOT_BYTES / (self.codec.payload_size() + 16)).clamp(1, MAX_READ_RECORDS);
-        let records = state
+
+        // The codec is user code, so it must not run under the lock.
+        let index = (offset - state.first) as usize;
+        let shared: Vec<_> = state
             .records
-            .range((offset - state.first) as usize..)
-            .take(max);
-        let records: Vec<_> = records.cloned().collect();
+            .range(index..)
+            .take(max_records)
+            .cloned()
+            .collect();
         drop(state);
-        let records: Vec<_> = records
+
+        let records: Vec<_> = shared
             .iter()
             .map(|(time, payload)| (*time, &payload[..]))
             .collect();
-        self.codec
-            .decode_records(offset, &records)
-            .map(Some)
-            .map_err(|reason| {
-                let details = format_args!("{}/{}@{offset}: {reason}", self.topic, self.partition);
-                StorageError::new(StorageErrorKind::Decode, details)
-            })
+        match self.codec.decode_records(offset, &records) {
+            Ok(copies) => Ok(Some(copies)),
+            Err(reason) => {
+                let details = format!("{}/{}@{offset}: {reason}", self.topic, self.partition);
+                Err(StorageError::new(StorageErrorKind::Decode, details))
+            }
+        }
     }
 
     #[cfg(feature = "metrics")]
     fn timestamp(&self, offset: u64) -> Option<Timestamp> {
         let state = self.state.lock();
-        Some(
-            state
-                .records
-                .get(offset.checked_sub(state.first)? as usize)?
-                .0,
-        )
+        let index = offset.checked_sub(state.first)?;
+        let (timestamp, _) = state.records.get(index as usize)?;
+
+        Some(*timestamp)
     }
 
     /// A remote group searches the stream itself, because that needs requests to the server.
@@ -226,10 +258,12 @@ impl ReadStored for Arc<Buffer> {
 
     fn check_session(&self, high_watermark: &GatingSequence) -> bool {
         let state = self.state.lock();
-        let may_deliver = state.may_deliver();
-        if !may_deliver {
-            high_watermark.set(0);
+        if state.may_deliver() {
+            return true;
         }
-        may_deliver
+
+        // A deadline passes without an update, so the high watermark may still allow delivery.
+        high_watermark.set(NO_DELIVERY);
+        false
     }
 }

@@ -89,12 +89,14 @@ impl JetStreamConfig {
             .replicas
             .is_none_or(|replicas| (1..=5).contains(&replicas));
         Error::require(is_valid, "replicas", "must be from 1 to 5")?;
+
         let is_valid = (500..=3_600_000).contains(&self.session_timeout.as_millis());
         Error::require(
             is_valid,
             "session_timeout",
             "must be from 500 ms to one hour",
         )?;
+
         let is_valid = (100..=60_000).contains(&self.request_timeout.as_millis());
         Error::require(
             is_valid,

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use async_nats::Subject;
 use async_nats::jetstream::message::{PublishMessage, StreamMessage};
 
-use super::streams::{Streams, optional_message, request_failed};
+use super::server::{optional_message, request_failed};
+use super::streams::Streams;
 use crate::backend::AnyCodec;
 use crate::backend::dead_letter::{DeadLetterRow, decode_dead_letter, encode_dead_letter};
 use crate::group::GroupState;
@@ -52,6 +53,7 @@ impl DeadLetterStream {
     ) -> Self {
         let subject = format!("ringlog.{}.dead.{}", streams.topic, group.name).into();
         let epochs = Mutex::new(vec![String::new(); streams.partitions.len()]);
+
         Self {
             group,
             streams,
@@ -68,17 +70,21 @@ impl DeadLetterStream {
 
     /// Returns the number of dead letters that the server has not confirmed.
     pub(super) fn unsent(&self) -> u64 {
-        self.group.dead_letters.counts().0
+        let (queued, _evicted) = self.group.dead_letters.counts();
+        queued
     }
 
     /// Sends the dead letters that are in the local queue now.
     pub(super) async fn flush(&self) -> Result<(), StorageError> {
-        let (_sending, queue) = (self.sending.lock().await, &self.group.dead_letters);
+        let queue = &self.group.dead_letters;
+
+        // Two concurrent flushes would send the same dead letter, and each remove one.
+        let _sending = self.sending.lock().await;
+
         for dead_letter in queue.snapshot() {
-            self.streams
-                .server
-                .publish(&self.subject, self.encode(dead_letter))
-                .await?;
+            let message = self.encode(dead_letter);
+            self.streams.server.publish(&self.subject, message).await?;
+
             drop(queue.pop_oldest());
         }
         Ok(())
@@ -87,26 +93,24 @@ impl DeadLetterStream {
     /// A payload that cannot be encoded or sent is left out, so that it cannot keep the group from
     /// committing. The partition's stream still has it.
     fn encode(&self, dead_letter: AnyDeadLetter) -> PublishMessage {
-        let row = encode_dead_letter(&dead_letter, &*self.codec).or_else(|_| {
-            encode_dead_letter(
-                &AnyDeadLetter {
+        let row = match encode_dead_letter(&dead_letter, &*self.codec) {
+            Ok(row) => row,
+            Err(_) => {
+                let without_payload = AnyDeadLetter {
                     payload: None,
                     ..dead_letter
-                },
-                &*self.codec,
-            )
-        });
-        let row = row.expect("only a payload can fail to encode");
-        let one_line = |text: &str| -> String {
-            text.chars()
-                .take(MAX_ERROR_CHARS)
-                .map(|c| if c.is_control() { ' ' } else { c })
-                .collect()
+                };
+                encode_dead_letter(&without_payload, &*self.codec)
+                    .expect("only a payload can fail to encode")
+            }
         };
-        let (kind, error) = (one_line(&row.kind), one_line(&row.error));
+
         let epoch = self.epochs.lock()[row.partition as usize].clone();
         let id = format!("{epoch}-{}", row.offset);
+        let kind = header_value(&row.kind);
+        let error = header_value(&row.error);
         let header_len = FIXED_HEADER_LEN + id.len() + kind.len() + error.len();
+
         let mut message = PublishMessage::build()
             .message_id(id)
             .header(PARTITION, row.partition.to_string())
@@ -118,15 +122,13 @@ impl DeadLetterStream {
         if let Some(timestamp) = row.timestamp {
             message = message.header(TIMESTAMP, timestamp.to_string());
         }
-        let max_len = self
-            .streams
-            .server
-            .client
-            .max_payload()
-            .saturating_sub(header_len);
-        match row.payload.filter(|payload| payload.len() <= max_len) {
-            Some(payload) => message.payload(payload.into()),
-            None => message.header(PAYLOAD_OMITTED, "true"),
+
+        // The server's size limit includes the headers.
+        let client = &self.streams.server.client;
+        let max_len = client.max_payload().saturating_sub(header_len);
+        match row.payload {
+            Some(payload) if payload.len() <= max_len => message.payload(payload.into()),
+            _ => message.header(PAYLOAD_OMITTED, "true"),
         }
     }
 
@@ -135,6 +137,9 @@ impl DeadLetterStream {
             message.headers.get(name)?.as_str().parse().ok()
         }
 
+        let has_payload = message.headers.get(PAYLOAD_OMITTED).is_none();
+
+        // Any NATS client can write to the subject, so a header may be missing or malformed.
         let row = DeadLetterRow {
             partition: header(message, PARTITION).unwrap_or_default(),
             offset: header(message, OFFSET).unwrap_or_default(),
@@ -143,89 +148,88 @@ impl DeadLetterStream {
             kind: header(message, ERROR_KIND).unwrap_or_default(),
             error: header(message, ERROR).unwrap_or_default(),
             failed_at: header(message, FAILED_AT).unwrap_or_default(),
-            payload: message
-                .headers
-                .get(PAYLOAD_OMITTED)
-                .is_none()
-                .then(|| message.payload.to_vec()),
+            payload: has_payload.then(|| message.payload.to_vec()),
         };
+
         decode_dead_letter(row, &*self.codec, &self.streams.topic, &self.group.name)
     }
 
     /// Returns the group's dead letters with their sequence numbers, oldest first.
     pub(crate) async fn read_all(&self) -> Result<Vec<(u64, AnyDeadLetter)>, StorageError> {
-        let Streams {
-            server,
-            dead_letters: stream,
-            ..
-        } = &*self.streams;
+        let server = &self.streams.server;
+        let stream = &self.streams.dead_letters;
+        let subject = self.subject.as_str();
+
         server.retry(|| self.flush()).await?;
 
-        let (subject, mut all) = (self.subject.as_str(), Vec::new());
         // The subject's last message cannot serve as the end. After it has been deleted, server
         // 2.10.27 reports that the subject has none, although earlier messages remain.
-        let info = || async {
-            stream
-                .get_info()
-                .await
-                .map_err(|error| request_failed("read dead letters", &error))
+        let read_info = || async {
+            let result = stream.get_info().await;
+            result.map_err(|error| request_failed("read dead letters", &error))
         };
-        let end = server.retry(info).await?.state.last_sequence;
+        let end = server.retry(read_info).await?.state.last_sequence;
+
+        let mut all = Vec::new();
         let mut sequence = 0;
         while sequence < end {
-            let next = || async {
-                optional_message(
-                    stream,
-                    stream
-                        .get_first_raw_message_by_subject(subject, sequence + 1)
-                        .await,
-                )
+            let read_next = || async {
+                let result = stream
+                    .get_first_raw_message_by_subject(subject, sequence + 1)
+                    .await;
+                optional_message(stream, result)
             };
-            let Some(message) = server.retry(next).await? else {
+            let Some(message) = server.retry(read_next).await? else {
                 break;
             };
+
             sequence = message.sequence;
             all.push((sequence, self.decode(&message)));
         }
+
         Ok(all)
     }
 
     /// Removes one dead letter, unless another process has already done so.
     pub(crate) async fn remove(&self, sequence: u64) -> Result<(), StorageError> {
-        let Streams {
-            server,
-            dead_letters: stream,
-            ..
-        } = &*self.streams;
+        let stream = &self.streams.dead_letters;
+
         let remove = || async {
             let Err(error) = stream.delete_message(sequence).await else {
                 return Ok(());
             };
-            let remains = optional_message(stream, stream.get_raw_message(sequence).await)?;
-            remains.map_or(Ok(()), |_| {
-                Err(request_failed("remove a dead letter", &error))
-            })
+
+            // Deleting also fails if the message is already gone.
+            match optional_message(stream, stream.get_raw_message(sequence).await)? {
+                Some(_) => Err(request_failed("remove a dead letter", &error)),
+                None => Ok(()),
+            }
         };
-        server.retry(remove).await
+
+        self.streams.server.retry(remove).await
     }
 
     /// Removes the group's dead letters up to and including `sequence`.
     pub(crate) async fn remove_through(&self, sequence: u64) -> Result<(), StorageError> {
-        let Streams {
-            server,
-            dead_letters: stream,
-            ..
-        } = &*self.streams;
+        let stream = &self.streams.dead_letters;
+
         let remove = || async {
-            let result = stream
-                .purge()
-                .filter(self.subject.as_str())
-                .sequence(sequence + 1)
-                .await;
-            result
-                .map(drop)
-                .map_err(|error| request_failed("remove dead letters", &error))
+            // A purge keeps the message with the given sequence number.
+            let purge = stream.purge().filter(self.subject.as_str());
+            match purge.sequence(sequence + 1).await {
+                Ok(_) => Ok(()),
+                Err(error) => Err(request_failed("remove dead letters", &error)),
+            }
         };
-        server.retry(remove).await
+
+        self.streams.server.retry(remove).await
     }
+}
+
+/// Shortens `text`, and replaces the control characters, because a header must be one line.
+fn header_value(text: &str) -> String {
+    text.chars()
+        .take(MAX_ERROR_CHARS)
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .collect()
 }

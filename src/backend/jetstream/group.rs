@@ -63,34 +63,25 @@ impl Coordinator {
         name: &str,
         start: StartAt,
     ) -> Result<(), Error> {
+        let server = &streams.server;
         let partitions = 0..streams.partitions.len() as u32;
 
         // A start that is rejected must create no entry, so all partitions are checked first.
         if let StartAt::Offset(offset) = start {
-            let read = |index| {
-                streams
-                    .server
-                    .retry(move || Partition::bounds_if_new(streams, name, index))
-            };
+            let read = |index| server.retry(move || Partition::bounds_if_new(streams, name, index));
             let all_bounds = try_join_all(partitions.clone().map(read)).await?;
 
-            if let Some(bounds) = all_bounds
-                .iter()
-                .flatten()
-                .find(|bounds| offset > bounds.end)
-            {
-                return Err(Error::OffsetOutOfRange {
-                    offset,
-                    valid: bounds.start..=bounds.end,
-                });
+            for bounds in all_bounds.into_iter().flatten() {
+                if offset > bounds.end {
+                    return Err(Error::OffsetOutOfRange {
+                        offset,
+                        valid: bounds.start..=bounds.end,
+                    });
+                }
             }
         }
 
-        let create = |index| {
-            streams
-                .server
-                .retry(move || Partition::create(streams, name, index, start))
-        };
+        let create = |index| server.retry(move || Partition::create(streams, name, index, start));
         try_join_all(partitions.map(create)).await?;
         Ok(())
     }
@@ -104,7 +95,12 @@ impl Coordinator {
         outboxes: Arc<Outboxes>,
         runtime: Handle,
     ) -> Arc<Self> {
-        let next_id = session_id(&streams);
+        let session = Session {
+            id: None,
+            next_id: session_id(&streams),
+            observations: Observations::new(),
+        };
+
         let dead_letters = DeadLetterStream::new(group.clone(), streams.clone(), codec);
         let shared = Arc::new(Shared {
             dead_letters: Arc::new(dead_letters),
@@ -114,30 +110,33 @@ impl Coordinator {
             group,
             streams,
         });
-        let partition = |(index, buffer)| Partition::new(shared.clone(), index, buffer);
+
+        let mut partitions = Vec::new();
+        for (index, buffer) in (0..).zip(buffers) {
+            partitions.push(Partition::new(shared.clone(), index, buffer));
+        }
+
         Arc::new(Self {
-            partitions: (0..).zip(buffers).map(partition).collect(),
-            session: Session {
-                id: None,
-                next_id,
-                observations: Observations::new(),
-            }
-            .into(),
+            shared,
+            partitions,
+            session: tokio::sync::Mutex::new(session),
             wake: Notify::new(),
             last_error: LastError::default(),
             tasks: Mutex::default(),
-            shared,
         })
     }
 
     pub(super) fn start(self: &Arc<Self>) {
-        let (runtime, mut tasks) = (&self.shared.runtime, self.tasks.lock());
-        tasks.push(AbortOnDrop(runtime.spawn(self.clone().send_heartbeats())));
+        let runtime = &self.shared.runtime;
+        let mut tasks = self.tasks.lock();
+
+        let heartbeats = runtime.spawn(self.clone().send_heartbeats());
+        tasks.push(AbortOnDrop(heartbeats));
+
         for index in 0..self.partitions.len() {
             let this = self.clone();
-            tasks.push(AbortOnDrop(
-                runtime.spawn(async move { this.partitions[index].run().await }),
-            ));
+            let task = runtime.spawn(async move { this.partitions[index].run().await });
+            tasks.push(AbortOnDrop(task));
         }
     }
 
@@ -161,36 +160,40 @@ impl Coordinator {
 
     async fn send_heartbeats(self: Arc<Self>) {
         let interval = self.shared.streams.server.config.heartbeat_interval();
+
         loop {
-            let delay = if self.heartbeat().await.is_ok() {
-                interval
-            } else {
-                POLL_INTERVAL
+            let delay = match self.heartbeat().await {
+                Ok(_) => interval,
+                Err(_) => POLL_INTERVAL,
             };
+
             // The jitter keeps processes from writing the entry at the same moments.
-            let _ = timeout(
-                delay.mul_f64(1.0 - fastrand::f64() / 4.0),
-                self.wake.notified(),
-            )
-            .await;
+            let delay = delay.mul_f64(1.0 - fastrand::f64() / 4.0);
+            let _ = timeout(delay, self.wake.notified()).await;
         }
     }
 
     /// Returns `true` if the process should own partitions.
     fn wants_partitions(&self, session: &Session) -> bool {
         let group = &self.shared.group;
-        match group.log(0).ring().is_sealed() {
-            _ if group.deleted.is_cancelled() => false,
-            // The process could never claim such a partition, so it must leave it to the others.
-            _ if self.partitions.iter().any(|p| p.obsolete.get().is_some()) => false,
-            // A close stops the members, and then reports what they have left in their partitions.
-            true => session.id.is_some(),
-            false => group
-                .membership
-                .members()
-                .iter()
-                .any(|m| !m.stopping.is_cancelled()),
+        let is_closing = group.log(0).ring().is_sealed();
+
+        if group.deleted.is_cancelled() {
+            return false;
         }
+
+        // The process could never claim such a partition, so it must leave it to the others.
+        if self.partitions.iter().any(|p| p.obsolete.get().is_some()) {
+            return false;
+        }
+
+        // A close stops the members, and then reports what they have left in their partitions.
+        if is_closing {
+            return session.id.is_some();
+        }
+
+        let members = group.membership.members();
+        members.iter().any(|member| !member.stopping.is_cancelled())
     }
 
     fn assign(&self, session: &Option<Arc<str>>, partitions: &BTreeSet<u32>) {
@@ -199,15 +202,20 @@ impl Coordinator {
                 session: session.clone(),
                 is_assigned: partitions.contains(&index),
             };
-            partition
-                .assignment
-                .send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
+
+            // Most heartbeats change nothing, and need not wake the partition's task.
+            partition.assignment.send_if_modified(|current| {
+                let has_changed = *current != new;
+                *current = new;
+                has_changed
+            });
         }
     }
 
     /// Joins the group, renews the session or leaves. Returns `true` if the process has a session.
     async fn heartbeat(&self) -> Result<bool, StorageError> {
         let session = &mut *self.session.lock().await;
+
         let result = loop {
             match self.try_heartbeat(session).await {
                 Ok(true) => break Ok(session.id.is_some()),
@@ -219,16 +227,16 @@ impl Coordinator {
                 }
             }
         };
+
         self.last_error.update(result)
     }
 
     /// Returns `false` if another process has written the entry first.
     async fn try_heartbeat(&self, session: &mut Session) -> Result<bool, StorageError> {
-        let Shared {
-            streams,
-            sessions_key,
-            ..
-        } = &*self.shared;
+        let streams = &self.shared.streams;
+        let key = &self.shared.sessions_key;
+        let session_timeout = streams.server.config.session_timeout;
+
         let wants_partitions = self.wants_partitions(session);
         if !wants_partitions {
             self.assign(&session.id, &BTreeSet::new());
@@ -236,16 +244,20 @@ impl Coordinator {
                 return Ok(true);
             }
         }
+
         let requested = Instant::now();
-        let (revision, sessions) = streams.read::<Sessions>(sessions_key).await?;
-        streams.server.check_version()?;
+        let (revision, sessions) = streams.read::<Sessions>(key).await?;
         let mut sessions = sessions.unwrap_or_default();
-        let current = session
-            .id
-            .clone()
-            .filter(|id| sessions.timeout(id).is_some());
-        let id = current.unwrap_or_else(|| session.next_id.clone());
-        let session_timeout = streams.server.config.session_timeout;
+
+        // The client may have reconnected to an older server.
+        streams.server.check_version()?;
+
+        // The id of a session that has ended is never used again.
+        let id = match &session.id {
+            Some(id) if sessions.timeout(id).is_some() => id.clone(),
+            _ => session.next_id.clone(),
+        };
+
         // The session keeps other processes from claiming a partition until it is released.
         let stays = wants_partitions || self.partitions.iter().any(Partition::is_owned);
         if stays {
@@ -253,17 +265,17 @@ impl Coordinator {
         } else {
             sessions.remove(&id);
         }
+
         sessions.expire(&mut session.observations, requested, Instant::now());
         sessions.rebalance(self.partitions.len() as u32);
 
+        // The deadline counts from before the write, which no other process can see earlier
+        // (invariant 5).
         let until = Instant::now() + session_timeout;
-        if streams
-            .write(sessions_key, revision, &sessions)
-            .await?
-            .is_none()
-        {
+        if streams.write(key, revision, &sessions).await?.is_none() {
             return Ok(false);
         }
+
         if id == session.next_id {
             session.next_id = session_id(streams);
         }
@@ -273,13 +285,15 @@ impl Coordinator {
             BTreeSet::new()
         };
         session.id = stays.then_some(id);
+
         let deadline = session
             .id
             .clone()
             .map(|session| SessionDeadline { session, until });
-        self.partitions
-            .iter()
-            .for_each(|partition| partition.set_deadline(deadline.clone()));
+        for partition in &self.partitions {
+            partition.set_deadline(deadline.clone());
+        }
+
         self.assign(&session.id, &assigned);
         Ok(true)
     }
@@ -292,33 +306,51 @@ impl Coordinator {
     /// Waits until the group has committed all stored records or, for a close, until the local logs
     /// end where the streams of the owned partitions do.
     pub(super) async fn synchronize(&self, extent: Extent) -> Result<(), StorageError> {
-        let group = &self.shared.group;
-        if group.deleted.is_cancelled() {
-            // The process has left the group, and no longer knows what the others have committed.
-            return Err(StorageError::new(
-                StorageErrorKind::Closed,
-                "the broker has closed",
-            ));
+        // The process has left the group, and no longer knows what the others have committed.
+        if self.shared.group.deleted.is_cancelled() {
+            let details = "the broker has closed";
+            return Err(StorageError::new(StorageErrorKind::Closed, details));
         }
 
         self.heartbeat().await?;
         self.reconcile(true).await?;
+
         if let Extent::All = extent {
-            let ends = try_join_all(self.partitions.iter().map(|p| p.stream().bounds())).await?;
-            for ((index, partition), bounds) in (0..).zip(&self.partitions).zip(ends) {
-                // The caller reports a record that cannot be decoded.
-                while partition.backlog().await?.start < bounds.end
-                    && group.storage_error(index).is_none()
-                {
-                    sleep(POLL_INTERVAL / 5).await;
-                    partition.reconcile(false).await?;
-                }
-            }
-            return Ok(());
+            self.wait_for_commits().await
+        } else {
+            self.update_ends().await
         }
-        try_join_all(self.partitions.iter().map(Partition::update_end))
-            .await
-            .map(drop)
+    }
+
+    /// Waits until the group has committed the records that the streams have now.
+    async fn wait_for_commits(&self) -> Result<(), StorageError> {
+        let group = &self.shared.group;
+        let all_bounds = self.stream_bounds().await?;
+
+        for ((index, partition), bounds) in (0..).zip(&self.partitions).zip(all_bounds) {
+            while partition.backlog().await?.start < bounds.end {
+                // The caller reports a record that cannot be decoded.
+                if group.storage_error(index).is_some() {
+                    break;
+                }
+
+                sleep(POLL_INTERVAL / 5).await;
+                partition.reconcile(false).await?;
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Raises the ends of the owned partitions' local logs to those of their streams.
+    async fn update_ends(&self) -> Result<(), StorageError> {
+        try_join_all(self.partitions.iter().map(Partition::update_end)).await?;
+        Ok(())
+    }
+
+    /// Returns the offsets of the stored records of each partition.
+    async fn stream_bounds(&self) -> Result<Vec<Range<u64>>, StorageError> {
+        try_join_all(self.partitions.iter().map(|p| p.stream().bounds())).await
     }
 
     /// Moves the group on the server, and then in this process if it owns the partition.
@@ -350,8 +382,8 @@ impl Coordinator {
     pub(crate) async fn stream_ends(self: Arc<Self>) -> Result<Vec<u64>, StorageError> {
         self.flush_publishes().await?;
 
-        let read = || try_join_all(self.partitions.iter().map(|p| p.stream().bounds()));
-        let all_bounds = self.shared.streams.server.retry(read).await?;
+        let server = &self.shared.streams.server;
+        let all_bounds = server.retry(|| self.stream_bounds()).await?;
         Ok(all_bounds.into_iter().map(|bounds| bounds.end).collect())
     }
 
@@ -369,8 +401,7 @@ impl Coordinator {
                 is_assigned && !partition.is_owned()
             };
             if !self.partitions.iter().zip(&is_assigned).any(awaits_claim) {
-                let update = || try_join_all(self.partitions.iter().map(Partition::update_end));
-                server.retry(update).await?;
+                server.retry(|| self.update_ends()).await?;
                 return Ok(is_assigned);
             }
 
@@ -387,26 +418,24 @@ impl Coordinator {
 
     pub(crate) async fn owners(&self) -> Result<Vec<PartitionOwner>, StorageError> {
         let read = || try_join_all(self.partitions.iter().map(Partition::read));
-        let entries = self.shared.streams.server.retry(read).await?.into_iter();
-        let name = |id: String| {
-            id.rsplit_once('/')
-                .map_or(&*id, |(name, _)| name)
-                .to_owned()
-        };
-        let owners = entries.map(|(_, entry)| PartitionOwner {
-            process: entry.owner.map(name),
-            committed: entry.committed,
-        });
-        Ok(owners.collect())
+        let entries = self.shared.streams.server.retry(read).await?;
+
+        let mut owners = Vec::new();
+        for (_, entry) in entries {
+            owners.push(PartitionOwner {
+                process: entry.owner.as_deref().map(process_name),
+                committed: entry.committed,
+            });
+        }
+        Ok(owners)
     }
 
     pub(super) fn errors(&self) -> Vec<StorageError> {
-        let partitions = self.partitions.iter().flat_map(Partition::errors);
-        self.last_error
-            .get()
-            .into_iter()
-            .chain(partitions)
-            .collect()
+        let mut errors = Vec::from_iter(self.last_error.get());
+        for partition in &self.partitions {
+            errors.extend(partition.errors());
+        }
+        errors
     }
 
     /// Fences the deliveries, so that the offsets are final, and lets the consumers finish.
@@ -421,17 +450,20 @@ impl Coordinator {
                 .assignment
                 .send_modify(|assignment| assignment.is_assigned = false);
         }
-        loop {
-            let result = async {
-                self.reconcile(false).await?;
-                self.shared.dead_letters.flush().await?;
-                self.heartbeat().await
-            };
-            match result.await {
-                Ok(false) => return,
-                Ok(true) | Err(_) => sleep(POLL_INTERVAL / 10).await,
-            }
+
+        // The caller limits the time, so failures are retried too.
+        while !matches!(self.try_leave().await, Ok(true)) {
+            sleep(POLL_INTERVAL / 10).await;
         }
+    }
+
+    /// Takes the next step towards leaving. Returns `true` if the session has ended.
+    async fn try_leave(&self) -> Result<bool, StorageError> {
+        self.reconcile(false).await?;
+        self.shared.dead_letters.flush().await?;
+
+        let has_session = self.heartbeat().await?;
+        Ok(!has_session)
     }
 
     /// Stops all tasks.
@@ -441,21 +473,28 @@ impl Coordinator {
     }
 
     pub(super) fn unfinished(&self) -> Option<StorageError> {
-        let Shared {
-            group,
-            dead_letters,
-            ..
-        } = &*self.shared;
-        let is_unfinished =
-            dead_letters.unsent() > 0 || self.partitions.iter().any(Partition::has_uncommitted);
+        let has_unsent = self.shared.dead_letters.unsent() > 0;
+        if !has_unsent && !self.partitions.iter().any(Partition::has_uncommitted) {
+            return None;
+        }
+
+        let group = &self.shared.group;
         let what = format!(
             "{}/{} has not committed its last records",
             group.topic.name, group.name
         );
-        is_unfinished.then(|| unfinished(what, self.errors().into_iter().next()))
+        Some(unfinished(what, self.errors().into_iter().next()))
     }
 }
 
 fn session_id(streams: &Streams) -> Arc<str> {
     format!("{}/{}", streams.server.config.process_name, unique_id()).into()
+}
+
+/// Returns the name of the process that has created a session id.
+fn process_name(session_id: &str) -> String {
+    match session_id.rsplit_once('/') {
+        Some((name, _)) => name.to_owned(),
+        None => session_id.to_owned(),
+    }
 }

@@ -31,6 +31,7 @@ mod dead_letters;
 mod group;
 mod outbox;
 mod partition;
+mod server;
 mod sessions;
 mod stream_reader;
 mod streams;

@@ -23,7 +23,8 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use super::streams::{Streams, confirm};
+use super::server::confirm;
+use super::streams::Streams;
 use super::tasks::{AbortOnDrop, POLL_INTERVAL, unfinished, unique_id};
 use crate::sync::{Mutex, unwind};
 use crate::trace;
@@ -84,6 +85,56 @@ struct State {
     waker: Option<Waker>,
 }
 
+/// The records that the task has seen and that are not in flight, each with its id.
+#[derive(Default)]
+struct SendQueue {
+    /// The records that may be sent now. No two of them have the same partition and key.
+    ready: VecDeque<(u64, OutgoingRecord)>,
+    /// For each key that has a record in `ready` or in flight, the records after that one.
+    waiting: FxHashMap<PartitionAndKey, VecDeque<(u64, OutgoingRecord)>>,
+    /// The id of the first record that the task has not seen.
+    next_id: u64,
+}
+
+type PartitionAndKey = (u32, Option<u128>);
+
+impl SendQueue {
+    /// Adds a new record behind the unconfirmed ones with its key.
+    fn push(&mut self, id: u64, record: OutgoingRecord) {
+        match self.waiting.entry((record.partition, record.key)) {
+            Entry::Occupied(mut entry) => entry.get_mut().push_back((id, record)),
+            Entry::Vacant(entry) => {
+                entry.insert(VecDeque::new());
+                self.ready.push_back((id, record));
+            }
+        }
+    }
+
+    /// Adds a record again after a failed attempt. It is still the first one with its key.
+    fn retry(&mut self, id: u64, record: OutgoingRecord) {
+        self.ready.push_back((id, record));
+    }
+
+    /// Makes the next record with the key of a confirmed one ready.
+    fn release_key(&mut self, confirmed: &OutgoingRecord) {
+        let key = (confirmed.partition, confirmed.key);
+
+        if let Some(next) = self.waiting.get_mut(&key).and_then(VecDeque::pop_front) {
+            self.ready.push_back(next);
+        } else {
+            self.waiting.remove(&key);
+        }
+    }
+}
+
+/// The result of sending a record once.
+struct Attempt {
+    id: u64,
+    record: OutgoingRecord,
+    /// `None` if the server has not confirmed the record.
+    offset: Option<u64>,
+}
+
 pub(crate) struct Outbox {
     pub(crate) streams: Arc<Streams>,
     pub(crate) capacity: usize,
@@ -96,27 +147,25 @@ pub(crate) struct Outbox {
 
 impl Outbox {
     pub(super) fn start(streams: Arc<Streams>, capacity: usize, runtime: &Handle) -> Arc<Self> {
-        let (state, waiters) = Default::default();
         let outbox = Arc::new(Self {
             streams,
             capacity,
             id: unique_id(),
-            state,
-            waiters,
+            state: Mutex::default(),
+            waiters: Arc::default(),
         });
+
         // With tokio's cooperative budget, the task would poll most publishes without any effect.
         let task = runtime.spawn(tokio::task::unconstrained(outbox.clone().run()));
         outbox.state.lock().task = Some(AbortOnDrop(task));
+
         outbox
     }
 
     /// Returns the size of the largest payload that the server accepts.
     pub(crate) fn max_payload(&self) -> usize {
-        self.streams
-            .server
-            .client
-            .max_payload()
-            .saturating_sub(HEADER_LEN)
+        let client = &self.streams.server.client;
+        client.max_payload().saturating_sub(HEADER_LEN)
     }
 
     /// Accepts a record, or returns `Ready(None)` if the outbox is sealed. If it is full, `waker`
@@ -130,26 +179,38 @@ impl Outbox {
         let mut state = self.state.lock();
         if state.is_sealed {
             return Poll::Ready(None);
-        } else if state.records.len() >= self.capacity || state.bytes >= MAX_BYTES {
+        }
+
+        let is_full = state.records.len() >= self.capacity || state.bytes >= MAX_BYTES;
+        if is_full {
             drop(state);
             let Some(waker) = waker else {
                 return Poll::Pending;
             };
+
+            // A confirmation may have freed capacity before the waker was registered.
             self.waiters.arm_and_fence(registration, waker);
             return self.try_push(record, registration, None);
         }
-        let (id, (sender, receiver)) = (state.next_id, oneshot::channel());
-        let new = Unconfirmed {
+
+        let (sender, receiver) = oneshot::channel();
+        let unconfirmed = Unconfirmed {
             record: record.clone(),
             confirmation: Some(sender),
             last_error: None,
         };
-        state.records.insert(id, new);
+
+        let id = state.next_id;
+        state.records.insert(id, unconfirmed);
         state.next_id += 1;
         state.bytes += record.payload.len();
+
         let task = state.waker.take();
         drop(state);
-        task.into_iter().for_each(Waker::wake);
+
+        if let Some(task) = task {
+            task.wake();
+        }
         Poll::Ready(Some(Confirmation(receiver)))
     }
 
@@ -166,14 +227,20 @@ impl Outbox {
     pub(crate) fn flush(
         self: &Arc<Self>,
     ) -> impl Future<Output = Result<(), StorageError>> + use<> {
-        let (this, end, mut registration) = (self.clone(), self.accepted(), None);
+        let this = self.clone();
+        let end = self.accepted();
+        let mut registration = None;
+
         poll_fn(move |cx| {
             this.waiters.arm_and_fence(&mut registration, cx.waker());
+
+            // `take_unconfirmed` removes records too, so their absence alone proves nothing.
             let state = this.state.lock();
             if state.stopped_at.is_some_and(|oldest| oldest < end) {
                 let details = format!("records of `{}` are unconfirmed", this.streams.topic);
                 return Poll::Ready(Err(StorageError::new(StorageErrorKind::Closed, details)));
             }
+
             match state.records.range(..end).next() {
                 Some(_) => Poll::Pending,
                 None => Poll::Ready(Ok(())),
@@ -182,88 +249,99 @@ impl Outbox {
     }
 
     async fn run(self: Arc<Self>) {
-        // For each key that has a record in `ready` or `in_flight`, the records after that one.
-        let mut waiting = FxHashMap::<_, VecDeque<_>>::default();
-        let (mut ready, mut in_flight) = (VecDeque::new(), FuturesUnordered::new());
-        let (mut next_id, mut bytes_in_flight) = (0, 0);
-        let (mut confirmed, mut message_id) = (Vec::new(), String::new());
+        let has_capacity = |count, bytes| count < MAX_IN_FLIGHT && bytes < MAX_IN_FLIGHT_BYTES;
+
+        let mut queue = SendQueue::default();
+        let mut in_flight = FuturesUnordered::new();
+        let mut bytes_in_flight = 0;
+
+        // These buffers are reused, to save allocations.
+        let mut confirmed = Vec::new();
+        let mut message_id = String::new();
+
         loop {
-            let has_capacity = |count, bytes| count < MAX_IN_FLIGHT && bytes < MAX_IN_FLIGHT_BYTES;
+            // Handle new records and replies until a record can be sent.
             poll_fn(|cx| {
-                let mut state = self.state.lock();
-                for (&id, Unconfirmed { record, .. }) in state.records.range(next_id..) {
-                    match waiting.entry((record.partition, record.key)) {
-                        Entry::Occupied(mut queue) => {
-                            queue.get_mut().push_back((id, record.clone()))
-                        }
-                        Entry::Vacant(entry) => {
-                            entry.insert(VecDeque::new());
-                            ready.push_back((id, record.clone()));
-                        }
-                    }
-                }
-                (next_id, state.waker) = (state.next_id, Some(cx.waker().clone()));
-                drop(state);
+                self.queue_new_records(&mut queue, cx.waker());
+
                 while let Poll::Ready(Some(attempt)) = in_flight.poll_next_unpin(cx) {
-                    let (id, record, offset): (_, OutgoingRecord, _) = attempt;
+                    let Attempt { id, record, offset } = attempt;
                     bytes_in_flight -= record.payload.len();
+
                     let Some(offset) = offset else {
-                        ready.push_back((id, record));
+                        queue.retry(id, record);
                         continue;
                     };
-                    confirmed.push((
-                        id,
-                        Position {
-                            partition: record.partition,
-                            offset,
-                        },
-                    ));
-                    let key = (record.partition, record.key);
-                    match waiting.get_mut(&key).and_then(VecDeque::pop_front) {
-                        Some(next) => ready.push_back(next),
-                        None => _ = waiting.remove(&key),
-                    }
+
+                    let partition = record.partition;
+                    confirmed.push((id, Position { partition, offset }));
+                    queue.release_key(&record);
                 }
                 self.confirm(&mut confirmed);
-                let can_send = !ready.is_empty() && has_capacity(in_flight.len(), bytes_in_flight);
-                if can_send {
+
+                if !queue.ready.is_empty() && has_capacity(in_flight.len(), bytes_in_flight) {
                     Poll::Ready(())
                 } else {
                     Poll::Pending
                 }
             })
             .await;
+
             while has_capacity(in_flight.len(), bytes_in_flight) {
-                let Some((id, record)) = ready.pop_front() else {
+                let Some((id, record)) = queue.ready.pop_front() else {
                     break;
                 };
+
                 message_id.clear();
                 let _ = write!(message_id, "{}-{id}", self.id);
-                let message = PublishMessage::build().payload(record.payload.clone());
-                let message = message.message_id(&message_id);
-                match self
-                    .streams
-                    .server
-                    .send(self.subject(&record), message)
-                    .await
-                {
+
+                match self.send(&record, &message_id).await {
                     Ok(reply) => {
                         bytes_in_flight += record.payload.len();
                         in_flight.push(self.finish_attempt(id, record, reply));
                     }
-                    // The client is disconnected or its queue is full, so the others would fail
-                    // too.
                     Err(error) => {
                         self.set_error(id, error);
-                        ready.push_back((id, record));
+                        queue.retry(id, record);
+
+                        // The client is disconnected or its queue is full, so the others would
+                        // fail too.
                         sleep(POLL_INTERVAL).await;
                         break;
                     }
                 }
             }
+
             // The task has no cooperative budget, so it must let the runtime's other tasks run.
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Adds the records that `queue` has not seen, and arranges for the next one to wake `waker`.
+    fn queue_new_records(&self, queue: &mut SendQueue, waker: &Waker) {
+        let mut state = self.state.lock();
+        for (&id, unconfirmed) in state.records.range(queue.next_id..) {
+            queue.push(id, unconfirmed.record.clone());
+        }
+
+        queue.next_id = state.next_id;
+        state.waker = Some(waker.clone());
+    }
+
+    /// Passes a record to the client, without waiting for the server's reply.
+    async fn send(
+        &self,
+        record: &OutgoingRecord,
+        message_id: &str,
+    ) -> Result<PublishAckFuture, StorageError> {
+        let message = PublishMessage::build()
+            .payload(record.payload.clone())
+            .message_id(message_id);
+
+        self.streams
+            .server
+            .send(self.subject(record), message)
+            .await
     }
 
     fn subject(&self, record: &OutgoingRecord) -> &Subject {
@@ -277,28 +355,33 @@ impl Outbox {
         id: u64,
         record: OutgoingRecord,
         reply: PublishAckFuture,
-    ) -> (u64, OutgoingRecord, Option<u64>) {
-        let result = confirm(self.subject(&record), reply).await;
-        let sequence = result
-            .map_err(|error| self.set_error(id, error))
-            .ok()
-            .flatten();
-        if sequence.is_none() {
+    ) -> Attempt {
+        let offset = match confirm(self.subject(&record), reply).await {
+            Ok(sequence) => sequence.map(|sequence| sequence - 1),
+            Err(error) => {
+                self.set_error(id, error);
+                None
+            }
+        };
+
+        if offset.is_none() {
             sleep(POLL_INTERVAL).await;
         }
-        (id, record, sequence.map(|sequence| sequence - 1))
+        Attempt { id, record, offset }
     }
 
     /// Stores the failure of an attempt, and reports it if it is the first of the oldest record.
     fn set_error(&self, id: u64, error: StorageError) {
         let mut state = self.state.lock();
         let is_oldest = state.records.keys().next() == Some(&id);
-        let previous = state
-            .records
-            .get_mut(&id)
-            .map(|r| r.last_error.replace(error.clone()));
+        let Some(unconfirmed) = state.records.get_mut(&id) else {
+            return;
+        };
+
+        let previous = unconfirmed.last_error.replace(error.clone());
         drop(state);
-        if is_oldest && previous == Some(None) {
+
+        if is_oldest && previous.is_none() {
             trace::storage_failed(&error);
         }
     }
@@ -308,18 +391,23 @@ impl Outbox {
         if confirmed.is_empty() {
             return;
         }
+
+        let mut senders = Vec::new();
         let mut state = self.state.lock();
-        let remove = |(id, position)| {
-            let Unconfirmed {
-                record,
-                confirmation,
-                ..
-            } = state.records.remove(&id)?;
-            state.bytes -= record.payload.len();
-            Some((confirmation?, position))
-        };
-        let senders: Vec<_> = confirmed.drain(..).filter_map(remove).collect();
+        for (id, position) in confirmed.drain(..) {
+            // The task can still be running after `take_unconfirmed` has stopped it.
+            let Some(unconfirmed) = state.records.remove(&id) else {
+                continue;
+            };
+
+            state.bytes -= unconfirmed.record.payload.len();
+            if let Some(sender) = unconfirmed.confirmation {
+                senders.push((sender, position));
+            }
+        }
         drop(state);
+
+        // Sending calls the waker of the confirmation, which is user code.
         for (sender, position) in senders {
             unwind::contain(|| sender.send(position));
         }
@@ -328,8 +416,8 @@ impl Outbox {
 
     /// Returns the failure of the oldest unconfirmed record that has one.
     pub(super) fn error(&self) -> Option<StorageError> {
-        self.state
-            .lock()
+        let state = self.state.lock();
+        state
             .records
             .values()
             .find_map(|record| record.last_error.clone())
@@ -344,22 +432,34 @@ impl Outbox {
     /// Stops sending the records of a sealed outbox, and fails their confirmations.
     pub(super) fn stop(&self) {
         let mut state = self.state.lock();
-        state.stopped_at = state.stopped_at.or(state.records.keys().next().copied());
-        let senders: Vec<_> = state
-            .records
-            .values_mut()
-            .map(|r| r.confirmation.take())
-            .collect();
+        if state.stopped_at.is_none() {
+            state.stopped_at = state.records.keys().next().copied();
+        }
+
+        let mut senders = Vec::new();
+        for unconfirmed in state.records.values_mut() {
+            senders.extend(unconfirmed.confirmation.take());
+        }
+
         let task = state.task.take();
-        drop((state, task));
-        senders.into_iter().for_each(unwind::drop_contained);
+        drop(state);
+        drop(task);
+
+        // Dropping a sender calls the waker of its confirmation, which is user code.
+        for sender in senders {
+            unwind::drop_contained(sender);
+        }
         self.waiters.fence_and_wake();
     }
 
     pub(super) fn unfinished(&self) -> Option<StorageError> {
-        let (count, topic) = (self.state.lock().records.len(), &self.streams.topic);
-        let what = format!("unconfirmed records of `{topic}`: {count}");
-        (count > 0).then(|| unfinished(what, self.error()))
+        let count = self.state.lock().records.len();
+        if count == 0 {
+            return None;
+        }
+
+        let what = format!("unconfirmed records of `{}`: {count}", self.streams.topic);
+        Some(unfinished(what, self.error()))
     }
 
     /// If the outbox is sealed, removes its records and converts them, oldest first.
@@ -367,6 +467,7 @@ impl Outbox {
         if !self.state.lock().is_sealed {
             return Vec::new();
         }
+
         self.stop();
         let records = std::mem::take(&mut self.state.lock().records);
         records

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use async_nats::Subject;
 use serde::{Deserialize, Serialize};
@@ -92,19 +92,17 @@ pub(super) struct Partition {
 
 impl Partition {
     pub(super) fn new(shared: Arc<Shared>, index: u32, buffer: Arc<Buffer>) -> Self {
-        let key = shared.streams.key(&shared.group.name, index);
-        let (assignment, state, stored, commit_error, fetch_error, obsolete) = Default::default();
         Self {
+            key: shared.streams.key(&shared.group.name, index),
             shared,
             index,
-            key,
             buffer,
-            assignment,
-            state,
-            stored,
-            commit_error,
-            fetch_error,
-            obsolete,
+            assignment: tokio::sync::watch::Sender::default(),
+            state: tokio::sync::Mutex::default(),
+            stored: Mutex::default(),
+            commit_error: LastError::default(),
+            fetch_error: Arc::default(),
+            obsolete: OnceLock::new(),
         }
     }
 
@@ -138,13 +136,16 @@ impl Partition {
             .is_some_and(|stored| stored < self.shared.group.committed(self.index))
     }
 
-    pub(super) fn errors(&self) -> impl Iterator<Item = StorageError> {
-        let fetch_error = self.fetch_error.get().filter(|_| self.is_owned());
-        self.commit_error
-            .get()
-            .into_iter()
-            .chain(fetch_error)
-            .chain(self.obsolete.get().cloned())
+    pub(super) fn errors(&self) -> Vec<StorageError> {
+        let mut errors = Vec::from_iter(self.commit_error.get());
+
+        // The reader ends with the ownership, and then nothing clears its last error.
+        if self.is_owned() {
+            errors.extend(self.fetch_error.get());
+        }
+
+        errors.extend(self.obsolete.get().cloned());
+        errors
     }
 
     /// Returns the offsets of the stored records, or `None` if the group has an entry.
@@ -157,6 +158,7 @@ impl Partition {
         if entry.is_some() {
             return Ok(None);
         }
+
         streams.partitions[index as usize].bounds().await.map(Some)
     }
 
@@ -167,29 +169,29 @@ impl Partition {
         index: u32,
         start: StartAt,
     ) -> Result<(), StorageError> {
-        let (key, stream) = (
-            streams.key(group, index),
-            &streams.partitions[index as usize],
-        );
+        let key = streams.key(group, index);
+        let stream = &streams.partitions[index as usize];
+
         loop {
-            let (revision, start) = match streams.read::<Entry>(&key).await? {
-                (_, Some(entry)) if entry.log_id == stream.log_id() => return Ok(()),
+            let (revision, existing) = streams.read::<Entry>(&key).await?;
+            let start = match existing {
+                Some(entry) if entry.log_id == stream.log_id() => return Ok(()),
                 // The group has received no record of the stream that has replaced the old one.
-                (revision, Some(_)) => (revision, StartAt::Earliest),
-                (revision, None) => (revision, start),
+                Some(_) => StartAt::Earliest,
+                None => start,
             };
+
             let committed = match start {
                 // If the stream has lost these records, the first owner counts them as a gap.
                 StartAt::Offset(offset) => offset.min(stream.bounds().await?.end),
                 _ => stream.resolve(start).await?,
             };
 
-            let log_id = stream.log_id().into();
             let entry = Entry {
                 owner: None,
                 committed,
                 epoch: unique_id(),
-                log_id,
+                log_id: stream.log_id().into(),
             };
             if streams.write(&key, revision, &entry).await?.is_some() {
                 return Ok(());
@@ -200,50 +202,48 @@ impl Partition {
     /// Returns the partition's entry and its revision.
     pub(super) async fn read(&self) -> Result<(u64, Entry), StorageError> {
         let (revision, entry) = self.shared.streams.read::<Entry>(&self.key).await?;
-        let (kind, reason) = match entry {
-            None => (StorageErrorKind::Closed, "has been deleted"),
-            Some(entry) if entry.log_id != self.stream().log_id() => {
-                return Err(self
-                    .obsolete
-                    .get_or_init(|| self.stream().recreated())
-                    .clone());
-            }
-            Some(entry) if entry.committed >= UNLIMITED / 2 => {
-                (StorageErrorKind::Corrupt, "has an impossible offset")
-            }
-            Some(entry) => return Ok((revision, entry)),
+
+        let Some(entry) = entry else {
+            let details = format!("the key `{}` has been deleted", self.key);
+            return Err(StorageError::new(StorageErrorKind::Closed, details));
         };
-        Err(StorageError::new(
-            kind,
-            format_args!("the key `{}` {reason}", self.key),
-        ))
+
+        if entry.log_id != self.stream().log_id() {
+            let error = self.obsolete.get_or_init(|| self.stream().recreated());
+            return Err(error.clone());
+        }
+
+        // Any NATS client can write the entry, and offsets must stay far below `UNLIMITED`.
+        if entry.committed >= UNLIMITED / 2 {
+            let details = format!("the key `{}` has an impossible offset", self.key);
+            return Err(StorageError::new(StorageErrorKind::Corrupt, details));
+        }
+
+        Ok((revision, entry))
     }
 
     /// Returns the offsets of the stored records that the group has not committed.
     pub(super) async fn backlog(&self) -> Result<Range<u64>, StorageError> {
-        let (committed, bounds) = (
-            self.read().await?.1.committed,
-            self.stream().bounds().await?,
-        );
-        Ok(committed.max(bounds.start)..bounds.end)
+        let (_, entry) = self.read().await?;
+        let bounds = self.stream().bounds().await?;
+
+        Ok(entry.committed.max(bounds.start)..bounds.end)
     }
 
     /// Sets the committed offset, whichever process owns the partition.
     pub(super) async fn seek(&self, committed: u64) -> Result<(), StorageError> {
+        let streams = &self.shared.streams;
+
         loop {
             let (revision, entry) = self.read().await?;
+
+            // The new epoch fences the commits of earlier deliveries (invariant 2).
             let entry = Entry {
                 committed,
                 epoch: unique_id(),
                 ..entry
             };
-            if self
-                .shared
-                .streams
-                .write(&self.key, revision, &entry)
-                .await?
-                .is_some()
-            {
+            if streams.write(&self.key, revision, &entry).await?.is_some() {
                 return Ok(());
             }
         }
@@ -252,8 +252,10 @@ impl Partition {
     /// Keeps the ownership in line with the assignment, and commits.
     pub(super) async fn run(&self) {
         let mut assignment = self.assignment.subscribe();
+
         loop {
             let is_assigned = assignment.borrow_and_update().is_assigned;
+
             // A step that gives up the partition can fail, and only another one clears its error.
             let has_failed = self.reconcile(false).await.is_err();
             if is_assigned || has_failed || self.is_owned() {
@@ -272,33 +274,46 @@ impl Partition {
             session,
             is_assigned,
         } = self.assignment.borrow().clone();
-        let is_fenced = |own: &Ownership| own.entry.owner.as_deref() != session.as_deref();
-        if state.ownership.as_ref().is_some_and(is_fenced) {
-            self.revoke(state);
-        }
-        let is_handover = state.ownership.is_some() != is_assigned;
-        state.handover_start =
-            is_handover.then(|| state.handover_start.unwrap_or_else(Instant::now));
-        let result = match session {
-            _ if state.ownership.is_some() => self.commit(state, verify).await,
-            Some(session) if is_assigned && !self.log().ring().is_sealed() => {
-                self.claim(state, &session).await
+
+        // A claim ends with the session that has made it.
+        if let Some(own) = &state.ownership {
+            if own.entry.owner.as_deref() != session.as_deref() {
+                self.revoke(state);
             }
-            _ => Ok(()),
+        }
+
+        let is_owned = state.ownership.is_some();
+        if is_owned == is_assigned {
+            state.handover_start = None;
+        } else if state.handover_start.is_none() {
+            state.handover_start = Some(Instant::now());
+        }
+
+        let result = if is_owned {
+            self.commit(state, verify).await
+        } else {
+            // A process that is closing claims no partitions.
+            let should_claim = is_assigned && !self.log().ring().is_sealed();
+            match session {
+                Some(session) if should_claim => self.claim(state, &session).await,
+                _ => Ok(()),
+            }
         };
+
         self.commit_error.update(result)
     }
 
     /// Commits the records that are settled now, unless that fails or takes the request timeout.
     pub(super) async fn flush(&self) {
-        let (group, start) = (&self.shared.group, Instant::now());
-        let (end, config) = (
-            group.committed(self.index),
-            &self.shared.streams.server.config,
-        );
+        let group = &self.shared.group;
+        let request_timeout = self.shared.streams.server.config.request_timeout;
+        let start = Instant::now();
+        let end = group.committed(self.index);
+
         // A seek can lower the offset in the meantime.
         let is_behind = |stored| stored < end.min(group.committed(self.index));
-        while self.stored().is_some_and(is_behind) && start.elapsed() < config.request_timeout {
+
+        while self.stored().is_some_and(is_behind) && start.elapsed() < request_timeout {
             if self.reconcile(false).await.is_err() {
                 return;
             }
@@ -307,41 +322,45 @@ impl Partition {
 
     /// Raises the end of the local log to that of the stream, if this process owns the partition.
     pub(super) async fn update_end(&self) -> Result<(), StorageError> {
-        if let Some(own) = &self.state.lock().await.ownership {
-            let end = self.stream().bounds().await?.end;
-            self.buffer.append(self.log(), own.generation, [], end);
-        }
+        let state = self.state.lock().await;
+        let Some(own) = &state.ownership else {
+            return Ok(());
+        };
+
+        let end = self.stream().bounds().await?.end;
+        self.buffer.append(self.log(), own.generation, [], end);
         Ok(())
     }
 
     /// Becomes the owner, unless the previous one is still handing the partition over.
     async fn claim(&self, state: &mut State, session: &str) -> Result<(), StorageError> {
-        let (
-            Shared {
-                streams,
-                sessions_key,
-                ..
-            },
-            (revision, entry),
-        ) = (&*self.shared, self.read().await?);
-        if let Some(owner) = entry.owner.as_deref().filter(|&owner| owner != session) {
+        let streams = &self.shared.streams;
+        let (revision, entry) = self.read().await?;
+
+        let other_owner = entry.owner.as_deref().filter(|&owner| owner != session);
+        if let Some(owner) = other_owner {
             // The sessions are read after the entry, so an owner that is missing from them has left
             // or expired.
-            let sessions: Sessions = streams.read(sessions_key).await?.1.unwrap_or_default();
+            let (_, sessions) = streams.read::<Sessions>(&self.shared.sessions_key).await?;
+            let sessions = sessions.unwrap_or_default();
+
             // A live owner releases the partition within its timeout, unless it cannot write or
             // has not learned that its claim succeeded. After twice that time, this process takes
             // the partition anyway.
             let waited = state
                 .handover_start
-                .map(|start| start.elapsed())
-                .unwrap_or_default();
+                .map_or(Duration::ZERO, |start| start.elapsed());
             let must_wait = sessions
                 .timeout(owner)
                 .is_some_and(|timeout| waited < timeout * 2);
-            if must_wait || !sessions.partitions(session).contains(&self.index) {
+
+            // The assignment may have changed since this process's last heartbeat.
+            let is_still_assigned = sessions.partitions(session).contains(&self.index);
+            if must_wait || !is_still_assigned {
                 return Ok(());
             }
         }
+
         let entry = Entry {
             owner: Some(session.into()),
             ..entry
@@ -361,13 +380,17 @@ impl Partition {
             dead_letters,
             ..
         } = &*self.shared;
-        let (log, offset) = (self.log(), entry.committed);
+        let log = self.log();
+        let offset = entry.committed;
+
         self.buffer.close(log);
+
         // The reader finds out where the stream starts.
         log.set_external_start(0);
         log.ring().extend(offset);
         group.restart(self.index, offset, is_seek);
         dead_letters.set_epoch(self.index, entry.epoch.clone());
+
         let session = entry.owner.as_deref().expect("this process is the owner");
         let generation = self.buffer.open(log, session.into(), offset);
         let reader = StreamReader {
@@ -380,6 +403,7 @@ impl Partition {
             last_error: self.fetch_error.clone(),
             next: offset,
         };
+
         *self.stored.lock() = Some(offset);
         state.ownership = Some(Ownership {
             revision,
@@ -397,9 +421,10 @@ impl Partition {
         *state = State::default();
         *self.stored.lock() = None;
         self.buffer.close(self.log());
-        self.shared
-            .group
-            .restart(self.index, self.log().ring().end(), false);
+
+        // The window of a partition that the process does not own stays at the end of its log.
+        let end = self.log().ring().end();
+        self.shared.group.restart(self.index, end, false);
     }
 
     /// Stops the reader after a close.
@@ -411,37 +436,42 @@ impl Partition {
     /// Commits the group's progress. During a handover, this also releases the partition once all
     /// deliveries are settled and committed, or after the session timeout.
     async fn commit(&self, state: &mut State, verify: bool) -> Result<(), StorageError> {
-        let Shared { group, streams, .. } = &*self.shared;
-        let (own, config) = (
-            state.ownership.as_mut().expect("this process is the owner"),
-            &streams.server.config,
-        );
+        let streams = &self.shared.streams;
+        let config = &streams.server.config;
+        let own = state.ownership.as_mut().expect("this process is the owner");
+
+        // A handover stops further deliveries, and then waits for those that are in flight.
         self.buffer
             .set_handing_over(self.log(), state.handover_start.is_some());
-        let (is_idle, committed) = group.cursor(self.index).inspect(|progress| {
-            let is_busy = progress.window.status() == PartitionStatus::InFlight;
-            (
-                !is_busy && progress.window.in_flight_bounds().is_none(),
-                progress.window.committed(),
-            )
-        });
-        let checkpoint = self.checkpoint(own, committed).await;
-        let is_release = state.handover_start.is_some_and(|start| {
-            (is_idle && own.committable == committed) || start.elapsed() >= config.session_timeout
-        });
-        let owner = own.entry.owner.clone().filter(|_| !is_release);
-        let new = Entry {
-            owner,
-            committed: own.committable,
-            ..own.entry.clone()
-        };
+        let (is_idle, committed) = self.progress();
 
-        let is_unchanged = new == own.entry;
-        let written = match is_unchanged {
-            true if verify || own.verified.elapsed() >= config.heartbeat_interval() => Ok(None),
-            true => return checkpoint,
-            false => streams.write(&self.key, own.revision, &new).await,
+        // A failure leaves `committable` as it is, which can still be written.
+        let checkpoint = self.checkpoint(own, committed).await;
+
+        let is_drained = is_idle && own.committable == committed;
+        let is_release = state
+            .handover_start
+            .is_some_and(|start| is_drained || start.elapsed() >= config.session_timeout);
+
+        let mut new = own.entry.clone();
+        new.committed = own.committable;
+        if is_release {
+            new.owner = None;
+        }
+
+        // An owner with nothing to write still reads the entry, to notice a seek or a claim.
+        let has_changed = new != own.entry;
+        let must_verify = verify || own.verified.elapsed() >= config.heartbeat_interval();
+        let written = if has_changed {
+            streams.write(&self.key, own.revision, &new).await
+        } else if must_verify {
+            Ok(None)
+        } else {
+            return checkpoint;
         };
+        let is_refused = has_changed && matches!(written, Ok(None));
+
+        // Unless the write is known to have succeeded, the entry is read again (invariant 1).
         let (revision, entry) = match written {
             Ok(Some(revision)) => (revision, new),
             _ => match self.read().await {
@@ -452,46 +482,77 @@ impl Partition {
                 result => result?,
             },
         };
-        let is_refused = !is_unchanged && matches!(written, Ok(None));
-        if revision < own.revision && !is_refused {
-            // The reply is from a server that is no longer the leader. After a refused write, the
-            // bucket has more likely lost its last revisions in a power failure.
-        } else if entry.owner != own.entry.owner {
+
+        // An older revision is from a server that is no longer the leader. After a refused write,
+        // the bucket has more likely lost its last revisions in a power failure.
+        let is_stale = revision < own.revision && !is_refused;
+        if !is_stale {
+            self.follow_entry(state, revision, entry);
+        }
+
+        written.and(checkpoint)
+    }
+
+    /// Returns whether no delivery is in flight, and the local group's committed offset.
+    fn progress(&self) -> (bool, u64) {
+        self.shared.group.cursor(self.index).inspect(|progress| {
+            let window = &progress.window;
+            let is_busy = window.status() == PartitionStatus::InFlight;
+            let is_idle = !is_busy && window.in_flight_bounds().is_none();
+
+            (is_idle, window.committed())
+        })
+    }
+
+    /// Makes the ownership agree with the entry that the server has.
+    fn follow_entry(&self, state: &mut State, revision: u64, entry: Entry) {
+        let own = state.ownership.as_mut().expect("this process is the owner");
+
+        if entry.owner != own.entry.owner {
+            // This process has released the partition, or another one has claimed it.
             self.revoke(state);
         } else if entry.epoch != own.entry.epoch {
+            // Some process has moved the group with a seek.
             self.start(state, revision, entry, true);
         } else {
             *self.stored.lock() = Some(entry.committed);
-            (own.revision, own.entry, own.verified) = (revision, entry, Instant::now());
+            own.revision = revision;
+            own.entry = entry;
+            own.verified = Instant::now();
         }
-        written.and(checkpoint)
     }
 
     /// Tries to raise `own.committable` to `committed`. If the server needs longer to confirm what
     /// the members have produced, a later call continues the wait.
     async fn checkpoint(&self, own: &mut Ownership, committed: u64) -> Result<(), StorageError> {
-        let Shared {
-            outboxes,
-            dead_letters,
-            runtime,
-            ..
-        } = &*self.shared;
-        if own.checkpoint.is_none() && (committed > own.committable || dead_letters.unsent() > 0) {
-            let (publishes, dead_letters) = (outboxes.flush(), dead_letters.clone());
-            own.checkpoint = Some(AbortOnDrop(runtime.spawn(async move {
+        let shared = &*self.shared;
+
+        let has_work = committed > own.committable || shared.dead_letters.unsent() > 0;
+        if has_work && own.checkpoint.is_none() {
+            // `committed` has been read already, so both flushes cover its records (invariant 4).
+            let publishes = shared.outboxes.flush();
+            let dead_letters = shared.dead_letters.clone();
+
+            let task = shared.runtime.spawn(async move {
                 dead_letters.flush().await?;
-                publishes.await.map(|()| committed)
-            })));
+                publishes.await?;
+                Ok(committed)
+            });
+            own.checkpoint = Some(AbortOnDrop(task));
         }
+
         let Some(AbortOnDrop(task)) = &mut own.checkpoint else {
             return Ok(());
         };
-        let Ok(result) = timeout(POLL_INTERVAL, task).await else {
+        let Ok(joined) = timeout(POLL_INTERVAL, task).await else {
             return Ok(());
         };
         own.checkpoint = None;
+
         // The task is cancelled only if the runtime shuts down.
-        own.committable = result.unwrap_or(Ok(own.committable))?;
+        if let Ok(result) = joined {
+            own.committable = result?;
+        }
         Ok(())
     }
 }

@@ -27,22 +27,23 @@ pub(super) type Observations = HashMap<String, (u64, Instant)>;
 impl Sessions {
     /// Returns the timeout of a session, or `None` if the session has ended.
     pub(super) fn timeout(&self, id: &str) -> Option<Duration> {
-        self.0
-            .get(id)
-            .map(|session| Duration::from_millis(session.timeout_ms))
+        let session = self.0.get(id)?;
+        Some(Duration::from_millis(session.timeout_ms))
     }
 
     pub(super) fn partitions(&self, id: &str) -> BTreeSet<u32> {
-        self.0
-            .get(id)
-            .map(|session| session.partitions.clone())
-            .unwrap_or_default()
+        match self.0.get(id) {
+            Some(session) => session.partitions.clone(),
+            None => BTreeSet::new(),
+        }
     }
 
     /// Raises the counter of a session, which is added if it is new.
     pub(super) fn renew(&mut self, id: &str, timeout: Duration) {
         let session = self.0.entry(id.into()).or_default();
         session.heartbeat = session.heartbeat.wrapping_add(1);
+
+        // Rounding down would let other processes remove the session too early (invariant 5).
         session.timeout_ms = timeout.as_micros().div_ceil(1000) as u64;
     }
 
@@ -58,32 +59,50 @@ impl Sessions {
         requested: Instant,
         received: Instant,
     ) {
+        // The timeout starts again for a session whose counter has changed.
         seen.retain(|id, (last, _)| self.0.get(id).is_some_and(|s| s.heartbeat == *last));
-        self.0.retain(|id, session| {
-            let (_, since) = *seen
-                .entry(id.clone())
+        for (id, session) in &self.0 {
+            seen.entry(id.clone())
                 .or_insert((session.heartbeat, received));
-            requested.saturating_duration_since(since) < Duration::from_millis(session.timeout_ms)
+        }
+
+        // The silence lasts from a reply to a later request, so slow replies do not add to it.
+        self.0.retain(|id, session| {
+            let (_, since) = seen[id];
+            let silence = requested.saturating_duration_since(since);
+
+            silence < Duration::from_millis(session.timeout_ms)
         });
     }
 
     /// Spreads the partitions evenly, and moves as few as possible.
     pub(super) fn rebalance(&mut self, partitions: u32) {
+        // The sessions that have the most partitions get the larger quotas.
         let mut sessions: Vec<_> = self.0.values_mut().map(|s| &mut s.partitions).collect();
         sessions.sort_by_key(|own| Reverse(own.len()));
-        let (total, count) = (partitions as usize, sessions.len());
+
+        let total = partitions as usize;
+        let count = sessions.len();
         let quota = |index| total / count + usize::from(index < total % count);
+
+        // Each session keeps what it has, up to its quota.
         let mut unassigned: BTreeSet<_> = (0..partitions).collect();
         for (index, own) in sessions.iter_mut().enumerate() {
-            **own = own
-                .iter()
-                .filter_map(|p| unassigned.take(p))
-                .take(quota(index))
-                .collect();
+            for partition in std::mem::take(*own) {
+                if own.len() < quota(index) && unassigned.contains(&partition) {
+                    unassigned.remove(&partition);
+                    own.insert(partition);
+                }
+            }
         }
+
         for (index, own) in sessions.iter_mut().enumerate() {
-            let missing = quota(index) - own.len();
-            own.extend((0..missing).filter_map(|_| unassigned.pop_first()));
+            while own.len() < quota(index) {
+                let partition = unassigned
+                    .pop_first()
+                    .expect("the quotas add up to the total");
+                own.insert(partition);
+            }
         }
     }
 }
@@ -106,6 +125,7 @@ mod tests {
                     .keys()
                     .map(|id| (id.clone(), sessions.partitions(id)))
                     .collect();
+
                 let has_left = sessions.remove(&id);
                 if !has_left {
                     sessions.renew(&id, TIMEOUT);
@@ -114,12 +134,15 @@ mod tests {
                 if sessions.0.is_empty() {
                     continue;
                 }
+
                 let sets = || sessions.0.values().map(|session| &session.partitions);
                 let mut all: Vec<_> = sets().flatten().copied().collect();
                 all.sort_unstable();
                 assert_eq!(all, Vec::from_iter(0..partitions));
+
                 let sizes = || sets().map(BTreeSet::len);
                 assert!(sizes().max().unwrap() - sizes().min().unwrap() <= 1);
+
                 for (other, old) in before.iter().filter(|(other, _)| *other != id) {
                     let new = sessions.partitions(other);
                     assert!(if has_left {
@@ -134,8 +157,11 @@ mod tests {
 
     #[test]
     fn session_expires_one_timeout_after_its_last_heartbeat_was_seen() {
-        let (mut sessions, mut seen) = (Sessions::default(), Observations::new());
-        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let mut sessions = Sessions::default();
+        let mut seen = Observations::new();
+        let start = Instant::now();
+        let second = Duration::from_secs(1);
+
         sessions.renew("silent", TIMEOUT);
         sessions.renew("live", TIMEOUT);
         sessions.expire(&mut seen, start, start + second);

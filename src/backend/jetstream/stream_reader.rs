@@ -8,15 +8,18 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use async_nats::jetstream::Message;
 use async_nats::jetstream::consumer::{AckPolicy, DeliverPolicy, pull};
 use futures_util::StreamExt;
 use tokio::time::{sleep, timeout};
 
 use super::buffer::{Buffer, Generation};
 use super::dead_letters::DeadLetterStream;
-use super::streams::{Streams, request_failed, timestamp};
+use super::server::{request_failed, timestamp};
+use super::streams::{PartitionStream, Streams};
 use super::tasks::{LastError, POLL_INTERVAL};
 use crate::group::GroupState;
+use crate::log::Log;
 use crate::types::storage::{StorageError, StorageErrorKind};
 
 /// The reader pauses while the buffer has this many bytes.
@@ -30,6 +33,10 @@ const MIN_REQUEST_RECORDS: usize = 512;
 /// The most records to append at once.
 const MAX_CHUNK: usize = 256;
 
+/// The messages that a consumer had ready at one time.
+type Chunk = Vec<Result<Message, pull::MessagesError>>;
+
+/// The task that fills a buffer while the process owns its partition.
 pub(super) struct StreamReader {
     pub(super) group: Arc<GroupState>,
     pub(super) partition: u32,
@@ -52,27 +59,91 @@ impl StreamReader {
         }
     }
 
+    fn stream(&self) -> &PartitionStream {
+        &self.streams.partitions[self.partition as usize]
+    }
+
+    fn log(&self) -> &Log {
+        self.group.log(self.partition)
+    }
+
     /// Creates a consumer, and appends its records until it must be replaced.
     async fn consume(&mut self) -> Result<(), StorageError> {
-        let (streams, log) = (self.streams.clone(), self.group.log(self.partition).clone());
-        let stream = &streams.partitions[self.partition as usize];
-        let bounds = stream.bounds().await?;
+        self.update_bounds().await?;
+
+        let capacity = self.log().config().capacity;
+        let request_timeout = self.streams.server.config.request_timeout;
+        let name = self.stream().name();
+        let action = format!("read the stream `{name}` from offset {}", self.next);
+
+        let messages = self.create_consumer(&action).await?;
+        let mut chunks = messages.ready_chunks(capacity.min(MAX_CHUNK));
+        let mut delivered = 0;
+
+        // It is normal for a consumer to end, but not before it has sent a record or been idle.
+        let mut has_worked = false;
+        loop {
+            self.wait_for_capacity(capacity as u64).await;
+
+            // A close ends that wait, although the buffer is still full.
+            if self.group.deleted.is_cancelled() {
+                return Ok(());
+            }
+
+            let chunk = match timeout(request_timeout, chunks.next()).await {
+                Ok(chunk) => chunk,
+                Err(_) => {
+                    // Only a later record would reveal that the last ones were lost on their way.
+                    let is_idle = self.stream().bounds().await?.end <= self.next;
+                    is_idle.then(Vec::new)
+                }
+            };
+            let Some(chunk) = chunk else {
+                if has_worked {
+                    return Ok(());
+                }
+
+                let details = format!("failed to {action}: the server has sent no records");
+                return Err(StorageError::new(StorageErrorKind::Unreachable, details));
+            };
+
+            if !has_worked {
+                check_first_chunk(&chunk, &action)?;
+                self.last_error.update(Ok(()))?;
+                has_worked = true;
+            }
+
+            let is_intact = self.append_chunk(chunk, &mut delivered).await?;
+            if !is_intact {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Makes the log start and end no earlier than the stream does.
+    async fn update_bounds(&mut self) -> Result<(), StorageError> {
+        let bounds = self.stream().bounds().await?;
         if bounds.end < self.next {
-            let (name, end, next) = (stream.name(), bounds.end, self.next);
-            let details =
-                format!("`{name}` ends at offset {end}, but the group has reached {next}");
+            let name = self.stream().name();
+            let details = format!(
+                "`{name}` ends at offset {}, but the group has reached {}",
+                bounds.end, self.next
+            );
             return Err(StorageError::new(StorageErrorKind::Corrupt, details));
         }
-        self.skip_to(bounds.start).await;
-        self.buffer.append(&log, self.generation, [], bounds.end);
 
-        let (capacity, request_timeout) =
-            (log.config().capacity, streams.server.config.request_timeout);
-        let action = format!(
-            "read the stream `{}` from offset {}",
-            stream.name(),
-            self.next
-        );
+        self.skip_to(bounds.start).await;
+        self.buffer
+            .append(self.log(), self.generation, [], bounds.end);
+        Ok(())
+    }
+
+    /// Returns the messages from the next offset on. `action` describes the read in errors.
+    async fn create_consumer(&self, action: &str) -> Result<pull::Stream, StorageError> {
+        let server = &self.streams.server;
+        let request_timeout = server.config.request_timeout;
+        let capacity = self.log().config().capacity;
+
         let config = pull::Config {
             deliver_policy: DeliverPolicy::ByStartSequence {
                 start_sequence: self.next + 1,
@@ -83,115 +154,101 @@ impl StreamReader {
             memory_storage: true,
             ..pull::Config::default()
         };
-        let consumer = stream.stream.create_consumer(config).await;
-        let consumer = consumer.map_err(|error| request_failed(&action, &error))?;
-        let messages = consumer
+        let consumer = self.stream().stream.create_consumer(config).await;
+        let consumer = consumer.map_err(|error| request_failed(action, &error))?;
+
+        consumer
             .stream()
             .max_messages_per_batch(capacity.clamp(MIN_REQUEST_RECORDS, MAX_REQUEST_RECORDS))
-            .max_bytes_per_batch(MAX_REQUEST_BYTES.max(2 * streams.server.client.max_payload()))
+            .max_bytes_per_batch(MAX_REQUEST_BYTES.max(2 * server.client.max_payload()))
             .expires(request_timeout * 4)
-            .heartbeat(request_timeout / 2);
-        let messages = messages
+            .heartbeat(request_timeout / 2)
             .messages()
             .await
-            .map_err(|e| request_failed(&action, &e))?;
+            .map_err(|error| request_failed(action, &error))
+    }
 
-        let (mut chunks, mut delivered) = (messages.ready_chunks(capacity.min(MAX_CHUNK)), 0);
-        // It is normal for a consumer to end, but not before it has sent a record or been idle.
-        let (mut records, mut has_worked) = (Vec::new(), false);
-        loop {
-            self.wait_for_capacity(capacity as u64).await;
-            // A close ends that wait, although the buffer is still full.
-            if self.group.deleted.is_cancelled() {
-                return Ok(());
-            }
-            let chunk = match timeout(request_timeout, chunks.next()).await {
-                Ok(Some(chunk)) => chunk,
-                // Only a later record would reveal that the last ones were lost on their way.
-                Err(_) if stream.bounds().await?.end <= self.next => Vec::new(),
-                Ok(None) | Err(_) if has_worked => return Ok(()),
-                Ok(None) | Err(_) => {
-                    let details =
-                        format_args!("failed to {action}: the server has sent no records");
-                    return Err(StorageError::new(StorageErrorKind::Unreachable, details));
-                }
+    /// Appends the records of a chunk up to the first irregularity, and returns `false` if there is
+    /// one. `delivered` counts the consumer's messages.
+    async fn append_chunk(
+        &mut self,
+        chunk: Chunk,
+        delivered: &mut u64,
+    ) -> Result<bool, StorageError> {
+        let mut records = Vec::with_capacity(chunk.len());
+        let mut stream_end = 0;
+        let mut is_intact = true;
+
+        for message in chunk {
+            *delivered += 1;
+
+            // The consumer numbers its messages, so another number means that one has been lost.
+            let message = message.ok();
+            let info = message.as_ref().and_then(|message| message.info().ok());
+            let info = info.filter(|info| info.consumer_sequence == *delivered);
+            let (Some(message), Some(info)) = (&message, info) else {
+                is_intact = false;
+                break;
             };
-            match chunk.first() {
-                _ if std::mem::replace(&mut has_worked, true) => {}
-                Some(Err(error)) => {
-                    let details = format_args!("{action} (the server has sent no records)");
-                    return Err(request_failed(details, error));
+
+            let offset = info.stream_sequence - 1;
+            let time = timestamp(info.published);
+            stream_end = info.stream_sequence + info.pending;
+
+            if offset > self.next {
+                // The group must settle the records before the gap, so it needs them now.
+                self.buffer
+                    .append(self.log(), self.generation, records.drain(..), stream_end);
+
+                // The consumer may be on a replica that lacks records which the leader has.
+                let next_stored = self.stream().next_stored(self.next).await?;
+                if next_stored.is_some_and(|next| next < offset) {
+                    return Ok(false);
                 }
-                // The client drops a foreign message that has a status code.
-                Some(Ok(first)) if first.info().is_ok_and(|info| info.consumer_sequence > 1) => {
-                    let details = format_args!("failed to {action}: that record has not arrived");
-                    return Err(StorageError::new(StorageErrorKind::Unreachable, details));
-                }
-                _ => self.last_error.update(Ok(()))?,
+                self.skip_to(offset).await;
             }
-            let (mut stream_end, mut is_intact) = (0, true);
-            for message in chunk {
-                delivered += 1;
-                let info = message
-                    .as_ref()
-                    .ok()
-                    .and_then(|message| message.info().ok());
-                let Some(info) = info.filter(|info| info.consumer_sequence == delivered) else {
-                    is_intact = false;
-                    break;
-                };
-                let (offset, time) = (info.stream_sequence - 1, timestamp(info.published));
-                stream_end = info.stream_sequence + info.pending;
-                if offset > self.next {
-                    self.buffer
-                        .append(&log, self.generation, records.drain(..), stream_end);
-                    // The consumer may be on a replica that lacks records which the leader has.
-                    if stream
-                        .next_stored(self.next)
-                        .await?
-                        .is_some_and(|next| next < offset)
-                    {
-                        return Ok(());
-                    }
-                    self.skip_to(offset).await;
-                }
-                if let Some(message) = message.ok().filter(|_| offset == self.next) {
-                    records.push((time, Arc::from(&*message.payload)));
-                    self.next += 1;
-                }
-            }
-            self.buffer
-                .append(&log, self.generation, records.drain(..), stream_end);
-            if !is_intact {
-                return Ok(());
+
+            if offset == self.next {
+                records.push((time, Arc::from(&*message.payload)));
+                self.next += 1;
             }
         }
+
+        self.buffer
+            .append(self.log(), self.generation, records, stream_end);
+        Ok(is_intact)
     }
 
     /// If the stream has lost the records from the next one up to `start`, lets the group settle
     /// the fetched ones and then skip the gap.
     async fn skip_to(&mut self, start: u64) {
-        if start > self.next {
-            self.wait_for_commit(self.next).await;
-            self.buffer
-                .skip_to(self.group.log(self.partition), self.generation, start);
-            self.group.trim(self.partition);
-            self.next = start;
+        if start <= self.next {
+            return;
         }
+
+        self.wait_for_commit(self.next).await;
+
+        self.buffer.skip_to(self.log(), self.generation, start);
+        self.group.trim(self.partition);
+        self.next = start;
     }
 
     /// Waits while the buffer is full, or while too many dead letters are unconfirmed.
     async fn wait_for_capacity(&self, capacity: u64) {
         let trim = || {
-            self.buffer
-                .trim(self.generation, self.group.committed(self.partition))
+            let committed = self.group.committed(self.partition);
+            self.buffer.trim(self.generation, committed)
         };
+
         let (offsets, bytes) = trim();
-        if offsets.end - offsets.start >= capacity || bytes >= MAX_BUFFER_BYTES {
-            self.wait_for_commit((offsets.start + 1).midpoint(offsets.end))
-                .await;
+        let is_full = offsets.end - offsets.start >= capacity || bytes >= MAX_BUFFER_BYTES;
+        if is_full {
+            // Wait until the group has committed half of the records, and at least one.
+            let middle = (offsets.start + 1).midpoint(offsets.end);
+            self.wait_for_commit(middle).await;
             trim();
         }
+
         while self.dead_letters.unsent() >= capacity {
             sleep(POLL_INTERVAL).await;
         }
@@ -201,4 +258,23 @@ impl StreamReader {
         let mut has_committed = self.group.has_committed(self.partition, end, || false);
         poll_fn(|cx| has_committed(Some(cx.waker())).map_or(Poll::Pending, Poll::Ready)).await;
     }
+}
+
+/// Fails unless the first chunk of a consumer is empty or starts with its first message.
+fn check_first_chunk(chunk: &Chunk, action: &str) -> Result<(), StorageError> {
+    let first = match chunk.first() {
+        None => return Ok(()),
+        Some(Ok(first)) => first,
+        Some(Err(error)) => {
+            let action = format!("{action} (the server has sent no records)");
+            return Err(request_failed(action, error));
+        }
+    };
+
+    // The client drops a foreign message that has a status code.
+    if first.info().is_ok_and(|info| info.consumer_sequence > 1) {
+        let details = format!("failed to {action}: that record has not arrived");
+        return Err(StorageError::new(StorageErrorKind::Unreachable, details));
+    }
+    Ok(())
 }

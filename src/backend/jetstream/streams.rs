@@ -1,285 +1,62 @@
-//! The requests to the server, and the streams and the bucket that hold a topic.
+//! The streams and the bucket that hold a topic.
 
-use std::error::Error as StdError;
 use std::fmt::Display;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
 
-use async_nats::connection::State;
-use async_nats::jetstream::context::{
-    AccountErrorKind, ContextBuilder, CreateStreamErrorKind, GetStreamErrorKind, PublishAckFuture,
-};
-use async_nats::jetstream::message::{PublishMessage, StreamMessage};
-use async_nats::jetstream::stream::{
-    Config, DiscardPolicy, RawMessageError, RawMessageErrorKind, Stream,
-};
-use async_nats::jetstream::{self, Context, ErrorCode};
-use async_nats::{Client, ConnectError, ConnectErrorKind, Subject};
+use async_nats::Subject;
+use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::stream::{Config, DiscardPolicy, Stream};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::time::sleep;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::config::JetStreamConfig;
-use super::tasks::{POLL_INTERVAL, unique_id};
+use super::server::{Server, optional_message, request_failed, timestamp};
+use super::tasks::unique_id;
 use crate::time::Timestamp;
-use crate::types::error::Error;
 use crate::types::policy::StartAt;
 use crate::types::storage::{StorageError, StorageErrorKind as Kind};
-
-/// On a cluster of older servers, two compare-and-sets of one revision can both succeed.
-const MIN_VERSION: [u64; 3] = [2, 10, 27];
 
 /// The metadata of a partition's stream: the topic's number of partitions, and a random id that
 /// distinguishes the stream from an earlier one with the same name.
 const PARTITIONS: &str = "ringlog.partitions";
 const LOG_ID: &str = "ringlog.log_id";
 
-impl From<ConnectError> for Error {
-    fn from(error: ConnectError) -> Self {
-        use ConnectErrorKind::{
-            Authentication, AuthorizationViolation, Configuration, ServerParse,
-        };
-        let kind = match error.kind() {
-            Configuration | ServerParse => return Self::invalid("client", error.to_string()),
-            Authentication | AuthorizationViolation => Kind::Unauthorized,
-            _ => Kind::Unreachable,
-        };
-        StorageError::new(kind, error).into()
-    }
-}
+/// The revision of a key that has never been written.
+const NO_REVISION: u64 = 0;
 
-/// Converts the error of a request. `action` completes the sentence "failed to ...".
-pub(super) fn request_failed(
-    action: impl Display,
-    error: &(dyn StdError + 'static),
-) -> StorageError {
-    let kind = match api_error(error).map(|error| (error.error_code(), error.code())) {
-        Some((ErrorCode::JETSTREAM_NOT_ENABLED, _)) => Kind::JetStreamDisabled,
-        Some((ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT, _)) => Kind::JetStreamDisabled,
-        // A cluster reports these while it elects a leader or creates a stream.
-        Some((ErrorCode::CLUSTER_NOT_AVAILABLE | ErrorCode::STREAM_NOT_FOUND, _)) => {
-            Kind::Unreachable
+/// Returns a stream that has the settings in `config` which matter to ringlog.
+async fn open_stream(server: &Server, mut config: Config) -> Result<Stream, StorageError> {
+    let is_cluster = server.client.server_info().cluster.is_some();
+    let default_replicas = if is_cluster { 3 } else { 1 };
+    config.num_replicas = server.config.replicas.unwrap_or(default_replicas);
+
+    let stream = server.retry(|| server.get_or_create(&config)).await?;
+
+    let wanted_settings = required_settings(&config);
+    let actual_settings = required_settings(&stream.cached_info().config);
+    for ((setting, wanted), (_, actual)) in wanted_settings.into_iter().zip(actual_settings) {
+        if wanted == actual {
+            continue;
         }
-        Some((ErrorCode::STREAM_NAME_EXIST | ErrorCode::STREAM_OFFLINE, _)) | None => {
-            Kind::Unreachable
-        }
-        Some(_) => Kind::Rejected,
-    };
-    StorageError::new(kind, format_args!("failed to {action}: {error}"))
-}
 
-/// Returns the server's own error, if it is among the causes.
-fn api_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a jetstream::Error> {
-    std::iter::successors(Some(error), |&error| error.source()).find_map(|e| e.downcast_ref())
-}
-
-/// Returns `None` if the stream has no such message.
-pub(super) fn optional_message(
-    stream: &Stream,
-    result: Result<StreamMessage, RawMessageError>,
-) -> Result<Option<StreamMessage>, StorageError> {
-    let action = format_args!("read from `{}`", stream.cached_info().config.name);
-    result.map(Some).or_else(|error| match error.kind() {
-        RawMessageErrorKind::NoMessageFound => Ok(None),
-        RawMessageErrorKind::JetStream(error) => Err(request_failed(action, &error)),
-        _ => Err(request_failed(action, &error)),
-    })
-}
-
-/// Waits for the reply to a message. This is the second half of [`Server::publish`].
-pub(super) async fn confirm(
-    subject: &Subject,
-    reply: PublishAckFuture,
-) -> Result<Option<u64>, StorageError> {
-    const CONFLICTS: [ErrorCode; 2] = [
-        ErrorCode::STREAM_WRONG_LAST_SEQUENCE,
-        ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT,
-    ];
-    match reply.await {
-        // A cluster can report a duplicate before it has stored the original.
-        Ok(ack) if ack.sequence == 0 => Err(StorageError::new(
-            Kind::Unreachable,
-            "an earlier attempt is not stored yet",
-        )),
-        Ok(ack) => Ok(Some(ack.sequence)),
-        Err(e) if api_error(&e).is_some_and(|e| CONFLICTS.contains(&e.error_code())) => Ok(None),
-        Err(error) => Err(request_failed(
-            format_args!("publish to `{subject}`"),
-            &error,
-        )),
-    }
-}
-
-pub(super) fn timestamp(time: impl Into<SystemTime>) -> Timestamp {
-    let since_epoch = time.into().duration_since(SystemTime::UNIX_EPOCH);
-    Timestamp::ZERO.saturating_add(since_epoch.unwrap_or_default())
-}
-
-#[derive(Clone)]
-pub(super) struct Server {
-    pub(super) client: Client,
-    context: Context,
-    pub(super) config: JetStreamConfig,
-}
-
-impl Server {
-    /// Checks that the server is recent enough, and that the client can use JetStream.
-    pub(super) async fn connect(
-        client: Client,
-        config: JetStreamConfig,
-    ) -> Result<Self, StorageError> {
-        // Each outbox limits its own publishes. A common limit would delay the heartbeats.
-        let builder = ContextBuilder::new().max_ack_inflight(1 << 24);
-        let timeout = config.request_timeout;
-        let context = builder
-            .timeout(timeout)
-            .ack_timeout(timeout)
-            .build(client.clone());
-        let server = Self {
-            client,
-            context,
-            config,
-        };
-        server.retry(|| server.check_account()).await?;
-        Ok(server)
-    }
-
-    async fn check_account(&self) -> Result<(), StorageError> {
-        self.check_connected()?;
-        self.check_version()?;
-        let action = "query the account (the user needs permission for `$JS.API.>`)";
-        self.context
-            .query_account()
-            .await
-            .map(drop)
-            .map_err(|error| match error.kind() {
-                AccountErrorKind::JetStream(error) => request_failed("query the account", &error),
-                AccountErrorKind::JetStreamUnavailable if !self.client.server_info().jetstream => {
-                    StorageError::new(
-                        Kind::JetStreamDisabled,
-                        "start the server with `--jetstream`",
-                    )
-                }
-                _ => request_failed(action, &error),
-            })
-    }
-
-    /// Checks the server that the client is connected to now.
-    pub(super) fn check_version(&self) -> Result<(), StorageError> {
-        let version = self.client.server_info().version;
-        let numbers = version
-            .split(['.', '-'])
-            .map_while(|number| number.parse::<u64>().ok());
-        let [major, minor, patch] = MIN_VERSION;
-        let details = format_args!("it has version {version}; {major}.{minor}.{patch} is needed");
-        if numbers.ge(MIN_VERSION) {
-            return Ok(());
-        }
-        Err(StorageError::new(Kind::ServerTooOld, details))
-    }
-
-    /// Fails while the client is disconnected, because it would queue a request until it connects.
-    fn check_connected(&self) -> Result<(), StorageError> {
-        let details = "the client is disconnected (the server is down, or rejects its credentials)";
-        match self.client.connection_state() {
-            State::Connected => Ok(()),
-            _ => Err(StorageError::new(Kind::Unreachable, details)),
-        }
-    }
-
-    /// Repeats an operation while the server is unavailable, for up to the session timeout.
-    pub(super) async fn retry<T, F>(&self, operation: impl Fn() -> F) -> Result<T, StorageError>
-    where
-        F: Future<Output = Result<T, StorageError>>,
-    {
-        let deadline = Instant::now() + self.config.session_timeout;
-        loop {
-            match operation().await {
-                Err(error) if error.kind() == Kind::Unreachable && Instant::now() < deadline => {}
-                result => return result,
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Publishes a message once, and returns its sequence number. The result is `None` if a
-    /// compare-and-set fails because the revision has changed.
-    pub(super) async fn publish(
-        &self,
-        subject: &Subject,
-        message: PublishMessage,
-    ) -> Result<Option<u64>, StorageError> {
-        confirm(subject, self.send(subject, message).await?).await
-    }
-
-    /// Passes a message to the client. This is the first half of [`publish`](Self::publish).
-    pub(super) async fn send(
-        &self,
-        subject: &Subject,
-        message: PublishMessage,
-    ) -> Result<PublishAckFuture, StorageError> {
-        self.check_connected()?;
-        let result = self.context.send_publish(subject.clone(), message).await;
-        result.map_err(|error| request_failed(format_args!("publish to `{subject}`"), &error))
-    }
-
-    /// Returns the stream, which is created with `config` if it does not exist.
-    async fn get_or_create(&self, config: &Config) -> Result<Stream, StorageError> {
-        self.check_connected()?;
-        let (name, result) = (&config.name, self.context.get_stream(&config.name).await);
-        let failed = |error: &(dyn StdError + 'static)| {
-            request_failed(format_args!("open the stream `{name}`"), error)
-        };
-        match result.map_err(|error| (error.kind(), error)) {
-            Ok(stream) => return Ok(stream),
-            Err((GetStreamErrorKind::JetStream(error), _)) => {
-                if error.error_code() != ErrorCode::STREAM_NOT_FOUND {
-                    return Err(failed(&error));
-                }
-            }
-            Err((_, error)) => return Err(failed(&error)),
-        }
-        self.context
-            .create_stream(config.clone())
-            .await
-            .map_err(|error| match error.kind() {
-                CreateStreamErrorKind::JetStream(error) => failed(&error),
-                _ => failed(&error),
-            })
-    }
-
-    /// Returns a stream that has the settings in `config` which matter to ringlog.
-    async fn open_stream(&self, mut config: Config) -> Result<Stream, StorageError> {
-        let default_replicas = if self.client.server_info().cluster.is_some() {
-            3
+        let kind = if setting == PARTITIONS {
+            Kind::PartitionCount
         } else {
-            1
+            Kind::SettingsMismatch
         };
-        config.num_replicas = self.config.replicas.unwrap_or(default_replicas);
-        let stream = self.retry(|| self.get_or_create(&config)).await?;
-        for ((setting, wanted), (_, actual)) in required_settings(&config)
-            .into_iter()
-            .zip(required_settings(&stream.cached_info().config))
-        {
-            if wanted != actual {
-                let kind = if setting == PARTITIONS {
-                    Kind::PartitionCount
-                } else {
-                    Kind::SettingsMismatch
-                };
-                let details = format!("`{}` has {setting} = {actual}, not {wanted}", config.name);
-                return Err(StorageError::new(kind, details));
-            }
-        }
-        Ok(stream)
+        let details = format!("`{}` has {setting} = {actual}, not {wanted}", config.name);
+        return Err(StorageError::new(kind, details));
     }
+
+    Ok(stream)
 }
 
 /// Returns the settings that an existing stream must have. An operator may change the others.
 fn required_settings(config: &Config) -> Vec<(&'static str, String)> {
+    // Both zero and a negative number mean that there is no limit.
     let limit = |value: i64| {
         if value > 0 {
             value.to_string()
@@ -287,11 +64,13 @@ fn required_settings(config: &Config) -> Vec<(&'static str, String)> {
             "unlimited".into()
         }
     };
+
     let max_age = match config.max_age {
         Duration::ZERO => limit(0),
         max_age => format!("{max_age:?}"),
     };
     let is_partition = config.metadata.contains_key(LOG_ID);
+
     let mut settings = vec![
         ("subjects", format!("{:?}", config.subjects)),
         ("storage", format!("{:?}", config.storage)),
@@ -310,6 +89,7 @@ fn required_settings(config: &Config) -> Vec<(&'static str, String)> {
             config.metadata.get(PARTITIONS).cloned().unwrap_or_default(),
         ),
     ];
+
     // In a bucket, this limit is the length of each key's history.
     if !config.name.starts_with("KV_") {
         settings.push((
@@ -335,6 +115,41 @@ pub(super) struct PartitionStream {
 }
 
 impl PartitionStream {
+    async fn open(
+        server: &Server,
+        topic: &str,
+        partition: u32,
+        limits: StreamLimits,
+    ) -> Result<Self, StorageError> {
+        const NO_LIMIT: i64 = -1;
+
+        let subject = format!("ringlog.{topic}.{partition}");
+        let max_bytes = match limits.max_bytes {
+            Some(max_bytes) => max_bytes.try_into().unwrap_or(i64::MAX),
+            None => NO_LIMIT,
+        };
+
+        // A stream that exists already keeps its own id.
+        let metadata = [
+            (PARTITIONS.to_owned(), limits.partitions.to_string()),
+            (LOG_ID.to_owned(), unique_id()),
+        ];
+        let config = Config {
+            name: format!("ringlog_{topic}_{partition}"),
+            subjects: vec![subject.clone()],
+            max_age: limits.max_age.unwrap_or_default(),
+            max_bytes,
+            deny_delete: true,
+            metadata: metadata.into(),
+            ..Config::default()
+        };
+
+        Ok(Self {
+            stream: open_stream(server, config).await?,
+            subject: subject.into(),
+        })
+    }
+
     pub(super) fn name(&self) -> &str {
         &self.stream.cached_info().config.name
     }
@@ -354,58 +169,70 @@ impl PartitionStream {
     /// Returns the offsets of the stored records.
     pub(super) async fn bounds(&self) -> Result<Range<u64>, StorageError> {
         let name = self.name();
-        let info = self.stream.get_info().await;
-        let info =
-            info.map_err(|e| request_failed(format_args!("query the stream `{name}`"), &e))?;
+        let info = match self.stream.get_info().await {
+            Ok(info) => info,
+            Err(error) => return Err(request_failed(format!("query the stream `{name}`"), &error)),
+        };
+
         // Without a leader, any replica answers, and its state may be old.
-        if info
-            .cluster
-            .as_ref()
-            .is_some_and(|cluster| cluster.leader.is_none())
-        {
-            return Err(StorageError::new(
-                Kind::Unreachable,
-                format_args!("`{name}` has no leader"),
-            ));
+        let cluster = info.cluster.as_ref();
+        if cluster.is_some_and(|cluster| cluster.leader.is_none()) {
+            let details = format!("`{name}` has no leader");
+            return Err(StorageError::new(Kind::Unreachable, details));
         }
-        if info
-            .config
-            .metadata
-            .get(LOG_ID)
-            .is_none_or(|id| id != self.log_id())
-        {
+
+        let log_id = info.config.metadata.get(LOG_ID);
+        if log_id.is_none_or(|id| id != self.log_id()) {
             return Err(self.recreated());
         }
-        Ok(info.state.first_sequence.saturating_sub(1)..info.state.last_sequence)
+
+        // The first sequence number is zero if the stream has never had a message.
+        let start = info.state.first_sequence.saturating_sub(1);
+        Ok(start..info.state.last_sequence)
     }
 
     /// Returns the first offset from `offset` on that has a record.
     pub(super) async fn next_stored(&self, offset: u64) -> Result<Option<u64>, StorageError> {
-        let next = self
+        let result = self
             .stream
             .get_first_raw_message_by_subject(&self.subject, offset + 1)
             .await;
-        Ok(optional_message(&self.stream, next)?.map(|message| message.sequence - 1))
+        let message = optional_message(&self.stream, result)?;
+
+        Ok(message.map(|message| message.sequence - 1))
     }
 
     /// Returns the offset of a start or seek target.
     pub(super) async fn resolve(&self, target: StartAt) -> Result<u64, StorageError> {
-        let Range { mut start, mut end } = self.bounds().await?;
-        let time = match target {
-            StartAt::Earliest | StartAt::Committed => return Ok(start),
-            StartAt::Latest => return Ok(end),
-            StartAt::Offset(offset) => return Ok(offset.min(end).max(start)),
-            StartAt::LastN(count) => return Ok(end.saturating_sub(count).max(start)),
-            StartAt::Time(time) => time,
-        };
-        while start < end {
-            let middle = start.midpoint(end);
-            match optional_message(&self.stream, self.stream.get_raw_message(middle + 1).await)? {
-                Some(message) if timestamp(message.time) >= time => end = middle,
-                _ => start = middle + 1,
+        let Range { start, end } = self.bounds().await?;
+
+        match target {
+            StartAt::Earliest | StartAt::Committed => Ok(start),
+            StartAt::Latest => Ok(end),
+            StartAt::Offset(offset) => Ok(offset.min(end).max(start)),
+            StartAt::LastN(count) => Ok(end.saturating_sub(count).max(start)),
+            StartAt::Time(time) => self.find_time(time, start..end).await,
+        }
+    }
+
+    /// Returns the first of `offsets` whose timestamp is at least `time`, or else their end.
+    async fn find_time(
+        &self,
+        time: Timestamp,
+        mut offsets: Range<u64>,
+    ) -> Result<u64, StorageError> {
+        while !offsets.is_empty() {
+            let middle = offsets.start.midpoint(offsets.end);
+            let result = self.stream.get_raw_message(middle + 1).await;
+
+            match optional_message(&self.stream, result)? {
+                Some(message) if timestamp(message.time) >= time => offsets.end = middle,
+                // Retention removes the oldest records, so a missing one counts as too early.
+                _ => offsets.start = middle + 1,
             }
         }
-        Ok(start)
+
+        Ok(offsets.start)
     }
 }
 
@@ -426,68 +253,47 @@ impl Streams {
         topic: &str,
         limits: StreamLimits,
     ) -> Result<Self, StorageError> {
-        let config = |name, subject| Config {
-            name,
-            subjects: vec![subject],
+        // A process with other settings fails at the first partition, before it creates anything.
+        let open_partition = |partition| PartitionStream::open(&server, topic, partition, limits);
+        let mut partitions = vec![open_partition(0).await?];
+
+        let others: Vec<_> = (1..limits.partitions).map(open_partition).collect();
+        let others: Vec<_> = stream::iter(others).buffered(8).try_collect().await?;
+        partitions.extend(others);
+
+        let dead_letters = Config {
+            name: format!("ringlog_{topic}_dead"),
+            subjects: vec![format!("ringlog.{topic}.dead.*")],
             ..Config::default()
         };
-        let open_partition = async |partition: u32| {
-            let subject = format!("ringlog.{topic}.{partition}");
-            let metadata = [
-                (PARTITIONS, limits.partitions.to_string()),
-                (LOG_ID, unique_id()),
-            ];
-            let config = Config {
-                max_age: limits.max_age.unwrap_or_default(),
-                max_bytes: limits
-                    .max_bytes
-                    .map_or(-1, |max| max.try_into().unwrap_or(i64::MAX)),
-                deny_delete: true,
-                metadata: metadata.map(|(key, value)| (key.to_owned(), value)).into(),
-                ..config(format!("ringlog_{topic}_{partition}"), subject.clone())
-            };
-            let stream = server.open_stream(config).await?;
-            Ok::<_, StorageError>(PartitionStream {
-                stream,
-                subject: subject.into(),
-            })
-        };
-        // A process with other settings fails at the first partition, before it creates anything.
-        let mut partitions = vec![open_partition(0).await?];
-        let others: Vec<_> = (1..limits.partitions).map(&open_partition).collect();
-        partitions.extend(
-            stream::iter(others)
-                .buffered(8)
-                .try_collect::<Vec<_>>()
-                .await?,
-        );
-        let dead_letters = config(
-            format!("ringlog_{topic}_dead"),
-            format!("ringlog.{topic}.dead.*"),
-        );
         let bucket = Config {
+            name: format!("KV_ringlog_{topic}"),
+            subjects: vec![format!("$KV.ringlog_{topic}.>")],
             max_messages_per_subject: 1,
             discard: DiscardPolicy::New,
             allow_direct: true,
             allow_rollup: true,
             deny_delete: true,
-            ..config(
-                format!("KV_ringlog_{topic}"),
-                format!("$KV.ringlog_{topic}.>"),
-            )
+            ..Config::default()
         };
+
         Ok(Self {
             topic: topic.into(),
             partitions,
-            dead_letters: server.open_stream(dead_letters).await?,
-            bucket: server.open_stream(bucket).await?,
+            dead_letters: open_stream(&server, dead_letters).await?,
+            bucket: open_stream(&server, bucket).await?,
             server,
         })
     }
 
     /// Returns a hash of the ids of the partitions' streams.
     pub(crate) fn log_id(&self) -> u64 {
-        xxh3_64(String::from_iter(self.partitions.iter().map(PartitionStream::log_id)).as_bytes())
+        let ids: String = self
+            .partitions
+            .iter()
+            .map(PartitionStream::log_id)
+            .collect();
+        xxh3_64(ids.as_bytes())
     }
 
     /// Returns the subject of a key in the bucket.
@@ -501,21 +307,24 @@ impl Streams {
         key: &Subject,
     ) -> Result<(u64, Option<T>), StorageError> {
         self.server.check_connected()?;
-        let message = optional_message(
-            &self.bucket,
-            self.bucket.get_last_raw_message_by_subject(key).await,
-        )?;
-        let Some(StreamMessage {
-            sequence, payload, ..
-        }) = message
-        else {
-            return Ok((0, None));
+
+        let result = self.bucket.get_last_raw_message_by_subject(key).await;
+        let Some(message) = optional_message(&self.bucket, result)? else {
+            return Ok((NO_REVISION, None));
         };
-        let value = (!payload.is_empty())
-            .then(|| serde_json::from_slice(&payload))
-            .transpose();
-        let corrupt = |error| StorageError::new(Kind::Corrupt, format_args!("`{key}`: {error}"));
-        Ok((sequence, value.map_err(corrupt)?))
+
+        // Deleting a key stores a message without a payload.
+        if message.payload.is_empty() {
+            return Ok((message.sequence, None));
+        }
+
+        match serde_json::from_slice(&message.payload) {
+            Ok(value) => Ok((message.sequence, Some(value))),
+            Err(error) => Err(StorageError::new(
+                Kind::Corrupt,
+                format!("`{key}`: {error}"),
+            )),
+        }
     }
 
     /// Replaces the value of a key if it has this revision, and then returns the new one. After an
@@ -527,9 +336,10 @@ impl Streams {
         value: &impl Serialize,
     ) -> Result<Option<u64>, StorageError> {
         let json = serde_json::to_vec(value).expect("an entry has only strings as keys");
-        let message = PublishMessage::build().payload(json.into());
-        self.server
-            .publish(key, message.expected_last_subject_sequence(revision))
-            .await
+        let message = PublishMessage::build()
+            .payload(json.into())
+            .expected_last_subject_sequence(revision);
+
+        self.server.publish(key, message).await
     }
 }

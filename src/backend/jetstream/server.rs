@@ -1,0 +1,268 @@
+//! Requests to the server, and the translation of their errors.
+
+use std::error::Error as StdError;
+use std::fmt::Display;
+use std::time::{Instant, SystemTime};
+
+use async_nats::connection::State;
+use async_nats::jetstream::context::{
+    AccountErrorKind, ContextBuilder, CreateStreamErrorKind, GetStreamErrorKind, PublishAckFuture,
+};
+use async_nats::jetstream::message::{PublishMessage, StreamMessage};
+use async_nats::jetstream::stream::{Config, RawMessageError, RawMessageErrorKind, Stream};
+use async_nats::jetstream::{self, Context, ErrorCode};
+use async_nats::{Client, ConnectError, ConnectErrorKind, Subject};
+use tokio::time::sleep;
+
+use super::config::JetStreamConfig;
+use super::tasks::POLL_INTERVAL;
+use crate::time::Timestamp;
+use crate::types::error::Error;
+use crate::types::storage::{StorageError, StorageErrorKind as Kind};
+
+/// On a cluster of older servers, two compare-and-sets of one revision can both succeed.
+const MIN_VERSION: [u64; 3] = [2, 10, 27];
+
+impl From<ConnectError> for Error {
+    fn from(error: ConnectError) -> Self {
+        use ConnectErrorKind::{
+            Authentication, AuthorizationViolation, Configuration, ServerParse,
+        };
+
+        let kind = match error.kind() {
+            Configuration | ServerParse => return Self::invalid("client", error.to_string()),
+            Authentication | AuthorizationViolation => Kind::Unauthorized,
+            _ => Kind::Unreachable,
+        };
+        StorageError::new(kind, error).into()
+    }
+}
+
+/// Converts the error of a request. `action` completes the sentence "failed to ...".
+pub(super) fn request_failed(
+    action: impl Display,
+    error: &(dyn StdError + 'static),
+) -> StorageError {
+    let kind = match api_error(error).map(jetstream::Error::error_code) {
+        None => Kind::Unreachable,
+        Some(ErrorCode::JETSTREAM_NOT_ENABLED | ErrorCode::JETSTREAM_NOT_ENABLED_FOR_ACCOUNT) => {
+            Kind::JetStreamDisabled
+        }
+        // A cluster reports these while it elects a leader or creates a stream.
+        Some(
+            ErrorCode::CLUSTER_NOT_AVAILABLE
+            | ErrorCode::STREAM_NOT_FOUND
+            | ErrorCode::STREAM_NAME_EXIST
+            | ErrorCode::STREAM_OFFLINE,
+        ) => Kind::Unreachable,
+        Some(_) => Kind::Rejected,
+    };
+
+    StorageError::new(kind, format_args!("failed to {action}: {error}"))
+}
+
+/// Returns the server's own error, if it is among the causes.
+fn api_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<&'a jetstream::Error> {
+    std::iter::successors(Some(error), |&error| error.source()).find_map(|e| e.downcast_ref())
+}
+
+/// Returns `None` if the stream has no such message.
+pub(super) fn optional_message(
+    stream: &Stream,
+    result: Result<StreamMessage, RawMessageError>,
+) -> Result<Option<StreamMessage>, StorageError> {
+    let error = match result {
+        Ok(message) => return Ok(Some(message)),
+        Err(error) => error,
+    };
+
+    let action = format_args!("read from `{}`", stream.cached_info().config.name);
+    match error.kind() {
+        RawMessageErrorKind::NoMessageFound => Ok(None),
+        RawMessageErrorKind::JetStream(error) => Err(request_failed(action, &error)),
+        _ => Err(request_failed(action, &error)),
+    }
+}
+
+/// Waits for the reply to a message. This is the second half of [`Server::publish`].
+pub(super) async fn confirm(
+    subject: &Subject,
+    reply: PublishAckFuture,
+) -> Result<Option<u64>, StorageError> {
+    let ack = match reply.await {
+        Ok(ack) => ack,
+        Err(error) if is_conflict(&error) => return Ok(None),
+        Err(error) => return Err(request_failed(format!("publish to `{subject}`"), &error)),
+    };
+
+    // A cluster can report a duplicate before it has stored the original.
+    if ack.sequence == 0 {
+        let details = "an earlier attempt is not stored yet";
+        return Err(StorageError::new(Kind::Unreachable, details));
+    }
+
+    Ok(Some(ack.sequence))
+}
+
+/// Returns `true` if a compare-and-set has failed because the revision has changed.
+fn is_conflict(error: &(dyn StdError + 'static)) -> bool {
+    const CONFLICTS: [ErrorCode; 2] = [
+        ErrorCode::STREAM_WRONG_LAST_SEQUENCE,
+        ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT,
+    ];
+
+    api_error(error).is_some_and(|error| CONFLICTS.contains(&error.error_code()))
+}
+
+pub(super) fn timestamp(time: impl Into<SystemTime>) -> Timestamp {
+    let since_epoch = time.into().duration_since(SystemTime::UNIX_EPOCH);
+    Timestamp::ZERO.saturating_add(since_epoch.unwrap_or_default())
+}
+
+#[derive(Clone)]
+pub(super) struct Server {
+    pub(super) client: Client,
+    context: Context,
+    pub(super) config: JetStreamConfig,
+}
+
+impl Server {
+    /// Checks that the server is recent enough, and that the client can use JetStream.
+    pub(super) async fn connect(
+        client: Client,
+        config: JetStreamConfig,
+    ) -> Result<Self, StorageError> {
+        // Each outbox limits its own publishes. A common limit would delay the heartbeats.
+        let context = ContextBuilder::new()
+            .max_ack_inflight(1 << 24)
+            .timeout(config.request_timeout)
+            .ack_timeout(config.request_timeout)
+            .build(client.clone());
+
+        let server = Self {
+            client,
+            context,
+            config,
+        };
+        server.retry(|| server.check_account()).await?;
+        Ok(server)
+    }
+
+    async fn check_account(&self) -> Result<(), StorageError> {
+        self.check_connected()?;
+        self.check_version()?;
+
+        let Err(error) = self.context.query_account().await else {
+            return Ok(());
+        };
+
+        match error.kind() {
+            AccountErrorKind::JetStream(error) => Err(request_failed("query the account", &error)),
+            AccountErrorKind::JetStreamUnavailable if !self.client.server_info().jetstream => {
+                let details = "start the server with `--jetstream`";
+                Err(StorageError::new(Kind::JetStreamDisabled, details))
+            }
+            _ => {
+                let action = "query the account (the user needs permission for `$JS.API.>`)";
+                Err(request_failed(action, &error))
+            }
+        }
+    }
+
+    /// Checks the server that the client is connected to now.
+    pub(super) fn check_version(&self) -> Result<(), StorageError> {
+        // A version can have a suffix, as in `2.11.0-RC.1`.
+        let version = self.client.server_info().version;
+        let numbers = version
+            .split(['.', '-'])
+            .map_while(|number| number.parse::<u64>().ok());
+        if numbers.ge(MIN_VERSION) {
+            return Ok(());
+        }
+
+        let [major, minor, patch] = MIN_VERSION;
+        let details = format!("it has version {version}; {major}.{minor}.{patch} is needed");
+        Err(StorageError::new(Kind::ServerTooOld, details))
+    }
+
+    /// Fails while the client is disconnected, because it would queue a request until it connects.
+    pub(super) fn check_connected(&self) -> Result<(), StorageError> {
+        if self.client.connection_state() == State::Connected {
+            return Ok(());
+        }
+
+        let details = "the client is disconnected (the server is down, or rejects its credentials)";
+        Err(StorageError::new(Kind::Unreachable, details))
+    }
+
+    /// Repeats an operation while the server is unavailable, for up to the session timeout.
+    pub(super) async fn retry<T, F>(&self, operation: impl Fn() -> F) -> Result<T, StorageError>
+    where
+        F: Future<Output = Result<T, StorageError>>,
+    {
+        let deadline = Instant::now() + self.config.session_timeout;
+
+        loop {
+            let error = match operation().await {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+
+            if error.kind() != Kind::Unreachable || Instant::now() >= deadline {
+                return Err(error);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Publishes a message once, and returns its sequence number. The result is `None` if a
+    /// compare-and-set fails because the revision has changed.
+    pub(super) async fn publish(
+        &self,
+        subject: &Subject,
+        message: PublishMessage,
+    ) -> Result<Option<u64>, StorageError> {
+        let reply = self.send(subject, message).await?;
+        confirm(subject, reply).await
+    }
+
+    /// Passes a message to the client. This is the first half of [`publish`](Self::publish).
+    pub(super) async fn send(
+        &self,
+        subject: &Subject,
+        message: PublishMessage,
+    ) -> Result<PublishAckFuture, StorageError> {
+        self.check_connected()?;
+
+        let result = self.context.send_publish(subject.clone(), message).await;
+        result.map_err(|error| request_failed(format_args!("publish to `{subject}`"), &error))
+    }
+
+    /// Returns the stream, which is created with `config` if it does not exist.
+    pub(super) async fn get_or_create(&self, config: &Config) -> Result<Stream, StorageError> {
+        self.check_connected()?;
+
+        let name = &config.name;
+        let failed = |error: &(dyn StdError + 'static)| {
+            request_failed(format_args!("open the stream `{name}`"), error)
+        };
+
+        match self.context.get_stream(name).await {
+            Ok(stream) => return Ok(stream),
+            Err(error) => match error.kind() {
+                GetStreamErrorKind::JetStream(error) => {
+                    if error.error_code() != ErrorCode::STREAM_NOT_FOUND {
+                        return Err(failed(&error));
+                    }
+                }
+                _ => return Err(failed(&error)),
+            },
+        }
+
+        let created = self.context.create_stream(config.clone()).await;
+        created.map_err(|error| match error.kind() {
+            CreateStreamErrorKind::JetStream(error) => failed(&error),
+            _ => failed(&error),
+        })
+    }
+}
