@@ -187,6 +187,13 @@ impl Progress {
             let key_hash = |offset| available.key_hash(offset);
             self.window.reserve_free_keys(end, key_hash)
         };
+
+        // The first key is busy if an upstream group has committed its record after
+        // `admit_blocked` stopped there. The next attempt admits that record as blocked.
+        if end == first {
+            return Acquired::NeedsKeys;
+        }
+
         available.truncate(end);
 
         self.deliver(first..end, member, now, failed)

@@ -51,6 +51,16 @@ fn key_order_acks_a_long_queue_after_its_first_record_fails() {
 }
 
 #[test]
+fn key_order_tries_again_if_a_busy_key_passes_upstream_during_the_acquire() {
+    let mut fixture = Fixture::new(config(Order::Key), [1, 1, 2]);
+    fixture.receive(A, 1, 0..1);
+
+    fixture.log.is_upstream_behind = true;
+    assert_eq!(fixture.acquire(B, 10), Acquired::NeedsKeys);
+    fixture.receive(B, 10, 2..3);
+}
+
+#[test]
 fn key_order_delivers_other_keys_past_a_busy_key() {
     let mut fixture = Fixture::new(config(Order::Key), [1, 1, 2, 3]);
     let first = fixture.receive(A, 10, 0..1);

@@ -29,6 +29,8 @@ pub(super) struct FakeLog {
     pub(super) borrowed: Range<u64>,
     /// Whether a publisher overwrites all records right after the next fetch.
     pub(super) overwrite_after_fetch: bool,
+    /// Whether an upstream group has been moved back, and catches up just before the next fetch.
+    pub(super) is_upstream_behind: bool,
 }
 
 impl Available for FakeLog {
@@ -37,6 +39,8 @@ impl Available for FakeLog {
     }
 
     fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
+        self.is_upstream_behind = false;
+
         let count = max
             .min(self.end() - offset)
             .min(PAGE_LEN - offset % PAGE_LEN);
@@ -56,6 +60,10 @@ impl Available for FakeLog {
 
     fn key_hash(&self, offset: u64) -> Option<u64> {
         self.keys.get(offset as usize).copied()
+    }
+
+    fn has_passed_upstream(&self, _offset: u64) -> bool {
+        !self.is_upstream_behind
     }
 }
 
