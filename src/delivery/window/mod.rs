@@ -684,9 +684,7 @@ impl Window {
     /// Returns `true` if a lease of `member` is running, or has expired and the thread that was
     /// notified has yet to mark the member as stalled.
     pub(crate) fn may_stall(&self, member: MemberId) -> bool {
-        let mut own = self.deliveries().filter(|&(_, holder, _)| holder == member);
-
-        self.pending_stalls.contains(&member) || own.any(|(id, _, _)| self.is_lease_running(id))
+        self.pending_stalls.contains(&member) || self.has_running_lease(member)
     }
 
     /// Keeps the leases of `ids`, which must be sorted, from expiring until the result is passed to
