@@ -96,7 +96,7 @@ impl Borrow<'_> {
                 return Ok(false);
             }
 
-            // This bypasses the group's history, in which a failed read would stop delivery.
+            // This bypasses the group's source, in which a failed read would stop delivery.
             let copies = external.records.read(offset)?;
             self.reader.set_copies(copies.map(Arc::new));
         } else {
