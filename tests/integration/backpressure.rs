@@ -639,6 +639,13 @@ mod leases {
 }
 
 mod shutdown {
+    use std::collections::HashSet;
+    use std::sync::Mutex;
+    use std::thread::ThreadId;
+    use std::time::Duration;
+
+    use ringlog::time::{Clock, Timestamp};
+
     use super::*;
 
     /// Creates a topic, and records what is published to it.
@@ -893,34 +900,89 @@ mod shutdown {
         Ok(())
     }
 
+    /// A clock that stands still, and records which threads have begun and ended a timed wait.
+    #[derive(Clone, Default)]
+    struct SleepTracker(Arc<Mutex<Sleeps>>);
+
+    #[derive(Default)]
+    struct Sleeps {
+        begun: HashSet<ThreadId>,
+        ended: HashSet<ThreadId>,
+    }
+
+    impl Clock for SleepTracker {
+        fn now(&self) -> Timestamp {
+            Timestamp::from_nanos(0)
+        }
+
+        fn wake_at(&self, _: Timestamp, _: &Waker) -> Option<Duration> {
+            self.0.lock().unwrap().begun.insert(thread::current().id());
+            None
+        }
+
+        fn cancel_wake(&self, _: &Waker) {
+            self.0.lock().unwrap().ended.insert(thread::current().id());
+        }
+    }
+
     #[test]
     fn blocked_publish_of_a_pull_consumer_continues_during_a_close() -> TestResult {
-        let broker = Broker::with_config(BrokerConfig::new().clock(ManualClock::new()));
+        let clock = SleepTracker::default();
+        let broker = Broker::with_config(BrokerConfig::new().clock(clock.clone()));
         let target = full_topic(&broker, "target")?;
         let mut sink = target.consumer(GroupConfig::earliest())?;
         let group = source(&broker, strict(), 1)?;
         let mut consumer = group.consumer("m")?;
 
         thread::scope(|scope| {
-            scope.spawn(|| {
+            let publisher = scope.spawn(|| {
                 let batch = consumer.recv(1).unwrap();
                 batch
                     .settle(0, target.publish(0).map(drop).map_err(Failure::from))
                     .unwrap();
             });
-            wait_until(|| target.stats().partitions[0].blocked == 1);
+            let publisher = publisher.thread().id();
+            wait_until(|| clock.0.lock().unwrap().begun.contains(&publisher));
+
             close_during(&broker, || {
-                // The consumer either fails or begins another wait.
-                wait_until(|| {
-                    group.lag().unwrap() == 0 || target.stats().partitions[0].blocked == 2
-                });
+                // The close ends the first wait. The consumer then fails or continues to wait.
+                wait_until(|| clock.0.lock().unwrap().ended.contains(&publisher));
                 while let Ok(batch) = sink.recv(1) {
                     batch.ack().unwrap();
                 }
             });
         });
+
         assert_no_attempt_used(&group, 1);
+        assert_eq!(target.stats().partitions[0].blocked, 1);
         Ok(())
+    }
+
+    #[test]
+    fn suspended_publish_of_a_consumer_continues_during_a_close() -> TestResult {
+        let broker = Broker::with_config(BrokerConfig::new().clock(ManualClock::new()));
+        let target = full_topic(&broker, "target")?;
+        let mut sink = target.consumer(GroupConfig::earliest())?;
+        let group = source(&broker, strict(), 1)?;
+        let mut deliveries = group.consumer("m")?.into_stream();
+
+        futures::executor::block_on(async {
+            let delivery = deliveries.next().await.unwrap();
+            let mut publish = target.publish_async(0);
+            assert!(futures::poll!(&mut publish).is_pending());
+
+            let mut close = pin!(broker.close_timeout_async(WATCHDOG));
+            assert!(close.as_mut().now_or_never().is_none());
+            assert!(futures::poll!(&mut publish).is_pending());
+
+            sink.recv(1)?.ack()?;
+            publish.await?;
+            delivery.ack()?;
+
+            assert_no_attempt_used(&group, 1);
+            assert_eq!(target.stats().partitions[0].blocked, 1);
+            Ok(())
+        })
     }
 
     #[test]

@@ -165,8 +165,7 @@ impl<W> SlowAppend<W> {
                 Ok(result) => return Poll::Ready(result),
                 Err(Interrupted::TimedOut) => ErrorCode::Full(record.reached_limit),
                 Err(Interrupted::Cancelled) if call.publisher.must_wait_again(call.task) => {
-                    // This is a second wait, but it keeps the deadline and the suspended leases.
-                    call.log().count_blocked();
+                    // The same wait continues, with its deadline and its suspended leases.
                     waiting.waiter.keep_only(call.publisher.token.as_ref());
                     continue;
                 }
