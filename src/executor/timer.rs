@@ -153,44 +153,31 @@ impl Job for TimerJob {
 
 #[cfg(all(test, not(ringlog_loom)))]
 mod tests {
-    use std::sync::mpsc;
-    use std::time::Duration;
-    use std::{io, thread};
+    use std::io;
 
     use super::*;
     use crate::time::ManualClock;
 
     #[test]
-    fn start_does_not_rely_on_a_concurrent_start_that_fails() {
-        let timer = &Timer::new(Arc::new(ManualClock::new()));
-        let (returned, second_has_returned) = mpsc::channel();
-        let mut is_spawned = false;
+    fn start_is_not_reported_until_a_spawn_has_succeeded() {
+        let timer = Timer::new(Arc::new(ManualClock::new()));
 
-        let second_start = || {
-            let result = timer.start(|_| {
-                is_spawned = true;
+        let failed = timer.start(|_| {
+            let must_wait = timer.is_started.try_lock().is_none();
+            assert!(must_wait, "a concurrent call would not wait for the result");
+            Err(Error::Spawn(io::Error::other("no thread").into()))
+        });
+        assert!(failed.is_err());
+
+        let mut spawns = 0;
+        for _ in 0..2 {
+            let started = timer.start(|_| {
+                spawns += 1;
                 Ok(())
             });
-            returned.send(()).unwrap();
-            result
-        };
-
-        thread::scope(|scope| {
-            let mut second = None;
-            let first = timer.start(|_| {
-                second = Some(scope.spawn(second_start));
-
-                // A correct second call waits for this one, so this can only give it time to go
-                // wrong.
-                let _ = second_has_returned.recv_timeout(Duration::from_millis(100));
-                Err(Error::Spawn(io::Error::other("no thread").into()))
-            });
-
-            assert!(first.is_err());
-            assert!(second.unwrap().join().unwrap().is_ok());
-        });
-
-        assert!(is_spawned);
+            assert!(started.is_ok());
+        }
+        assert_eq!(spawns, 1);
     }
 
     #[test]
