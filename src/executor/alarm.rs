@@ -1,6 +1,7 @@
 //! The timer's schedule, and the handles that cancel a scheduled wake-up.
 //!
-//! Wakers are user code, so they are cloned, woken and dropped without the schedule's lock.
+//! The wakers of alarms are user code, so they are cloned, woken and dropped without the schedule's
+//! lock.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -29,8 +29,7 @@ impl Relays {
     /// Returns the relay of `list`, creating it if there is none.
     ///
     /// `add_task` adds an idle task to the pool and returns its waker. Each turn of that task must
-    /// call
-    /// [`Relay::wake`], and the task must finish once the relay is gone.
+    /// call [`Relay::wake`], and the task must finish once the relay is gone.
     pub(super) fn get_or_create(
         self: &Arc<Self>,
         list: &Arc<WaitList>,

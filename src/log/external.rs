@@ -89,7 +89,7 @@ impl ExternalLog {
 
     pub(super) fn start(&self) -> u64 {
         // Relaxed: a read that misses a record follows the commit that has removed it, and that
-        // commit follows the store (invariant 3). Pairs with `Log::advance_external_start`.
+        // commit follows the store (invariant 3). Pairs with `Log::set_external_start`.
         self.start.load(Relaxed)
     }
 }

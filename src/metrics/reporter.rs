@@ -69,8 +69,7 @@ impl Reporter {
 
     /// Sets how many deleted topics and groups may keep series of their own, before new names
     /// [share theirs](crate::metrics#deleted-topics-and-groups). The default is 100. Names that
-    /// already have
-    /// series keep them.
+    /// already have series keep them.
     ///
     /// `usize::MAX` removes the limit, which suits an exporter that drops idle series.
     ///

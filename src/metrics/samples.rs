@@ -39,8 +39,7 @@ impl Samples {
     }
 
     /// Removes a sample other than the first and the last. Its records pass to the next sample, so
-    /// ages
-    /// remain lower bounds.
+    /// ages remain lower bounds.
     fn remove_least_useful(&mut self, now: Timestamp) {
         // Prefer a sample that is not in use, so that the age of a stalled group does not decrease.
         let cost = |&index: &usize| (self.0[index].is_used, self.relative_error(index, now));
@@ -51,8 +50,7 @@ impl Samples {
     }
 
     /// Returns the greatest relative error in an age at `now` if the sample at `index` is removed,
-    /// as a
-    /// fixed-point number with 32 fractional bits.
+    /// as a fixed-point number with 32 fractional bits.
     fn relative_error(&self, index: usize, now: Timestamp) -> u128 {
         let before = self.0[index - 1].time;
         let after = self.0[index + 1].time;

@@ -179,8 +179,7 @@ impl State {
         };
 
         // If the record has been overwritten, the timestamp is that of a later one, so the sample
-        // can be
-        // earlier.
+        // can be earlier.
         [timestamp, sampled].into_iter().flatten().min()
     }
 

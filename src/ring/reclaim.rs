@@ -1,9 +1,9 @@
 //! Dropping the records below the retention start without waiting for them to be overwritten.
 //!
 //! Each reader announces what it borrows, in the manner of a hazard pointer. Both the reader and
-//! the
-//! thread that drops records execute a `SeqCst` fence, so either that thread sees the announcement,
-//! or the reader sees the retention start and gives up. There are two ways to drop records.
+//! the thread that drops records execute a `SeqCst` fence, so either that thread sees the
+//! announcement, or the reader sees the retention start and gives up. There are two ways to drop
+//! records.
 //!
 //! # Without weights
 //!
@@ -22,8 +22,7 @@
 //! A *sweep* refunds and drops the records below the retention start, one at a time. It skips those
 //! that are borrowed or not yet published. The reader or the publisher later executes a fence and
 //! checks the retention start, so either the sweep sees that it has finished, or it sees the
-//! sweep's
-//! retention start and drops the record itself. The one thread that marks the record's
+//! sweep's retention start and drops the record itself. The one thread that marks the record's
 //! [weight word](weights) as dropped runs the destructor (ring invariant 4).
 
 use std::cell::Cell;

@@ -306,8 +306,9 @@ impl PageTable {
         new.get().base.store(base, Relaxed);
         preemption_point();
 
-        // Release: the new page is ready before another thread finds it. Pairs with `load`.
         let expected = old.as_ref().map_or(ptr::null_mut(), PinnedPage::as_ptr);
+
+        // Release: the new page is ready before another thread finds it. Pairs with `load`.
         match entry.compare_exchange(expected, new.as_ptr(), Release, Relaxed) {
             Ok(replaced) => {
                 if let Some(replaced) = NonNull::new(replaced) {

@@ -23,8 +23,7 @@ pub use selectable::Selectable;
 /// The consumers can have different payload types and belong to different brokers. Each method
 /// returns the index of a ready consumer and acquires no records. Call
 /// [`try_recv`](crate::Consumer::try_recv) on that consumer, and allow for an error, because
-/// another
-/// thread can take the records or pause the group in between.
+/// another thread can take the records or pause the group in between.
 ///
 /// Ready consumers are returned in turn, so a busy one cannot starve the others. For that, reuse
 /// one `Select` and pass the consumers in the same order. Closed consumers are skipped. A consumer
@@ -33,8 +32,7 @@ pub use selectable::Selectable;
 /// A blocked `Select` parks its thread at once, unless consumers have a
 /// [wait strategy](crate::config::MemberConfig::wait_strategy) of their own. It then uses the one
 /// with the lowest latency. It does not wait once the [token](crate::Consumer::with_cancellation)
-/// of any
-/// consumer is cancelled.
+/// of any consumer is cancelled.
 ///
 /// # Examples
 ///
