@@ -157,10 +157,23 @@ impl GroupSet {
         found
     }
 
-    /// Returns the groups with this name that must still be erased.
-    pub(super) fn erasing_named(&self, name: &str) -> Vec<Arc<GroupState>> {
-        let groups = self.erasing.iter().filter(|group| &*group.name == name);
-        groups.cloned().collect()
+    /// Returns the groups that must still be erased, and whose names now belong to `group` or to a
+    /// stored group downstream of it.
+    pub(super) fn erasing_replaced_by(&self, group: &GroupState) -> Vec<Arc<GroupState>> {
+        let mut stages = self.downstream_of(group);
+        stages.retain(|stage| stage.settings.is_stored());
+
+        let mut replaced = Vec::new();
+        for earlier in &self.erasing {
+            let is_same_group = std::ptr::eq(&**earlier, group);
+            let has_same_name =
+                earlier.name == group.name || stages.iter().any(|stage| stage.name == earlier.name);
+
+            if has_same_name && !is_same_group {
+                replaced.push(earlier.clone());
+            }
+        }
+        replaced
     }
 
     pub(super) fn is_erasing(&self, name: &str) -> bool {

@@ -221,10 +221,9 @@ impl TopicState {
             return Ok(());
         }
 
-        // The deletion of an earlier group with this name stays listed if its future was dropped.
-        // This group's state replaces that one's, and later groups must resume from it.
-        let mut replaced = self.groups.lock().erasing_named(&group.name);
-        replaced.retain(|earlier| !std::ptr::eq(&**earlier, group));
+        // The deletion of an earlier group stays listed if its future was dropped. The state that
+        // is now stored under its name replaces that one's, and later groups must resume from it.
+        let replaced = self.groups.lock().erasing_replaced_by(group);
 
         match complete(self.flush(self.context.waits(Mode::Block))) {
             Ok(()) if !group.deleted.is_cancelled() => {

@@ -317,3 +317,29 @@ fn cancelled_deletion_erases_the_group_and_lets_its_successors_resume() -> TestR
     }
     Ok(())
 }
+
+#[test]
+fn cancelled_deletion_lets_successors_that_are_stages_resume() -> TestResult {
+    use futures::FutureExt;
+
+    let simulator = simulator(1);
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", config())?;
+    let group = topic.group("stage", GroupConfig::earliest())?;
+    store(&topic, 0..3);
+
+    assert!(group.delete_async().now_or_never().is_none());
+    simulator.run_until_idle();
+
+    for expected_lag in [3, 0] {
+        let config = GroupConfig::<u64>::earliest();
+        let wildcard = broker.group_matching("*", "g", config, |_| Ok(()))?;
+        let stage = topic.group("stage", GroupConfig::earliest().after(["g"]))?;
+        assert_eq!(stage.lag()?, expected_lag);
+
+        consume(&mut topic.find_group("g")?.consumer("m")?);
+        consume(&mut stage.consumer("m")?);
+        wildcard.stop()?;
+    }
+    Ok(())
+}
