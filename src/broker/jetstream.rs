@@ -418,12 +418,25 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         }
     }
 
+    /// Waits for a confirmation, unless the runtime cannot send its record.
+    async fn until_confirmed(
+        &self,
+        mode: Mode,
+        confirmation: Confirmation,
+    ) -> Result<Position, Error> {
+        let tasks = &self.0.server.connection.tasks;
+        let waits = self.0.state.context.waits(mode);
+
+        tasks.wait(waits, confirmation).await?
+    }
+
     /// Waits until the server has confirmed every record that this process has published to the
     /// topic so far. It waits without a time limit while the server is unavailable.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the broker closes first.
+    /// Returns [`Error::Closed`] if the broker closes first, and [`Error::Storage`] if its tokio
+    /// runtime shuts down first.
     pub async fn flush(&self) -> Result<(), Error> {
         let state = &self.0.state;
 
@@ -518,19 +531,14 @@ impl<T> Sealed for RemoteTopic<T> {}
 impl<T: Send + Sync + 'static> ConfirmedPublisher<T> for RemoteTopic<T> {
     fn publish_confirmed(&self, value: T) -> Result<Position, ConfirmError<T>> {
         let confirmation = self.publish(value)?;
-
-        let waits = self.0.state.context.waits(Mode::Block);
-        match complete(self.0.server.connection.tasks.wait(waits, confirmation)) {
-            Ok(Ok(position)) => Ok(position),
-            Ok(Err(error)) | Err(error) => Err(ConfirmError::Unconfirmed(error)),
-        }
+        complete(self.until_confirmed(Mode::Block, confirmation)).map_err(ConfirmError::Unconfirmed)
     }
 
     fn publish_confirmed_async(&self, value: T) -> ConfirmFuture<'_, T> {
         Box::pin(async move {
             let confirmation = self.publish_async(value).await?;
-
-            confirmation.await.map_err(ConfirmError::Unconfirmed)
+            let confirmed = self.until_confirmed(Mode::Suspend, confirmation).await;
+            confirmed.map_err(ConfirmError::Unconfirmed)
         })
     }
 }

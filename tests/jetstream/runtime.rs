@@ -4,7 +4,9 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures::FutureExt;
-use ringlog::{AnyTopic, Error, Failure, GroupConfig, StartAt};
+use ringlog::{
+    AnyTopic, ConfirmedPublisher, Error, Failure, GroupConfig, StartAt, StorageErrorKind,
+};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::nats::Server;
@@ -42,6 +44,30 @@ fn drain_and_close_do_not_wait_for_runtime_that_has_shut_down() -> TestResult {
     let report = broker.close_async().now_or_never();
     assert!(matches!(drained, Some(Err(_))));
     assert_eq!(report.map(|report| report.store_errors.len()), Some(1));
+    Ok(())
+}
+
+#[test]
+fn waits_for_confirmations_fail_after_runtime_shutdown() -> TestResult {
+    let (server, runtime) = (Server::start(), Runtime::new()?);
+    let broker = runtime.block_on(connect(&server.url(), settings("a")))?;
+    let topic = runtime.block_on(open(&broker, keyed(1)))?;
+    drop(runtime);
+
+    let published = topic.publish_confirmed_async(event(0)).now_or_never();
+    let published = published.expect("the publish does not wait");
+    let flushed = topic.flush().now_or_never();
+
+    for result in [
+        published.map(drop).map_err(Error::from),
+        flushed.expect("the flush does not wait"),
+        topic
+            .publish_confirmed(event(1))
+            .map(drop)
+            .map_err(Error::from),
+    ] {
+        assert_eq!(storage_kind(result), StorageErrorKind::Closed);
+    }
     Ok(())
 }
 

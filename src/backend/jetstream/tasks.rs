@@ -6,6 +6,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::JoinHandle;
 
@@ -75,13 +76,18 @@ impl Tasks {
     /// Fails with `WouldDeadlock` if the caller blocks and the runtime cannot run those tasks. That
     /// is known at once on the thread of a current-thread runtime. Tokio does not reveal the other
     /// cases, such as a caller on the last free worker, so they are detected by time.
+    ///
+    /// Fails with a storage error if the runtime shuts down first.
     pub(crate) async fn wait<F: Future>(
         &self,
         waits: Waits<'_>,
         future: F,
     ) -> Result<F::Output, Error> {
+        let future = pin!(future);
+        let shutdown = pin!(self.until_shutdown());
+
         // The caller may be a task, whose cooperative budget is not renewed while it blocks.
-        let mut future = pin!(tokio::task::unconstrained(future));
+        let mut future = pin!(tokio::task::unconstrained(select(future, shutdown)));
         let mut output = None;
         let mut check = |waker: Option<&Waker>| {
             let mut cx = Context::from_waker(waker.unwrap_or(Waker::noop()));
@@ -98,7 +104,21 @@ impl Tasks {
         } else {
             let _ = waits.until(&mut check).await;
         }
-        output.ok_or(Error::TimedOut)
+
+        match output {
+            Some(Either::Left((output, _))) => Ok(output),
+            Some(Either::Right((error, _))) => Err(error.into()),
+            None => Err(Error::TimedOut),
+        }
+    }
+
+    /// Waits until the runtime has shut down, and returns that as an error.
+    async fn until_shutdown(&self) -> StorageError {
+        // Only a shutdown ends this task while the handle exists.
+        let mut task = AbortOnDrop(self.runtime.spawn(std::future::pending::<()>()));
+        let _ = (&mut task.0).await;
+
+        StorageError::new(StorageErrorKind::Closed, "the tokio runtime has shut down")
     }
 
     /// Blocks until a condition holds or the deadline passes, unless the runtime stalls first.
