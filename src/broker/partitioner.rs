@@ -223,7 +223,6 @@ hash_partitioner! {
 pub(crate) fn xxh3_partition(key: &[u8], partitions: u32) -> u32 {
     // The general case is a separate function, so that the compiler reduces the hash of a 64-bit
     // key to a few instructions without branches.
-    #[inline(never)]
     fn hash_any_length(key: &[u8]) -> u64 {
         xxh3_64(key)
     }

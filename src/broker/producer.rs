@@ -68,6 +68,7 @@ impl<T: Send + Sync + 'static> Producer<T> {
     }
 
     /// Publishes a record, waiting for at most `timeout`; see [`Topic::publish_timeout`].
+    // Part of the inlined common case of `Publisher::publish`.
     #[inline(always)]
     pub fn publish_timeout(
         &mut self,
@@ -235,7 +236,7 @@ impl<T: Default + 'static, F: FnOnce(&mut T)> Pending for InPlace<'_, T, F> {
         Some(self.filled.as_ref()?)
     }
 
-    #[inline(always)]
+    #[inline]
     fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
         if self.filled.is_some() {
             return self.writer.push(&mut self.filled, 1, timestamp, permit);

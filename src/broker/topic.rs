@@ -187,6 +187,7 @@ impl<T: Send + Sync + 'static> Topic<T> {
     /// assert_eq!(error.into_value(), "second");
     /// # Ok::<(), Error>(())
     /// ```
+    // Part of the inlined common case of `Publisher::publish`.
     #[inline(always)]
     pub fn publish_timeout(
         &self,

@@ -189,7 +189,7 @@ impl MemberState {
     }
 
     /// Returns the delivery id of batches on the fast path, if this member has the permit.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn permit(&self) -> Option<DeliveryId> {
         self.permit
     }
@@ -205,7 +205,7 @@ pub(crate) struct FastBatch<'a> {
 impl FastBatch<'_> {
     /// Acknowledges `offsets`, which must start at the committed offset and lie within the batch.
     /// Returns `false` if the caller must settle under the lock instead.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn try_ack(self, offsets: Range<u64>) -> bool {
         let flags = if offsets.end == self.end {
             FAST
@@ -359,6 +359,7 @@ impl Cursor {
     ///
     /// The result is an empty range at the next offset if nothing is published there, and `None` if
     /// the caller must use [`acquire`](Self::acquire). `now` is called only if there are records.
+    // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     pub(crate) fn try_acquire(
         &self,
@@ -393,7 +394,7 @@ impl Cursor {
     }
 
     /// Returns a handle that acknowledges a batch that was acquired on the fast path.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn fast_batch(&self, batch_end: u64) -> FastBatch<'_> {
         FastBatch {
             sequence: &self.sequence,
@@ -403,6 +404,8 @@ impl Cursor {
 
     /// Acknowledges one record under the lock with [`Window::try_ack`]. If that succeeds, the
     /// gating sequence may have moved, and there are no other effects.
+    // A handler in shared or key order calls this for each record, and a call adds about 25
+    // instructions.
     #[inline(always)]
     pub(crate) fn try_ack(&self, id: DeliveryId, offset: u64) -> bool {
         let window = &mut self.state.lock().progress.window;
@@ -676,6 +679,7 @@ impl Cursor {
     }
 
     /// Copies the window's offsets to the gating sequences, and collects the effects.
+    // Two calls for each batch would add 2% to the instructions in shared order.
     #[inline(always)]
     fn finish(&self, state: &mut State, previous: u64) -> Effects {
         debug_assert!(state.fast_path.is_none(), "the window is the state");

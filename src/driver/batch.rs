@@ -59,7 +59,7 @@ pub struct Batch<'a, T> {
 }
 
 impl<'a, T: 'static> Batch<'a, T> {
-    #[inline(always)]
+    #[inline]
     pub(super) fn new(source: &'a mut PartitionReader) -> Self {
         Self {
             source,
@@ -86,7 +86,7 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// batch.ack()?;
     /// # Ok::<(), Error>(())
     /// ```
-    #[inline(always)]
+    #[inline]
     pub fn iter(&self) -> BatchIter<'_, T> {
         BatchIter {
             records: self.records(),
@@ -136,6 +136,7 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// assert_eq!(workers.lag()?, 0);
     /// # Ok::<(), Error>(())
     /// ```
+    // Inlined, the ack reuses what the receive has loaded.
     #[inline(always)]
     pub fn ack(self) -> Result<(), SettleError> {
         if self.source.reader.has_hazard() {
@@ -346,7 +347,7 @@ impl<'a, T: 'static> Batch<'a, T> {
 
 /// The steps of settling. Each ack tries the fast path, and takes the window's lock if that fails.
 impl<T: 'static> Batch<'_, T> {
-    #[inline(always)]
+    #[inline]
     fn records(&self) -> Records<'_, T> {
         self.source
             .reader
@@ -355,7 +356,7 @@ impl<T: 'static> Batch<'_, T> {
     }
 
     /// Returns `None` unless the batch was acquired on the fast path.
-    #[inline(always)]
+    #[inline]
     fn fast_path(&self) -> Option<FastBatch<'_>> {
         let source = &*self.source;
 
@@ -367,7 +368,7 @@ impl<T: 'static> Batch<'_, T> {
     }
 
     /// Acknowledges `offsets` on the fast path, if they are the oldest unsettled records.
-    #[inline(always)]
+    #[inline]
     fn try_ack(&self, offsets: Range<u64>) -> bool {
         let is_last = offsets.end == self.offsets().end;
 
@@ -387,14 +388,13 @@ impl<T: 'static> Batch<'_, T> {
     }
 
     /// Acknowledges the unsettled records below `end` on the fast path, if that is possible.
-    #[inline(always)]
+    #[inline]
     fn try_ack_below(&self, end: u64) -> bool {
         let committed = self.source.cursor.sequence().offset();
         committed < end && self.try_ack(committed..end)
     }
 
     /// Implements [`ack`](Self::ack) for a topic that drops its payloads eagerly.
-    #[inline(never)]
     fn ack_eager(self) -> Result<(), SettleError> {
         // Under a byte limit, the borrow must end before the commit. A publisher that then removes
         // the records can also drop them.
@@ -403,7 +403,7 @@ impl<T: 'static> Batch<'_, T> {
     }
 
     /// Acknowledges all records that are not settled yet, without ending the borrow.
-    #[inline(always)]
+    #[inline]
     fn ack_borrowed(&self) -> Result<(), SettleError> {
         if self.try_ack_below(self.source.delivery.offsets.end) {
             Ok(())
@@ -413,7 +413,7 @@ impl<T: 'static> Batch<'_, T> {
     }
 
     /// Settles some records under the lock. Returns `false` if the rest should be released.
-    #[inline(always)]
+    #[inline]
     fn settle_locked(&self, offsets: Range<u64>, action: Action) -> Result<bool, SettleError> {
         let source = &*self.source;
         let reader = Some(&source.reader);
@@ -424,7 +424,7 @@ impl<T: 'static> Batch<'_, T> {
     }
 
     /// Applies `action` to all records that are not settled yet, under the lock.
-    #[inline(always)]
+    #[inline]
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
         let source = &*self.source;
         let reader = Some(&source.reader);
@@ -459,7 +459,7 @@ impl<T: 'static> Batch<'_, T> {
 impl<T: 'static> Batch<'_, T> {
     /// Settles each record with the action that `handler` returns for it. When the group wants the
     /// records back, or the member is stopping, this releases the rest.
-    #[inline(always)]
+    #[inline]
     pub(super) fn settle_each(self, mut handler: impl FnMut(Record<'_, T>) -> Action) {
         if self.source.needs_checked_loop {
             return self.settle_each_checked(&mut move |record| handler(record));
@@ -473,7 +473,6 @@ impl<T: 'static> Batch<'_, T> {
 
     /// On a topic with a `max_age`, this releases the prefetched records that have become too old
     /// during earlier calls. The next acquire counts them as expired.
-    #[inline(never)]
     fn settle_each_checked(self, handler: &mut dyn FnMut(Record<'_, T>) -> Action) {
         if self.source.group.topic.max_age.is_none() {
             return self.settle_each_eager(handler);
@@ -493,7 +492,6 @@ impl<T: 'static> Batch<'_, T> {
 
     /// On a topic with a byte limit, this stops borrowing each record before it acknowledges it.
     /// A publisher that removes the record can then also drop it.
-    #[inline(never)]
     fn settle_each_eager(self, handler: &mut dyn FnMut(Record<'_, T>) -> Action) {
         if !self.source.reader.has_weights() {
             return self.settle_each_borrowed(handler);
@@ -520,7 +518,7 @@ impl<T: 'static> Batch<'_, T> {
     }
 
     /// Borrows all records until the loop ends.
-    #[inline(always)]
+    #[inline]
     fn settle_each_borrowed(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
         let Some(batch) = self.fast_path() else {
             return self.settle_each_locked(handler);
@@ -531,12 +529,16 @@ impl<T: 'static> Batch<'_, T> {
     }
 
     /// Acknowledges each record under the lock, if possible with the window's shortcut for that.
+    // Out of line, so that this loop and that of the fast path do not compete for registers.
     #[inline(never)]
     fn settle_each_locked(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
         let source = &*self.source;
         let delivery = &source.delivery;
         let cursor: &Cursor = &source.cursor;
         let stopping = &source.worker.member.stopping;
+
+        // Only a remote log has a session, and the loop need not look that up for each record.
+        let is_remote = source.log.is_remote();
 
         // The shortcut applies to the offsets below this one.
         let shortcut_end = if source.group.settings.window.keeps_copies() {
@@ -548,7 +550,10 @@ impl<T: 'static> Batch<'_, T> {
         };
 
         self.settle_each_with(handler, |offset| {
-            if offset >= shortcut_end || stopping.is_cancelled() || !source.log.check_session() {
+            if offset >= shortcut_end || stopping.is_cancelled() {
+                return false;
+            }
+            if is_remote && !source.log.check_session() {
                 return false;
             }
 
@@ -558,7 +563,7 @@ impl<T: 'static> Batch<'_, T> {
 
     /// Runs the loop. `try_ack` returns `true` if it has acknowledged the record and the handler
     /// may continue. Otherwise it must have changed nothing.
-    #[inline(always)]
+    #[inline]
     fn settle_each_with(
         &self,
         mut handler: impl FnMut(Record<'_, T>) -> Action,
@@ -586,7 +591,7 @@ impl<T: 'static> Batch<'_, T> {
 
     /// Settles one record under the lock. If the handler must not continue, this releases the rest
     /// of the batch and returns `false`.
-    #[inline(always)]
+    #[inline]
     fn settle_or_release_rest(&self, offset: u64, action: Action) -> bool {
         let group_allows_more = match action {
             // A record is released only if the later ones must be too, and one call does both.
@@ -610,7 +615,7 @@ impl<T: 'static> Batch<'_, T> {
 }
 
 impl<T> Drop for Batch<'_, T> {
-    #[inline(always)]
+    #[inline]
     fn drop(&mut self) {
         let source = &mut *self.source;
 
@@ -633,7 +638,7 @@ impl<'a, T: 'static> IntoIterator for &'a Batch<'_, T> {
     type Item = Record<'a, T>;
     type IntoIter = BatchIter<'a, T>;
 
-    #[inline(always)]
+    #[inline]
     fn into_iter(self) -> BatchIter<'a, T> {
         self.iter()
     }
@@ -649,7 +654,7 @@ pub struct BatchIter<'a, T> {
 impl<'a, T> Iterator for BatchIter<'a, T> {
     type Item = Record<'a, T>;
 
-    #[inline(always)]
+    #[inline]
     fn next(&mut self) -> Option<Record<'a, T>> {
         // The end can move between two calls, because a nack may release the later records.
         if self.next >= self.source.delivery.kept_end() {
@@ -672,7 +677,7 @@ impl<T> fmt::Debug for BatchIter<'_, T> {
 }
 
 /// Returns a record of the batch that `source` has acquired, or `None` beyond the batch's end.
-#[inline(always)]
+#[inline]
 fn record_at<'a, T>(
     source: &'a PartitionReader,
     records: &Records<'a, T>,

@@ -228,6 +228,7 @@ impl<T: Send + Sync + 'static> Consumer<T> {
     /// consumer.try_recv(10)?.ack()?;
     /// # Ok::<(), Error>(())
     /// ```
+    // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     pub fn try_recv(&mut self, max: usize) -> Result<Batch<'_, T>, RecvError> {
         match self.fetcher.fetch_without_yielding(check_max(max)?, None) {

@@ -24,7 +24,7 @@ loom::thread_local! {
     static CURRENT: Slot = Cell::default();
 }
 
-#[inline(always)]
+#[inline]
 fn replace_current(worker: Option<Arc<GroupWorker>>) -> Option<Arc<GroupWorker>> {
     let old = CURRENT.with(|current| current.replace(ManuallyDrop::new(worker)));
     ManuallyDrop::into_inner(old)
@@ -58,7 +58,7 @@ pub(crate) fn current_member(runtime: &Arc<Runtime>) -> Option<Arc<Member>> {
 pub(super) struct Scope<'a>(&'a mut Option<Arc<GroupWorker>>);
 
 impl<'a> Scope<'a> {
-    #[inline(always)]
+    #[inline]
     pub(super) fn enter(worker: &'a mut Option<Arc<GroupWorker>>) -> Self {
         *worker = replace_current(worker.take());
         Self(worker)
@@ -66,7 +66,7 @@ impl<'a> Scope<'a> {
 }
 
 impl Drop for Scope<'_> {
-    #[inline(always)]
+    #[inline]
     fn drop(&mut self) {
         *self.0 = replace_current(self.0.take());
     }

@@ -110,15 +110,17 @@ impl Fetcher {
 
     /// Acquires up to `max` records from one partition, and returns its index in `partitions`. If
     /// there are none, `waker` will be woken when there may be.
+    // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     pub(super) fn fetch(&mut self, max: u64, waker: Option<&Waker>) -> Result<usize, NoRecords> {
         match waker {
             None => self.try_fetch(max),
-            Some(waker) => self.fetch_or_register(max, waker),
+            Some(waker) => self.fetch_or_register(waker, |this| this.try_fetch(max)),
         }
     }
 
     /// Does what [`fetch`](Self::fetch) does, but never returns [`NoRecords::Unfinished`].
+    // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     pub(super) fn fetch_without_yielding(
         &mut self,
@@ -133,7 +135,6 @@ impl Fetcher {
 
     /// Calls `fetch` without a limit on the records that it filters.
     #[cold]
-    #[inline(never)]
     pub(super) fn finish_fetch(
         &mut self,
         fetch: impl Fn(&mut Self) -> Result<usize, NoRecords>,
@@ -156,15 +157,15 @@ impl Fetcher {
         }
     }
 
-    /// Does what [`fetch`](Self::fetch) does for one record, but passes over the partitions for
-    /// which `is_busy` returns `true`. New records in those do not wake `waker`.
+    /// Does what [`fetch`](Self::fetch) does for one record, but passes over the partitions that
+    /// are set in `is_busy`, which may be empty. New records in those do not wake `waker`.
     #[cfg(feature = "async")]
     pub(super) fn fetch_one(
         &mut self,
         waker: &Waker,
-        is_busy: impl Fn(u32) -> bool,
+        is_busy: &[bool],
     ) -> Result<usize, NoRecords> {
-        self.register_unless(waker, |this| this.fetch_in_turn_except(1, &is_busy))
+        self.fetch_or_register(waker, |this| this.fetch_in_turn(1, is_busy))
     }
 
     /// Returns `true` if the last batch suggests that a publisher is writing just ahead of this
@@ -180,6 +181,8 @@ impl Fetcher {
         len > 1 && len < max.min(only.max_batch).min(only.log.ring().page_len() / 2)
     }
 
+    // Inlining the whole fast path into its caller keeps the result in registers and folds constant
+    // arguments. Calls along this path add about a fifth to the instructions for one record.
     #[inline(always)]
     fn try_fetch(&mut self, max: u64) -> Result<usize, NoRecords> {
         // Skipping the loop for one healthy partition saves a fifth of the instructions.
@@ -193,20 +196,11 @@ impl Fetcher {
             }
         }
 
-        self.fetch_in_turn(max)
+        self.fetch_in_turn(max, &[])
     }
 
-    #[inline(never)]
-    fn fetch_in_turn(&mut self, max: u64) -> Result<usize, NoRecords> {
-        self.fetch_in_turn_except(max, |_| false)
-    }
-
-    #[inline(always)]
-    fn fetch_in_turn_except(
-        &mut self,
-        max: u64,
-        is_busy: impl Fn(u32) -> bool,
-    ) -> Result<usize, NoRecords> {
+    /// Acquires from the next partition that has records and is not set in `is_busy`.
+    fn fetch_in_turn(&mut self, max: u64, is_busy: &[bool]) -> Result<usize, NoRecords> {
         if self.worker.has_changed() {
             self.update_assignment();
         } else if self.notes_fetches {
@@ -229,12 +223,7 @@ impl Fetcher {
     }
 
     #[cold]
-    #[inline(never)]
-    fn fetch_by_weight(
-        &mut self,
-        max: u64,
-        is_busy: impl Fn(u32) -> bool,
-    ) -> Result<usize, NoRecords> {
+    fn fetch_by_weight(&mut self, max: u64, is_busy: &[bool]) -> Result<usize, NoRecords> {
         let mut tried = 0;
         let index = self.fetch_first(max, is_busy, |this| {
             loop {
@@ -259,11 +248,10 @@ impl Fetcher {
 
     /// Acquires from the first partition that has records. `next_index` must return the index of
     /// each partition once.
-    #[inline(always)]
     fn fetch_first(
         &mut self,
         max: u64,
-        is_busy: impl Fn(u32) -> bool,
+        is_busy: &[bool],
         mut next_index: impl FnMut(&mut Self) -> usize,
     ) -> Result<usize, NoRecords> {
         let mut until = Timestamp::MAX;
@@ -275,7 +263,7 @@ impl Fetcher {
             let index = next_index(self);
             let reader = &mut self.partitions[index];
 
-            if is_busy(reader.partition) {
+            if is_busy.get(reader.partition as usize) == Some(&true) {
                 reader.wake_on = WakeOn::WINDOW;
                 is_closed = false;
                 continue;
@@ -355,18 +343,8 @@ impl Fetcher {
         NoRecords::Closed
     }
 
-    #[inline(never)]
-    fn fetch_or_register(&mut self, max: u64, waker: &Waker) -> Result<usize, NoRecords> {
-        self.register_unless(
-            waker,
-            #[inline(always)]
-            |this| this.try_fetch(max),
-        )
-    }
-
     /// Calls `fetch`, and arranges for `waker` to be woken if that finds no records.
-    #[inline(always)]
-    fn register_unless(
+    fn fetch_or_register(
         &mut self,
         waker: &Waker,
         fetch: impl Fn(&mut Self) -> Result<usize, NoRecords>,
@@ -460,7 +438,6 @@ impl Fetcher {
     }
 
     /// Records when and on which thread a member of a group with a lease asks for records.
-    #[inline(never)]
     fn note_fetch(&self) {
         if self.has_poll_deadline {
             self.renew_poll_deadline();

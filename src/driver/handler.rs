@@ -14,7 +14,7 @@ use crate::trace::{self, Origin};
 use crate::types::failure::Failure;
 
 /// Calls a handler, and turns a panic into a failure.
-#[inline(always)]
+#[inline]
 pub(crate) fn call<R>(handler: impl FnOnce() -> Result<R, Failure>) -> Result<R, Failure> {
     catch_unwind(AssertUnwindSafe(handler)).unwrap_or_else(|payload| {
         let failure = Failure::from_panic(&*payload);

@@ -50,7 +50,7 @@ impl InFlightBatch {
     }
 
     /// Starts over with newly acquired records.
-    #[inline(always)]
+    #[inline]
     pub(super) fn open(&mut self, id: DeliveryId, offsets: Range<u64>) {
         debug_assert!(!offsets.is_empty());
 
@@ -61,20 +61,19 @@ impl InFlightBatch {
     }
 
     /// Records that nothing is left to settle.
-    #[inline(always)]
+    #[inline]
     pub(super) fn close(&self) {
         self.is_open.store(false, Relaxed);
     }
 
     /// Returns the end of the records that no nack has released.
-    #[inline(always)]
+    #[inline]
     pub(super) fn kept_end(&self) -> u64 {
         self.kept_end.load(Relaxed)
     }
 
     /// Settles records under the lock. Returns `false` if none remain, or if the member should
     /// release the rest. `reader` is the reader that is borrowing the records, if there is one.
-    #[inline(never)]
     pub(super) fn settle(
         &self,
         group: &GroupState,
@@ -127,7 +126,7 @@ impl InFlightBatch {
     }
 
     /// Applies `action` to all records that are not settled yet.
-    #[inline(always)]
+    #[inline]
     pub(super) fn settle_rest(
         &self,
         group: &GroupState,
@@ -152,7 +151,7 @@ impl InFlightBatch {
     }
 
     /// Returns `offset + 1` if `offset` is part of the delivery.
-    #[inline(always)]
+    #[inline]
     pub(super) fn end_after(&self, group: &GroupState, offset: u64) -> Result<u64, SettleError> {
         if self.offsets.contains(&offset) {
             Ok(offset + 1)
@@ -162,7 +161,7 @@ impl InFlightBatch {
     }
 
     /// Nacks the records that are not settled, because their batch or receipt is being dropped.
-    #[inline(always)]
+    #[inline]
     pub(super) fn abandon(&self, group: &GroupState, reader: Option<&Reader>) {
         if self.is_open.load(Relaxed) {
             self.nack_unsettled(group, reader);

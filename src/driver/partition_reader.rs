@@ -134,7 +134,6 @@ impl PartitionReader {
 
     /// Returns `false` if the group may certainly acquire any published record from its committed
     /// offset on.
-    #[inline(never)]
     pub(super) fn may_be_out_of_bounds(&self) -> bool {
         if !self.upstream.is_empty() || self.log.config().max_age.is_some() {
             return true;
@@ -170,7 +169,7 @@ impl PartitionReader {
     }
 
     /// Acquires up to `max` records, which `delivery` then describes and `reader` borrows.
-    #[inline(always)]
+    #[inline]
     pub(super) fn acquire(&mut self, max: u64) -> Result<(), NoRecords> {
         if self.has_max_age {
             self.acquire_unexpired(max)
@@ -183,7 +182,6 @@ impl PartitionReader {
     ///
     /// The log can still have older ones: it removes records in offset order, although a publish
     /// that has waited is older than those that overtook it, and storage removes whole chunks.
-    #[inline(never)]
     fn acquire_unexpired(&mut self, max: u64) -> Result<(), NoRecords> {
         let mut log_end = None;
 
@@ -244,7 +242,7 @@ impl PartitionReader {
         self.on_fast_path = false;
     }
 
-    #[inline(always)]
+    #[inline]
     fn acquire_any(&mut self, max: u64) -> Result<(), NoRecords> {
         let mut log_start = LogStart::default();
 
@@ -264,7 +262,6 @@ impl PartitionReader {
     }
 
     /// Does what [`acquire_fast`](Self::acquire_fast) does, below the upstream groups' offsets.
-    #[inline(never)]
     fn acquire_fast_within_bounds(
         &mut self,
         max: u64,
@@ -283,6 +280,7 @@ impl PartitionReader {
     }
 
     /// Returns `None` if the caller must acquire under the lock.
+    // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     pub(super) fn acquire_fast(
         &mut self,
@@ -297,6 +295,7 @@ impl PartitionReader {
         }
     }
 
+    // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     fn acquire_up_to(&mut self, max: u64, log_start: u64) -> Option<Result<(), NoRecords>> {
         let id = self.member.permit()?;
@@ -315,7 +314,6 @@ impl PartitionReader {
         Some(Ok(()))
     }
 
-    #[inline(never)]
     fn acquire_locked(&mut self, max: u64, log_start: LogStart) -> Result<(), NoRecords> {
         // If this partition is closed, the worker may still sleep for its other ones.
         self.wake_on = WakeOn::WINDOW;
@@ -552,7 +550,7 @@ impl PartitionReader {
     }
 
     /// Ends the borrow of the last batch.
-    #[inline(always)]
+    #[inline]
     pub(super) fn release(&mut self) {
         if self.reader.release() {
             self.log.reclaim();

@@ -32,7 +32,7 @@ impl FairQueue {
         Self((0..).zip(weights).map(level).collect())
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

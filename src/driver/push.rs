@@ -56,7 +56,7 @@ where
 {
     const PER_RECORD: bool = true;
 
-    #[inline(always)]
+    #[inline]
     fn handle(
         &mut self,
         batch: Batch<'_, T>,
@@ -77,9 +77,9 @@ where
     }
 }
 
-/// The per-record loop for a handler that runs in spans or on a pool.
+/// The per-record loop for a handler that runs in spans or on a pool. It is separate so that the
+/// common loop checks for neither.
 #[cold]
-#[inline(never)]
 fn handle_with_checks<T: 'static>(
     handler: &mut dyn FnMut(Record<'_, T>) -> Result<(), Failure>,
     batch: Batch<'_, T>,
@@ -121,7 +121,7 @@ where
 {
     const PER_RECORD: bool = false;
 
-    #[inline(always)]
+    #[inline]
     fn handle(
         &mut self,
         batch: Batch<'_, T>,

@@ -131,8 +131,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
                     None => {}
                 }
 
-                let is_busy = |partition| calls.is_busy(partition);
-                match ready!(self.poll_delivery(cx.waker(), is_busy)) {
+                match ready!(self.poll_delivery(cx.waker(), &calls.is_busy)) {
                     Ok(delivery) => calls.start(delivery, &mut handler),
                     Err(error) => end = Some(error),
                 }

@@ -79,13 +79,13 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         }
     }
 
-    /// Acquires and clones one record of a partition for which `is_busy` returns `false`.
+    /// Acquires and clones one record of a partition that is not set in `is_busy`.
     pub(super) fn poll_delivery(
         &mut self,
         waker: &Waker,
-        is_busy: impl Fn(u32) -> bool,
+        is_busy: &[bool],
     ) -> Poll<Result<Delivery<T>, RecvError>> {
-        let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch_one(waker, &is_busy);
+        let fetch = |fetcher: &mut Fetcher, waker: &Waker| fetcher.fetch_one(waker, is_busy);
 
         // Unlike a receive, this stops at a cancellation even if records are available.
         while !self.is_cancelled() {
@@ -249,7 +249,7 @@ impl<T: Clone + Send + Sync + 'static> Stream for Deliveries<T> {
             return Poll::Ready(None);
         };
 
-        match ready!(consumer.poll_delivery(cx.waker(), |_| false)) {
+        match ready!(consumer.poll_delivery(cx.waker(), &[])) {
             Ok(delivery) => Poll::Ready(Some(delivery)),
             Err(end) => {
                 self.error = consumer.fetcher.outcome(end).err();

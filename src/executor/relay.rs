@@ -89,7 +89,6 @@ impl Relay {
     }
 
     /// Arms the relay's entry in the log's list.
-    #[inline(never)]
     pub(super) fn arm(&self) {
         self.registration.lock().arm();
     }

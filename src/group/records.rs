@@ -20,7 +20,7 @@ impl GroupState {
     /// If the group filters or conflates, applies that to the new records of a partition, and
     /// returns the first offset that it has yet to filter, if there is one. It filters at most
     /// `budget` records, and subtracts their number.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn filter_new_records(
         &self,
         partition: u32,

@@ -50,7 +50,7 @@ impl Attempt {
 
 impl Log {
     /// Returns the timestamp for a record that is about to be appended, and removes old records.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn before_append(&self) -> Option<Timestamp> {
         if !self.config.timestamps {
             return None;

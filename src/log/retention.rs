@@ -138,7 +138,7 @@ impl Log {
     }
 
     /// Under `Unacked` retention, removes the records that every group has committed.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn reclaim(&self) {
         if self.config.retention == RetentionPolicy::Unacked {
             self.reclaim_committed();

@@ -120,7 +120,7 @@ impl Log {
         self.trim_groups.get_or_init(|| Box::new(trim));
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn ring(&self) -> &Arc<Ring> {
         &self.ring
     }
@@ -133,14 +133,14 @@ impl Log {
         self.external.as_deref()
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn is_remote(&self) -> bool {
         self.external().is_some_and(|external| external.is_remote)
     }
 
     /// Returns `false` if the topic is remote and this process may not deliver its records now.
     /// Members then acquire none until the high watermark is raised again.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn check_session(&self) -> bool {
         match self.external() {
             Some(external) if external.is_remote => {
@@ -157,14 +157,14 @@ impl Log {
         failure.filter(|error| error.kind() != StorageErrorKind::Closed)
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn is_lossy(&self) -> bool {
         self.lossy
     }
 
     /// Returns `true` if appending needs neither [`before_append`](Self::before_append) nor
     /// [`reclaim`](Self::reclaim).
-    #[inline(always)]
+    #[inline]
     pub(crate) fn has_fast_append(&self) -> bool {
         self.fast_append
     }
@@ -185,7 +185,7 @@ impl Log {
     }
 
     /// Wakes sleeping consumers. The caller has just published.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn wake_consumers(&self) {
         self.record_waiters.wake();
     }
@@ -219,7 +219,7 @@ impl Log {
     }
 
     /// Wakes waiting publishers and drains. The caller has just advanced a gating sequence.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn after_commit(&self) {
         self.reclaim();
         self.commit_waiters.wake();

@@ -138,6 +138,7 @@ impl Ring {
     /// # Panics
     ///
     /// Panics on a single-producer ring.
+    // Part of the inlined common case of `Publisher::publish`.
     #[inline(always)]
     pub(crate) fn push<T: 'static>(
         &self,

@@ -54,7 +54,7 @@ impl ClaimLimit {
     }
 
     /// Returns how many offsets from `tail` on may be claimed, or `None` if there are none.
-    #[inline(always)]
+    #[inline]
     pub(super) fn available(&self, tail: u64) -> Option<u64> {
         let limit = self.word.load(Relaxed);
 
@@ -63,7 +63,7 @@ impl ClaimLimit {
     }
 
     /// Does what [`available`](Self::available) does, but a `permit` replaces the limit.
-    #[inline(always)]
+    #[inline]
     pub(super) fn available_with(&self, tail: u64, permit: Option<&Permit>) -> Option<u64> {
         let Some(permit) = permit else {
             return self.available(tail);

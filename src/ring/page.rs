@@ -42,7 +42,7 @@ const PREFETCH_DISTANCE: usize = 8 * CACHE_LINE;
 pub(super) const UNUSED: u64 = 1 << 63;
 
 /// Returns the sequence word of a slot that contains the record at `offset`.
-#[inline(always)]
+#[inline]
 const fn sequence_of(offset: u64) -> u64 {
     ((offset + 1) << 1) | OCCUPIED
 }
@@ -93,7 +93,7 @@ impl SlotLayout {
         self.drop_value.is_some()
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn assert_type<T: 'static>(&self) {
         assert!(
             self.type_id == TypeId::of::<T>(),
@@ -174,24 +174,24 @@ impl Page {
     }
 
     /// Returns the index of the slot of `offset`.
-    #[inline(always)]
+    #[inline]
     fn index(&self, offset: u64) -> usize {
         offset as usize & (self.len - 1)
     }
 
     /// Returns the number of slots from that of `offset` to the end of the page.
-    #[inline(always)]
+    #[inline]
     pub(super) fn remaining(&self, offset: u64) -> u64 {
         (self.len - self.index(offset)) as u64
     }
 
-    #[inline(always)]
+    #[inline]
     fn slot(&self, offset: u64) -> NonNull<u8> {
         // SAFETY: The index is less than the number of slots.
         unsafe { self.slots.add(self.index(offset) * self.layout.size()) }
     }
 
-    #[inline(always)]
+    #[inline]
     fn header(&self, offset: u64) -> &SlotHeader {
         // SAFETY: `new` initialized the header, and it is only ever borrowed immutably.
         unsafe { self.slot(offset).cast().as_ref() }
@@ -199,6 +199,7 @@ impl Page {
 
     /// Counts the consecutive published records from `offset`, up to `max` or the end of the page.
     /// The bits of `ignore` are set in each sequence word before it is compared.
+    // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     fn count(&self, offset: u64, max: u64, ignore: u64) -> u64 {
         let remaining = self.remaining(offset);
@@ -257,6 +258,7 @@ impl Page {
 
     /// Counts the consecutive published records from `offset`. It stops at a dropped record, but
     /// checks only the first slot of a batch, so an eager-drop reader also needs a hazard offset.
+    // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     pub(super) fn count_readable(&self, offset: u64, max: u64) -> u64 {
         self.count(offset, max, 0)
@@ -282,7 +284,7 @@ impl Page {
     }
 
     /// Returns the timestamps from that of `offset` to the end of the page.
-    #[inline(always)]
+    #[inline]
     pub(super) fn timestamps(&self, offset: u64) -> Timestamps<'_> {
         match &*self.timestamps {
             [] => Timestamps(&[]),
@@ -291,7 +293,7 @@ impl Page {
     }
 
     /// Stores the timestamp of `count` claimed slots. Publishing a slot publishes its timestamp.
-    #[inline(always)]
+    #[inline]
     pub(super) fn set_timestamps(&self, offset: u64, count: u64, timestamp: Option<Timestamp>) {
         if let Some(timestamp) = timestamp {
             for nanos in &self.timestamps[self.index(offset)..][..count as usize] {
@@ -309,7 +311,7 @@ impl Page {
     /// # Safety
     ///
     /// `T` must be the page's payload type.
-    #[inline(always)]
+    #[inline]
     pub(super) unsafe fn slots<T>(&self, offset: u64) -> SlotPtr<T> {
         debug_assert_eq!(Layout::new::<Slot<T>>(), self.layout.layout);
 
@@ -320,7 +322,7 @@ impl Page {
     /// Prefetches the slot that is [`PREFETCH_DISTANCE`] bytes after that of `offset`. Readers
     /// still share its cache line, so a store to it would miss, and the next claim's
     /// compare-and-swap would wait for that store.
-    #[inline(always)]
+    #[inline]
     pub(super) fn prefetch_after<T>(&self, offset: u64) {
         let index = self.index(offset);
         if index + PREFETCH_DISTANCE.div_ceil(size_of::<Slot<T>>()) < self.len {
@@ -385,7 +387,7 @@ pub(super) struct Timestamps<'a>(&'a [AtomicU64]);
 
 impl Timestamps<'_> {
     /// Returns the timestamp of a published record, if the topic has timestamps.
-    #[inline(always)]
+    #[inline]
     pub(super) fn get(&self, index: u64) -> Option<Timestamp> {
         self.0
             .get(index as usize)
@@ -400,25 +402,25 @@ impl<T> SlotPtr<T> {
     /// # Safety
     ///
     /// The slot `count` places further on must be on the same page.
-    #[inline(always)]
+    #[inline]
     pub(super) unsafe fn add(&self, count: u64) -> Self {
         // SAFETY: Guaranteed by the caller.
         Self(unsafe { self.0.add(count as usize) })
     }
 
-    #[inline(always)]
+    #[inline]
     fn header(&self) -> &SlotHeader {
         // SAFETY: The page is alive, and the header is only ever borrowed immutably.
         unsafe { &(*self.0.as_ptr()).header }
     }
 
-    #[inline(always)]
+    #[inline]
     fn value(&self) -> *mut T {
         // SAFETY: The page is alive. No reference to the value is created.
         unsafe { (&raw mut (*self.0.as_ptr()).value).cast() }
     }
 
-    #[inline(always)]
+    #[inline]
     fn is_occupied(&self) -> bool {
         self.header().sequence.load(Relaxed) & OCCUPIED != 0
     }
@@ -428,7 +430,7 @@ impl<T> SlotPtr<T> {
     /// # Safety
     ///
     /// The caller must own the slot, and must publish it before anything can unwind.
-    #[inline(always)]
+    #[inline]
     pub(super) unsafe fn replace(&self, value: T) -> Option<T> {
         self.header().value_accesses.write();
 
@@ -447,7 +449,7 @@ impl<T> SlotPtr<T> {
     /// # Safety
     ///
     /// The caller must own the slot for `'a`.
-    #[inline(always)]
+    #[inline]
     pub(super) unsafe fn get_or_default<'a>(&self) -> &'a mut T
     where
         T: Default,
@@ -472,7 +474,7 @@ impl<T> SlotPtr<T> {
     ///
     /// The caller must have claimed those offsets. This slot must contain a value, and the later
     /// ones must be published.
-    #[inline(always)]
+    #[inline]
     pub(super) unsafe fn publish(&self, offset: u64) {
         // Release: the values are written before they are read. Pairs with `Page::count`.
         self.header().sequence.store(sequence_of(offset), Release);
@@ -481,7 +483,7 @@ impl<T> SlotPtr<T> {
     /// # Safety
     ///
     /// The record must be published, and must be neither dropped nor overwritten during `'a`.
-    #[inline(always)]
+    #[inline]
     pub(super) unsafe fn get<'a>(&self) -> &'a T {
         self.header().value_accesses.read();
 

@@ -62,7 +62,7 @@ impl<'a> PinnedPage<'a> {
 impl Deref for PinnedPage<'_> {
     type Target = Page;
 
-    #[inline(always)]
+    #[inline]
     fn deref(&self) -> &Page {
         // SAFETY: The page outlives the guard, by its lifetime or by the contract of
         // `extend_lifetime`.

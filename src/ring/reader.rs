@@ -69,6 +69,7 @@ impl Reader {
 
     /// Borrows up to `max` consecutive published records from `offset` on, all on one page, and
     /// returns their number. Returns `None` if the record at `offset` no longer exists.
+    // Part of the inlined fast path of `Fetcher::try_fetch`.
     #[inline(always)]
     pub(crate) fn fetch(&mut self, offset: u64, max: u64) -> Option<u64> {
         self.borrowed = 0..0;
@@ -193,7 +194,7 @@ impl Reader {
 
     /// Ends the borrow on an eager-drop ring. Returns `true` if the caller should now drop the
     /// records that the borrow may have kept alive.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn release(&mut self) -> bool {
         let Some(hazard) = &self.hazard else {
             return false;
@@ -225,7 +226,7 @@ impl Reader {
     }
 
     /// Returns `true` if the ring is an eager-drop ring.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn has_hazard(&self) -> bool {
         self.hazard.is_some()
     }
@@ -265,7 +266,7 @@ impl Reader {
     }
 
     /// Returns the records of the last [`fetch`](Self::fetch).
-    #[inline(always)]
+    #[inline]
     pub(crate) fn records<T: 'static>(&self) -> Option<Records<'_, T>> {
         self.ring.pages.layout().assert_type::<T>();
         let page = self.page.as_deref()?;

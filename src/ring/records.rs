@@ -26,7 +26,7 @@ impl<'a, T> Records<'a, T> {
     ///
     /// `T` must be the page's payload type. The records at `offsets` must be published on this
     /// page, and must be neither dropped nor overwritten during `'a`.
-    #[inline(always)]
+    #[inline]
     pub(super) unsafe fn new(page: &'a Page, offsets: Range<u64>) -> Self {
         let Range { start, end } = offsets;
         debug_assert!(end - start <= page.remaining(start));
@@ -41,12 +41,14 @@ impl<'a, T> Records<'a, T> {
             values: PhantomData,
         }
     }
-    #[inline(always)]
+    #[inline]
     pub(crate) fn offsets(&self) -> Range<u64> {
         self.start..self.start + self.len
     }
 
     /// Returns the value and the timestamp of the record at `offset`, if it is borrowed.
+    // If this is optimized before it is inlined, the result goes through the stack, which adds
+    // about 7 instructions to each record of a batch.
     #[inline(always)]
     pub(crate) fn get(&self, offset: u64) -> Option<(&'a T, Option<Timestamp>)> {
         let index = offset.wrapping_sub(self.start);

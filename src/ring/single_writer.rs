@@ -59,7 +59,7 @@ impl<T: 'static> SingleWriter<T> {
 
     /// Makes `self.page` the page of the tail. Returns `None` if that needs a higher claim limit or
     /// more memory.
-    #[inline(always)]
+    #[inline]
     fn prepare_page(&mut self, permit: Option<&Permit>) -> Option<()> {
         if self.tail < self.page_end {
             Some(())
@@ -90,7 +90,7 @@ impl<T: 'static> SingleWriter<T> {
     /// now, so that it does not add to the latency of the next record.
     ///
     /// `refresh_limit` must call [`Ring::refresh_limit`]. This may allocate.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn prepare_next(&mut self, refresh_limit: impl FnOnce()) {
         if self.tail >= self.prepared_end {
             self.prepare(refresh_limit);
@@ -98,7 +98,6 @@ impl<T: 'static> SingleWriter<T> {
     }
 
     #[cold]
-    #[inline(never)]
     fn prepare(&mut self, refresh_limit: impl FnOnce()) {
         if self.ring.limit.available(self.tail).is_none() {
             refresh_limit();
@@ -113,7 +112,7 @@ impl<T: 'static> SingleWriter<T> {
     }
 
     /// Claims up to `max` offsets and calls `publish` with their page, the first one and the count.
-    #[inline(always)]
+    #[inline]
     fn claim(
         &mut self,
         max: u64,
@@ -154,7 +153,7 @@ impl<T: 'static> SingleWriter<T> {
     }
 
     /// Does what [`Ring::push`] does on a multi-producer ring.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn push(
         &mut self,
         values: &mut impl Values<T>,
@@ -170,7 +169,7 @@ impl<T: 'static> SingleWriter<T> {
 
     /// Lets `fill` modify the old value in the next slot, and publishes it. `fill` is taken when it
     /// runs, so it runs only once if the caller has to try again.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn push_in_place(
         &mut self,
         fill: &mut Option<impl FnOnce(&mut T)>,

@@ -163,7 +163,7 @@ impl PageTable {
         self.failed_allocations.load(Relaxed)
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn layout(&self) -> &SlotLayout {
         &self.layout
     }
@@ -172,13 +172,13 @@ impl PageTable {
         self.bytes.as_deref().map(|bytes| &**bytes)
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn page_len(&self) -> u64 {
         1 << self.shift
     }
 
     /// Returns the first offset on the page of `offset`.
-    #[inline(always)]
+    #[inline]
     pub(super) fn base_of(&self, offset: u64) -> u64 {
         offset & self.base_mask
     }
@@ -188,13 +188,13 @@ impl PageTable {
         self.base_of(offset) + self.page_len()
     }
 
-    #[inline(always)]
+    #[inline]
     fn entry(&self, offset: u64) -> &AtomicPtr<Page> {
         let page_number = offset >> self.shift;
         &self.entries[(page_number % self.entries.len() as u64) as usize]
     }
 
-    #[inline(always)]
+    #[inline]
     fn load(&self, entry: &AtomicPtr<Page>) -> Option<&Page> {
         // Acquire: the page is initialized and its earlier users have finished. Pairs with
         // `install`.
@@ -207,7 +207,7 @@ impl PageTable {
     /// Returns the page of `offset` without pinning it, if it is installed.
     ///
     /// The result is reliable only if the tail is still `offset` afterwards (ring invariant 2).
-    #[inline(always)]
+    #[inline]
     pub(super) fn find(&self, offset: u64) -> Option<&Page> {
         self.load(self.entry(offset))
             .filter(|page| page.base.load(Relaxed) == self.base_of(offset))

@@ -28,7 +28,7 @@ pub(crate) trait Values<T> {
 ///
 /// The caller must have claimed those offsets, and `count` must not be zero. `page` must be their
 /// page, and `T` must be its payload type.
-#[inline(always)]
+#[inline]
 pub(super) unsafe fn write<T>(
     page: &Page,
     first: u64,
@@ -67,7 +67,7 @@ impl<T> Values<T> for Option<T> {
         self.as_ref().expect("a value is published once")
     }
 
-    #[inline(always)]
+    #[inline]
     fn store(&mut self, count: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
         debug_assert_eq!(count, 1, "more slots were claimed than there are values");
 
@@ -132,7 +132,7 @@ impl<T> Values<T> for ValueBatch<'_, T> {
         self.peek().expect("a value is left").0
     }
 
-    #[inline(always)]
+    #[inline]
     fn store(&mut self, count: u64, mut store: impl FnMut(u64, T) -> Option<T>) {
         let elements = self.buffer.as_mut_ptr();
         let first = self.next;

@@ -60,7 +60,7 @@ impl Upstream {
     }
 
     /// Returns `true` if the group may acquire a record as soon as it is published.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.groups.is_empty() && self.high_watermark.is_none()
     }
@@ -142,7 +142,7 @@ impl Upstream {
         self.state_below(offset, NO_LIMIT)
     }
 
-    #[inline(always)]
+    #[inline]
     fn state_below(&self, offset: u64, mut end: u64) -> UpstreamState {
         // The end of the longest run of withheld records that includes `offset`.
         let mut withheld_end = 0;

@@ -42,7 +42,7 @@ impl AsymmetricBarrier {
     }
 
     /// Executes the barrier of the frequent side.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn light(self) {
         if self.uses_membarrier {
             // Pairs with the system call in `heavy`.

@@ -14,13 +14,13 @@ pub(crate) struct RaceDetector(#[cfg(ringlog_loom)] loom::cell::UnsafeCell<()>);
 unsafe impl Sync for RaceDetector {}
 
 impl RaceDetector {
-    #[inline(always)]
+    #[inline]
     pub(crate) fn read(&self) {
         #[cfg(ringlog_loom)]
         self.0.with(|_| ());
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn write(&self) {
         #[cfg(ringlog_loom)]
         self.0.with_mut(|_| ());
@@ -31,7 +31,7 @@ impl RaceDetector {
 ///
 /// Loom remembers only the last access to each atomic, so it can miss schedules in which a thread
 /// is suspended between a load and the compare-and-swap that depends on it.
-#[inline(always)]
+#[inline]
 pub(crate) fn preemption_point() {
     #[cfg(ringlog_loom)]
     {

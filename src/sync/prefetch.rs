@@ -8,7 +8,7 @@
 use std::arch::asm;
 
 /// Prefetches the cache line at `address` in the shared state.
-#[inline(always)]
+#[inline]
 pub(crate) fn for_read(address: usize) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: The instruction never faults, and has no effect that a program can observe.
@@ -19,7 +19,7 @@ pub(crate) fn for_read(address: usize) {
 }
 
 /// Prefetches the cache line at `address` in the exclusive state.
-#[inline(always)]
+#[inline]
 pub(crate) fn for_write(address: usize) {
     // `_mm_prefetch` emits this instruction only with a target feature that is off by default.
     #[cfg(all(target_arch = "x86_64", not(miri)))]

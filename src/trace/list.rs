@@ -17,13 +17,13 @@ impl<T> Default for List<T> {
 }
 
 impl<T> List<T> {
-    #[inline(always)]
+    #[inline]
     pub(crate) fn push_with(&mut self, item: impl FnOnce() -> T) {
         #[cfg(feature = "tracing")]
         self.0.push(item());
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn for_each(self, report: impl FnMut(T)) {
         #[cfg(feature = "tracing")]
         self.0.into_iter().for_each(report);

@@ -26,7 +26,7 @@ pub(crate) struct Span {
 
 impl Span {
     /// Returns `false` if no subscriber wants the level of these spans.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn may_be_enabled() -> bool {
         #[cfg(feature = "tracing")]
         return is_enabled(Level::TRACE);
@@ -35,7 +35,7 @@ impl Span {
     }
 
     /// Calls `describe` only if a subscriber may want the span.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn new<'a>(describe: impl FnOnce() -> Call<'a>) -> Self {
         Self {
             #[cfg(feature = "tracing")]
@@ -48,7 +48,7 @@ impl Span {
     }
 
     /// Runs `f` inside the span.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn in_scope<R>(&self, f: impl FnOnce() -> R) -> R {
         #[cfg(feature = "tracing")]
         let _entered = Contained(self.inner.0.as_ref().and_then(|span| emit(|| span.enter())));

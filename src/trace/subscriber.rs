@@ -22,7 +22,7 @@ thread_local! {
 }
 
 /// Returns `false` if no subscriber wants this level. It does not call any subscriber.
-#[inline(always)]
+#[inline]
 pub(super) fn is_enabled(level: Level) -> bool {
     level <= STATIC_MAX_LEVEL && level <= LevelFilter::current()
 }
@@ -101,7 +101,7 @@ fn start_thread() -> SyncSender<Event> {
 pub(super) struct Contained<T>(pub(super) Option<T>);
 
 impl<T> Drop for Contained<T> {
-    #[inline(always)]
+    #[inline]
     fn drop(&mut self) {
         #[cold]
         fn drop_value<T>(value: &mut Option<T>) {

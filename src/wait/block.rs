@@ -57,7 +57,7 @@ impl<'a> Wait<'a> {
     }
 
     /// Fails if the wait must end. Otherwise the tokens will wake `waker`, if there is one.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn check_interrupted(
         &self,
         registrations: &mut [Option<Registration>; 3],

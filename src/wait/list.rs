@@ -90,7 +90,7 @@ impl WaitList {
 
     /// Wakes all armed entries. The caller has changed the condition with a read-modify-write or
     /// before a light barrier.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn wake(&self) {
         if self.armed.load(Relaxed) != 0 {
             self.wake_armed();

@@ -51,6 +51,7 @@ impl Publisher {
         self.publish_general(writer, partition, value, timeout)
     }
 
+    // Out of line, so that only this path needs the value in memory.
     #[inline(never)]
     fn publish_general<T: 'static, W: Writer<T> + ?Sized>(
         &self,
@@ -81,7 +82,7 @@ impl Publisher {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     pub(in crate::broker) fn publish_batch<T: 'static, W: Writer<T> + ?Sized>(
         &self,
         writer: &mut W,
@@ -110,7 +111,7 @@ impl Publisher {
 
     /// Pushes what `pending` returns for the partition's log until that succeeds, waiting for
     /// capacity for at most `timeout`. `weight` is the result of [`weigh`](Self::weigh).
-    #[inline(always)]
+    #[inline]
     pub(in crate::broker) fn append<'a, P: Pending>(
         &'a self,
         is_single_writer: bool,

@@ -75,7 +75,7 @@ impl Publisher {
     }
 
     /// Returns the weight of a value if the topic has a byte limit.
-    #[inline(always)]
+    #[inline]
     pub(super) fn weigh(&self, value: &dyn Any) -> Option<u64> {
         let weigher = self.weigher.as_ref()?;
 
@@ -84,7 +84,7 @@ impl Publisher {
 
     /// Returns a partition's log if the caller may publish to it. `task` is present if the publish
     /// is async.
-    #[inline(always)]
+    #[inline]
     pub(super) fn open_log(
         &self,
         is_single_writer: bool,

@@ -21,7 +21,7 @@ pub(in crate::broker) type DigestKey<T> = dyn Fn(&T) -> Option<u128> + Send + Sy
 
 /// Returns the partition of a key. Without a partitioner this uses the default hash, which can
 /// then be inlined for the key's type.
-#[inline(always)]
+#[inline]
 pub(in crate::broker) fn partition_of(
     key: &(impl RecordKey + ?Sized),
     partitioner: Option<&dyn Partitioner>,
@@ -47,7 +47,7 @@ pub(in crate::broker) struct Router<T> {
 
 impl<T> Router<T> {
     /// Returns the value's partition, if that depends only on the value.
-    #[inline(always)]
+    #[inline]
     pub(in crate::broker) fn by_key(&self, value: &T) -> Option<u32> {
         if self.partitions == 1 {
             return Some(0);
@@ -60,7 +60,7 @@ impl<T> Router<T> {
 
     /// Returns the value with its partition. Taking it by value lets it stay in registers when
     /// there is one partition, because only the other branch needs its address.
-    #[inline(always)]
+    #[inline]
     pub(in crate::broker) fn route_owned(&self, value: T) -> (u32, T) {
         if self.partitions == 1 {
             return (0, value);
@@ -70,14 +70,14 @@ impl<T> Router<T> {
         (self.route(&value), value)
     }
 
-    #[inline(always)]
+    #[inline]
     pub(in crate::broker) fn route(&self, value: &T) -> u32 {
         self.by_key(value)
             .unwrap_or_else(|| self.partitioner.without_key(self.partitions))
     }
 
     /// Returns the partition of the first of `len` values, and how many values may go with it.
-    #[inline(always)]
+    #[inline]
     pub(in crate::broker) fn route_batch(&self, first: &T, len: u64) -> (u32, u64) {
         let partition = self.route(first);
         let count = if self.partitions == 1 { len } else { 1 };

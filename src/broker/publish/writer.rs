@@ -23,7 +23,7 @@ pub(in crate::broker) trait Writer<T> {
     ) -> Option<u64>;
 
     /// Prepares for the next push, after the consumers have been woken for this one.
-    #[inline(always)]
+    #[inline]
     fn prepare_next(&mut self, _position: (u32, &Log)) {}
 }
 
@@ -33,6 +33,7 @@ pub(in crate::broker) struct MultiWriter;
 impl<T: 'static> Writer<T> for MultiWriter {
     const SINGLE: bool = false;
 
+    // Part of the inlined common case of `Publisher::publish`.
     #[inline(always)]
     fn push(
         &mut self,
@@ -50,7 +51,7 @@ impl<T: 'static> Writer<T> for MultiWriter {
 impl<T: 'static> Writer<T> for [SingleWriter<T>] {
     const SINGLE: bool = true;
 
-    #[inline(always)]
+    #[inline]
     fn push(
         &mut self,
         (partition, _): (u32, &Log),
@@ -62,7 +63,7 @@ impl<T: 'static> Writer<T> for [SingleWriter<T>] {
         self[partition as usize].push(values, max, timestamp, permit)
     }
 
-    #[inline(always)]
+    #[inline]
     fn prepare_next(&mut self, (partition, log): (u32, &Log)) {
         self[partition as usize].prepare_next(|| log.refresh_limit());
     }
@@ -100,6 +101,7 @@ impl<T: 'static, W: Writer<T> + ?Sized, V: Values<T>> Pending for PendingValues<
         Some(self.values.first())
     }
 
+    // The dynamic call of the slow path would otherwise keep this out of line for batches too.
     #[inline(always)]
     fn push(&mut self, timestamp: Option<Timestamp>, permit: Option<&Permit>) -> Option<u64> {
         self.writer

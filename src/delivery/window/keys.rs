@@ -93,7 +93,6 @@ impl Keys {
     }
 
     /// Forgets a record that has been in flight, and unblocks its successor.
-    #[inline(never)]
     pub(super) fn remove(&mut self, offset: u64, spans: &mut Spans) {
         // The first record needs no search.
         let record = match self.records.front() {
@@ -110,6 +109,7 @@ impl Keys {
     }
 
     /// Counts one record less for `key`. If any remain, unblocks the oldest and returns `true`.
+    // A call for each record would add about 25 instructions in key order.
     #[inline(always)]
     fn release_key(&mut self, key: u64, spans: &mut Spans) -> bool {
         // Removing the entry takes one lookup if this is the key's only record.
@@ -122,6 +122,7 @@ impl Keys {
         true
     }
 
+    // Out of line, because `release_key` is inlined and most keys have one record.
     #[inline(never)]
     fn unblock_oldest(&mut self, key: u64, remaining: u64, spans: &mut Spans) {
         self.counts.insert(key, remaining);

@@ -61,7 +61,7 @@ impl Leases {
     }
 
     /// Returns the earliest deadline of a lease that is not suspended, or `Timestamp::MAX`.
-    #[inline(always)]
+    #[inline]
     pub(super) fn next_deadline(&self, spans: &Spans) -> Timestamp {
         if !self.is_enabled() {
             return Timestamp::MAX;

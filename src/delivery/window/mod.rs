@@ -433,6 +433,7 @@ impl Window {
     /// Acknowledges one record as [`settle`](Self::settle) would, if the member can continue with
     /// the next record of the delivery and no waiter needs a notification. Otherwise this changes
     /// nothing and returns `false`.
+    // Inlined for the same reason as `Cursor::try_ack`.
     #[inline(always)]
     pub(super) fn try_ack(&mut self, id: DeliveryId, offset: u64) -> bool {
         if self.awaiting_ack | self.paused | self.final_end.is_some() {
@@ -637,7 +638,7 @@ impl Window {
     }
 
     /// Returns the earliest deadline of a delivery, or `Timestamp::MAX`.
-    #[inline(always)]
+    #[inline]
     pub(super) fn next_deadline(&self) -> Timestamp {
         self.leases.next_deadline(&self.spans)
     }

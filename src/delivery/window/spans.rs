@@ -225,6 +225,7 @@ impl Spans {
 
     /// If `offset` starts a span of several records in flight, and `accept` returns `true` for that
     /// delivery, marks the record as Done and returns `true`. Normalized spans stay normalized.
+    // Inlined for the same reason as `Cursor::try_ack`.
     #[inline(always)]
     pub(super) fn finish_first(&mut self, offset: u64, accept: impl Fn(&InFlight) -> bool) -> bool {
         let mut spans = self.spans.iter_mut().enumerate();

@@ -88,7 +88,7 @@ impl Membership {
     }
 
     /// Returns the names that identify a partition of the group in an event.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn origin(&self, partition: u32) -> Origin<'_> {
         Origin {
             topic: &self.topic,

@@ -57,7 +57,7 @@ impl Worker {
     }
 
     /// Returns `true` if the worker must ask for its assignment before it acquires records.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn has_changed(&self) -> bool {
         self.changed.load(Relaxed)
     }
