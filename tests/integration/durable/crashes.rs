@@ -477,16 +477,11 @@ fn repeat(
     println!("{crashes} crashes: {coverage:#?}");
 }
 
-/// Cuts the power `RUNS` times. `prepare` can add a fault to the disk before each run.
-fn cut_power(
-    seed: u64,
-    coverage: &mut Coverage,
-    prepare: impl Fn(&SimulatedDisk),
-) -> anyhow::Result<()> {
+/// Cuts the power `RUNS` times.
+fn cut_power(seed: u64, coverage: &mut Coverage) -> anyhow::Result<()> {
     let (mut rng, mut checker) = (Rng::with_seed(seed), Checker::default());
     let mut disk = SimulatedDisk::new(seed);
     for run in 0..RUNS {
-        prepare(&disk);
         let max_operations = [4, 30, 200, 200][rng.usize(..4)];
         disk.cut_power_after(rng.u64(..max_operations));
         let (sender, events) = mpsc::channel();
@@ -509,17 +504,33 @@ fn cut_power(
 // A-E1, B-E1
 #[test]
 fn power_failures_lose_nothing_confirmed() {
-    repeat("RINGLOG_POWER_FAILURES", 40, |seed, coverage| {
-        cut_power(seed, coverage, |_| {})
-    });
+    repeat("RINGLOG_POWER_FAILURES", 40, cut_power);
+}
+
+/// Confirms records on a disk that ignores its syncs, cuts the power, and runs the checker.
+fn confirm_without_syncs(seed: u64) -> anyhow::Result<()> {
+    let disk = SimulatedDisk::new(seed);
+    let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new())?;
+    let [inputs, _outputs] = declare_topics(&broker, 16)?;
+    inputs.flush()?;
+
+    disk.ignore_syncs();
+    let (sender, events) = mpsc::channel();
+    let report: Report = Arc::new(move |event| _ = sender.send(event));
+    publish(&inputs, 0, 0, 1, Rng::with_seed(seed), &report)?;
+
+    let copy = disk.restart().storage();
+    broker.close_timeout(Duration::ZERO);
+
+    let events = Vec::from_iter(events.try_iter());
+    Checker::default().check(copy, &events, &mut Coverage::new())
 }
 
 #[test]
 fn checker_detects_a_disk_that_ignores_syncs() {
-    // Such a disk can also keep everything, or be too damaged to open.
-    let mut errors = (0..200).filter_map(|seed| {
-        cut_power(seed, &mut Coverage::new(), SimulatedDisk::ignore_syncs).err()
-    });
+    // The seed alone decides how much of the unsynced data survives. One seed in five keeps
+    // nothing. The others can keep everything, or leave a file that is too damaged to open.
+    let mut errors = (0..50).filter_map(|seed| confirm_without_syncs(seed).err());
     assert!(errors.any(|error| format!("{error:#}").contains(LOST_CONFIRMED)));
 }
 
