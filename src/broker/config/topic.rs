@@ -132,7 +132,7 @@ impl<T> TopicConfig<T> {
     ///     _ => 1,
     /// });
     /// let jobs = broker.create_topic("jobs", config)?;
-    /// let mut consumer = jobs.consumer(crate::GroupConfig::latest())?;
+    /// let mut consumer = jobs.consumer(GroupConfig::latest())?;
     /// jobs.publish_batch(&mut vec!["report", "report", "alert"])?;
     /// assert_eq!(*consumer.recv(1)?.iter().next().unwrap(), "alert");
     /// # Ok::<(), Error>(())
