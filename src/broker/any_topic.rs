@@ -50,7 +50,8 @@ pub trait AnyTopic<T>: ConfirmedPublisher<T> {
     fn declare_group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error>;
 
     /// Does what [`declare_group`](Self::declare_group) does without blocking the thread for a
-    /// server.
+    /// server. On a local topic, this calls [`Topic::group`], which can block to read from a disk
+    /// or an offset store.
     ///
     /// # Cancel safety
     ///

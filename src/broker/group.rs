@@ -46,7 +46,9 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 /// # Blocking and async calls
 ///
 /// A method that may wait for a disk or a server blocks the thread, and has a form that ends in
-/// `_async` if the `async` feature is enabled. On a topic in memory, both return at once.
+/// `_async` if the `async` feature is enabled. On a topic in memory, both return at once. Three
+/// things always run on the calling thread: an [offset store](crate::GroupConfig::offset_store),
+/// a durable topic's search for a time, and [`for_each_unacked`](Self::for_each_unacked).
 ///
 /// # Remote groups
 ///

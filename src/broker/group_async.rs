@@ -12,8 +12,7 @@ use crate::types::policy::StartAt;
 use crate::types::stats::GroupStats;
 
 /// These methods need the `async` feature. They suspend the task while they wait for a server or
-/// for a write to disk. An offset store, and the search for a time on a durable topic, still run on
-/// the calling thread.
+/// for a write to disk, but [some work](Group#blocking-and-async-calls) still blocks the thread.
 ///
 /// # Examples
 ///
@@ -45,7 +44,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.lag_in(Mode::Suspend).await
     }
 
-    /// Does what [`seek`](Self::seek) does without blocking the thread.
+    /// Does what [`seek`](Self::seek) does, and blocks the thread only to call an offset store or
+    /// to search a durable topic for a time.
     ///
     /// # Errors
     ///
@@ -58,7 +58,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.seek_in(Mode::Suspend, partition, to).await
     }
 
-    /// Does what [`replay`](Self::replay) does without blocking the thread.
+    /// Does what [`replay`](Self::replay) does, and blocks the thread only where
+    /// [`seek_async`](Self::seek_async) does.
     ///
     /// # Errors
     ///
@@ -140,7 +141,8 @@ impl<T: Send + Sync + 'static> Group<T> {
         redrive.await
     }
 
-    /// Does what [`save_offsets`](Self::save_offsets) does without blocking the thread.
+    /// Does what [`save_offsets`](Self::save_offsets) does, and blocks the thread only to call an
+    /// offset store.
     ///
     /// # Errors
     ///

@@ -10,7 +10,7 @@ use crate::types::Position;
 
 /// A [`Record`] that has its own clone of the value, so that a future can keep it.
 ///
-/// It dereferences to its value, and displays as `topic/partition@offset value`. See
+/// It dereferences to its value, and displays as that value. See
 /// [`Consumer::run`](crate::Consumer::run) for a handler that receives one.
 ///
 /// # Examples
