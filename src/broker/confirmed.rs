@@ -112,6 +112,10 @@ async fn until_safe<T: Send + Sync + 'static>(
 }
 
 /// An error from a [`ConfirmedPublisher`].
+///
+/// A handler can return it with `?`. `NotPublished` then
+/// [uses no attempt](crate::Failure#backpressure-and-shutdown) where its [`PublishError`] would use
+/// none. `Unconfirmed` is an ordinary failure, and its retry can publish a duplicate.
 #[derive(Clone)]
 pub enum ConfirmError<T> {
     /// The topic has refused the record. The error contains the value, which can be published again
