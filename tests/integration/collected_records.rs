@@ -78,7 +78,7 @@ async fn close_ends_a_stream_that_holds_a_partial_chunk() -> TestResult {
 
 #[test]
 fn close_ends_a_blocking_receive_that_holds_receipts() -> TestResult {
-    for (is_durable, selects) in [(false, false), (false, true), (true, false)] {
+    for (is_durable, uses_select) in [(false, false), (false, true), (true, false)] {
         let disk = SimulatedDisk::new(0);
         let broker = Broker::open_with_config(disk.storage(), BrokerConfig::new())?;
         let config = TopicConfig::<u64>::new();
@@ -88,7 +88,7 @@ fn close_ends_a_blocking_receive_that_holds_receipts() -> TestResult {
 
         let collector = thread::spawn(move || {
             let mut receipts = Vec::new();
-            while !selects || Select::new().ready(&mut [&mut consumer]).is_ok() {
+            while !uses_select || Select::new().ready(&mut [&mut consumer]).is_ok() {
                 let Ok(batch) = consumer.recv(7) else { break };
                 receipts.push(batch.detach());
             }

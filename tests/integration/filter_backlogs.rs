@@ -1,4 +1,4 @@
-//! A task examines a long backlog in several polls, with the same result as in one.
+//! A task checks a long backlog in several polls, with the same result as in one.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
@@ -65,7 +65,7 @@ impl Backlog {
             let calls = self.filter_calls.swap(0, SeqCst);
             assert!(
                 calls <= MAX_CALLS_PER_POLL,
-                "one poll has examined {calls} records"
+                "one poll has checked {calls} records"
             );
 
             match result {

@@ -9,7 +9,7 @@ use crate::support::*;
 
 /// Accepts the even values, and panics at 1.
 fn even_or_panic(value: &u64) -> bool {
-    assert!(*value != 1, "no verdict");
+    assert!(*value != 1, "the filter fails");
     value.is_multiple_of(2)
 }
 
@@ -44,7 +44,7 @@ fn record_whose_filter_panics_is_retried_and_dead_lettered() {
         f.advance(5);
 
         assert_eq!(member.calls(), [(0, 1), (2, 1), (4, 1)]);
-        assert_eq!(dead_letters(&group, "no verdict"), [(1, 3)]);
+        assert_eq!(dead_letters(&group, "the filter fails"), [(1, 3)]);
         assert_eq!(
             (group.stats().counters.filtered, group.lag().unwrap()),
             (1, 0)
@@ -71,7 +71,7 @@ fn filter_that_panics_on_a_publisher_fails_the_record_and_keeps_the_gap() -> Tes
     let mut consumer = group.consumer("m")?;
     let batch = consumer.try_recv(10)?;
     assert_eq!((batch.offsets(), batch.gap()), (2..3, 1));
-    assert_eq!(dead_letters(&group, "no verdict"), [(1, 1)]);
+    assert_eq!(dead_letters(&group, "the filter fails"), [(1, 1)]);
     Ok(())
 }
 

@@ -172,7 +172,7 @@ fn filter_can_call_back_into_the_broker() -> TestResult {
 }
 
 #[test]
-fn seek_examines_records_again() {
+fn seek_checks_records_again() {
     each_order(|order| {
         let simulator = Simulator::new(0);
         let topic = by_digit(&simulator, 100)?;
@@ -336,7 +336,7 @@ fn invalid_selection_names_the_field() -> TestResult {
 }
 
 #[test]
-fn stress_publishers_and_members_examine_each_record_once() -> TestResult {
+fn stress_publishers_and_members_check_each_record_once() -> TestResult {
     const ROUNDS: u64 = if cfg!(miri) { 30 } else { 3000 };
     for retention in [RetentionPolicy::Recent, RetentionPolicy::Unacked] {
         let broker = threaded_broker();
@@ -479,7 +479,7 @@ fn records_that_await_the_filter_cause_no_deadlock_error() -> TestResult {
 }
 
 #[test]
-fn resumed_drop_oldest_group_examines_only_records_in_the_log() -> TestResult {
+fn resumed_drop_oldest_group_checks_only_records_in_the_log() -> TestResult {
     let simulator = Simulator::new(0);
     let topic = by_digit(&simulator, 4)?;
     let config = multiples_of(2).overflow(Overflow::DropOldest(3));
@@ -501,7 +501,7 @@ fn resumed_drop_oldest_group_examines_only_records_in_the_log() -> TestResult {
 
 /// A member can still read an overwritten page that it has pinned, although another member cannot.
 #[test]
-fn record_that_is_lost_before_its_verdict_is_not_delivered() -> TestResult {
+fn record_that_is_lost_before_it_is_filtered_is_not_delivered() -> TestResult {
     let clock = OneShotClock::default();
     let broker = clock.broker();
     let topic = broker.create_topic("t", TopicConfig::<u64>::new().capacity(1024).drop_oldest())?;
@@ -522,7 +522,7 @@ fn record_that_is_lost_before_its_verdict_is_not_delivered() -> TestResult {
     let first = thread::spawn(move || consume(&mut first));
     barrier.wait();
 
-    // That page is overwritten while the second member examines the page before it. The first
+    // That page is overwritten while the second member checks the page before it. The first
     // member continues when the second one is about to acquire.
     group.seek(0, StartAt::Earliest)?;
     let (sender, received) = mpsc::channel();

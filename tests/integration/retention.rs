@@ -418,7 +418,7 @@ fn clock_that_steps_back_restores_no_record_and_expires_nothing_early() -> TestR
         Some(Duration::ZERO)
     );
     receipt.ack()?;
-    // Record 2 is too old by now, but only the front of the log is examined.
+    // Record 2 is too old by now, but only the front of the log is checked.
     set(110);
     assert_eq!(bounds(&topic), (1, 3));
     set(u64::MAX);

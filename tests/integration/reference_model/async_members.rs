@@ -11,10 +11,10 @@ use futures::StreamExt;
 use futures::channel::oneshot;
 use ringlog::{Consumer, Failure, Order, Record};
 
-use super::super::model::{BatchSize, Event, Verdict};
+use super::super::model::{BatchSize, Event, Settlement};
 use super::super::scenario::{Driver, Fault, MemberSpec};
 use super::{
-    Call, Calls, Handle, Harness, Member, Payload, Seen, follow_scripts, outcome, verdict,
+    Call, Calls, Handle, Harness, Member, Payload, Seen, follow_scripts, outcome, settlement,
 };
 use crate::tasks::yield_now;
 
@@ -24,8 +24,8 @@ pub(super) type Suspended = Arc<Mutex<Vec<(usize, oneshot::Sender<()>)>>>;
 /// What an async member has done. Each member numbers its handler calls.
 pub(super) enum Report {
     Started(usize, Vec<Seen>),
-    /// A handler has returned a verdict, or its future has been dropped.
-    Finished(usize, Option<Verdict>),
+    /// A handler has returned, or its future has been dropped.
+    Finished(usize, Option<Settlement>),
     /// The member's future has completed.
     Ended,
 }
@@ -60,12 +60,12 @@ impl Reporter {
 struct Finish {
     reporter: Reporter,
     number: usize,
-    verdict: Option<Verdict>,
+    settlement: Option<Settlement>,
 }
 
 impl Finish {
     fn with(mut self, fault: Option<Fault>) -> Result<(), Failure> {
-        self.verdict = Some(verdict(fault));
+        self.settlement = Some(settlement(fault));
         outcome(fault)
     }
 }
@@ -73,7 +73,7 @@ impl Finish {
 impl Drop for Finish {
     fn drop(&mut self) {
         self.reporter
-            .report(Report::Finished(self.number, self.verdict));
+            .report(Report::Finished(self.number, self.settlement));
     }
 }
 
@@ -96,7 +96,7 @@ impl Handler {
         let finish = Finish {
             reporter: self.reporter.clone(),
             number: self.calls,
-            verdict: None,
+            settlement: None,
         };
         let suspended = self.suspended.clone();
         async move {
@@ -244,21 +244,21 @@ impl Harness {
                     delivery,
                 });
             }
-            Report::Finished(number, verdict) => {
+            Report::Finished(number, settlement) => {
                 let is_this = |call: &AsyncCall| (call.member, call.number) == (member, number);
                 let index = self.async_calls.iter().position(is_this).unwrap();
                 let id = self.async_calls.remove(index).delivery;
                 let has_left = self.members.iter().all(|other| other.id != member);
                 let is_expired = self.model.deliveries[id].deadline <= self.model.now;
                 assert!(
-                    verdict.is_some() || has_left || is_expired,
+                    settlement.is_some() || has_left || is_expired,
                     "a handler was dropped"
                 );
-                let verdict = verdict.unwrap_or(match spec.driver {
-                    Driver::Run => Verdict::Release,
-                    _ => Verdict::Fail(Fault::Retry, "Unsettled"),
+                let settlement = settlement.unwrap_or(match spec.driver {
+                    Driver::Run => Settlement::Release,
+                    _ => Settlement::Fail(Fault::Retry, "Unsettled"),
                 });
-                let _ = self.model.settle_rest(id, verdict);
+                let _ = self.model.settle_rest(id, settlement);
                 self.model.deliveries[id].is_borrowed = false;
             }
             Report::Ended => {

@@ -18,17 +18,17 @@ pub(super) struct Turns {
     newest: BTreeMap<u8, (u64, usize)>,
     /// The number of records that have entered the window.
     pub(super) admitted: usize,
-    /// The most examined records that the queue has held.
+    /// The most checked records that the queue has held.
     longest_queue: usize,
 }
 
 impl GroupSpec {
-    pub(in super::super) fn selects(&self) -> bool {
+    pub(in super::super) fn filters_or_conflates(&self) -> bool {
         self.filter.is_some() || self.conflates
     }
 
     pub(in super::super) fn keeps_copies(&self) -> bool {
-        self.policy == Some(Policy::DropNewest) || (self.selects() && self.drops())
+        self.policy == Some(Policy::DropNewest) || (self.filters_or_conflates() && self.drops())
     }
 
     pub(in super::super) fn accepts(&self, payload: usize) -> bool {
@@ -103,9 +103,11 @@ impl Model {
         let Group {
             spec, partitions, ..
         } = &self.groups[group];
-        let examined_end = spec.selects().then_some(partitions[partition].examined_end);
+        let checked_end = spec
+            .filters_or_conflates()
+            .then_some(partitions[partition].checked_end);
         self.upstream_limit(group, partition)
-            .min(examined_end.unwrap_or(u64::MAX))
+            .min(checked_end.unwrap_or(u64::MAX))
     }
 
     /// Returns whether all upstream groups have committed a record, and one has not processed it.
@@ -162,44 +164,44 @@ impl Model {
             && (0..self.groups.len()).any(has_ended)
     }
 
-    /// Examines the records below `end` that a member must examine. Unlike a publisher, it sees
+    /// Checks the records below `end` that a member must check. Unlike a publisher, it sees
     /// only those that are stored.
-    pub(super) fn examine_as_member(&mut self, group: usize, partition: usize, end: u64) {
-        self.examine_ahead(group, partition, end.min(self.stored_limit(partition)));
+    pub(super) fn check_records_as_member(&mut self, group: usize, partition: usize, end: u64) {
+        self.check_records_ahead(group, partition, end.min(self.stored_limit(partition)));
     }
 
-    /// Examines the records below `end` that a member or a publisher must examine.
+    /// Checks the records below `end` that a member or a publisher must check.
     ///
     /// On a durable topic, that ends once the queue has as many records as the ring. The broker may
     /// continue to the end of a page, which the calls of the filter show.
-    fn examine_ahead(&mut self, group: usize, partition: usize, end: u64) {
-        if !self.spec.is_durable || !self.groups[group].spec.selects() {
-            return self.examine(group, partition, end);
+    fn check_records_ahead(&mut self, group: usize, partition: usize, end: u64) {
+        if !self.spec.is_durable || !self.groups[group].spec.filters_or_conflates() {
+            return self.check_records(group, partition, end);
         }
 
         let progress = &self.groups[group].partitions[partition];
-        for offset in progress.examined_end.max(progress.committed())..end.min(progress.end) {
+        for offset in progress.checked_end.max(progress.committed())..end.min(progress.end) {
             let progress = &self.groups[group].partitions[partition];
-            if progress.queued_below(progress.examined_end) as u64 >= self.spec.capacity {
+            if progress.queued_below(progress.checked_end) as u64 >= self.spec.capacity {
                 break;
             }
-            self.examine(group, partition, offset + 1);
+            self.check_records(group, partition, offset + 1);
         }
     }
 
     /// Applies the group's filter and conflation to its new records below `end`.
-    pub(in super::super) fn examine(&mut self, group: usize, partition: usize, end: u64) {
+    pub(in super::super) fn check_records(&mut self, group: usize, partition: usize, end: u64) {
         let Group {
             spec,
             ref partitions,
             deleted,
             ..
         } = self.groups[group];
-        if deleted || !spec.selects() {
+        if deleted || !spec.filters_or_conflates() {
             return;
         }
         let new =
-            partitions[partition].examined_end..end.min(self.upstream_committed(group, partition));
+            partitions[partition].checked_end..end.min(self.upstream_committed(group, partition));
         let offsets = partitions[partition]
             .queue
             .iter()
@@ -208,7 +210,7 @@ impl Model {
         for offset in Vec::from_iter(offsets) {
             let record = &self.logs[partition].records[offset as usize];
             let (payload, key) = (record.payload, record.key.filter(|_| spec.conflates));
-            self.groups[group].partitions[partition].examined_end = offset + 1;
+            self.groups[group].partitions[partition].checked_end = offset + 1;
             if self.is_withheld(group, partition, offset) {
                 self.withhold(group, partition, offset);
             } else if !spec.accepts(payload) {
@@ -269,7 +271,7 @@ impl Model {
         progress.turns.longest_queue = longest_queue.max(progress.queued_below(offset + 1));
     }
 
-    /// Returns the groups whose new records the next publisher must examine before it can publish.
+    /// Returns the groups whose new records the next publisher must check before it can publish.
     fn groups_at_limit(&self, partition: usize) -> Vec<usize> {
         let is_at_limit = |&index: &usize| {
             let Group {
@@ -282,12 +284,12 @@ impl Model {
             let first = progress.committed().max(self.logs[partition].expired_end);
             let without_copy = progress.end.saturating_sub(first.max(progress.copied_end));
             match spec.policy {
-                _ if *deleted || !spec.selects() => false,
+                _ if *deleted || !spec.filters_or_conflates() => false,
                 Some(Policy::Block) => progress.queue.len() >= spec.capacity,
                 // The disk has the records, so the group needs no copies.
                 Some(_) if self.spec.is_durable => false,
                 // A delayed record that does not fit can make copies without any sign of it. The
-                // calls of the filter then show which records a publisher has examined.
+                // calls of the filter then show which records a publisher has checked.
                 Some(_) if self.spec.delay_capacity.is_some() => false,
                 Some(_) => without_copy >= self.spec.capacity,
                 None => false,
@@ -323,18 +325,18 @@ impl Model {
         }
     }
 
-    pub(super) fn examine_as_publisher(&mut self, partition: usize) {
+    pub(super) fn check_records_as_publisher(&mut self, partition: usize) {
         for group in self.groups_at_limit(partition) {
-            self.examine_ahead(group, partition, u64::MAX);
+            self.check_records_ahead(group, partition, u64::MAX);
             let Group {
                 partitions, events, ..
             } = &mut self.groups[group];
             partitions[partition].copied_end = partitions[partition].end;
-            events.insert(Event::ExaminedByPublisher);
+            events.insert(Event::CheckedByPublisher);
         }
     }
 
-    /// Returns whether a publisher has reached both a limit that makes it examine records and
+    /// Returns whether a publisher has reached both a limit that makes it check records and
     /// another limit that can make it fail. The broker is free to check either limit first.
     pub(in super::super) fn is_publish_ambiguous(&self, partition: usize) -> bool {
         let differs_from_other_limit = |group: usize| {

@@ -36,7 +36,7 @@ use ringlog::{
 };
 use self_cell::{MutBorrow, self_cell};
 
-use super::model::{self, BatchSize, Event, Model, Refusal, Stored, Unsettled, Verdict};
+use super::model::{self, BatchSize, Event, Model, Refusal, Settlement, Stored, Unsettled};
 use super::scenario::{
     Driver, Fault, GroupSpec, MemberSpec, Operation, Scenario, Script, Settle, Step, TopicSpec,
 };
@@ -257,7 +257,7 @@ struct PushCall {
     records: Vec<Seen>,
     /// The group's records in flight in the partition, if the handler has prefetched some.
     in_flight: Option<usize>,
-    returned: Option<Verdict>,
+    returned: Option<Settlement>,
 }
 
 type Received<'a> = Result<Batch<'a, Payload>, RecvError>;
@@ -333,8 +333,8 @@ fn outcome(fault: Option<Fault>) -> Result<(), Failure> {
     fault.map_or(Ok(()), |fault| Err(failure(fault)))
 }
 
-fn verdict(fault: Option<Fault>) -> Verdict {
-    fault.map_or(Verdict::Ack, |fault| Verdict::Fail(fault, "Error"))
+fn settlement(fault: Option<Fault>) -> Settlement {
+    fault.map_or(Settlement::Ack, |fault| Settlement::Fail(fault, "Error"))
 }
 
 /// Returns the number of steps that pass while a handler has these records, and how it then fails.
@@ -844,8 +844,11 @@ impl Harness {
 
     fn create_group(&mut self, mut spec: GroupSpec) {
         // A publisher reaches such a stage's limit and its upstream group's at once, and the model
-        // cannot tell whether it examines records.
-        if spec.after != 0 && spec.selects() && spec.problem(&self.model.spec).is_none() {
+        // cannot tell whether it checks records.
+        if spec.after != 0
+            && spec.filters_or_conflates()
+            && spec.problem(&self.model.spec).is_none()
+        {
             spec.policy = None;
         }
 
@@ -919,7 +922,7 @@ impl Harness {
             {
                 run_steps(&harness, steps);
             }
-            log(Some(verdict(fault)));
+            log(Some(settlement(fault)));
             outcome(fault)
         };
         let real = &self.groups[group];
@@ -1072,16 +1075,16 @@ impl Harness {
     fn settle_in_model(&mut self, id: usize, call: Settle) -> Result<(), Unsettled> {
         let (first, model) = (self.model.deliveries[id].offsets.start, &mut self.model);
         match call {
-            Settle::Ack => model.settle_rest(id, Verdict::Ack),
-            Settle::Nack(fault) => model.settle_rest(id, verdict(Some(fault))),
-            Settle::Release => model.settle_rest(id, Verdict::Release),
+            Settle::Ack => model.settle_rest(id, Settlement::Ack),
+            Settle::Nack(fault) => model.settle_rest(id, settlement(Some(fault))),
+            Settle::Release => model.settle_rest(id, Settlement::Release),
             Settle::Drop => model
-                .settle_rest(id, Verdict::Fail(Fault::Retry, "Unsettled"))
+                .settle_rest(id, Settlement::Fail(Fault::Retry, "Unsettled"))
                 .or(Ok(())),
-            Settle::Extend(by) => model.settle_rest(id, Verdict::Extend(by)),
-            Settle::AckThrough(index) => model.settle(id, first, first + index, Verdict::Ack),
+            Settle::Extend(by) => model.settle_rest(id, Settlement::Extend(by)),
+            Settle::AckThrough(index) => model.settle(id, first, first + index, Settlement::Ack),
             Settle::One(index, fault) => {
-                model.settle(id, first + index, first + index, verdict(fault))
+                model.settle(id, first + index, first + index, settlement(fault))
             }
             Settle::Detach => Ok(()),
         }
@@ -1187,17 +1190,17 @@ impl Harness {
             records,
             Vec::from_iter(expected.take(if is_batch { usize::MAX } else { 1 }))
         );
-        let Some(verdict) = returned else {
+        let Some(settlement) = returned else {
             self.running.push((id, next));
             return;
         };
-        let is_accepted = self.model.settle(id, first, end - 1, verdict).is_ok();
+        let is_accepted = self.model.settle(id, first, end - 1, settlement).is_ok();
         let has_more = is_accepted && !self.model.live(id).is_empty();
         let may_continue = has_more && !self.model.is_too_old(partition, end);
         if may_continue && self.model.may_deliver(group, member, partition) {
             self.running.push((id, end));
         } else {
-            let _ = self.model.settle_rest(id, Verdict::Release);
+            let _ = self.model.settle_rest(id, Settlement::Release);
             self.model.deliveries[id].is_borrowed = false;
             self.model.groups[group].member(member).outlasts_seek = false;
             self.model.groups[group].member(member).stalled = false;

@@ -37,7 +37,7 @@ const WAITS: Condition = |scenario| scenario.topic.max_wait.is_some();
 const DELAYS: Condition = |scenario| scenario.topic.delay_capacity.is_some();
 const BYTE_LIMIT: Condition = |scenario| scenario.topic.max_bytes.is_some();
 const STAGES: Condition = |scenario| groups(scenario).any(|group| group.after != 0);
-const FILTERS: Condition = |scenario| groups(scenario).any(|group| group.selects());
+const FILTERS: Condition = |scenario| groups(scenario).any(|group| group.filters_or_conflates());
 
 /// Selects the scenarios in which a handler is most likely to outlast its lease. Only with one
 /// partition do further steps run while it has its records.
@@ -217,7 +217,7 @@ fn rare_events(Combination { order, policy, .. }: Combination) -> impl Iterator<
         (Event::Filtered, true),
         (Event::Conflated, policy != Some(Policy::DropNewest)),
         (Event::ConflatedInWindow, policy != Some(Policy::DropNewest)),
-        (Event::ExaminedByPublisher, policy.is_some()),
+        (Event::CheckedByPublisher, policy.is_some()),
         (Event::ConsumerWoken, true),
         (Event::Sought, policy != Some(Policy::DropNewest)),
     ];
@@ -304,15 +304,11 @@ fn exclusions_with_delays_and_byte_limits_match_model() {
     for (condition, events) in [(DELAYS, delays), (BYTE_LIMIT, bytes)] {
         for order in scenario::ORDERS {
             let all = combinations(|combination| combination.order == order);
-            let selections = [
-                Event::Filtered,
-                Event::Conflated,
-                Event::ExaminedByPublisher,
-            ];
+            let exclusions = [Event::Filtered, Event::Conflated, Event::CheckedByPublisher];
             runner.reach(
                 &all,
                 &[FILTERS, condition],
-                events.into_iter().chain(selections),
+                events.into_iter().chain(exclusions),
             );
         }
 

@@ -62,7 +62,7 @@ pub(super) enum Event {
     /// A newer record replaced one in the queue or the window of some stage.
     ConflatedInStage,
     /// A publisher applied the filter or conflation, because it had reached the group's limit.
-    ExaminedByPublisher,
+    CheckedByPublisher,
     /// A member of some stage received a record.
     DeliveredToStage(Driver),
     /// Some stage skipped a record that an upstream group had not processed.
@@ -110,7 +110,7 @@ pub(super) enum Unsettled {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Verdict {
+pub(super) enum Settlement {
     Ack,
     /// A failure and the kind that its dead letter would have.
     Fail(Fault, &'static str),
@@ -232,9 +232,9 @@ pub(super) struct Progress {
     settled_early: HashSet<u64>,
     /// In shared and key order, the retries below this offset let another delivery go first.
     next_retry: u64,
-    /// With a filter or conflation, the queued records from this offset on are not examined yet.
-    examined_end: u64,
-    /// If the group keeps copies, the end of the log when a publisher last examined its records.
+    /// With a filter or conflation, the queued records from this offset on are not checked yet.
+    checked_end: u64,
+    /// If the group keeps copies, the end of the log when a publisher last checked its records.
     copied_end: u64,
     turns: exclusion::Turns,
     /// The records that the group has settled without processing them. Later stages skip them.
@@ -411,7 +411,7 @@ impl GroupSpec {
             _ if self.conflates && !topic.has_keys => "conflation without keys",
             Some(Policy::DropNewest) if self.conflates => "drop-newest with conflation",
             Some(Policy::DropNewest) if self.after != 0 => "a drop-newest stage",
-            Some(_) if self.after != 0 && self.selects() && topic.drop_oldest => {
+            Some(_) if self.after != 0 && self.filters_or_conflates() && topic.drop_oldest => {
                 "a stage that keeps copies on a drop-oldest topic"
             }
             Some(_) if self.capacity == 0 => "zero capacity",
@@ -683,7 +683,7 @@ impl Model {
             return Err(Refusal::TooLarge);
         }
         self.forget_exemptions(record.payload);
-        self.examine_as_publisher(partition);
+        self.check_records_as_publisher(partition);
         let mut full = self.full_capacities(partition);
         full.retain(|&(group, capacity)| !self.exempt(group, capacity, record.payload));
         if !full.is_empty() {
@@ -1229,7 +1229,7 @@ impl Model {
         prefetch.unwrap_or(match driver {
             Driver::PushBatches => usize::MAX,
             _ if is_lossy && self.spec.max_bytes.is_some() => 1,
-            _ if group.spec.selects() => 1,
+            _ if group.spec.filters_or_conflates() => 1,
             _ if order != Order::Partition || policy.is_some() || lease.is_some() => 1,
             Driver::PushRecords if group.partitions_of(member).len() > 1 => 8,
             _ => usize::MAX,
@@ -1256,7 +1256,7 @@ impl Model {
             .any(|&(_, delivery)| self.deliveries[delivery].member != member)
     }
 
-    /// Does what a receive does before it delivers, but examines only the records below `end`.
+    /// Does what a receive does before it delivers, but checks only the records below `end`.
     /// Returns the offsets of the batch, if there is one.
     pub(super) fn prepare(
         &mut self,
@@ -1267,7 +1267,7 @@ impl Model {
         end: u64,
     ) -> Option<Vec<u64>> {
         if self.groups[group].reads(member, partition) {
-            self.examine_as_member(group, partition, end);
+            self.check_records_as_member(group, partition, end);
         }
         let (spec, progress) = (
             self.groups[group].spec,
@@ -1295,9 +1295,9 @@ impl Model {
 
             let Some(batch) = batch else {
                 // The records that wait for their keys have made room in the queue.
-                let examined_end = self.groups[group].partitions[partition].examined_end;
-                self.examine_as_member(group, partition, end);
-                if self.groups[group].partitions[partition].examined_end == examined_end {
+                let checked_end = self.groups[group].partitions[partition].checked_end;
+                self.check_records_as_member(group, partition, end);
+                if self.groups[group].partitions[partition].checked_end == checked_end {
                     return None;
                 }
                 continue;
@@ -1517,7 +1517,7 @@ impl Model {
     }
 
     /// Changes the entries of `offsets`, which are in flight with one delivery.
-    fn apply(&mut self, id: usize, offsets: &[u64], verdict: Verdict) {
+    fn apply(&mut self, id: usize, offsets: &[u64], settlement: Settlement) {
         let Delivery {
             group,
             partition,
@@ -1537,14 +1537,14 @@ impl Model {
             let is_lapped = progress.end - offset > 3 * 2 * self.spec.capacity;
             events.extend(is_lapped.then_some(Event::Lapped));
             let entry = progress.entry(offset);
-            match verdict {
-                Verdict::Ack => {
+            match settlement {
+                Settlement::Ack => {
                     progress.window.remove(&offset);
                     progress.counters.acked += 1;
                 }
-                Verdict::Release => entry.state = State::Ready,
-                Verdict::Extend(by) => return self.extend(id, self.now + by),
-                Verdict::Fail(fault, kind) => {
+                Settlement::Release => entry.state = State::Ready,
+                Settlement::Extend(by) => return self.extend(id, self.now + by),
+                Settlement::Fail(fault, kind) => {
                     entry.failures += 1;
                     let is_last = spec.max_attempts.is_some_and(|max| entry.failures >= max);
                     if fault != Fault::Reject && !(is_last && offsets.len() == 1) {
@@ -1564,31 +1564,37 @@ impl Model {
                 }
             }
         }
-        if spec.order == Order::Partition && (verdict == Verdict::Release || verdict.is_nack()) {
+        if spec.order == Order::Partition
+            && (settlement == Settlement::Release || settlement.is_nack())
+        {
             self.groups[group].partitions[partition].release(|offset, _| offset > offsets[0]);
         }
         self.apply_retention();
     }
 
     /// Applies a call on a batch or a receipt to `offsets`, which are in flight with it.
-    fn settle_live(&mut self, id: usize, offsets: &[u64], verdict: Verdict) {
-        self.apply(id, offsets, verdict);
+    fn settle_live(&mut self, id: usize, offsets: &[u64], settlement: Settlement) {
+        self.apply(id, offsets, settlement);
         let is_finished = self.live(id).is_empty();
         let delivery = &mut self.deliveries[id];
         delivery.is_finished = is_finished;
-        if !matches!(verdict, Verdict::Extend(_)) {
+        if !matches!(settlement, Settlement::Extend(_)) {
             delivery.settled.extend(offsets);
         }
-        if verdict.is_nack() && self.groups[delivery.group].spec.order == Order::Partition {
+        if settlement.is_nack() && self.groups[delivery.group].spec.order == Order::Partition {
             delivery.first_nack = Some(offsets[0].min(delivery.first_nack.unwrap_or(u64::MAX)));
         }
     }
 
     /// Settles all records of a delivery that are not settled yet.
-    pub(super) fn settle_rest(&mut self, id: usize, verdict: Verdict) -> Result<(), Unsettled> {
+    pub(super) fn settle_rest(
+        &mut self,
+        id: usize,
+        settlement: Settlement,
+    ) -> Result<(), Unsettled> {
         let live = self.live(id);
         if !live.is_empty() {
-            self.settle_live(id, &live, verdict);
+            self.settle_live(id, &live, settlement);
         } else if !self.deliveries[id].is_finished {
             return Err(Unsettled::Fenced);
         }
@@ -1597,7 +1603,7 @@ impl Model {
             .members
             .iter_mut()
             .find(|other| other.id == member);
-        if let (Verdict::Extend(by), Some(member)) = (verdict, member) {
+        if let (Settlement::Extend(by), Some(member)) = (settlement, member) {
             member.poll_deadline = member.poll_deadline.max(self.now + by);
         }
         Ok(())
@@ -1609,7 +1615,7 @@ impl Model {
         id: usize,
         first: u64,
         last: u64,
-        verdict: Verdict,
+        settlement: Settlement,
     ) -> Result<(), Unsettled> {
         let (live, delivery) = (self.live(id), &self.deliveries[id]);
         if !delivery.offsets.contains(&last) {
@@ -1621,7 +1627,7 @@ impl Model {
             .filter(|&at| first <= at && at <= last)
             .collect();
         if !chosen.is_empty() {
-            self.settle_live(id, &chosen, verdict);
+            self.settle_live(id, &chosen, settlement);
             return Ok(());
         }
         let is_fenced = live.is_empty() && !delivery.is_finished;
@@ -1652,7 +1658,7 @@ impl Model {
             return Err(Unsettled::NotInFlight);
         }
         for (offset, delivery) in own {
-            self.apply(delivery, &[offset], Verdict::Ack);
+            self.apply(delivery, &[offset], Settlement::Ack);
             self.deliveries[delivery].covered.push(offset);
         }
         Ok(())
@@ -1721,7 +1727,7 @@ impl Model {
                         group.member(*member).stalled = group.spec.order == Order::Partition;
                         let driver = group.member(*member).spec.driver;
                         group.events.insert(Event::LeaseExpired(driver));
-                        self.apply(id, &live, Verdict::Fail(Fault::Retry, "LeaseExpired"));
+                        self.apply(id, &live, Settlement::Fail(Fault::Retry, "LeaseExpired"));
                     }
                 }
             }
@@ -1730,7 +1736,7 @@ impl Model {
     }
 }
 
-impl Verdict {
+impl Settlement {
     fn is_nack(self) -> bool {
         matches!(self, Self::Fail(fault, _) if fault != Fault::Reject)
     }

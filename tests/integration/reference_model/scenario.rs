@@ -427,7 +427,11 @@ impl Scenario {
                 driver,
                 ..
             } = combination;
-            let group = with_selection(more, &topic, group(u, &topic, order, policy, has_lease)?)?;
+            let group = with_filter_or_conflation(
+                more,
+                &topic,
+                group(u, &topic, order, policy, has_lease)?,
+            )?;
             let mut first = vec![Operation::CreateGroup(group), join(u, 0, driver, None)?];
             if chance(u, 2)? {
                 first.insert(u.int_in_range(1..=2)?, join(u, 0, Driver::Pull, None)?);
@@ -540,7 +544,7 @@ fn group(
 }
 
 /// Adds a filter, conflation, both or neither to a group, as far as its settings allow them.
-fn with_selection(
+fn with_filter_or_conflation(
     u: &mut Unstructured<'_>,
     topic: &TopicSpec,
     spec: GroupSpec,
@@ -566,7 +570,7 @@ fn with_selection(
     // due, the model cannot tell which of the two has happened first.
     let races_with_job = spec.lease.is_some() && topic.delay_capacity.is_some();
 
-    // On a disk, one receive can alternate between examining records and moving them to the window,
+    // On a disk, one receive can alternate between checking records and moving them to the window,
     // and the filter's calls do not show where it has switched.
     let alternates = topic.is_durable && spec.order == Order::Key;
 
@@ -575,10 +579,10 @@ fn with_selection(
     let conflates = may_conflate && choice / 8 % 5 >= 3;
     let mut filter = filters[usize::from(choice % 8)];
 
-    // Only the calls of a filter show how far the job for delayed records has examined a group's
-    // records, or how many a member has examined on a disk.
-    let is_examined_by_job = topic.delay_capacity.is_some() && spec.policy.is_some();
-    if conflates && (is_examined_by_job || topic.is_durable) {
+    // Only the calls of a filter show how far the job for delayed records has checked a group's
+    // records, or how many a member has checked on a disk.
+    let is_checked_by_job = topic.delay_capacity.is_some() && spec.policy.is_some();
+    if conflates && (is_checked_by_job || topic.is_durable) {
         filter = filter.or(Some(0xff));
     }
 
@@ -605,7 +609,7 @@ fn stages(u: &mut Unstructured<'_>, topic: &TopicSpec, driver: Driver) -> Result
         let (order, policy, has_lease) =
             (*u.choose(&ORDERS)?, *u.choose(&policies)?, chance(u, 2)?);
         let spec = group(u, topic, order, policy, has_lease)?;
-        let spec = with_selection(u, topic, GroupSpec { after, ..spec })?;
+        let spec = with_filter_or_conflation(u, topic, GroupSpec { after, ..spec })?;
         let driver = *u.choose(&[Driver::Pull, driver, driver])?;
         operations.extend([Operation::CreateGroup(spec), join(u, index, driver, None)?]);
     }
@@ -617,7 +621,7 @@ fn any_group(u: &mut Unstructured<'_>, topic: &TopicSpec) -> Result<GroupSpec> {
     let (order, policy, has_lease) = (*u.choose(&ORDERS)?, *u.choose(&POLICIES)?, chance(u, 2)?);
     let mut spec = group(u, topic, order, policy, has_lease)?;
     if topic.has_exclusions {
-        spec = with_selection(u, topic, spec)?;
+        spec = with_filter_or_conflation(u, topic, spec)?;
         spec.after = *u.choose(&[0, 0, 0, 1, 1, 1, 2, 3, 4, 6])?;
     }
     Ok(match u.int_in_range(0..=7)? {

@@ -72,7 +72,7 @@ impl Harness {
     }
 
     pub(super) fn replay_filter(&mut self, group: usize, payload: usize) {
-        // A publisher calls the filter to exempt its own record, which examines nothing. The model
+        // A publisher calls the filter to exempt its own record, which checks nothing. The model
         // may or may not have appended that record by now.
         let Some((partition, offset)) = self.model.position_of(payload) else {
             return;
@@ -82,7 +82,7 @@ impl Harness {
         }
 
         self.catch_up(group, partition, offset + 1);
-        self.model.examine(group, partition, offset + 1);
+        self.model.check_records(group, partition, offset + 1);
     }
 
     /// Repeats the empty receives of the upstream groups that have not committed up to `end`.
