@@ -58,6 +58,31 @@ fn recv_waits_only_while_there_is_no_record() {
     });
 }
 
+// B-E10
+#[test]
+fn time_of_the_ack_decides_what_a_failure_repeats() {
+    // The consumer processes record 0, and fails at record 1.
+    let cases = [
+        ("before each record", Some(1), vec![2]),
+        ("after each record", Some(0), vec![1, 2]),
+        ("after the batch", None, vec![0, 1, 2]),
+    ];
+
+    for (time, last_acked, repeated) in cases {
+        let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(1)));
+        let (simulator, _, _, mut consumer) = setup(config, 3);
+
+        let batch = consumer.try_recv(3).unwrap();
+        if let Some(offset) = last_acked {
+            batch.ack_through(offset).unwrap();
+        }
+        drop(batch);
+
+        simulator.advance(secs(1));
+        assert_eq!(consume(&mut consumer), repeated, "ack {time}");
+    }
+}
+
 // B-3, B-6, B-16, X8
 #[test]
 fn ack_through_is_cumulative_and_range_checked() {
