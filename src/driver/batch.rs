@@ -54,15 +54,16 @@ use crate::types::failure::Failure;
 /// ```
 #[must_use = "dropping a batch nacks its records"]
 pub struct Batch<'a, T> {
-    source: &'a mut PartitionReader,
+    /// Has acquired the records, and keeps them borrowed.
+    partition_reader: &'a mut PartitionReader,
     payload: PhantomData<&'a T>,
 }
 
 impl<'a, T: 'static> Batch<'a, T> {
     #[inline]
-    pub(super) fn new(source: &'a mut PartitionReader) -> Self {
+    pub(super) fn new(partition_reader: &'a mut PartitionReader) -> Self {
         Self {
-            source,
+            partition_reader,
             payload: PhantomData,
         }
     }
@@ -90,24 +91,24 @@ impl<'a, T: 'static> Batch<'a, T> {
     pub fn iter(&self) -> BatchIter<'_, T> {
         BatchIter {
             records: self.records(),
-            source: self.source,
+            partition_reader: self.partition_reader,
             next: self.offsets().start,
         }
     }
 
     /// Returns the partition of the records.
     pub fn partition(&self) -> u32 {
-        self.source.delivery.partition
+        self.partition_reader.delivery.partition
     }
 
     /// Returns the offsets of the records.
     pub fn offsets(&self) -> Range<u64> {
-        self.source.delivery.offsets.clone()
+        self.partition_reader.delivery.offsets.clone()
     }
 
     /// Returns the [gap](Record::gap) before the first record. There is none within a batch.
     pub fn gap(&self) -> u64 {
-        self.source.member.gap
+        self.partition_reader.member.gap
     }
 
     /// Returns the number of records, which is at least 1.
@@ -139,7 +140,7 @@ impl<'a, T: 'static> Batch<'a, T> {
     // Inlined, the ack reuses what the receive has loaded.
     #[inline(always)]
     pub fn ack(self) -> Result<(), SettleError> {
-        if self.source.reader.has_hazard() {
+        if self.partition_reader.reader.has_hazard() {
             return self.ack_eager();
         }
 
@@ -173,7 +174,10 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn ack_through(&self, offset: u64) -> Result<(), SettleError> {
-        let end = self.source.delivery.end_after(&self.source.group, offset)?;
+        let end = self
+            .partition_reader
+            .delivery
+            .end_after(&self.partition_reader.group, offset)?;
         if self.try_ack_below(end) {
             return Ok(());
         }
@@ -208,7 +212,10 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// ```
     #[inline]
     pub fn settle(&self, offset: u64, result: Result<(), Failure>) -> Result<(), SettleError> {
-        let end = self.source.delivery.end_after(&self.source.group, offset)?;
+        let end = self
+            .partition_reader
+            .delivery
+            .end_after(&self.partition_reader.group, offset)?;
         if result.is_ok() && self.try_ack(offset..end) {
             return Ok(());
         }
@@ -305,7 +312,7 @@ impl<'a, T: 'static> Batch<'a, T> {
         self.settle_rest(Action::Extend(by))?;
 
         // The consumer does not ask for records while it works on these.
-        self.source.presence.extend(by);
+        self.partition_reader.presence.extend(by);
         Ok(())
     }
 
@@ -331,17 +338,20 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// ```
     pub fn detach(self) -> Receipt {
         // The empty delivery leaves nothing for the batch's destructor to nack.
-        let partition = self.source.partition;
-        let delivery = mem::replace(&mut self.source.delivery, InFlightBatch::new(partition));
-        self.source.member.detached = true;
+        let partition = self.partition_reader.partition;
+        let delivery = mem::replace(
+            &mut self.partition_reader.delivery,
+            InFlightBatch::new(partition),
+        );
+        self.partition_reader.member.detached = true;
 
         // The fast path would reuse the delivery id for its next batch. Any operation under the
         // lock revokes it, even an empty one.
-        if self.source.on_fast_path {
-            self.source.group.update(partition, |_| ());
+        if self.partition_reader.on_fast_path {
+            self.partition_reader.group.update(partition, |_| ());
         }
 
-        Receipt::new(self.source.presence.clone(), delivery)
+        Receipt::new(self.partition_reader.presence.clone(), delivery)
     }
 }
 
@@ -349,7 +359,7 @@ impl<'a, T: 'static> Batch<'a, T> {
 impl<T: 'static> Batch<'_, T> {
     #[inline]
     fn records(&self) -> Records<'_, T> {
-        self.source
+        self.partition_reader
             .reader
             .records()
             .expect("a batch has borrowed records")
@@ -358,10 +368,14 @@ impl<T: 'static> Batch<'_, T> {
     /// Returns `None` unless the batch was acquired on the fast path.
     #[inline]
     fn fast_path(&self) -> Option<FastBatch<'_>> {
-        let source = &*self.source;
+        let partition_reader = &*self.partition_reader;
 
-        if source.on_fast_path {
-            Some(source.cursor.fast_batch(source.delivery.offsets.end))
+        if partition_reader.on_fast_path {
+            Some(
+                partition_reader
+                    .cursor
+                    .fast_batch(partition_reader.delivery.offsets.end),
+            )
         } else {
             None
         }
@@ -380,9 +394,9 @@ impl<T: 'static> Batch<'_, T> {
         }
 
         if is_last {
-            self.source.delivery.close();
+            self.partition_reader.delivery.close();
         }
-        self.source.log.after_commit();
+        self.partition_reader.log.after_commit();
 
         true
     }
@@ -390,7 +404,7 @@ impl<T: 'static> Batch<'_, T> {
     /// Acknowledges the unsettled records below `end` on the fast path, if that is possible.
     #[inline]
     fn try_ack_below(&self, end: u64) -> bool {
-        let committed = self.source.cursor.sequence().offset();
+        let committed = self.partition_reader.cursor.sequence().offset();
         committed < end && self.try_ack(committed..end)
     }
 
@@ -398,14 +412,14 @@ impl<T: 'static> Batch<'_, T> {
     fn ack_eager(self) -> Result<(), SettleError> {
         // Under a byte limit, the borrow must end before the commit. A publisher that then removes
         // the records can also drop them.
-        self.source.reader.release_below(u64::MAX);
+        self.partition_reader.reader.release_below(u64::MAX);
         self.ack_borrowed()
     }
 
     /// Acknowledges all records that are not settled yet, without ending the borrow.
     #[inline]
     fn ack_borrowed(&self) -> Result<(), SettleError> {
-        if self.try_ack_below(self.source.delivery.offsets.end) {
+        if self.try_ack_below(self.partition_reader.delivery.offsets.end) {
             Ok(())
         } else {
             self.settle_rest(Action::Ack)
@@ -415,21 +429,23 @@ impl<T: 'static> Batch<'_, T> {
     /// Settles some records under the lock. Returns `false` if the rest should be released.
     #[inline]
     fn settle_locked(&self, offsets: Range<u64>, action: Action) -> Result<bool, SettleError> {
-        let source = &*self.source;
-        let reader = Some(&source.reader);
+        let partition_reader = &*self.partition_reader;
+        let reader = Some(&partition_reader.reader);
 
-        source
+        partition_reader
             .delivery
-            .settle(&source.group, reader, offsets, action)
+            .settle(&partition_reader.group, reader, offsets, action)
     }
 
     /// Applies `action` to all records that are not settled yet, under the lock.
     #[inline]
     pub(super) fn settle_rest(&self, action: Action) -> Result<(), SettleError> {
-        let source = &*self.source;
-        let reader = Some(&source.reader);
+        let partition_reader = &*self.partition_reader;
+        let reader = Some(&partition_reader.reader);
 
-        source.delivery.settle_rest(&source.group, reader, action)
+        partition_reader
+            .delivery
+            .settle_rest(&partition_reader.group, reader, action)
     }
 
     /// Returns the action for a failure that is passed to [`settle`](Self::settle).
@@ -438,12 +454,18 @@ impl<T: 'static> Batch<'_, T> {
     /// that shutdown, so it uses no attempt.
     #[cold]
     fn action_for(&self, failure: Failure) -> Action {
-        if !self.source.worker.member.interrupted.load(Relaxed) {
+        if !self
+            .partition_reader
+            .worker
+            .member
+            .interrupted
+            .load(Relaxed)
+        {
             return Action::Fail(failure);
         }
 
         unwind::drop_contained(failure);
-        Action::Fail(self.source.group.shutdown_failure())
+        Action::Fail(self.partition_reader.group.shutdown_failure())
     }
 }
 
@@ -461,7 +483,7 @@ impl<T: 'static> Batch<'_, T> {
     /// records back, or the member is stopping, this releases the rest.
     #[inline]
     pub(super) fn settle_each(self, mut handler: impl FnMut(Record<'_, T>) -> Action) {
-        if self.source.needs_checked_loop {
+        if self.partition_reader.needs_checked_loop {
             return self.settle_each_checked(&mut move |record| handler(record));
         }
 
@@ -474,11 +496,11 @@ impl<T: 'static> Batch<'_, T> {
     /// On a topic with a `max_age`, this releases the prefetched records that have become too old
     /// during earlier calls. The next acquire counts them as expired.
     fn settle_each_checked(self, handler: &mut dyn FnMut(Record<'_, T>) -> Action) {
-        if self.source.group.topic.max_age.is_none() {
+        if self.partition_reader.group.topic.max_age.is_none() {
             return self.settle_each_eager(handler);
         }
 
-        let group = self.source.group.clone();
+        let group = self.partition_reader.group.clone();
         let is_too_old = |timestamp| timestamp < group.oldest_deliverable();
 
         self.settle_each_eager(&mut |record| {
@@ -493,16 +515,16 @@ impl<T: 'static> Batch<'_, T> {
     /// On a topic with a byte limit, this stops borrowing each record before it acknowledges it.
     /// A publisher that removes the record can then also drop it.
     fn settle_each_eager(self, handler: &mut dyn FnMut(Record<'_, T>) -> Action) {
-        if !self.source.reader.has_weights() {
+        if !self.partition_reader.reader.has_weights() {
             return self.settle_each_borrowed(handler);
         }
 
         for offset in self.offsets() {
-            let record = record_at(self.source, &self.records(), offset);
+            let record = record_at(self.partition_reader, &self.records(), offset);
             let action = handler(record.expect("the record is borrowed"));
 
             if matches!(action, Action::Ack) {
-                self.source.reader.release_below(offset + 1);
+                self.partition_reader.reader.release_below(offset + 1);
 
                 if self.try_ack(offset..offset + 1) {
                     continue;
@@ -514,7 +536,7 @@ impl<T: 'static> Batch<'_, T> {
             }
         }
 
-        self.source.delivery.close();
+        self.partition_reader.delivery.close();
     }
 
     /// Borrows all records until the loop ends.
@@ -532,16 +554,16 @@ impl<T: 'static> Batch<'_, T> {
     // Out of line, so that this loop and that of the fast path do not compete for registers.
     #[inline(never)]
     fn settle_each_locked(&self, handler: impl FnMut(Record<'_, T>) -> Action) {
-        let source = &*self.source;
-        let delivery = &source.delivery;
-        let cursor: &Cursor = &source.cursor;
-        let stopping = &source.worker.member.stopping;
+        let partition_reader = &*self.partition_reader;
+        let delivery = &partition_reader.delivery;
+        let cursor: &Cursor = &partition_reader.cursor;
+        let stopping = &partition_reader.worker.member.stopping;
 
         // Only a remote log has a session, and the loop need not look that up for each record.
-        let is_remote = source.log.is_remote();
+        let is_remote = partition_reader.log.is_remote();
 
         // The shortcut applies to the offsets below this one.
-        let shortcut_end = if source.group.settings.window.keeps_copies() {
+        let shortcut_end = if partition_reader.group.settings.window.keeps_copies() {
             // Each ack must also advance the gating sequence of the copies.
             0
         } else {
@@ -553,7 +575,7 @@ impl<T: 'static> Batch<'_, T> {
             if offset >= shortcut_end || stopping.is_cancelled() {
                 return false;
             }
-            if is_remote && !source.log.check_session() {
+            if is_remote && !partition_reader.log.check_session() {
                 return false;
             }
 
@@ -569,12 +591,12 @@ impl<T: 'static> Batch<'_, T> {
         mut handler: impl FnMut(Record<'_, T>) -> Action,
         try_ack: impl Fn(u64) -> bool,
     ) {
-        let source = &*self.source;
+        let partition_reader = &*self.partition_reader;
         let records = self.records();
-        let log: &Log = &source.log;
+        let log: &Log = &partition_reader.log;
 
         let mut offset = records.offsets().start;
-        while let Some(record) = record_at(source, &records, offset) {
+        while let Some(record) = record_at(partition_reader, &records, offset) {
             let action = handler(record);
 
             if matches!(action, Action::Ack) && try_ack(offset) {
@@ -586,7 +608,7 @@ impl<T: 'static> Batch<'_, T> {
             offset += 1;
         }
 
-        source.delivery.close();
+        partition_reader.delivery.close();
     }
 
     /// Settles one record under the lock. If the handler must not continue, this releases the rest
@@ -602,8 +624,8 @@ impl<T: 'static> Batch<'_, T> {
         };
 
         let continues = group_allows_more
-            && !self.source.worker.member.stopping.is_cancelled()
-            && self.source.log.check_session();
+            && !self.partition_reader.worker.member.stopping.is_cancelled()
+            && self.partition_reader.log.check_session();
 
         if !continues {
             // If the batch is fenced, the group has already taken its records back.
@@ -617,19 +639,21 @@ impl<T: 'static> Batch<'_, T> {
 impl<T> Drop for Batch<'_, T> {
     #[inline]
     fn drop(&mut self) {
-        let source = &mut *self.source;
+        let partition_reader = &mut *self.partition_reader;
 
         // The nack comes first, because a dead letter copies its payload from the borrowed record.
-        source.delivery.abandon(&source.group, Some(&source.reader));
-        source.release();
+        partition_reader
+            .delivery
+            .abandon(&partition_reader.group, Some(&partition_reader.reader));
+        partition_reader.release();
     }
 }
 
 impl<T> fmt::Debug for Batch<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Batch")
-            .field("partition", &self.source.delivery.partition)
-            .field("offsets", &self.source.delivery.offsets)
+            .field("partition", &self.partition_reader.delivery.partition)
+            .field("offsets", &self.partition_reader.delivery.offsets)
             .finish()
     }
 }
@@ -647,7 +671,7 @@ impl<'a, T: 'static> IntoIterator for &'a Batch<'_, T> {
 /// An iterator over the records of a [`Batch`].
 pub struct BatchIter<'a, T> {
     records: Records<'a, T>,
-    source: &'a PartitionReader,
+    partition_reader: &'a PartitionReader,
     next: u64,
 }
 
@@ -657,14 +681,14 @@ impl<'a, T> Iterator for BatchIter<'a, T> {
     #[inline]
     fn next(&mut self) -> Option<Record<'a, T>> {
         // The end can move between two calls, because a nack may release the later records.
-        if self.next >= self.source.delivery.kept_end() {
+        if self.next >= self.partition_reader.delivery.kept_end() {
             return None;
         }
 
         let offset = self.next;
         self.next += 1;
 
-        record_at(self.source, &self.records, offset)
+        record_at(self.partition_reader, &self.records, offset)
     }
 }
 
@@ -676,30 +700,34 @@ impl<T> fmt::Debug for BatchIter<'_, T> {
     }
 }
 
-/// Returns a record of the batch that `source` has acquired, or `None` beyond the batch's end.
+/// Returns a record of the reader's current batch, or `None` beyond the batch's end.
 #[inline]
 fn record_at<'a, T>(
-    source: &'a PartitionReader,
+    partition_reader: &'a PartitionReader,
     records: &Records<'a, T>,
     offset: u64,
 ) -> Option<Record<'a, T>> {
     let (value, timestamp) = records.get(offset)?;
 
     // Only the records that have failed before are listed.
-    let mut failed = source.member.failed.iter();
+    let mut failed = partition_reader.member.failed.iter();
     let attempt = match failed.find(|(offsets, _)| offsets.contains(&offset)) {
         Some((_, failed_attempts)) => failed_attempts.saturating_add(1),
         None => 1,
     };
 
-    let is_first = offset == source.delivery.offsets.start;
-    let gap = if is_first { source.member.gap } else { 0 };
+    let is_first = offset == partition_reader.delivery.offsets.start;
+    let gap = if is_first {
+        partition_reader.member.gap
+    } else {
+        0
+    };
 
     Some(Record {
         value,
-        topic: &source.group.topic.name,
+        topic: &partition_reader.group.topic.name,
         position: Position {
-            partition: source.partition,
+            partition: partition_reader.partition,
             offset,
         },
         attempt,

@@ -76,6 +76,10 @@ thread_local! {
 }
 
 /// Notes that this thread is receiving records for a pull consumer.
+///
+/// The consumer's code runs outside the library, so only the thread can link a later publish to it.
+/// A push member does not need this, because it is the [running worker](super::current) during its
+/// handler's calls.
 pub(super) fn note_receive(worker: &Worker) {
     static NEXT_ID: AtomicUsize = AtomicUsize::new(NO_THREAD + 1);
 

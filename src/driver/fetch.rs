@@ -21,7 +21,7 @@ use super::presence::Presence;
 use super::priorities::FairQueue;
 use crate::delivery::wake_on::WakeOn;
 use crate::executor::Scheduler;
-use crate::group::{GroupState, GroupWorker, Member, MemberKind, Worker};
+use crate::group::{GroupState, GroupWorker, Member, Worker};
 use crate::time::Timestamp;
 #[cfg(feature = "async")]
 use crate::types::error::{Error, RecvError};
@@ -157,8 +157,8 @@ impl Fetcher {
         }
     }
 
-    /// Does what [`fetch`](Self::fetch) does for one record, but passes over the partitions that
-    /// are set in `is_busy`, which may be empty. New records in those do not wake `waker`.
+    /// Does what [`fetch`](Self::fetch) does for one record, but passes over each partition `p` for
+    /// which `is_busy[p]` exists and is `true`. New records in those do not wake `waker`.
     #[cfg(feature = "async")]
     pub(super) fn fetch_one(
         &mut self,
@@ -442,7 +442,8 @@ impl Fetcher {
         if self.has_poll_deadline {
             self.renew_poll_deadline();
         }
-        if self.worker.member.kind == MemberKind::Pull {
+
+        if self.worker.member.is_consumer() {
             caller::note_receive(&self.worker);
         }
     }
@@ -459,7 +460,7 @@ impl Fetcher {
         self.renew_poll_deadline();
 
         // The consumer may have moved to another thread. A close always makes it come here.
-        let is_consumer = self.worker.member.kind == MemberKind::Pull;
+        let is_consumer = self.worker.member.is_consumer();
         if is_consumer {
             caller::note_receive(&self.worker);
         }

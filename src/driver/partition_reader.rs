@@ -21,7 +21,7 @@ use crate::delivery::progress::Progress;
 use crate::delivery::wake_on::WakeOn;
 use crate::delivery::window::{DeliveryId, Exhausted, Moment};
 use crate::executor::Scheduler;
-use crate::group::{Action, GroupState, MemberKind, Worker};
+use crate::group::{Action, GroupState, Worker};
 use crate::log::Log;
 use crate::ring::Reader;
 use crate::source::{KeyHashes, Supply, Upstream, UpstreamState};
@@ -318,9 +318,11 @@ impl PartitionReader {
         // If this partition is closed, the worker may still sleep for its other ones.
         self.wake_on = WakeOn::WINDOW;
 
-        if self.worker.member.kind == MemberKind::Pull {
+        // A consumer's publishes are recognized by their thread, and it may have moved to this one.
+        if self.worker.member.is_consumer() {
             caller::note_receive(&self.worker);
         }
+
         self.log.check_session();
 
         let mut call = LockedAcquire {
@@ -542,7 +544,7 @@ impl PartitionReader {
         }
 
         // A push member has no caller to tell, so it waits for a seek instead.
-        let is_consumer = self.worker.member.kind == MemberKind::Pull;
+        let is_consumer = self.worker.member.is_consumer();
         match self.group.storage_error(self.partition) {
             Some(error) if is_consumer => NoRecords::Storage(error.kind()),
             _ => reason,
