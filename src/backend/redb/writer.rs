@@ -63,6 +63,26 @@ pub(crate) fn is_writer_thread() -> bool {
     IS_WRITING.with(Cell::get)
 }
 
+/// Marks the thread as a writer until it is dropped. The clock can make a poll unwind, after which
+/// the thread may run other code.
+struct Writing {
+    was_writing: bool,
+}
+
+impl Writing {
+    fn begin() -> Self {
+        let was_writing = IS_WRITING.with(|is_writing| is_writing.replace(true));
+
+        Self { was_writing }
+    }
+}
+
+impl Drop for Writing {
+    fn drop(&mut self) {
+        IS_WRITING.with(|is_writing| is_writing.set(self.was_writing));
+    }
+}
+
 /// Opens a directory and starts its writer.
 pub(crate) fn open(config: StorageConfig, runtime: &Runtime) -> Result<Arc<Storage>, Error> {
     let storage = Storage::open(config, runtime.clock.clone())?;
@@ -304,11 +324,9 @@ impl Writer {
 
 impl Job for Writer {
     fn poll(&mut self, waker: Option<&Waker>) -> Step {
-        let was_writing = IS_WRITING.with(|is_writing| is_writing.replace(true));
-        let step = self.step(waker);
-        IS_WRITING.with(|is_writing| is_writing.set(was_writing));
+        let _writing = Writing::begin();
 
-        self.outcome = match step {
+        self.outcome = match self.step(waker) {
             Ok(Step::Done) => Ok(()),
             Ok(step) => return step,
             Err(error) => Err(error),
@@ -321,5 +339,34 @@ impl Drop for Writer {
     fn drop(&mut self) {
         let topics = std::mem::take(&mut self.topics);
         self.storage.finish(self.outcome.clone(), topics);
+    }
+}
+
+#[cfg(all(test, feature = "testing", not(ringlog_loom)))]
+mod tests {
+    use super::*;
+    use crate::sync::unwind;
+    use crate::testing::SimulatedDisk;
+    use crate::time::Clock;
+
+    struct PanickingClock;
+
+    impl Clock for PanickingClock {
+        fn now(&self) -> Timestamp {
+            panic!("the clock fails");
+        }
+    }
+
+    #[test]
+    fn thread_is_no_longer_a_writer_after_a_poll_has_panicked() {
+        let config = SimulatedDisk::new(0).storage();
+        let storage = Storage::open(config, Arc::new(PanickingClock)).unwrap();
+        let mut writer = Writer::new(storage.clone());
+
+        // The writer reads the clock only if it has work.
+        let _ticket = storage.flush();
+        assert!(unwind::contain(|| writer.poll(None)).is_none());
+
+        assert!(!is_writer_thread());
     }
 }
