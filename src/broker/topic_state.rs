@@ -86,7 +86,8 @@ impl TopicState {
         if self.delay_queue.get().is_none() {
             let groups = self.groups.lock();
             if !groups.is_sealed && self.delay_queue.get().is_none() {
-                let (logs, runtime) = (self.topic.logs.clone(), &self.context.runtime);
+                let logs = self.topic.logs.clone();
+                let runtime = &self.context.runtime;
                 let _ = self
                     .delay_queue
                     .set(DelayQueue::start(logs, runtime, payload_size)?);

@@ -41,6 +41,7 @@ impl<'a, T> Records<'a, T> {
             values: PhantomData,
         }
     }
+
     #[inline]
     pub(crate) fn offsets(&self) -> Range<u64> {
         self.start..self.start + self.len

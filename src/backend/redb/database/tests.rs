@@ -1,3 +1,5 @@
+//! Tests of the store against power failures, failing disks and damaged files.
+
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::mpsc;
@@ -13,6 +15,9 @@ use crate::testing::SimulatedDisk;
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 
 const CACHE_BYTES: usize = 1 << 20;
+
+/// The size of redb's file header.
+const HEADER_LEN: usize = 320;
 
 fn read_all(store: &RedbStore) -> Result<Rows, StorageError> {
     let mut rows = Rows::new();
@@ -32,7 +37,7 @@ fn put(index: u64, len: usize) -> Change {
     Change::Put(key(index), vec![index as u8; len])
 }
 
-fn kind<T>(result: Result<T, StorageError>) -> Option<StorageErrorKind> {
+fn error_kind<T>(result: Result<T, StorageError>) -> Option<StorageErrorKind> {
     result.err().map(|error| error.kind())
 }
 
@@ -49,12 +54,14 @@ fn reopen_returns_committed_rows() {
             put(0, 0),
         ])
         .unwrap();
+
     assert_eq!(
-        kind(RedbStore::open(&dir, CACHE_BYTES)),
+        error_kind(RedbStore::open(&dir, CACHE_BYTES)),
         Some(StorageErrorKind::Locked)
     );
+
     store.close(None).unwrap();
-    assert_eq!(kind(read_all(&store)), Some(StorageErrorKind::Closed));
+    assert_eq!(error_kind(read_all(&store)), Some(StorageErrorKind::Closed));
 
     let rows = read_all(&RedbStore::open(&dir, CACHE_BYTES).unwrap()).unwrap();
     assert_eq!(rows, Rows::from([(key(0), vec![]), (key(2), vec![2; 5])]));
@@ -66,6 +73,7 @@ fn survives_power_failures(prepare: fn(&SimulatedDisk)) -> bool {
     for operations in 0.. {
         let disk = SimulatedDisk::new(operations);
         disk.cut_power_after(operations);
+
         let mut confirmed = 0;
         let result = disk.open(CACHE_BYTES).and_then(|store| {
             prepare(&disk);
@@ -75,28 +83,36 @@ fn survives_power_failures(prepare: fn(&SimulatedDisk)) -> bool {
             }
             store.close(None)
         });
+
         // The power also fails during the first recovery.
         let disk = disk.restart();
         disk.cut_power_after(operations % 11);
         drop(disk.open(CACHE_BYTES));
+
         let rows = disk
             .restart()
             .open(CACHE_BYTES)
             .and_then(|store| read_all(&store));
+
+        // The commit that the failure has interrupted is either complete or absent.
         if !rows.is_ok_and(|rows| [confirmed, confirmed + 2].contains(&rows.len())) {
             return false;
         }
-        match kind(result) {
+
+        match error_kind(result) {
             Some(kind) => assert_eq!(kind, StorageErrorKind::Io),
             None => break,
         }
     }
+
     true
 }
 
 #[test]
 fn power_failure_keeps_confirmed_commits() {
     assert!(survives_power_failures(|_| {}));
+
+    // This shows that the check can fail.
     assert!(!survives_power_failures(SimulatedDisk::ignore_syncs));
 }
 
@@ -105,13 +121,19 @@ fn power_failure_while_the_file_grows_is_not_reported_as_truncation() {
     for seed in 0..50 {
         let disk = SimulatedDisk::new(seed);
         let store = disk.open(CACHE_BYTES).unwrap();
+
         disk.pause_syncs();
         thread::scope(|scope| {
             scope.spawn(|| store.commit(vec![put(0, 100_000)]));
             disk.wait_for_paused_sync();
             disk.cut_power();
         });
-        assert_eq!(kind(disk.restart().open(CACHE_BYTES)), None, "seed {seed}");
+
+        assert_eq!(
+            error_kind(disk.restart().open(CACHE_BYTES)),
+            None,
+            "seed {seed}"
+        );
     }
 }
 
@@ -160,11 +182,12 @@ fn open_rewrites_only_the_last_transaction_unless_its_list_is_damaged() {
             .map(|range| range.end - range.start)
             .sum()
     };
+
     let mut block = file.bytes()[..BLOCK_LEN].to_vec();
     assert!((2 * BLOCK_LEN as u64..100_000).contains(&rewritten_bytes(&block)));
 
     // A file of version 0.2 has no list.
-    block[320..].fill(0);
+    block[HEADER_LEN..].fill(0);
     assert_eq!(rewritten_bytes(&block), u64::MAX);
 
     store.close(None).unwrap();
@@ -175,26 +198,31 @@ fn open_rewrites_only_the_last_transaction_unless_its_list_is_damaged() {
 fn full_disk_is_reported_by_every_later_commit() {
     let disk = SimulatedDisk::new(0);
     let store = disk.open(CACHE_BYTES).unwrap();
-    assert_eq!(kind(disk.open(CACHE_BYTES)), Some(StorageErrorKind::Locked));
+    assert_eq!(
+        error_kind(disk.open(CACHE_BYTES)),
+        Some(StorageErrorKind::Locked)
+    );
     store.commit(vec![put(0, 10)]).unwrap();
+
     disk.fail_with(io::ErrorKind::StorageFull);
     for index in 1..3 {
         assert_eq!(
-            kind(store.commit(vec![put(index, 10)])),
+            error_kind(store.commit(vec![put(index, 10)])),
             Some(StorageErrorKind::DiskFull)
         );
     }
-    assert_eq!(kind(store.close(None)), Some(StorageErrorKind::DiskFull));
+
     assert_eq!(
-        kind(disk.open(CACHE_BYTES)),
+        error_kind(store.close(None)),
         Some(StorageErrorKind::DiskFull)
     );
     assert_eq!(
-        read_all(&disk.restart().open(CACHE_BYTES).unwrap())
-            .unwrap()
-            .len(),
-        1
+        error_kind(disk.open(CACHE_BYTES)),
+        Some(StorageErrorKind::DiskFull)
     );
+
+    let store = disk.restart().open(CACHE_BYTES).unwrap();
+    assert_eq!(read_all(&store).unwrap().len(), 1);
 }
 
 #[test]
@@ -202,13 +230,16 @@ fn scan_does_not_wait_for_a_commit_that_grows_the_file() {
     let disk = SimulatedDisk::new(0);
     let store = disk.open(CACHE_BYTES).unwrap();
     store.commit(vec![put(0, 10)]).unwrap();
+
     disk.pause_syncs();
     thread::scope(|scope| {
         let commit = scope.spawn(|| store.commit(vec![put(1, 1 << 20)]));
         disk.wait_for_paused_sync();
+
         let (sender, receiver) = mpsc::channel();
         let store = &store;
         scope.spawn(move || sender.send(read_all(store).unwrap().len()));
+
         // The timeout only turns a deadlock into a failure.
         let rows = receiver.recv_timeout(Duration::from_secs(30));
         disk.resume_syncs();
@@ -221,8 +252,10 @@ fn scan_does_not_wait_for_a_commit_that_grows_the_file() {
 fn commit_syncs_once() {
     let disk = SimulatedDisk::new(0);
     let store = disk.open(CACHE_BYTES).unwrap();
+
     // This leaves free pages, so that the file does not have to grow.
     store.commit(vec![put(0, 100_000)]).unwrap();
+
     let before = disk.syncs();
     store.commit(vec![put(1, 10)]).unwrap();
     assert_eq!(disk.syncs() - before, 1);
@@ -249,9 +282,12 @@ fn open_rejects_other_formats_without_modifying_them() {
         assert!(error.to_string().contains(DATA_FILE), "{error}");
         assert!(fs::read(&path).unwrap() == before);
     };
+
+    // A redb file of another program.
     drop(Database::create(&path).unwrap());
     assert_rejected(StorageErrorKind::UnknownVersion);
 
+    // A later version of our format.
     let database = Database::create(&path).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction
@@ -263,16 +299,19 @@ fn open_rejects_other_formats_without_modifying_them() {
     drop(database);
     assert_rejected(StorageErrorKind::UnknownVersion);
 
+    // Other versions of redb's format.
     fs::remove_file(&path).unwrap();
     drop(RedbStore::open(dir.path(), CACHE_BYTES).unwrap());
     let mut bytes = fs::read(&path).unwrap();
     for redb_version in [2, 4] {
         // Each of redb's two commit slots starts with the version.
-        (bytes[64], bytes[192]) = (redb_version, redb_version);
+        bytes[64] = redb_version;
+        bytes[192] = redb_version;
         fs::write(&path, &bytes).unwrap();
         assert_rejected(StorageErrorKind::UnknownVersion);
     }
 
+    // Files that are not redb's.
     fs::write(&path, [1; 2 * BLOCK_LEN]).unwrap();
     assert_rejected(StorageErrorKind::Corrupt);
     fs::write(&path, []).unwrap();
@@ -346,6 +385,7 @@ impl Sample {
         let file = MemoryFile::default();
         let store = file.open().unwrap();
         let mut rows_before_last_commit = Rows::new();
+
         for commit in 0..4 {
             rows_before_last_commit = read_all(&store).unwrap();
             let mut changes = Vec::from_iter((1..30).map(|row| put(30 * commit + row, 200)));
@@ -355,8 +395,11 @@ impl Sample {
             ]);
             store.commit(changes).unwrap();
         }
-        let (rows, crashed) = (read_all(&store).unwrap(), file.bytes());
+
+        let rows = read_all(&store).unwrap();
+        let crashed = file.bytes();
         store.close(None).unwrap();
+
         Self {
             closed: file.bytes(),
             crashed,
@@ -369,15 +412,14 @@ impl Sample {
 /// Truncates the file or changes a few bytes, and returns the errors that may report it.
 fn damage(bytes: &mut Vec<u8>, rng: &mut fastrand::Rng) -> &'static [StorageErrorKind] {
     use StorageErrorKind::{Corrupt, Truncated, UnknownVersion};
+
     if rng.u8(..5) == 0 {
         let len = rng.usize(1..bytes.len());
-        bytes.truncate(if rng.bool() {
-            len
-        } else {
-            (len - len % BLOCK_LEN).max(1)
-        });
+        let whole_blocks = (len - len % BLOCK_LEN).max(1);
+        bytes.truncate(if rng.bool() { len } else { whole_blocks });
         return &[Truncated];
     }
+
     for _ in 0..rng.u8(1..4) {
         // Most of the structure is in the file header and at the start of each page.
         let block = if rng.u8(..8) == 0 {
@@ -385,7 +427,7 @@ fn damage(bytes: &mut Vec<u8>, rng: &mut fastrand::Rng) -> &'static [StorageErro
         } else {
             rng.usize(..bytes.len() / BLOCK_LEN)
         };
-        let range = [16, 320, BLOCK_LEN][rng.usize(..3)];
+        let range = [16, HEADER_LEN, BLOCK_LEN][rng.usize(..3)];
         let mask = if rng.bool() {
             1 << rng.u8(..8)
         } else {
@@ -393,18 +435,20 @@ fn damage(bytes: &mut Vec<u8>, rng: &mut fastrand::Rng) -> &'static [StorageErro
         };
         bytes[block * BLOCK_LEN + rng.usize(..range)] ^= mask;
     }
+
     // The file header has a length and a version that no checksum protects.
     &[Corrupt, Truncated, UnknownVersion]
 }
 
-/// Runs `case` with `RINGLOG_CORRUPTIONS` seeds. It returns the result of reading a damaged file
-/// and the errors that are allowed.
+/// Runs `case` with `RINGLOG_CORRUPTIONS` seeds. Each call returns the result of reading a damaged
+/// file, and the errors that are allowed.
 fn check_corruptions(
     allowed_rows: &[&Rows],
     case: impl Fn(&mut fastrand::Rng) -> (Result<Rows, StorageError>, &'static [StorageErrorKind]),
 ) {
     let seeds = std::env::var("RINGLOG_CORRUPTIONS").map_or(200, |seeds| seeds.parse().unwrap());
     let mut errors = 0;
+
     for seed in 0..seeds {
         match case(&mut fastrand::Rng::with_seed(seed)) {
             (Ok(rows), _) => assert!(allowed_rows.contains(&&rows), "seed {seed}: wrong rows"),
@@ -419,6 +463,7 @@ fn check_corruptions(
             }
         }
     }
+
     assert!(
         errors > seeds / 10,
         "only {errors} corruptions had an effect"
@@ -429,12 +474,14 @@ fn check_corruptions_before_open(original: &[u8], allowed_rows: &[&Rows]) {
     check_corruptions(allowed_rows, |rng| {
         let mut bytes = original.to_vec();
         let kinds = damage(&mut bytes, rng);
+
         let file = MemoryFile::new(&bytes);
         let store = file.open();
         assert!(
             store.is_ok() || file.bytes() == bytes,
             "a failed open modified the file"
         );
+
         (store.map(|store| read_all(&store).unwrap()), kinds)
     });
 }
@@ -458,9 +505,11 @@ fn corruption_while_open_loses_no_rows_silently() {
     check_corruptions(&[&sample.rows], |rng| {
         let file = MemoryFile::new(&sample.closed);
         let store = file.open().unwrap();
+
         let mut bytes = file.bytes();
         let mut kinds = damage(&mut bytes, rng);
         file.replace(&bytes);
+
         let mut result = Ok(());
         if rng.bool() {
             // A commit copies pages, and must not give damaged ones a valid checksum.
@@ -470,9 +519,11 @@ fn corruption_while_open_loses_no_rows_silently() {
                 .nth(rng.usize(..sample.rows.len()))
                 .unwrap();
             result = store.commit(vec![Change::Put(key.clone(), value.clone())]);
+
             // Its writes can extend a truncated file, whose missing pages then read as zeros.
             kinds = &[StorageErrorKind::Corrupt, StorageErrorKind::Truncated];
         }
+
         (result.and_then(|()| read_all(&store)), kinds)
     });
 }
@@ -493,6 +544,7 @@ fn chunk_fills_one_page() {
                 .fragmented_bytes())
         })
     };
+
     assert_eq!(unused_bytes(chunk_len), Ok(0));
     assert_eq!(unused_bytes(chunk_len + 1), Ok(CHUNK_PAGE_LEN as u64 - 1));
 }
@@ -505,8 +557,14 @@ fn retention_by_footprint_keeps_the_file_within_twice_the_limit() {
         let store = RedbStore::with_backend(file.clone(), CACHE_BYTES).unwrap();
         let len_of = |index: u64| lens[index as usize % 2];
         let footprint = |index| store.footprint(key(index).len(), len_of(index));
-        let (mut start, mut end, mut retained, mut written) = (0, 0, 0, 0);
+
+        // The store has the rows `start..end`. The other numbers are sums of footprints.
+        let mut start = 0;
+        let mut end = 0;
+        let mut retained = 0;
+        let mut written = 0;
         let mut limit = None;
+
         while limit.is_none_or(|limit| written < 3 * limit) {
             // This row follows the others, as those of another partition do.
             let mut changes = vec![put(u64::MAX, 8)];
@@ -517,15 +575,20 @@ fn retention_by_footprint_keeps_the_file_within_twice_the_limit() {
                 written += footprint(end);
                 end += 1;
             }
+
             while limit.is_some_and(|limit| retained > limit) {
                 retained -= footprint(start);
                 start += 1;
             }
             changes.push(Change::Remove(key(0)..key(start)));
             store.commit(changes).unwrap();
-            let len = file.len().unwrap();
+
             // The worst limit is just below a length that the file takes as it grows.
-            limit = limit.or((len > 1 << 20).then_some(len - BLOCK_LEN as u64));
+            let len = file.len().unwrap();
+            if limit.is_none() && len > 1 << 20 {
+                limit = Some(len - BLOCK_LEN as u64);
+            }
+
             assert!(
                 limit.is_none_or(|limit| len <= 2 * limit),
                 "{lens:?}: {len} for {limit:?}"
