@@ -132,6 +132,7 @@ impl DeadLetterQueue {
     }
 
     /// Removes the oldest dead letter, which a backend has stored elsewhere.
+    #[allow(dead_code, reason = "only the JetStream backend uses this")]
     pub(crate) fn pop_oldest(&self) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
         let oldest = *state.queue.keys().next()?;
@@ -204,6 +205,7 @@ impl DeadLetterQueue {
     }
 
     /// Returns the ids of all dead letters, and the dead letters from `first_id` on.
+    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn since(&self, first_id: u64) -> (DeadLetterIds, Vec<(u64, AnyDeadLetter)>) {
         let state = self.state.lock();
 
@@ -219,6 +221,7 @@ impl DeadLetterQueue {
     }
 
     /// Returns `true` if no dead letter has been added or removed since the queue had these ids.
+    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn has_ids(&self, ids: &DeadLetterIds) -> bool {
         self.state.lock().ids == *ids
     }
