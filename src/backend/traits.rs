@@ -159,12 +159,12 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
     /// Moves a group in one partition, and returns the offset at which it continues.
     fn seek<'a>(
         &'a self,
-        group: &'a GroupState,
+        group: &'a Arc<GroupState>,
         partition: u32,
         to: StartAt,
-        _: Waits<'a>,
+        waits: Waits<'a>,
     ) -> Operation<'a, u64> {
-        ready(group.seek(partition, to))
+        Box::pin(group.seek(partition, to, waits))
     }
 
     /// Returns the offsets of the records that a group has not committed in each partition.

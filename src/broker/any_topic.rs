@@ -6,6 +6,8 @@ use super::group::Group;
 use super::topic::Topic;
 #[cfg(feature = "async")]
 use crate::backend::Operation;
+#[cfg(feature = "async")]
+use crate::executor::{mode::Mode, offload};
 use crate::types::error::Error;
 
 /// A topic in memory, on disk or on a server.
@@ -49,13 +51,16 @@ pub trait AnyTopic<T>: ConfirmedPublisher<T> {
     /// calls of a [remote group](Group#remote-groups) do.
     fn declare_group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error>;
 
-    /// Does what [`declare_group`](Self::declare_group) does without blocking the thread for a
-    /// server. On a local topic, this calls [`Topic::group`], which can block to read from a disk
-    /// or an offset store.
+    /// Does what [`declare_group`](Self::declare_group) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`declare_group`](Self::declare_group). For a durable topic or an offset store, the call
+    /// starts a thread, and returns [`Error::Spawn`] if it cannot.
     ///
     /// # Cancel safety
     ///
-    /// If the future is dropped, the server may or may not have created the group.
+    /// If the future is dropped, the group may or may not be created.
     #[cfg(feature = "async")]
     fn declare_group_async<'a>(
         &'a self,
@@ -87,6 +92,19 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for Topic<T> {
         name: &'a str,
         config: GroupConfig<T>,
     ) -> Operation<'a, Group<T>> {
-        Box::pin(async move { self.group(name, config) })
+        Box::pin(async move {
+            let state = self.state();
+            let needs_io = state.backend.is_durable() || config.settings.store.is_some();
+            if !needs_io {
+                return self.group(name, config);
+            }
+
+            let topic = self.clone();
+            let name = name.to_owned();
+            let waits = state.context.waits(Mode::Suspend);
+
+            // Restoring a group decodes its dead letters.
+            offload(waits, size_of::<T>(), move || topic.group(&name, config)).await
+        })
     }
 }

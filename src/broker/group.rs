@@ -22,8 +22,8 @@ use crate::driver::push::{Handler, PerBatch, PerRecord, PushJob};
 use crate::driver::record::Record;
 use crate::driver::redrive::record_of;
 use crate::driver::unacked;
-use crate::executor::Task;
 use crate::executor::mode::{Mode, Waits, complete};
+use crate::executor::{Task, offload};
 use crate::group::{GroupState, MemberKind};
 use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
@@ -45,10 +45,9 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 ///
 /// # Blocking and async calls
 ///
-/// A method that may wait for a disk or a server blocks the thread, and has a form that ends in
-/// `_async` if the `async` feature is enabled. On a topic in memory, both return at once. Three
-/// things always run on the calling thread: an [offset store](crate::GroupConfig::offset_store),
-/// a durable topic's search for a time, and [`for_each_unacked`](Self::for_each_unacked).
+/// A method that may wait for a disk, an offset store or a server blocks the thread, and has a form
+/// that ends in `_async` if the `async` feature is enabled. Otherwise both forms return at once.
+/// Only [`for_each_unacked`](Self::for_each_unacked) has no async form.
 ///
 /// # Remote groups
 ///
@@ -779,7 +778,11 @@ impl<T: Send + Sync + 'static> Group<T> {
         let backend = &self.topic.backend;
         backend.require(Capability::SaveOffsets)?;
 
-        if group.settings.store.is_none() {
+        let waits = self.waits(mode);
+        if group.settings.store.is_some() {
+            let group = group.clone();
+            offload(waits, 0, move || group.save_offsets()).await?;
+        } else {
             let is_stored = backend.is_durable() && group.settings.is_stored();
             let reason = "the group has none, and no durable topic stores its offsets";
             Error::require(is_stored, "offset_store", reason)?;
@@ -789,8 +792,7 @@ impl<T: Send + Sync + 'static> Group<T> {
             }
         }
 
-        group.save_offsets()?;
-        self.topic.flush(self.waits(mode)).await
+        self.topic.flush(waits).await
     }
 
     /// Returns the state of one record in this group.
@@ -875,8 +877,8 @@ impl<T: Send + Sync + 'static> Group<T> {
 
     /// Returns the group's counters, members and progress in each partition.
     ///
-    /// On a remote topic, a partition that this process does not own has no lag, and only the dead
-    /// letters that the server has not confirmed count as queued.
+    /// On a remote topic, a partition that this process does not own has no lag, and only the
+    /// dead letters that the server has not confirmed count as queued.
     ///
     /// # Examples
     ///

@@ -11,8 +11,9 @@ use crate::types::failure::Failure;
 use crate::types::policy::StartAt;
 use crate::types::stats::GroupStats;
 
-/// These methods need the `async` feature. They suspend the task while they wait for a server or
-/// for a write to disk, but [some work](Group#blocking-and-async-calls) still blocks the thread.
+/// These methods need the `async` feature. They suspend the task while they wait for a server or a
+/// disk. A call that uses an offset store, or searches a durable topic for a time, starts a thread
+/// for that, and returns [`Error::Spawn`] if it cannot.
 ///
 /// # Examples
 ///

@@ -34,6 +34,7 @@
 
 mod alarm;
 pub(crate) mod mode;
+mod offload;
 mod pinned;
 mod pool;
 mod relay;
@@ -57,6 +58,7 @@ pub use spawn::{Executor, Threads};
 pub use task::{Step, Task};
 
 pub(crate) use alarm::{Alarm, AlarmSet};
+pub(crate) use offload::offload;
 pub(crate) use runtime::Runtime;
 pub(crate) use scheduler::Scheduler;
 pub(crate) use stack::with_stack_for;

@@ -1,15 +1,32 @@
 //! Seeking, committing, pausing and saving offsets.
 
+use std::sync::Arc;
+
 use super::state::GroupState;
-use super::target::{prepare_target, resolve_target};
+use super::target::{needs_io, prepare_target, resolve_target};
 use crate::delivery::progress::Progress;
+use crate::executor::mode::Waits;
+use crate::executor::offload;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::error::Error;
 use crate::types::policy::StartAt;
 
 impl GroupState {
     /// Fences all deliveries of a partition and continues at `target`. Returns its offset.
-    pub(crate) fn seek(&self, partition: u32, target: StartAt) -> Result<u64, Error> {
+    pub(crate) async fn seek(
+        self: &Arc<Self>,
+        partition: u32,
+        target: StartAt,
+        waits: Waits<'_>,
+    ) -> Result<u64, Error> {
+        // Only the search is offloaded, so the group cannot move after the future has been dropped.
+        let target = if needs_io(target, &self.topic) {
+            let group = self.clone();
+            offload(waits, 0, move || group.prepare_seek(partition, target)).await?
+        } else {
+            self.prepare_seek(partition, target)?
+        };
+
         let offset = self.reposition(partition, target, |progress, offset, _| {
             progress.seek(offset, false);
             Ok(offset)
@@ -25,7 +42,7 @@ impl GroupState {
         let reason = "a group that runs after other groups can only seek";
         Error::require(self.settings.upstream.is_empty(), "commit", reason)?;
 
-        let target = StartAt::Offset(new);
+        let target = self.prepare_seek(partition, StartAt::Offset(new))?;
         let has_moved = self.reposition(partition, target, |progress, clamped, (start, end)| {
             if progress.window.committed() != expected {
                 return Ok(false);
@@ -47,20 +64,25 @@ impl GroupState {
         Ok(has_moved)
     }
 
-    /// Runs `operation` on the window while the record at `target` cannot be overwritten. It
-    /// receives the offset of that record, and the start and the end of the log.
+    /// Checks that the group can move in a partition, and [prepares](prepare_target) the target.
+    fn prepare_seek(&self, partition: u32, target: StartAt) -> Result<StartAt, Error> {
+        self.check_partition(partition)?;
+        if let Some(reason) = self.settings.window.reason_to_refuse_seek() {
+            return Err(Error::invalid("seek", reason));
+        }
+
+        let store = self.settings.store.as_deref();
+        prepare_target(target, store, &self.name, &self.topic, partition)
+    }
+
+    /// Runs `operation` on the window while the record at a prepared `target` cannot be
+    /// overwritten. It receives the offset of that record, and the start and the end of the log.
     fn reposition<R>(
         &self,
         partition: u32,
         target: StartAt,
         operation: impl FnOnce(&mut Progress, u64, (u64, u64)) -> Result<R, Error>,
     ) -> Result<R, Error> {
-        self.check_partition(partition)?;
-        self.check_can_seek()?;
-
-        let store = self.settings.store.as_deref();
-        let target = prepare_target(target, store, &self.name, &self.topic, partition)?;
-
         // The records that the log has already lost must be counted as lost, not as passed over.
         self.trim(partition);
         self.source(partition).before_seek();

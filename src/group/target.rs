@@ -23,6 +23,15 @@ pub(super) fn check_start(start: StartAt, log: &Log) -> Result<(), Error> {
     }
 }
 
+/// Returns `true` if [`prepare_target`] may have to read from an offset store or a disk.
+pub(super) fn needs_io(target: StartAt, topic: &TopicLogs) -> bool {
+    match target {
+        StartAt::Committed => true,
+        StartAt::Time(_) => topic.is_durable(),
+        _ => false,
+    }
+}
+
 /// Validates a start or seek target, and replaces `Committed` with what the store has.
 pub(super) fn prepare_target(
     target: StartAt,

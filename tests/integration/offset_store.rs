@@ -1,13 +1,14 @@
 //! Offset stores that fail, block, or contain unusual offsets.
 
-use std::sync::{Arc, Barrier, Mutex};
+use std::sync::{Arc, Barrier, Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use futures::executor::block_on;
 use ringlog::config::BrokerConfig;
 use ringlog::store::{MemoryOffsetStore, OffsetKey, OffsetStore, StoreError, StoredOffset};
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Error, Group, GroupConfig, StartAt, Topic, TopicConfig};
+use ringlog::{AnyTopic, Broker, Error, Group, GroupConfig, StartAt, Topic, TopicConfig};
 
 use crate::fixtures::with_watchdog;
 use crate::support::*;
@@ -37,6 +38,16 @@ impl FaultyStore {
         };
         *self.fault.lock().unwrap() = Some(Box::new(block));
         barrier
+    }
+
+    /// Runs `call`, and returns whether it makes the store's next call on this thread.
+    fn runs_on_this_thread(&self, call: impl FnOnce() -> TestResult) -> bool {
+        let (sender, threads) = mpsc::channel();
+        let report = move || Ok(sender.send(thread::current().id())?);
+        *self.fault.lock().unwrap() = Some(Box::new(report));
+
+        call().unwrap();
+        threads.try_recv().unwrap() == thread::current().id()
     }
 
     fn inject(&self) -> Result<(), StoreError> {
@@ -211,5 +222,35 @@ fn records_lost_since_the_stored_offset_are_counted_and_reported() -> TestResult
     assert!(stats.is_consistent());
     assert_eq!((stats.counters.skipped, stats.lag), (3, 2));
     assert_eq!(second.consumer("m")?.try_recv(1)?.gap(), 3);
+    Ok(())
+}
+
+#[test]
+fn async_calls_use_the_store_on_another_thread() -> TestResult {
+    let broker = threaded_broker();
+    let store = FaultyStore::default();
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    topic.publish_batch(&mut vec![0, 1, 2])?;
+
+    let config = GroupConfig::new(StartAt::Committed).offset_store(store.clone());
+    let declare = || block_on(topic.declare_group_async("g", config)).map(drop);
+    let declare_blocks = store.runs_on_this_thread(declare);
+
+    let group = topic.find_group("g")?;
+    group.seek(0, StartAt::Offset(2))?;
+    let save_blocks = store.runs_on_this_thread(|| block_on(group.save_offsets_async()));
+    assert_eq!(store.offset("g"), 2);
+
+    group.seek(0, StartAt::Earliest)?;
+    let seek = || block_on(group.seek_async(0, StartAt::Committed)).map(drop);
+    let seek_blocks = store.runs_on_this_thread(seek);
+    assert_eq!(group.lag()?, 1);
+
+    assert_eq!([declare_blocks, save_blocks, seek_blocks], [false; 3]);
+    assert!(store.runs_on_this_thread(|| group.save_offsets()));
+
+    store.fail_next_call();
+    let result = block_on(group.save_offsets_async());
+    assert!(matches!(result, Err(Error::OffsetStore(_))), "{result:?}");
     Ok(())
 }

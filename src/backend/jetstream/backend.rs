@@ -240,7 +240,7 @@ impl TopicBackend for ServerTopic {
 
     fn seek<'a>(
         &'a self,
-        group: &'a GroupState,
+        group: &'a Arc<GroupState>,
         partition: u32,
         to: StartAt,
         waits: Waits<'a>,

@@ -1,5 +1,6 @@
 //! Reading beyond the ring, and retention.
 
+use futures::FutureExt;
 use ringlog::PublishErrorKind::Full;
 use ringlog::durable::RawBytes;
 use ringlog::stats::PartitionStatus;
@@ -145,6 +146,29 @@ fn seek_finds_a_time_on_disk_or_in_the_ring() -> TestResult {
         let expected = times.partition_point(|&published| published < time) as u64;
         assert_eq!(group.seek(0, StartAt::Time(time))?, expected);
     }
+    Ok(())
+}
+
+#[test]
+fn seek_async_leaves_the_search_for_a_time_to_a_job() -> TestResult {
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config().capacity(4))?;
+    store(&topic, 0..10);
+    simulator.advance(millis(1));
+    let target = StartAt::Time(simulator.now());
+    store(&topic, 10..30);
+    let group = topic.group("g", GroupConfig::latest())?;
+
+    // The job of a dropped future does not move the group.
+    assert!(group.seek_async(0, target).now_or_never().is_none());
+    simulator.run_until_idle();
+    assert_eq!(group.lag()?, 0);
+
+    let mut seek = group.seek_async(0, target).boxed();
+    assert!((&mut seek).now_or_never().is_none());
+    simulator.run_until_idle();
+    assert_eq!(seek.now_or_never().unwrap()?, 10);
+    assert_eq!(group.lag()?, 20);
     Ok(())
 }
 
