@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
+use std::task::Waker;
 use std::time::Duration;
 
 use crate::backend::TopicBackend;
@@ -13,7 +14,7 @@ use crate::group::{GroupState, Member};
 use crate::types::dead_letter::DeadLetter;
 use crate::types::error::Error;
 use crate::types::stats::GroupStats;
-use crate::wait::{Sleep, Wait};
+use crate::wait::Sleep;
 
 /// A handle to a push member.
 ///
@@ -55,6 +56,10 @@ impl Subscription {
         }
     }
 
+    fn waits(&self, mode: Mode, timeout: Duration) -> Waits<'_> {
+        Waits::new(self.group.runtime(), mode, timeout)
+    }
+
     /// Returns the member's name.
     pub fn name(&self) -> &str {
         &self.member.name
@@ -72,7 +77,7 @@ impl Subscription {
     ///
     /// See [`Group::dead_letters`](crate::Group::dead_letters).
     pub fn dead_letters(&self) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
-        let waits = Waits::new(self.group.runtime(), Mode::Block, Duration::MAX);
+        let waits = self.waits(Mode::Block, Duration::MAX);
 
         complete(self.backend.dead_letters(&self.group, waits))
     }
@@ -103,12 +108,16 @@ impl Subscription {
     /// The call returns [`Error::Closed`] after a close, and [`Error::WouldDeadlock`] on the thread
     /// of a current-thread runtime.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
-        let wait = self.group.runtime().wait(timeout);
+        complete(self.unsubscribe_in(Mode::Block, timeout))
+    }
+
+    async fn unsubscribe_in(&self, mode: Mode, timeout: Duration) -> Result<(), Error> {
+        let waits = self.waits(mode, timeout);
         if !self.backend.is_remote() || self.is_current() {
-            return self.settle_and_stop(wait, timeout);
+            return self.settle_and_stop(waits).await;
         }
 
-        let result = self.unsubscribe_remote(wait, timeout);
+        let result = self.unsubscribe_remote(waits).await;
 
         // A request may have failed before the member was stopped.
         self.group.stop_member(&self.member);
@@ -117,26 +126,26 @@ impl Subscription {
 
     /// A partition that the process gives up appears to have no backlog in its local log. So the
     /// backend supplies both the records to wait for and the result.
-    fn unsubscribe_remote(&self, wait: Wait<'_>, timeout: Duration) -> Result<(), Error> {
+    async fn unsubscribe_remote(&self, waits: Waits<'_>) -> Result<(), Error> {
         let group = &self.group;
-        let waits = Waits::new(group.runtime(), Mode::Block, timeout);
         if group.deleted.is_cancelled() {
             return Err(Error::Closed);
         }
 
         if self.member.unsubscribe_ends.get().is_none() {
-            if let Some(ends) = complete(self.backend.fetch_backlog(group, &self.member, waits))? {
+            let fetch = self.backend.fetch_backlog(group, &self.member, waits);
+            if let Some(ends) = fetch.await? {
                 self.member.unsubscribe_ends.get_or_init(|| ends.into());
             }
         }
 
-        match self.settle_and_stop(wait, timeout) {
+        match self.settle_and_stop(waits).await {
             // Only the backend knows how many records remain.
             Ok(()) | Err(Error::Incomplete { .. }) => {}
             Err(error) => return Err(error),
         }
 
-        let backlogs = complete(self.backend.backlogs(group, waits))?;
+        let backlogs = self.backend.backlogs(group, waits).await?;
         let mut unacked = 0;
         for (partition, end) in (0..).zip(self.backlog_ends()) {
             if self.is_responsible_for(partition) {
@@ -147,7 +156,7 @@ impl Subscription {
     }
 
     /// Waits until the member's backlog is settled in this process, and stops the member.
-    fn settle_and_stop(&self, wait: Wait<'_>, timeout: Duration) -> Result<(), Error> {
+    async fn settle_and_stop(&self, waits: Waits<'_>) -> Result<(), Error> {
         let group = &self.group;
 
         let mut in_time = true;
@@ -155,7 +164,7 @@ impl Subscription {
         let mut unfinished = Vec::new();
         for (partition, &end) in (0..).zip(self.backlog_ends()) {
             if in_time && !self.is_current() {
-                match self.wait_for_commit(partition, end, wait, timeout) {
+                match self.wait_for_commit(partition, end, waits).await {
                     Err(Error::WouldDeadlock) => {
                         group.stop_member(&self.member);
                         return Err(Error::WouldDeadlock);
@@ -171,7 +180,7 @@ impl Subscription {
         }
 
         // The member stops whatever the result is.
-        let stopped = self.stop_and_wait(wait, timeout);
+        let stopped = self.stop_and_wait(waits).await;
         if let Some(error) = failure {
             return Err(error.into());
         }
@@ -190,21 +199,20 @@ impl Subscription {
         stopped
     }
 
-    /// Blocks until the group has committed `end`, or the member can no longer make it do so.
-    fn wait_for_commit(
+    /// Waits until the group has committed `end`, or the member can no longer make it do so.
+    async fn wait_for_commit(
         &self,
         partition: u32,
         end: u64,
-        wait: Wait<'_>,
-        timeout: Duration,
+        waits: Waits<'_>,
     ) -> Result<(), Error> {
         let group = &self.group;
         let give_up =
             || !self.reads(partition) || group.blocking_storage_error(partition).is_some();
 
         let has_committed = group.has_committed(partition, end, give_up);
-        let call = self.blocked_call(partition, Awaited::commit(group, end), timeout);
-        Blocked::wait_for(call, wait, has_committed)
+        let call = self.blocked_call(partition, Awaited::commit(group, end), waits);
+        Blocked::wait_for(call, waits, has_committed).await
     }
 
     /// Returns the end of the records that `unsubscribe` waits for in each partition.
@@ -262,6 +270,10 @@ impl Subscription {
     /// # Ok::<(), Error>(())
     /// ```
     pub fn stop(&self) {
+        complete(self.stop_in(Mode::Block));
+    }
+
+    async fn stop_in(&self, mode: Mode) {
         // Two handlers that stop each other would wait forever.
         let in_handler = current_member(self.group.runtime()).is_some();
         let timeout = if in_handler {
@@ -270,7 +282,7 @@ impl Subscription {
             Duration::MAX
         };
 
-        let _ = self.stop_and_wait(self.group.runtime().wait(timeout), timeout);
+        let _ = self.stop_and_wait(self.waits(mode, timeout)).await;
     }
 
     /// Returns `true` if the caller is the member's own handler.
@@ -279,36 +291,124 @@ impl Subscription {
             .is_some_and(|current| Arc::ptr_eq(&current, &self.member))
     }
 
-    fn stop_and_wait(&self, wait: Wait<'_>, timeout: Duration) -> Result<(), Error> {
+    async fn stop_and_wait(&self, waits: Waits<'_>) -> Result<(), Error> {
         self.group.stop_member(&self.member);
         if self.is_current() {
             return Ok(());
         }
 
         let mut registration = None;
-        let call = self.blocked_call(0, Awaited::exit(&self.member), timeout);
-        Blocked::wait_for(call, wait, |waker| {
+        let call = self.blocked_call(0, Awaited::exit(&self.member), waits);
+        let has_finished = |waker: Option<&Waker>| {
             let is_finished = self.member.finished.check(&mut registration, waker);
             if is_finished {
                 Ok(())
             } else {
                 Err(Sleep::UNTIL_WOKEN)
             }
-        })
+        };
+        Blocked::wait_for(call, waits, has_finished).await
     }
 
-    /// Describes a wait of the calling thread, which the member may be waiting for in turn.
-    fn blocked_call(&self, partition: u32, awaited: Awaited, time_limit: Duration) -> BlockedCall {
-        let holds = Hold::of_thread(running_worker());
+    /// Describes a wait of the caller, which the member may be waiting for in turn.
+    fn blocked_call(&self, partition: u32, awaited: Awaited, waits: Waits<'_>) -> BlockedCall {
+        let holds = match waits.mode {
+            Mode::Block => Hold::of_thread(running_worker()),
+            // Code other than an async handler can return while the future is pending.
+            #[cfg(feature = "async")]
+            Mode::Suspend | Mode::NoWait => {
+                Hold::of_async_handler(running_worker()).unwrap_or_default()
+            }
+        };
         let topic = self.group.topic.clone();
 
         BlockedCall {
             topic,
             partition,
             awaited,
-            time_limit,
+            time_limit: waits.timeout,
             holds,
             backpressure: None,
+        }
+    }
+}
+
+/// These methods need the `async` feature. They suspend the task instead of blocking the thread.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # use std::time::Duration;
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Error> {
+/// # let broker = Broker::new();
+/// # let events = broker.create_topic("events", TopicConfig::<u32>::new())?;
+/// let subscription = events.subscribe(|_| Err(Failure::reject("unknown event")))?;
+/// events.publish_async(1).await?;
+///
+/// subscription.unsubscribe_async(Duration::from_secs(60)).await?;
+/// assert_eq!(subscription.dead_letters_async().await?.len(), 1);
+/// # Ok(())
+/// # }
+/// ```
+#[cfg(feature = "async")]
+impl Subscription {
+    /// Does what [`dead_letters`](Self::dead_letters) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`dead_letters`](Self::dead_letters).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect on the group.
+    pub async fn dead_letters_async(
+        &self,
+    ) -> Result<Vec<DeadLetter<dyn Any + Send + Sync>>, Error> {
+        let waits = self.waits(Mode::Suspend, Duration::MAX);
+
+        self.backend.dead_letters(&self.group, waits).await
+    }
+
+    /// Does what [`unsubscribe`](Self::unsubscribe) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`unsubscribe`](Self::unsubscribe). It returns [`Error::WouldDeadlock`] only in a
+    /// handler of [`Consumer::run`](crate::Consumer::run) that the member is waiting for.
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, dropping it stops the member as a timeout does.
+    pub async fn unsubscribe_async(&self, timeout: Duration) -> Result<(), Error> {
+        let _guard = StopOnDrop(self);
+
+        self.unsubscribe_in(Mode::Suspend, timeout).await
+    }
+
+    /// Does what [`stop`](Self::stop) does without blocking the thread.
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, dropping it only ends the wait.
+    pub async fn stop_async(&self) {
+        self.stop_in(Mode::Suspend).await;
+    }
+}
+
+/// Stops the member of an `unsubscribe` whose future is dropped. That may have sealed the group, in
+/// which the member would then wait for records forever.
+#[cfg(feature = "async")]
+struct StopOnDrop<'a>(&'a Subscription);
+
+#[cfg(feature = "async")]
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        let Subscription { group, member, .. } = self.0;
+
+        if !member.is_stopping() {
+            group.stop_member(member);
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use futures::StreamExt;
 use ringlog::PublishErrorKind::{Full, WouldDeadlock};
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::Pool;
@@ -830,6 +831,70 @@ async fn async_handler_gets_would_deadlock_when_a_rebalance_completes_its_cycle(
     drop(previous_owner);
     sleep(secs(1)).await;
     assert!(results.try_recv().is_ok_and(|result| is_deadlock(&result)));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn async_handler_gets_would_deadlock_when_an_ack_completes_its_cycle() -> TestResult {
+    let broker = paused_broker();
+    let topic = broker.create_topic("t", unlimited(2).partitions(3))?;
+    let group = topic.group("g", GroupConfig::latest().order(Order::Shared))?;
+
+    // This member will receive no more records, but its first delivery keeps it in the group.
+    let mut stream = group.consumer("previous")?.into_stream();
+    topic.publish_to(2, 4)?;
+    let _unsettled = stream.next().await.unwrap();
+
+    topic.publish_to(1, 2)?;
+    topic.publish_to(1, 3)?;
+    let first = stream.next().await.unwrap();
+    let second = stream.next().await.unwrap();
+    drop(stream);
+
+    let own = topic.clone();
+    let (sender, results) = mpsc::channel();
+    tokio::spawn(group.consumer("m")?.run(1, move |record| {
+        let own = own.clone();
+        let sender = sender.clone();
+        async move {
+            if *record == 0 {
+                sender.send(own.publish_to_async(1, 1).await)?;
+            }
+            Ok(())
+        }
+    }));
+    topic.publish_to(0, 0)?;
+    sleep(secs(10)).await;
+
+    first.release()?;
+    sleep(secs(10)).await;
+    assert!(results.try_recv().is_err());
+
+    // This commits nothing, so it wakes no publisher.
+    second.ack()?;
+    sleep(secs(10)).await;
+    assert!(results.try_recv().is_ok_and(|result| is_deadlock(&result)));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn async_handler_that_unsubscribes_its_later_stage_gets_would_deadlock() -> TestResult {
+    let broker = paused_broker();
+    let topic = broker.create_topic("t", unlimited(8))?;
+    let first = topic.group("first", GroupConfig::latest())?;
+    let second = topic.group("second", GroupConfig::latest().after(["first"]))?;
+    let subscription = second.subscribe("m", |_| Ok(()))?;
+
+    let (sender, results) = mpsc::channel();
+    tokio::spawn(first.consumer("m")?.run(1, move |_| {
+        let subscription = subscription.clone();
+        let sender = sender.clone();
+        async move { Ok(sender.send(subscription.unsubscribe_async(secs(60)).await)?) }
+    }));
+    topic.publish(0)?;
+
+    sleep(secs(1)).await;
+    assert!(matches!(results.try_recv(), Ok(Err(Error::WouldDeadlock))));
     Ok(())
 }
 

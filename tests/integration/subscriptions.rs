@@ -4,14 +4,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::task::{Wake, Waker};
 
+use futures::FutureExt;
 use ringlog::Overflow::{Block, DropNewest, DropOldest};
 use ringlog::config::{BrokerConfig, MemberConfig};
 use ringlog::executor::{Executor, Task};
 use ringlog::testing::{BlockingHandler, FlakyHandler, RecordingHandler, Simulator};
 use ringlog::time::ManualClock;
-use ringlog::{Broker, Error, GroupConfig, Order, RetryPolicy, Subscription, Topic, TopicConfig};
+use ringlog::{
+    Broker, Error, Failure, GroupConfig, Order, RetryPolicy, Subscription, Topic, TopicConfig,
+};
 
 use crate::support::*;
+use crate::tasks::{LOCAL_POOL, complete};
 
 /// Runs `test` with every order and overflow policy. The topic has a capacity of 4.
 fn each_config(test: impl Fn(&Simulator, &Topic<u64>, GroupConfig<u64>) -> TestResult) {
@@ -445,5 +449,72 @@ fn unsubscribe_delivers_records_that_are_accepted_while_it_begins() -> TestResul
     })?;
     let stats = subscription.stats();
     assert_eq!((stats.counters.acked, stats.unacked), (2, 0));
+    Ok(())
+}
+
+#[test]
+fn unsubscribe_async_suspends_until_the_queued_records_are_settled() {
+    each_config(|simulator, topic, config| {
+        let subscription = topic.subscribe_with_config(config, |record| match *record {
+            1 => Err(Failure::reject("odd")),
+            _ => Ok(()),
+        })?;
+        topic.publish_batch(&mut vec![0, 1, 2])?;
+
+        // A call that blocked would run the member itself.
+        let own = subscription.clone();
+        let mut unsubscribe = async move { own.unsubscribe_async(secs(1)).await }.boxed();
+        assert!((&mut unsubscribe).now_or_never().is_none());
+        assert_eq!(subscription.stats().counters.acked, 0);
+
+        complete(LOCAL_POOL, unsubscribe, |idle_calls| {
+            assert_eq!(idle_calls, 0, "the task has not been woken");
+            simulator.run_until_idle();
+        })?;
+        assert_eq!(subscription.stats().counters.acked, 2);
+
+        let dead_letters = subscription.dead_letters_async().now_or_never().unwrap()?;
+        assert_eq!(dead_letters.len(), 1);
+        Ok(())
+    });
+}
+
+#[test]
+fn dropping_the_future_of_unsubscribe_async_stops_the_member() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let group = topic.group("g", GroupConfig::earliest())?;
+    let subscription = group.subscribe("m", |_| Ok(()))?;
+    topic.publish(0)?;
+
+    assert!(
+        subscription
+            .unsubscribe_async(secs(1))
+            .now_or_never()
+            .is_none()
+    );
+
+    simulator.run_until_idle();
+    assert_eq!(group.lag()?, 1);
+    Ok(())
+}
+
+#[test]
+fn stop_async_is_woken_when_the_handler_has_been_dropped() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topic = keyed_topic(simulator.broker());
+    let (sender, received) = mpsc::channel();
+    let subscription = topic.subscribe(move |record| Ok(sender.send(*record)?))?;
+
+    let stop = async move { subscription.stop_async().await };
+    let mut has_waited = false;
+    complete(LOCAL_POOL, stop, |idle_calls| {
+        assert_eq!(idle_calls, 0, "the task has not been woken");
+        has_waited = true;
+        simulator.run_until_idle();
+    });
+
+    assert!(has_waited);
+    assert_eq!(received.try_recv(), Err(mpsc::TryRecvError::Disconnected));
     Ok(())
 }

@@ -616,6 +616,23 @@ fn unsubscribe_waits_for_records_that_the_process_has_not_heard_of() {
     });
 }
 
+#[tokio::test]
+async fn unsubscribe_async_works_on_a_current_thread_runtime() -> anyhow::Result<()> {
+    let server = Server::start();
+    let process = Process::new(&server.url(), settings("a"), 4).await?;
+    publish(&process.topic, 0..50).await?;
+
+    let inbox = RecordingHandler::new();
+    let subscription = process.join(&inbox)?;
+    subscription.unsubscribe_async(WATCHDOG).await?;
+
+    assert_once_in_key_order(&inbox.payloads(), 50);
+    assert!(subscription.dead_letters_async().await?.is_empty());
+
+    process.broker.close_timeout_async(WATCHDOG).await;
+    Ok(())
+}
+
 #[test]
 fn unsubscribe_does_not_wait_for_the_partitions_of_another_process() {
     run(async {

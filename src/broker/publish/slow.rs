@@ -17,7 +17,7 @@ use super::error_code::ErrorCode;
 use super::publisher::Publisher;
 use crate::driver::current::running_worker;
 use crate::executor::Runtime;
-use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Deadlock, Hold};
+use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Deadlock, Hold, until_next_check};
 use crate::group::{Member, SuspendedLeases};
 use crate::log::{Attempt, Limit, Log, NewRecord, Pending};
 use crate::ring::Permit;
@@ -146,12 +146,10 @@ impl<W> SlowAppend<W> {
                 let queue = record.needed_queue;
                 match call.check_deadlock::<W>(Awaited::Capacity { weight, queue }, blocked) {
                     Deadlock::No => Err(sleep),
-                    // A task that rechecked would keep a paused runtime from skipping ahead.
-                    Deadlock::Possible if call.task.is_some() => Err(sleep),
-                    Deadlock::Possible => Err(Sleep {
-                        recheck: true,
-                        ..sleep
-                    }),
+                    Deadlock::Possible => {
+                        let runtime = call.publisher.runtime();
+                        Err(sleep.earlier(until_next_check(runtime, call.task.is_some())))
+                    }
                     Deadlock::Certain => Ok(Err(ErrorCode::WouldDeadlock)),
                 }
             };

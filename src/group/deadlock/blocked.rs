@@ -8,10 +8,16 @@ use std::time::Duration;
 use super::blockers::blockers_of_each;
 use super::call::{Awaited, BlockedCall};
 use super::hold::Hold;
+use crate::executor::Runtime;
+use crate::executor::mode::{Mode, Waits};
 use crate::group::blocked_calls::{BlockedCalls, address};
 use crate::group::{GroupState, TopicLogs};
 use crate::types::error::Error;
-use crate::wait::{Parker, Sleep, Wait};
+use crate::wait::Sleep;
+
+/// How often a task repeats its check while a deadlock is possible. A paused runtime stops at each
+/// of these times as it skips ahead, so the interval is long.
+const TASK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The lock of step 4. It is global because a cycle can include topics of several brokers.
 static REPORTING: std::sync::Mutex<()> = std::sync::Mutex::new(());
@@ -22,6 +28,20 @@ pub(crate) enum Deadlock {
     /// It could become so without anything waking the caller.
     Possible,
     Certain,
+}
+
+/// Returns the longest sleep of a call whose deadlock is [possible](Deadlock::Possible).
+pub(crate) fn until_next_check(runtime: &Runtime, is_task: bool) -> Sleep {
+    // A recheck in real time would keep a paused runtime from skipping ahead.
+    if is_task {
+        let now = runtime.clock.now();
+        return Sleep::until(now.saturating_add(TASK_CHECK_INTERVAL));
+    }
+
+    Sleep {
+        recheck: true,
+        ..Sleep::UNTIL_WOKEN
+    }
 }
 
 /// Keeps a call registered as blocked until it is dropped.
@@ -45,13 +65,13 @@ impl Blocked {
         }
     }
 
-    /// Blocks until `condition` holds, or fails if that would be a deadlock.
+    /// Waits until `condition` holds, or fails if that would be a deadlock.
     ///
     /// This is for a call that only observes, such as a drain. Unlike a publish, it makes no
     /// attempts, so it can stay registered throughout.
-    pub(crate) fn wait_for(
+    pub(crate) async fn wait_for(
         call: BlockedCall,
-        wait: Wait<'_>,
+        waits: Waits<'_>,
         mut condition: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
     ) -> Result<(), Error> {
         // A call that holds nothing up cannot be part of a cycle.
@@ -61,23 +81,25 @@ impl Blocked {
             Some(Self::register(call))
         };
 
-        // The outer result tells `block_on` whether to sleep, and the inner one is the call's.
-        let result = wait.block_on(&mut Parker::default(), |waker| {
+        let is_task = waits.mode != Mode::Block;
+        let mut result = Ok(());
+        let check = |waker: Option<&Waker>| {
             let Err(sleep) = condition(waker) else {
-                return Ok(Ok(()));
+                return Ok(());
             };
 
             match blocked.as_ref().map_or(Deadlock::No, Self::check) {
                 Deadlock::No => Err(sleep),
-                Deadlock::Possible => Err(Sleep {
-                    recheck: true,
-                    ..sleep
-                }),
-                Deadlock::Certain => Ok(Err(Error::WouldDeadlock)),
+                Deadlock::Possible => Err(sleep.earlier(until_next_check(waits.runtime, is_task))),
+                Deadlock::Certain => {
+                    result = Err(Error::WouldDeadlock);
+                    Ok(())
+                }
             }
-        });
+        };
 
-        result.unwrap_or(Err(Error::TimedOut))
+        waits.until(check).await.map_err(|_| Error::TimedOut)?;
+        result
     }
 
     /// Returns `true` if `group` cannot commit all of a partition until a caller that has `holds`
@@ -117,8 +139,8 @@ impl Blocked {
             // A call that times out before this one ends the cycle by itself.
             calls.retain(|call| call.time_limit >= self.0.time_limit);
 
-            // A rebalance can complete the cycle without waking any of its calls, so the caller
-            // must check again.
+            // An ack that commits nothing can complete the cycle without waking any of its calls,
+            // so the caller must check again.
             let blockers = remove_calls_that_can_proceed(&mut calls);
             if !self.is_on_cycle(&calls, &blockers) {
                 return Deadlock::Possible;

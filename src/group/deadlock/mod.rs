@@ -42,7 +42,7 @@ mod blockers;
 mod call;
 mod hold;
 
-pub(crate) use blocked::{Blocked, Deadlock};
+pub(crate) use blocked::{Blocked, Deadlock, until_next_check};
 pub(crate) use call::{Awaited, BlockedCall, full_topics_of};
 #[cfg(feature = "async")]
 pub(crate) use hold::while_polling;
