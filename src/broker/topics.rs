@@ -134,7 +134,7 @@ impl Broker {
             context.clone(),
             logs,
             single_producer.is_some(),
-            config.delay_capacity,
+            config.delay_limit(),
             backend.clone(),
         );
         complete(backend.start(&state.topic, state.clone(), waits))?;

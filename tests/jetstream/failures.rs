@@ -340,6 +340,8 @@ fn unsupported_settings_are_rejected() {
             open(&broker, keyed(1).max_bytes(100, |_| 1)).await,
             "max_bytes",
         );
+        let delayed = keyed(1).delay_capacity(8192);
+        assert_invalid(open(&broker, delayed).await, "delay_capacity");
 
         let topic = open(&broker, keyed(2)).await?;
         let group = topic.group("g", GroupConfig::earliest()).await?;

@@ -52,7 +52,7 @@ pub struct TopicConfig<T> {
     /// `None` for the default, which each topic creates for itself.
     pub(in crate::broker) partitioner: Option<ContainedArc<dyn Partitioner>>,
     pub(in crate::broker) membarrier: bool,
-    pub(in crate::broker) delay_capacity: usize,
+    pub(in crate::broker) delay_capacity: Option<usize>,
     /// Present if the topic is durable.
     pub(in crate::broker) codec: Option<ContainedArc<dyn AnyCodec>>,
     pub(in crate::broker) max_disk_bytes: Option<u64>,
@@ -82,7 +82,7 @@ impl<T> TopicConfig<T> {
             weigher: None,
             partitioner: None,
             membarrier: true,
-            delay_capacity: 8192,
+            delay_capacity: None,
             codec: None,
             max_disk_bytes: None,
         }
@@ -343,7 +343,7 @@ impl<T> TopicConfig<T> {
     /// allocated for each record as it is added.
     pub fn delay_capacity(self, delay_capacity: usize) -> Self {
         Self {
-            delay_capacity,
+            delay_capacity: Some(delay_capacity),
             ..self
         }
     }
@@ -374,6 +374,11 @@ impl<T> TopicConfig<T> {
         }
     }
 
+    /// Returns the number of delayed records that the topic can hold.
+    pub(in crate::broker) fn delay_limit(&self) -> usize {
+        self.delay_capacity.unwrap_or(8192)
+    }
+
     pub(in crate::broker) fn validate(&self) -> Result<(), Error> {
         self.validate_priorities()?;
 
@@ -383,7 +388,7 @@ impl<T> TopicConfig<T> {
         let is_in_range = (1..=1 << 30).contains(&self.log.capacity);
         Error::require(is_in_range, "capacity", "must be from 1 to 1,073,741,824")?;
 
-        let can_delay = self.delay_capacity > 0;
+        let can_delay = self.delay_limit() > 0;
         Error::require(can_delay, "delay_capacity", "must be at least 1")?;
 
         if let Some(max_bytes) = self.log.max_bytes {
