@@ -21,14 +21,34 @@ fn close_after_runtime_shutdown_fails_confirmations() -> TestResult {
 
     let confirmation = topic.publish(event(0))?;
     assert_eq!(broker.close_timeout(Duration::ZERO).store_errors.len(), 1);
-    assert!(matches!(
-        confirmation.now_or_never(),
-        Some(Err(Error::Closed))
-    ));
+    let confirmed = confirmation.now_or_never().expect("it does not wait");
+    assert_eq!(storage_kind(confirmed), StorageErrorKind::Closed);
     assert!(matches!(
         topic.flush().now_or_never(),
         Some(Err(Error::Closed))
     ));
+    Ok(())
+}
+
+#[test]
+fn runtime_shutdown_fails_confirmations() -> TestResult {
+    let server = Server::start();
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let broker = runtime.block_on(connect(&server.url(), settings("a")))?;
+    let topic = runtime.block_on(open(&broker, keyed(1)))?;
+
+    // Nothing runs the runtime, so the first record is not sent either.
+    let before = topic.publish(event(0))?;
+    drop(runtime);
+    let after = topic.publish(event(1))?;
+
+    for confirmation in [before, after] {
+        let result = confirmation.now_or_never().expect("it does not wait");
+        assert_eq!(storage_kind(result), StorageErrorKind::Closed);
+    }
+
+    broker.close_timeout(Duration::ZERO);
+    assert_eq!(topic.take_unconfirmed(), events(0..2));
     Ok(())
 }
 

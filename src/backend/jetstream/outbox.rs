@@ -25,7 +25,7 @@ use tokio::time::sleep;
 
 use super::server::confirm;
 use super::streams::Streams;
-use super::tasks::{AbortOnDrop, POLL_INTERVAL, unfinished, unique_id};
+use super::tasks::{AbortOnDrop, OnDrop, POLL_INTERVAL, shutdown_error, unfinished, unique_id};
 use crate::sync::{Mutex, unwind};
 use crate::trace;
 use crate::types::Position;
@@ -45,15 +45,27 @@ const HEADER_LEN: usize = 128;
 /// The server's confirmation of a published record: a future that returns the record's position.
 ///
 /// Dropping it has no effect on the record. The future returns [`Error::Closed`] if the broker
-/// closes first, in which case the server may or may not have stored the record.
+/// closes first, and [`Error::Storage`] if its tokio runtime shuts down first. In both cases the
+/// server may or may not have stored the record.
 #[derive(Debug)]
-pub struct Confirmation(oneshot::Receiver<Position>);
+pub struct Confirmation(oneshot::Receiver<Reply>);
+
+/// What a [`Confirmation`] receives. A close sends nothing, and drops the sender.
+#[derive(Debug)]
+enum Reply {
+    Stored(Position),
+    RuntimeShutDown,
+}
 
 impl Future for Confirmation {
     type Output = Result<Position, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(cx).map_err(|_| Error::Closed)
+        Pin::new(&mut self.0).poll(cx).map(|reply| match reply {
+            Ok(Reply::Stored(position)) => Ok(position),
+            Ok(Reply::RuntimeShutDown) => Err(shutdown_error().into()),
+            Err(_) => Err(Error::Closed),
+        })
     }
 }
 
@@ -67,7 +79,7 @@ pub(crate) struct OutgoingRecord {
 
 struct Unconfirmed {
     record: OutgoingRecord,
-    confirmation: Option<oneshot::Sender<Position>>,
+    confirmation: Option<oneshot::Sender<Reply>>,
     last_error: Option<StorageError>,
 }
 
@@ -81,8 +93,21 @@ struct State {
     /// The oldest record that was unconfirmed when the task was stopped.
     stopped_at: Option<u64>,
     task: Option<AbortOnDrop>,
+    /// Whether the task has been dropped, so that no record will be confirmed.
+    has_task_ended: bool,
     /// Set while the task has seen all records.
     waker: Option<Waker>,
+}
+
+impl State {
+    /// Takes the senders of the confirmations that are still waiting.
+    fn take_senders(&mut self) -> Vec<oneshot::Sender<Reply>> {
+        let mut senders = Vec::new();
+        for unconfirmed in self.records.values_mut() {
+            senders.extend(unconfirmed.confirmation.take());
+        }
+        senders
+    }
 }
 
 /// The records that the task has seen and that are not in flight, each with its id.
@@ -155,8 +180,16 @@ impl Outbox {
             waiters: Arc::default(),
         });
 
+        // The guard fails the confirmations even if the task never runs.
+        let ended = outbox.clone();
+        let guard = OnDrop(move || ended.end_task());
+        let run = outbox.clone().run();
+
         // With tokio's cooperative budget, the task would poll most publishes without any effect.
-        let task = runtime.spawn(tokio::task::unconstrained(outbox.clone().run()));
+        let task = runtime.spawn(tokio::task::unconstrained(async move {
+            let _guard = guard;
+            run.await;
+        }));
         outbox.state.lock().task = Some(AbortOnDrop(task));
 
         outbox
@@ -194,9 +227,17 @@ impl Outbox {
         }
 
         let (sender, receiver) = oneshot::channel();
+        let confirmation = if state.has_task_ended {
+            // The receiver has no waker yet, so this runs no user code.
+            let _ = sender.send(Reply::RuntimeShutDown);
+            None
+        } else {
+            Some(sender)
+        };
+
         let unconfirmed = Unconfirmed {
             record: record.clone(),
-            confirmation: Some(sender),
+            confirmation,
             last_error: None,
         };
 
@@ -409,9 +450,23 @@ impl Outbox {
 
         // Sending calls the waker of the confirmation, which is user code.
         for (sender, position) in senders {
-            unwind::contain(|| sender.send(position));
+            unwind::contain(|| sender.send(Reply::Stored(position)));
         }
         self.waiters.fence_and_wake();
+    }
+
+    /// Fails the confirmations once the task has been dropped. If any are left, the runtime has
+    /// shut down, because [`stop`](Self::stop) takes them before it aborts the task.
+    fn end_task(&self) {
+        let mut state = self.state.lock();
+        state.has_task_ended = true;
+        let senders = state.take_senders();
+        drop(state);
+
+        // Sending calls the waker of the confirmation, which is user code.
+        for sender in senders {
+            unwind::contain(|| sender.send(Reply::RuntimeShutDown));
+        }
     }
 
     /// Returns the failure of the oldest unconfirmed record that has one.
@@ -436,11 +491,7 @@ impl Outbox {
             state.stopped_at = state.records.keys().next().copied();
         }
 
-        let mut senders = Vec::new();
-        for unconfirmed in state.records.values_mut() {
-            senders.extend(unconfirmed.confirmation.take());
-        }
-
+        let senders = state.take_senders();
         let task = state.task.take();
         drop(state);
         drop(task);

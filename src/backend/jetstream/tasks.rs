@@ -118,7 +118,7 @@ impl Tasks {
         let mut task = AbortOnDrop(self.runtime.spawn(std::future::pending::<()>()));
         let _ = (&mut task.0).await;
 
-        StorageError::new(StorageErrorKind::Closed, "the tokio runtime has shut down")
+        shutdown_error()
     }
 
     /// Blocks until a condition holds or the deadline passes, unless the runtime stalls first.
@@ -191,6 +191,11 @@ impl LastError {
 /// Returns a random 64-bit id in hexadecimal.
 pub(super) fn unique_id() -> String {
     format!("{:016x}", RandomState::new().hash_one(()))
+}
+
+/// Returns the error of a wait that needs the tasks of a runtime that has shut down.
+pub(super) fn shutdown_error() -> StorageError {
+    StorageError::new(StorageErrorKind::Closed, "the tokio runtime has shut down")
 }
 
 /// Returns the error for work that the server had not stored when the broker closed.
