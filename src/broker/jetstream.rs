@@ -225,7 +225,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// [`TopicConfig::block`] allows. A handler of the same broker publishes as through an
     /// [output](Group::output): it waits without that limit, and can publish while the broker
     /// drains. The thread of a current-thread runtime does not wait, because only it can send the
-    /// records.
+    /// records. The wait also ends if the runtime runs no task for a session timeout.
     ///
     /// # Errors
     ///
@@ -392,7 +392,12 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             }
         };
 
-        match (waits.until(try_push).await, pushed) {
+        // As on a current-thread runtime, nothing would free capacity while this thread blocks.
+        let Ok(waited) = server.connection.tasks.until(waits, try_push).await else {
+            return Err(self.full(record.partition, Duration::ZERO));
+        };
+
+        match (waited, pushed) {
             (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
             (Err(Interrupted::TimedOut), _) => Err(self.full(record.partition, timeout)),
             _ => {

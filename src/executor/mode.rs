@@ -42,8 +42,8 @@ pub(crate) struct Waits<'a> {
     /// The timeout that the caller has given.
     pub(crate) timeout: Duration,
     wait: Wait<'a>,
-    /// Whether a blocking wait checks its condition at intervals, even if nothing wakes it.
-    rechecks: bool,
+    /// How often, in real time, a blocking wait checks its condition even if nothing wakes it.
+    recheck_interval: Option<Duration>,
 }
 
 impl<'a> Waits<'a> {
@@ -53,7 +53,7 @@ impl<'a> Waits<'a> {
             mode,
             timeout,
             wait: runtime.wait(timeout),
-            rechecks: false,
+            recheck_interval: None,
         }
     }
 
@@ -78,9 +78,11 @@ impl<'a> Waits<'a> {
         self
     }
 
-    /// Makes blocking waits check their conditions at intervals, even if nothing wakes them.
-    pub(crate) fn with_rechecks(mut self) -> Self {
-        self.rechecks = true;
+    /// Makes blocking waits check their conditions at least once in each `interval` of real time,
+    /// even if nothing wakes them.
+    pub(crate) fn with_rechecks(mut self, interval: Duration) -> Self {
+        let previous = self.recheck_interval.unwrap_or(Duration::MAX);
+        self.recheck_interval = Some(previous.min(interval));
         self
     }
 
@@ -96,12 +98,13 @@ impl<'a> Waits<'a> {
         mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
     ) -> Result<(), Interrupted> {
         match self.mode {
-            Mode::Block => self.wait.block_on(&mut Parker::default(), |waker| {
-                check(waker).map_err(|sleep| Sleep {
-                    recheck: sleep.recheck || self.rechecks,
-                    ..sleep
-                })
-            }),
+            Mode::Block => {
+                let mut parker = match self.recheck_interval {
+                    Some(interval) => Parker::waking_every(interval),
+                    None => Parker::default(),
+                };
+                self.wait.block_on(&mut parker, &mut check)
+            }
             #[cfg(feature = "async")]
             Mode::Suspend => {
                 // A condition that already holds needs no registration.

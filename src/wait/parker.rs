@@ -17,7 +17,11 @@ const PARKED: u32 = 2;
 
 /// Parks a thread until its [`Waker`] is woken. It allocates when it is first used.
 #[derive(Default)]
-pub(crate) struct Parker(Option<Allocated>);
+pub(crate) struct Parker {
+    allocated: Option<Allocated>,
+    /// The longest that one call of `park` blocks.
+    max_sleep: Option<Duration>,
+}
 
 struct Allocated {
     state: Arc<State>,
@@ -30,8 +34,16 @@ struct State {
 }
 
 impl Parker {
+    /// Returns a parker that wakes up at least once in each `interval` of real time.
+    pub(crate) fn waking_every(interval: Duration) -> Self {
+        Self {
+            allocated: None,
+            max_sleep: Some(interval),
+        }
+    }
+
     fn allocated(&mut self) -> &Allocated {
-        self.0.get_or_insert_with(|| {
+        self.allocated.get_or_insert_with(|| {
             let state = Arc::new(State {
                 flags: Futex::new(EMPTY),
             });
@@ -47,6 +59,11 @@ impl Parker {
     /// Blocks until the waker is woken or the timeout passes, and may return earlier. Returns
     /// `true` if the waker has been woken since the last call.
     pub(crate) fn park(&mut self, timeout: Option<Duration>) -> bool {
+        let timeout = match (timeout, self.max_sleep) {
+            (Some(timeout), Some(max_sleep)) => Some(timeout.min(max_sleep)),
+            _ => timeout.or(self.max_sleep),
+        };
+
         let flags = &self.allocated().state.flags;
         if flags.fetch_or(PARKED, Relaxed) & NOTIFIED == 0 {
             // A wake-up in between sets `NOTIFIED`, which makes this return at once.

@@ -1,12 +1,14 @@
 //! The broker's tasks on runtimes that are blocked or shut down, and futures that are not polled.
 
+use std::mem::ManuallyDrop;
 use std::pin::pin;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use ringlog::{
-    AnyTopic, ConfirmedPublisher, Error, Failure, GroupConfig, StartAt, StorageErrorKind,
-};
+use ringlog::time::ManualClock;
+use ringlog::{AnyTopic, Broker, ConfirmedPublisher, Error, Failure, GroupConfig};
+use ringlog::{PublishErrorKind, StartAt, StorageErrorKind};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::nats::Server;
@@ -222,4 +224,45 @@ fn blocking_call_fails_on_the_last_free_worker() -> TestResult {
         broker.close_async().await;
         Ok(())
     })
+}
+
+#[test]
+fn blocking_calls_fail_on_the_last_free_worker_while_the_clock_stands_still() -> TestResult {
+    let server = Server::start();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?;
+
+    let broker = Broker::with_config(broker_config().clock(ManualClock::new()));
+    let (topic, group) = runtime.block_on(async {
+        let client = client(&server.url()).await?;
+        broker.connect(client, short_timeouts("a")).await?;
+
+        let topic = open(&broker, keyed(1).capacity(1)).await?;
+        let group = topic.group("g", GroupConfig::earliest()).await?;
+        anyhow::Ok((topic, group))
+    })?;
+
+    let (sender, results) = mpsc::channel();
+    runtime.spawn(async move {
+        let lag = group.lag();
+        let published = (0..2).try_for_each(|id| topic.publish(event(id)).map(drop));
+        sender.send((lag, published))
+    });
+
+    // Dropping the runtime or the broker would wait for a worker that hangs.
+    let broker = ManuallyDrop::new(broker);
+    let results = results.recv_timeout(WATCHDOG);
+    runtime.shutdown_background();
+
+    let (lag, published) = results?;
+    assert!(matches!(lag, Err(Error::WouldDeadlock)), "{lag:?}");
+
+    let error = published.unwrap_err();
+    assert!(matches!(error.kind, PublishErrorKind::Full { .. }));
+    assert_eq!(error.value, event(1));
+
+    ManuallyDrop::into_inner(broker).close_timeout(Duration::ZERO);
+    Ok(())
 }

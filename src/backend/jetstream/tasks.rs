@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 use std::thread::{self, ThreadId};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -15,7 +15,7 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::wait::Sleep;
+use crate::wait::{Interrupted, Sleep};
 
 /// The time between commits, and between attempts after a failure.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -89,7 +89,7 @@ impl Tasks {
         // The caller may be a task, whose cooperative budget is not renewed while it blocks.
         let mut future = pin!(tokio::task::unconstrained(select(future, shutdown)));
         let mut output = None;
-        let mut check = |waker: Option<&Waker>| {
+        let check = |waker: Option<&Waker>| {
             let mut cx = Context::from_waker(waker.unwrap_or(Waker::noop()));
             let Poll::Ready(value) = future.as_mut().poll(&mut cx) else {
                 return Err(Sleep::UNTIL_WOKEN);
@@ -99,11 +99,7 @@ impl Tasks {
             Ok(())
         };
 
-        if waits.mode == Mode::Block {
-            self.block(waits, &mut check).await?;
-        } else {
-            let _ = waits.until(&mut check).await;
-        }
+        let _ = self.until(waits, check).await?;
 
         match output {
             Some(Either::Left((output, _))) => Ok(output),
@@ -121,30 +117,62 @@ impl Tasks {
         shutdown_error()
     }
 
-    /// Blocks until a condition holds or the deadline passes, unless the runtime stalls first.
-    async fn block(
+    /// Does what [`Waits::until`] does, for a condition that the runtime's tasks bring about. Fails
+    /// with `WouldDeadlock` as [`wait`](Self::wait) does.
+    pub(crate) async fn until(
         &self,
         waits: Waits<'_>,
         mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
-    ) -> Result<(), Error> {
-        loop {
-            let probe = self.runtime.spawn(async {});
-            if !self.prepare_to_block() {
-                return check(None).map_err(|_| Error::WouldDeadlock);
+    ) -> Result<Result<(), Interrupted>, Error> {
+        if waits.mode != Mode::Block {
+            return Ok(waits.until(check).await);
+        }
+
+        let mut probe = Probe::start(&self.runtime);
+        if !self.prepare_to_block() {
+            return check(None).map(Ok).map_err(|_| Error::WouldDeadlock);
+        }
+
+        // The broker's clock may stand still or jump, so a stall is measured in real time.
+        let mut is_stalled = false;
+        let check_or_stall = |waker: Option<&Waker>| {
+            let result = check(waker);
+            if result.is_ok() || probe.started.elapsed() < self.stall_timeout {
+                return result;
             }
 
-            let Some(part) = waits.shortened_to(self.stall_timeout) else {
-                let _ = waits.until(check).await;
+            if !probe.task.is_finished() {
+                is_stalled = true;
                 return Ok(());
-            };
+            }
 
-            // A wait also ends early if its thread may not block.
-            if part.until(&mut check).await.is_ok() || !part.has_expired() {
-                return Ok(());
-            }
-            if !probe.is_finished() {
-                return Err(Error::WouldDeadlock);
-            }
+            // The runtime can still stall later.
+            probe = Probe::start(&self.runtime);
+            self.prepare_to_block();
+            result
+        };
+
+        let waits = waits.with_rechecks(self.stall_timeout / 4);
+        let result = waits.until(check_or_stall).await;
+
+        if is_stalled {
+            return Err(Error::WouldDeadlock);
+        }
+        Ok(result)
+    }
+}
+
+/// An empty task, which shows whether the runtime has run anything since it was started.
+struct Probe {
+    task: JoinHandle<()>,
+    started: Instant,
+}
+
+impl Probe {
+    fn start(runtime: &Handle) -> Self {
+        Self {
+            task: runtime.spawn(async {}),
+            started: Instant::now(),
         }
     }
 }
