@@ -3,6 +3,7 @@
 use std::mem::ManuallyDrop;
 use std::pin::pin;
 use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -10,6 +11,7 @@ use ringlog::time::ManualClock;
 use ringlog::{AnyTopic, Broker, ConfirmedPublisher, Error, Failure, GroupConfig};
 use ringlog::{PublishErrorKind, StartAt, StorageErrorKind};
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::oneshot;
 
 use crate::nats::Server;
 use crate::support::*;
@@ -264,5 +266,35 @@ fn blocking_calls_fail_on_the_last_free_worker_while_the_clock_stands_still() ->
     assert_eq!(error.value, event(1));
 
     ManuallyDrop::into_inner(broker).close_timeout(Duration::ZERO);
+    Ok(())
+}
+
+#[test]
+fn blocking_calls_follow_a_runtime_to_another_thread() -> TestResult {
+    let server = Server::start();
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+
+    let broker = runtime.block_on(connect(&server.url(), settings("a")))?;
+    let topic = runtime.block_on(open(&broker, keyed(1)))?;
+    let group = runtime.block_on(topic.group("g", GroupConfig::earliest()))?;
+
+    let (stop, stopped) = oneshot::channel::<()>();
+    let driver = thread::spawn(move || runtime.block_on(stopped));
+
+    // The first thread may block now, even in the runtime's context.
+    assert_eq!(group.lag()?, 0);
+    topic.publish_confirmed(event(0))?;
+    assert_eq!(handle.block_on(async { group.lag() })?, 1);
+
+    // The second one may not. The session outlasts the watchdog, so no stall is detected.
+    let (sender, result) = mpsc::channel();
+    handle.spawn(async move { sender.send(group.lag()) });
+    let result = result.recv_timeout(WATCHDOG)?;
+    assert!(matches!(result, Err(Error::WouldDeadlock)), "{result:?}");
+
+    assert_clean(broker.close());
+    drop(stop);
+    let _ = driver.join().unwrap();
     Ok(())
 }

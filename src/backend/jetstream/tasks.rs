@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
@@ -23,8 +24,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The runtime on which all requests to the server run.
 pub(crate) struct Tasks {
     pub(super) runtime: Handle,
-    /// The only thread that runs the tasks, if the runtime has no others.
-    only_thread: Option<ThreadId>,
+    /// On a current-thread runtime, the thread that was last seen to run the tasks. Another thread
+    /// takes its place by calling `Runtime::block_on`.
+    only_thread: Option<Arc<Mutex<ThreadId>>>,
     /// The time after which a runtime that runs no task is considered to be blocked.
     stall_timeout: Duration,
 }
@@ -38,9 +40,37 @@ impl Tasks {
 
         Ok(Self {
             runtime,
-            only_thread: is_single.then(|| thread::current().id()),
+            only_thread: is_single.then(|| Arc::new(Mutex::new(thread::current().id()))),
             stall_timeout,
         })
+    }
+
+    /// Spawns a task that first notes which thread runs it.
+    fn spawn<T: Send + 'static>(
+        &self,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        let only_thread = self.only_thread.clone();
+
+        self.runtime.spawn(async move {
+            if let Some(only_thread) = only_thread {
+                *only_thread.lock() = thread::current().id();
+            }
+            future.await
+        })
+    }
+
+    /// Returns `true` if the calling thread is known to be the only one that runs the tasks.
+    fn is_only_thread(&self) -> bool {
+        let Some(only_thread) = &self.only_thread else {
+            return false;
+        };
+
+        // A thread that has left the runtime may have passed it on since a task last ran.
+        let flavor = Handle::try_current().map(|current| current.runtime_flavor());
+        let is_in_runtime = matches!(flavor, Ok(RuntimeFlavor::CurrentThread));
+
+        is_in_runtime && *only_thread.lock() == thread::current().id()
     }
 
     /// Lets other threads run the tasks that the calling thread has spawned or woken. Returns
@@ -48,9 +78,9 @@ impl Tasks {
     pub(super) fn prepare_to_block(&self) -> bool {
         // A worker keeps the last such task in its LIFO slot, from which no other worker can steal.
         // An empty task displaces it. Unlike `block_in_place`, this works in any context.
-        self.runtime.spawn(async {});
+        self.spawn(async {});
 
-        self.only_thread != Some(thread::current().id())
+        !self.is_only_thread()
     }
 
     /// Runs an operation in a task, and waits for its result. The task ends when the wait does.
@@ -62,7 +92,7 @@ impl Tasks {
         waits: Waits<'_>,
         operation: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, Error> {
-        let mut task = AbortOnDrop(self.runtime.spawn(operation));
+        let mut task = AbortOnDrop(self.spawn(operation));
 
         match self.wait(waits, &mut task.0).await? {
             Ok(result) => result,
