@@ -518,7 +518,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let _declaring = declaring.lock().await;
         state.context.check_running()?;
         if state.find_group(name).is_none() {
-            server.create_group(name, start).await?;
+            let waits = state.context.waits(Mode::Suspend);
+            server.create_group(name, start, waits).await?;
         }
         declare_group(state, name, settings)
     }

@@ -7,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::executor::block_on;
 use ringlog::time::ManualClock;
 use ringlog::{AnyTopic, Broker, ConfirmedPublisher, Error, Failure, GroupConfig};
 use ringlog::{PublishErrorKind, StartAt, StorageErrorKind};
@@ -296,5 +297,18 @@ fn blocking_calls_follow_a_runtime_to_another_thread() -> TestResult {
     assert_clean(broker.close());
     drop(stop);
     let _ = driver.join().unwrap();
+    Ok(())
+}
+
+#[test]
+fn topics_and_groups_open_on_any_executor() -> TestResult {
+    let (server, runtime) = (Server::start(), Runtime::new()?);
+    let broker = runtime.block_on(connect(&server.url(), settings("a")))?;
+
+    let topic = block_on(open(&broker, keyed(1)))?;
+    let group = block_on(topic.declare_group_async("g", GroupConfig::earliest()))?;
+    block_on(topic.publish_confirmed_async(event(0)))?;
+
+    assert_eq!(block_on(group.lag_async())?, 1);
     Ok(())
 }

@@ -37,7 +37,7 @@ impl Backend for Arc<Connection> {
     fn open_topic<'a>(
         &'a self,
         topic: NewTopic<'a>,
-        _: Waits<'a>,
+        waits: Waits<'a>,
     ) -> Operation<'a, Arc<dyn TopicBackend>> {
         let Some(codec) = topic.codec else {
             return ready(Err(Error::invalid(
@@ -51,9 +51,12 @@ impl Backend for Arc<Connection> {
             max_bytes: topic.max_disk_bytes,
         };
 
-        // Only an async call opens a remote topic, so this may suspend.
+        let server = self.server.clone();
+        let name = topic.name.to_owned();
+        let open = async move { Ok(Streams::open(server, &name, limits).await?) };
+
         Box::pin(async move {
-            let streams = Streams::open(self.server.clone(), topic.name, limits).await?;
+            let streams = self.tasks.run(waits, open).await?;
             let backend = ServerTopic {
                 connection: self.clone(),
                 outbox: self.add_outbox(streams, topic.log.capacity)?,
@@ -117,8 +120,17 @@ pub(crate) struct ServerTopic {
 
 impl ServerTopic {
     /// Creates the entries of a group, unless the server has them.
-    pub(crate) async fn create_group(&self, name: &str, start: StartAt) -> Result<(), Error> {
-        Coordinator::create_entries(&self.outbox.streams, name, start).await
+    pub(crate) async fn create_group(
+        &self,
+        name: &str,
+        start: StartAt,
+        waits: Waits<'_>,
+    ) -> Result<(), Error> {
+        let streams = self.outbox.streams.clone();
+        let name = name.to_owned();
+        let create = async move { Coordinator::create_entries(&streams, &name, start).await };
+
+        self.connection.tasks.run(waits, create).await
     }
 
     /// Returns the owner and the committed offset of each partition of a group.
