@@ -24,8 +24,8 @@ pub(crate) trait RedrivePass: Send {
 /// A pass over the queue of a group that keeps its dead letters in memory.
 pub(super) struct QueuePass<'g> {
     group: &'g GroupState,
-    /// A dead letter that fails returns to the end of the queue, so only a count can end the pass.
-    remaining: usize,
+    /// The end of the ids that belong to the pass. A dead letter that fails gets a higher one.
+    end: u64,
     current: Option<Redrive<'g>>,
 }
 
@@ -33,7 +33,7 @@ impl<'g> QueuePass<'g> {
     pub(super) fn begin(group: &'g GroupState) -> Result<Box<dyn RedrivePass + 'g>, Error> {
         Ok(Box::new(Self {
             group,
-            remaining: group.dead_letters.redrivable().map_err(closed)?,
+            end: group.dead_letters.redrivable_end().map_err(closed)?,
             current: None,
         }))
     }
@@ -44,12 +44,7 @@ impl RedrivePass for QueuePass<'_> {
         // This queues an unfinished dead letter again.
         self.current = None;
 
-        if self.remaining == 0 {
-            return Ok(None);
-        }
-        self.remaining -= 1;
-
-        self.current = Redrive::begin(self.group).map_err(closed)?;
+        self.current = Redrive::begin(self.group, self.end).map_err(closed)?;
         Ok(self.current.as_ref().and_then(Redrive::dead_letter))
     }
 

@@ -43,9 +43,9 @@ pub(crate) struct Redrive<'a> {
 }
 
 impl<'a> Redrive<'a> {
-    /// Takes the oldest dead letter, if there is one.
-    pub(crate) fn begin(group: &'a GroupState) -> Result<Option<Self>, ReadOnly> {
-        let Some((id, dead_letter)) = group.dead_letters.begin_redrive()? else {
+    /// Takes the oldest dead letter, if there is one with an id below `end`.
+    pub(crate) fn begin(group: &'a GroupState, end: u64) -> Result<Option<Self>, ReadOnly> {
+        let Some((id, dead_letter)) = group.dead_letters.begin_redrive(end)? else {
             return Ok(None);
         };
 

@@ -144,27 +144,30 @@ impl DeadLetterQueue {
         self.state.lock().is_read_only = true;
     }
 
-    /// Returns the number of dead letters that a redrive can take.
-    pub(crate) fn redrivable(&self) -> Result<usize, ReadOnly> {
+    /// Returns the end of the ids that a redrive which begins now can take.
+    pub(crate) fn redrivable_end(&self) -> Result<u64, ReadOnly> {
         let state = self.state.lock();
         if state.is_read_only {
             Err(ReadOnly)
         } else {
-            Ok(state.queue.len())
+            Ok(state.ids.next)
         }
     }
 
-    /// Takes the oldest dead letter. The caller must pass its id to
+    /// Takes the oldest dead letter if its id is below `end`. The caller must pass that id to
     /// [`end_redrive`](Self::end_redrive).
-    pub(crate) fn begin_redrive(&self) -> Result<Option<(u64, AnyDeadLetter)>, ReadOnly> {
+    pub(crate) fn begin_redrive(&self, end: u64) -> Result<Option<(u64, AnyDeadLetter)>, ReadOnly> {
         let mut state = self.state.lock();
-        if state.is_read_only {
+        let is_read_only = state.is_read_only;
+
+        let Some(oldest) = state.queue.first_entry().filter(|entry| *entry.key() < end) else {
+            return Ok(None);
+        };
+        if is_read_only {
             return Err(ReadOnly);
         }
 
-        let Some((id, dead_letter)) = state.queue.pop_first() else {
-            return Ok(None);
-        };
+        let (id, dead_letter) = oldest.remove_entry();
         let origin = if state.evictable.remove(&id) {
             Origin::New
         } else {

@@ -430,3 +430,20 @@ fn redrive_ends_although_its_handler_adds_and_takes_dead_letters() -> TestResult
     assert_eq!((succeeded, dead_payloads(&group)), (0, vec![11]));
     Ok(())
 }
+
+#[test]
+fn redrive_tries_a_dead_letter_once_although_the_others_are_taken() -> TestResult {
+    let broker = Broker::new();
+    let topic = broker.create_topic("t", TopicConfig::new())?;
+    let group = rejecting_group(&topic)?;
+
+    let mut calls = Vec::new();
+    group.redrive(|record| {
+        calls.push(*record);
+        group.take_dead_letters()?;
+        Err("unavailable".into())
+    })?;
+
+    assert_eq!(calls, [1]);
+    Ok(())
+}
