@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Runtime;
 #[cfg(feature = "async")]
 use super::TaskWait;
-use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait};
+use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, hook};
 
 /// How a call that has a blocking and an async form waits.
 #[derive(Clone, Copy, PartialEq)]
@@ -98,13 +98,7 @@ impl<'a> Waits<'a> {
         mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
     ) -> Result<(), Interrupted> {
         match self.mode {
-            Mode::Block => {
-                let mut parker = match self.recheck_interval {
-                    Some(interval) => Parker::waking_every(interval),
-                    None => Parker::default(),
-                };
-                self.wait.block_on(&mut parker, &mut check)
-            }
+            Mode::Block => self.block(&mut check),
             #[cfg(feature = "async")]
             Mode::Suspend => {
                 // A condition that already holds needs no registration.
@@ -118,6 +112,37 @@ impl<'a> Waits<'a> {
             #[cfg(feature = "async")]
             Mode::NoWait => check(None).map_err(|_| Interrupted::TimedOut),
         }
+    }
+
+    /// Does what [`until`](Self::until) does, for a condition that a backend brings about. That
+    /// needs no thread of a pool, so even the last one waits for it.
+    #[allow(dead_code, reason = "only the storage backends use it")]
+    pub(crate) async fn until_backend(
+        self,
+        mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
+    ) -> Result<(), Interrupted> {
+        // The pool first gets the chance to replace the thread.
+        let result = self.until(&mut check).await;
+
+        let was_refused =
+            self.mode == Mode::Block && result == Err(Interrupted::TimedOut) && !self.has_expired();
+        if !was_refused {
+            return result;
+        }
+
+        hook::without_hook(|| self.block(check))
+    }
+
+    fn block(
+        self,
+        check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
+    ) -> Result<(), Interrupted> {
+        let mut parker = match self.recheck_interval {
+            Some(interval) => Parker::waking_every(interval),
+            None => Parker::default(),
+        };
+
+        self.wait.block_on(&mut parker, check)
     }
 
     /// Waits for `token` to be cancelled. Returns `false` if the deadline passes first.

@@ -50,7 +50,8 @@ const POLLS_PER_TURN: u32 = 2;
 /// one, up to a [limit](Self::with_max_threads). At that limit, the last thread that is not waiting
 /// does not wait: its call returns as if it had timed out, so a publish fails with
 /// [`PublishErrorKind::Full`](crate::PublishErrorKind::Full). A handler that returns this error
-/// [uses no attempt](crate::Failure#backpressure-and-shutdown), and is called again later.
+/// [uses no attempt](crate::Failure#backpressure-and-shutdown), and is called again later. A wait
+/// for a disk or a server needs no member, so it blocks even the last thread.
 ///
 /// # Payload size
 ///

@@ -36,6 +36,22 @@ pub(crate) fn is_set() -> bool {
     is_set
 }
 
+/// Calls `wait` without the calling thread's hook, so that it can block even if the hook has
+/// refused. No task of the thread's owner may be needed to end the wait.
+pub(crate) fn without_hook<R>(wait: impl FnOnce() -> R) -> R {
+    /// Restores the hook even if the clock makes the wait unwind.
+    struct Restore(Option<Arc<dyn BlockingHook>>);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            replace(self.0.take());
+        }
+    }
+
+    let _restore = Restore(replace(None));
+    wait()
+}
+
 /// Returns `true` if the calling thread may block. A hook that allows it is removed.
 #[cold]
 pub(super) fn may_block() -> bool {

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::executor::block_on;
-use ringlog::config::BrokerConfig;
+use ringlog::config::{BrokerConfig, WaitStrategy};
+use ringlog::executor::Pool;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
     Broker, ConfirmError, ConfirmedPublisher, Error, GroupConfig, Position, RetryPolicy,
     TopicConfig,
 };
 
-use crate::support::{TestResult, at};
+use crate::support::{TestResult, WATCHDOG, at};
 
 type Publish = fn(&dyn ConfirmedPublisher<u64>, u64) -> Result<Position, ConfirmError<u64>>;
 
@@ -55,6 +56,28 @@ fn confirmed_publish_waits_for_the_sync() -> TestResult {
 
     assert!(early.is_none());
     assert_eq!(block_on(publish)?, at(0, 0));
+    Ok(())
+}
+
+#[test]
+fn last_thread_of_a_pool_waits_for_the_sync() -> TestResult {
+    let config = BrokerConfig::new()
+        .executor(Pool::with_max_threads(1, 1)?)
+        .wait_strategy(WaitStrategy::Park);
+    let broker = Broker::open_with_config(SimulatedDisk::new(1).storage(), config)?;
+    let input = broker.create_topic("input", TopicConfig::<u64>::new())?;
+    let output = broker.create_topic("output", TopicConfig::new().durable())?;
+
+    let config = GroupConfig::earliest().retry(RetryPolicy::immediate(1));
+    let group = input.group("g", config)?;
+    group.subscribe("m", move |record| {
+        output.publish_confirmed(*record)?;
+        Ok(())
+    })?;
+    input.publish_batch(&mut (0..50).collect())?;
+    broker.drain(WATCHDOG)?;
+
+    assert_eq!(group.stats().counters.acked, 50);
     Ok(())
 }
 

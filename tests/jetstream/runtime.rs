@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::executor::block_on;
+use ringlog::config::MemberConfig;
+use ringlog::executor::Pool;
 use ringlog::time::ManualClock;
 use ringlog::{AnyTopic, Broker, ConfirmedPublisher, Error, Failure, GroupConfig};
-use ringlog::{PublishErrorKind, StartAt, StorageErrorKind};
+use ringlog::{PublishErrorKind, StartAt, StorageErrorKind, TopicConfig};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
 
@@ -32,6 +34,27 @@ fn close_after_runtime_shutdown_fails_confirmations() -> TestResult {
         topic.flush().now_or_never(),
         Some(Err(Error::Closed))
     ));
+    Ok(())
+}
+
+#[test]
+fn last_thread_of_a_pool_waits_for_the_server() -> TestResult {
+    let (server, runtime) = (Server::start(), Runtime::new()?);
+    let broker = runtime.block_on(connect(&server.url(), settings("a")))?;
+    let output = runtime.block_on(open(&broker, keyed(1)))?;
+    let input = broker.create_topic("input", TopicConfig::<u64>::new())?;
+
+    let (sender, results) = mpsc::channel();
+    let member = MemberConfig::new("m").executor(Pool::with_max_threads(1, 1)?);
+    let group = input.group("g", GroupConfig::earliest())?;
+    group.subscribe(member, move |record| {
+        Ok(sender.send(output.publish_confirmed(event(*record)))?)
+    })?;
+
+    for id in 0..20 {
+        input.publish(id)?;
+        assert_eq!(results.recv_timeout(WATCHDOG)??, at(0, id));
+    }
     Ok(())
 }
 

@@ -183,7 +183,7 @@ impl Tasks {
         };
 
         let waits = waits.with_rechecks(self.stall_timeout / 4);
-        let result = waits.until(check_or_stall).await;
+        let result = waits.until_backend(check_or_stall).await;
 
         if is_stalled {
             return Err(Error::WouldDeadlock);

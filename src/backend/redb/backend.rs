@@ -234,7 +234,7 @@ async fn wait_for_writer(
         result = check(waker)?.map_err(Error::from);
         Ok(())
     };
-    let _ = waits.until(condition).await;
+    let _ = waits.until_backend(condition).await;
 
     result
 }
