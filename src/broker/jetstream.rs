@@ -99,8 +99,8 @@ impl Broker {
     ///
     /// Returns [`Error::InvalidConfig`] if the broker is not [connected](Self::connect), if the
     /// name is not 1 to 128 ASCII letters, digits, `-` and `_`, or if `config` has no codec, or has
-    /// priorities, `max_bytes`, a `delay_capacity` or a setting that a durable topic excludes.
-    /// Returns [`Error::TopicExists`] if this broker already has a topic with the name, and
+    /// priorities, `max_bytes` or a setting that a durable topic excludes. Returns
+    /// [`Error::TopicExists`] if this broker already has a topic with the name, and
     /// [`Error::Storage`] if the server has one with other settings, rejects the request or is
     /// unavailable. Returns [`Error::Closed`] if the broker is closing.
     pub async fn remote_topic<T: Send + Sync + 'static>(
@@ -122,9 +122,6 @@ impl Broker {
         }
         if config.weigher.is_some() {
             return Err(unsupported("max_bytes"));
-        }
-        if config.delay_capacity.is_some() {
-            return Err(unsupported("delay_capacity"));
         }
 
         let waits = context.waits(Mode::Suspend);

@@ -52,7 +52,7 @@ pub struct TopicConfig<T> {
     /// `None` for the default, which each topic creates for itself.
     pub(in crate::broker) partitioner: Option<ContainedArc<dyn Partitioner>>,
     pub(in crate::broker) membarrier: bool,
-    pub(in crate::broker) delay_capacity: Option<usize>,
+    delay_capacity: Option<usize>,
     /// Present if the topic is durable.
     pub(in crate::broker) codec: Option<ContainedArc<dyn AnyCodec>>,
     pub(in crate::broker) max_disk_bytes: Option<u64>,
@@ -340,7 +340,7 @@ impl<T> TopicConfig<T> {
 
     /// Sets how many [delayed](crate::Topic::publish_after) records the topic can hold in addition
     /// to those in its partitions. It must be at least 1, and the default is 8,192. Memory is
-    /// allocated for each record as it is added.
+    /// allocated for each record as it is added. A durable or remote topic rejects this setting.
     pub fn delay_capacity(self, delay_capacity: usize) -> Self {
         Self {
             delay_capacity: Some(delay_capacity),
@@ -410,6 +410,9 @@ impl<T> TopicConfig<T> {
 
         let is_large_enough = self.max_disk_bytes.is_none_or(|limit| limit >= 1 << 16);
         Error::require(is_large_enough, "max_disk_bytes", "must be at least 65,536")?;
+
+        let reason = "a durable or remote topic cannot delay records";
+        Error::require(self.delay_capacity.is_none(), "delay_capacity", reason)?;
 
         let reason = "a durable topic must store each record; limit it with `max_disk_bytes`";
         let drops_oldest = self.log.when_full == WhenFull::DropOldest;

@@ -384,6 +384,7 @@ fn settings_that_would_lose_records_are_rejected() -> TestResult {
         field(broker, TopicConfig::new().max_disk_bytes(1 << 20)),
         "max_disk_bytes"
     );
+    assert_eq!(field(broker, config().delay_capacity(8)), "delay_capacity");
 
     let durable = broker.create_topic("t", config())?;
     assert_eq!(

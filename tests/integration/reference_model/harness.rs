@@ -363,9 +363,11 @@ fn create_topic(
         .partitions(spec.partitions as u32)
         .capacity(spec.capacity as usize)
         .retention(spec.retention)
-        .delay_capacity(spec.delay_capacity.unwrap_or(1))
         .timestamps()
         .without_membarrier();
+    if let Some(delay_capacity) = spec.delay_capacity {
+        config = config.delay_capacity(delay_capacity);
+    }
     if spec.has_keys {
         config = config.key_with(|payload: &Payload| payload.script.key.map(|key| [key]));
     }
