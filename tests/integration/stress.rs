@@ -29,15 +29,20 @@ const PARTITIONS: u32 = 2;
 const KEYS: usize = 7;
 const LEASE: Duration = Duration::from_secs(1);
 
+const DEFAULT_RECORDS: usize = 400;
+
 fn records_per_producer() -> usize {
-    env::var("RINGLOG_STRESS").map_or(400, |n| n.parse().expect("RINGLOG_STRESS is not a number"))
+    match env::var("RINGLOG_STRESS") {
+        Ok(records) => records.parse().expect("RINGLOG_STRESS is not a number"),
+        Err(_) => DEFAULT_RECORDS,
+    }
 }
 
+/// Runs a test under a watchdog whose limit grows with the number of records.
 fn stress(test: impl FnOnce() -> TestResult + Send + 'static) {
-    with_watchdog(
-        WATCHDOG * (1 + records_per_producer() as u32 / 10_000),
-        test,
-    );
+    let scale = records_per_producer().div_ceil(DEFAULT_RECORDS);
+
+    with_watchdog(WATCHDOG * scale as u32, test);
 }
 
 /// On a busy machine, each yield of the default strategy can cost a whole time slice.
