@@ -30,8 +30,7 @@ sanitize() {
         options+=(-Zbuild-std)
     fi
 
-    RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=$sanitizer \
-        TSAN_OPTIONS="halt_on_error=1 suppressions='$PWD/scripts/tsan-suppressions.txt'" \
+    RUSTC_BOOTSTRAP=1 RUSTFLAGS=-Zsanitizer=$sanitizer TSAN_OPTIONS=halt_on_error=1 \
         with_timeout 1800 cargo test --locked --package ringlog-tests "${options[@]}" \
         --target-dir target/sanitizers "$@"
 }

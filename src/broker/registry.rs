@@ -4,14 +4,15 @@
 
 use std::sync::Arc;
 
-use rpds::RedBlackTreeMapSync;
+use archery::ArcK;
+use rpds::RedBlackTreeMap;
 
 use super::topic_state::{Entry, TopicState};
 use super::wildcard::Wildcard;
 
 #[derive(Clone, Default)]
 pub(super) struct Registry {
-    pub(super) by_name: RedBlackTreeMapSync<Arc<str>, Entry>,
+    pub(super) by_name: RedBlackTreeMap<Arc<str>, Entry, ArcK>,
     /// The wildcard subscriptions, in the order of their ids.
     pub(super) wildcards: Vec<Wildcard>,
     /// The id of the last wildcard that was added.

@@ -1,22 +1,26 @@
 //! A persistent collection with stable keys, used for copy-on-write lists.
 
-use rpds::{RedBlackTreeSetSync, VectorSync};
+// The default pointer of `rpds` frees a node after a fence, which ThreadSanitizer does not model. It
+// would report a race whenever a value that was in a collection is freed. `ArcK` is the standard
+// library's `Arc`, which it understands.
+use archery::ArcK;
+use rpds::{RedBlackTreeSet, Vector};
 
 /// An immutable set. Inserting or removing a value returns a new set in amortized O(log n) time.
 ///
 /// Iterating takes time in proportion to the highest key in use, so low keys are reused first.
 pub(crate) struct Slab<T> {
     /// The values by key. The last entry is never vacant.
-    entries: VectorSync<Option<T>>,
+    entries: Vector<Option<T>, ArcK>,
     /// The keys of the entries that are `None`.
-    vacant: RedBlackTreeSetSync<usize>,
+    vacant: RedBlackTreeSet<usize, ArcK>,
 }
 
 impl<T> Default for Slab<T> {
     fn default() -> Self {
         Self {
-            entries: VectorSync::new_sync(),
-            vacant: RedBlackTreeSetSync::new_sync(),
+            entries: Vector::new_with_ptr_kind(),
+            vacant: RedBlackTreeSet::new_with_ptr_kind(),
         }
     }
 }
@@ -64,7 +68,7 @@ impl<T> Slab<T> {
         self.entries.len() - self.vacant.size()
     }
 
-    fn replace(&self, key: usize, entry: Option<T>) -> VectorSync<Option<T>> {
+    fn replace(&self, key: usize, entry: Option<T>) -> Vector<Option<T>, ArcK> {
         self.entries
             .set(key, entry)
             .expect("the key came from `insert`")
