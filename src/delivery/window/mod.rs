@@ -667,6 +667,7 @@ impl Window {
                 for record in settled.exhausted {
                     self.spans.set_state(record.offset, State::Exhausted(None));
                 }
+                self.spans.normalize();
             }
 
             // In the other orders, the other members can already acquire the records.

@@ -3,6 +3,7 @@
 use super::fixture::{A, B, Fixture, MEMBERS, ms};
 use crate::delivery::acquire::Acquired;
 use crate::delivery::config::WindowConfig;
+use crate::delivery::window::spans::State;
 use crate::delivery::window::{Exhausted, Outcome, SettleErrorKind};
 use crate::types::MemberId;
 use crate::types::policy::{Order, Overflow};
@@ -194,4 +195,22 @@ fn drop_oldest_drops_the_oldest_new_records() {
     let mut fixture = Fixture::new(config, 0..5);
     fixture.receive(A, 10, 3..5);
     assert_eq!(fixture.progress.window.counters.dropped, 3);
+}
+
+#[test]
+fn neighbors_that_a_lease_has_exhausted_share_a_span() {
+    let config = WindowConfig {
+        lease: Some(ms(5)),
+        retry: RetryPolicy::immediate(1),
+        ..config(Order::Shared)
+    };
+    let mut fixture = Fixture::new(config, 0..2);
+    fixture.receive(A, 1, 0..1);
+    fixture.receive(B, 1, 1..2);
+
+    fixture.advance(5);
+    fixture.progress.window.expire(fixture.moment);
+
+    assert_eq!(fixture.records(), [(State::Exhausted(None), 1); 2]);
+    assert_eq!(fixture.window().spans.len(), 1);
 }
