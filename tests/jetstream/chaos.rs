@@ -86,7 +86,15 @@ fn faults_preserve_delivery_order_and_fencing() {
     let departures = read_departures();
     let mut cluster = Cluster::start(&departures, Rng::with_seed(seed));
 
-    let mut pending = FAULTS.repeat(1 + departures.len() / 100_000);
+    // Before 2.11, a new leader of a stream can refuse a retry until the duplicate window ends, or
+    // store it twice (nats-server pull request 6486). No client can prevent either.
+    let mut faults = FAULTS.to_vec();
+    if !cluster.publisher.client.is_server_compatible(2, 11, 0) {
+        println!("this server is too old for KillStreamLeader");
+        faults.retain(|&fault| fault != Fault::KillStreamLeader);
+    }
+
+    let mut pending = faults.repeat(1 + departures.len() / 100_000);
     cluster.rng.shuffle(&mut pending);
     let mut injected = BTreeMap::<Fault, u32>::new();
     let (mut next, start) = (0, Instant::now());
@@ -109,7 +117,7 @@ fn faults_preserve_delivery_order_and_fencing() {
         }
         next += length;
     }
-    assert!(injected.keys().eq(&FAULTS), "{injected:?}");
+    assert!(injected.keys().eq(&faults), "{injected:?}");
     cluster.publish_and_commit(next..departures.len(), |_| ());
     cluster.close();
     println!("{:5.1} s: auditing", start.elapsed().as_secs_f32());
