@@ -1,290 +1,127 @@
 //! Counts the instructions per record of the hot paths, and fails if one exceeds its limit.
 //!
-//! Run it with `cargo bench -p ringlog-instructions [FILTER]`; it needs Valgrind. The program runs
-//! itself under callgrind once for each scenario, and counts only what happens inside [`measured`].
-//! Everything runs on one thread with a 32-byte payload, so the counts are repeatable. They include
-//! the loop that builds and reads the payloads.
+//! ```sh
+//! cargo bench -p ringlog-instructions [FILTER]                    # the default build
+//! cargo bench -p ringlog-instructions --features async [FILTER]   # the async scenarios
+//! ```
+//!
+//! The program needs Valgrind. It runs itself under callgrind for each scenario, and counts only
+//! the work that the scenario marks. Everything runs on one thread with a 32-byte payload, so the
+//! counts are repeatable. They include the loop that builds and reads the payloads.
+//!
+//! [`table`] lists the scenarios and their limits.
 
-use std::hint::black_box;
-use std::path::Path;
-use std::process::Command;
-use std::sync::mpsc;
-use std::time::Duration;
-use std::{env, fs};
+#[cfg(feature = "async")]
+mod asynchronous;
+mod callgrind;
+mod executor;
+mod growth;
+mod payload;
+mod publish;
+mod receive;
+mod rounds;
+mod scenario;
+mod table;
 
-use anyhow::{Context, Result, ensure};
-use ringlog::Order::{Key, Partition, Shared};
-use ringlog::config::MemberConfig;
-use ringlog::executor::Step;
-use ringlog::{Broker, Consumer, GroupConfig, Order, Topic, TopicConfig};
+use std::env;
+use std::mem::ManuallyDrop;
 
-type Payload = [u64; 4];
+use anyhow::{Context, Result, bail, ensure};
+use ringlog::Broker;
 
-/// The number of records that each scenario measures: four times the default capacity.
-const RECORDS: u64 = 32_768;
+use crate::scenario::{Scenario, Verdict, Workload};
 
-struct Scenario {
-    name: &'static str,
-    limit: f64,
-    run: fn(&Broker) -> Result<()>,
-}
+/// The argument with which the program runs itself under callgrind.
+const CHILD_FLAG: &str = "--scenario";
 
-const SCENARIOS: &[Scenario] = &[
-    Scenario {
-        name: "Producer::publish",
-        limit: 60.0,
-        run: single_producer,
-    },
-    Scenario {
-        name: "Topic::publish",
-        limit: 100.0,
-        run: |b| publish(b, TopicConfig::new()),
-    },
-    Scenario {
-        name: "Topic::publish, u64 key",
-        limit: 150.0,
-        run: |b| publish(b, keyed()),
-    },
-    Scenario {
-        name: "publish_batch of 64",
-        limit: 30.0,
-        run: publish_batch,
-    },
-    Scenario {
-        name: "try_recv + ack, 1 available",
-        limit: 300.0,
-        run: |b| pull(b, 1, Partition),
-    },
-    Scenario {
-        name: "try_recv + ack, 64 available",
-        limit: 30.0,
-        run: |b| pull(b, 64, Partition),
-    },
-    Scenario {
-        name: "handler, 1 available",
-        limit: 250.0,
-        run: |b| push(b, 1, Partition, None),
-    },
-    Scenario {
-        name: "handler, 64 available",
-        limit: 40.0,
-        run: |b| push(b, 64, Partition, None),
-    },
-    Scenario {
-        name: "handler with a lease",
-        limit: 300.0,
-        run: |b| push(b, 1, Partition, LEASE),
-    },
-    Scenario {
-        name: "shared order, batch of 64",
-        limit: 100.0,
-        run: |b| pull(b, 64, Shared),
-    },
-    Scenario {
-        name: "shared order, handler of 64",
-        limit: 100.0,
-        run: |b| push(b, 64, Shared, None),
-    },
-    Scenario {
-        name: "key order, batch of 64",
-        limit: 400.0,
-        run: |b| pull(b, 64, Key),
-    },
-    Scenario {
-        name: "key order, handler of 64",
-        limit: 400.0,
-        run: |b| push(b, 64, Key, None),
-    },
-];
-
-/// The scenarios that miss their limit, and the count at which they fail the run instead.
-const KNOWN_MISSES: &[(&str, f64)] = &[("shared order, handler of 64", 145.0)];
-
-const LEASE: Option<Duration> = Some(Duration::from_secs(3600));
+/// The sizes that a growth scenario compares.
+const SMALL: usize = 1;
+const LARGE: usize = 1000;
 
 fn main() -> Result<()> {
-    let args: Vec<_> = env::args().skip(1).filter(|arg| arg != "--bench").collect();
-    if let [flag, index] = &args[..] {
-        ensure!(flag == "--scenario", "usage: instructions [FILTER]");
-        return (SCENARIOS[index.parse::<usize>()?].run)(&Broker::new());
+    let args: Vec<String> = env::args().skip(1).collect();
+
+    // Cargo passes `--bench` to every benchmark.
+    let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
+    args.retain(|&arg| arg != "--bench");
+
+    match args[..] {
+        [] => check_scenarios(""),
+        [filter] => check_scenarios(filter),
+        [CHILD_FLAG, name, size] => run_workload(name, size.parse()?),
+        _ => bail!("usage: instructions [FILTER]"),
     }
-    println!("{:<30} {:>12} {:>6}", "scenario", "instructions", "limit");
-    let mut exceeded: Vec<&str> = Vec::new();
-    for (index, Scenario { name, limit, .. }) in SCENARIOS.iter().enumerate() {
-        if args.iter().all(|filter| name.contains(filter)) {
-            let per_record = count_instructions(index)? as f64 / RECORDS as f64;
-            let known_miss = KNOWN_MISSES.iter().find(|miss| miss.0 == *name);
-            let is_regression = per_record > known_miss.map_or(*limit, |miss| miss.1);
-            let note = match (is_regression, per_record > *limit) {
-                (true, _) => "  OVER THE LIMIT",
-                (false, true) => "  KNOWN MISS",
-                (false, false) if known_miss.is_some() => "  met; remove it from KNOWN_MISSES",
-                (false, false) => "",
-            };
-            println!("{name:<30} {per_record:>12.1} {limit:>6}{note}");
-            exceeded.extend(is_regression.then_some(*name));
+}
+
+/// Measures the scenarios whose name contains `filter`, and prints a line for each.
+fn check_scenarios(filter: &str) -> Result<()> {
+    println!("{:<34} {:>19} {:>6}", "scenario", "instructions", "limit");
+
+    let mut failed = Vec::new();
+    for scenario in table::scenarios() {
+        if !scenario.name.contains(filter) {
+            continue;
+        }
+
+        if check_scenario(scenario)? == Verdict::OverLimit {
+            failed.push(scenario.name);
         }
     }
-    ensure!(exceeded.is_empty(), "over the limit: {exceeded:?}");
+
+    ensure!(failed.is_empty(), "over the limit: {failed:?}");
     Ok(())
 }
 
-/// Runs a scenario under callgrind. The profile stays in `target/tmp` for `callgrind_annotate`.
-fn count_instructions(index: usize) -> Result<u64> {
-    let profile = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("callgrind.{index}"));
-    let status = Command::new("valgrind")
-        .args([
-            "--quiet",
-            "--tool=callgrind",
-            "--toggle-collect=instructions::measured",
-        ])
-        .arg(format!("--callgrind-out-file={}", profile.display()))
-        .arg(env::current_exe()?)
-        .args(["--scenario", &index.to_string()])
-        .status()
-        .context("failed to run valgrind")?;
-    ensure!(status.success(), "the scenario failed: {status}");
-    let profile = fs::read_to_string(profile)?;
-    let total = profile
-        .lines()
-        .find_map(|line| line.strip_prefix("totals: "));
-    let total = total.context("the profile has no total")?.parse()?;
+fn check_scenario(scenario: &Scenario) -> Result<Verdict> {
+    let Scenario { name, limit, .. } = scenario;
+    let small = instructions_per_record(name, SMALL)?;
+
+    let (result, text) = match scenario.workload {
+        Workload::Fixed(_) => (small, format!("{small:.1}")),
+        Workload::Growing(_) => {
+            let large = instructions_per_record(name, LARGE)?;
+            let ratio = large / small;
+
+            (ratio, format!("{large:.0}/{small:.0} = {ratio:.1}"))
+        }
+    };
+
+    let verdict = scenario.judge(result);
+    println!("{name:<34} {text:>19} {limit:>6}{}", verdict.note());
+
+    Ok(verdict)
+}
+
+/// Calls [`run_workload`] in a child process under callgrind.
+fn instructions_per_record(name: &str, size: usize) -> Result<f64> {
+    let profile_name = format!("{name} {size}");
+    let args = [CHILD_FLAG, name, &size.to_string()];
+    let run = callgrind::run_self(&profile_name, &args).with_context(|| profile_name.clone())?;
+
+    let records: u64 = run.stdout.trim().parse()?;
     ensure!(
-        total >= RECORDS,
+        run.instructions >= records,
         "callgrind did not see the measured function"
     );
-    Ok(total)
+
+    Ok(run.instructions as f64 / records as f64)
 }
 
-#[inline(never)]
-fn measured(work: &mut dyn FnMut()) {
-    work();
-    // Prevents a tail call, which would end callgrind's collection early.
-    black_box(());
-}
+/// Runs the workload of a scenario, and prints the number of records that it has measured.
+fn run_workload(name: &str, size: usize) -> Result<()> {
+    let scenario = table::scenarios()
+        .iter()
+        .find(|scenario| scenario.name == name)
+        .context("there is no such scenario")?;
 
-/// Runs rounds of `size` records: first enough to allocate all pages, then the measured ones.
-/// `round` must pass the work that counts to the function that it receives.
-fn rounds(size: u64, mut round: impl FnMut(fn(&mut dyn FnMut())) -> Result<()>) -> Result<()> {
-    (0..2 * RECORDS / size).try_for_each(|_| round(|work| work()))?;
-    (0..RECORDS / size).try_for_each(|_| round(measured))
-}
+    // Closing the broker is not measured, and could wait for the records that a workload leaves.
+    let broker = ManuallyDrop::new(Broker::new());
 
-fn keyed() -> TopicConfig<Payload> {
-    TopicConfig::new()
-        .partitions(4)
-        .key(|payload: &Payload| &payload[0])
-}
+    let records = match scenario.workload {
+        Workload::Fixed(run) => run(&broker)?,
+        Workload::Growing(run) => run(&broker, size)?,
+    };
 
-fn consumer(topic: &Topic<Payload>) -> Result<Consumer<Payload>> {
-    Ok(topic
-        .group("group", GroupConfig::earliest())?
-        .consumer("member")?)
-}
-
-fn expect_records(consumer: &mut Consumer<Payload>, expected: usize) -> Result<()> {
-    let mut received = 0;
-    while let Ok(batch) = consumer.try_recv(usize::MAX) {
-        received += batch.len();
-        batch.ack()?;
-    }
-    ensure!(
-        received == expected,
-        "received {received} records instead of {expected}"
-    );
+    println!("{records}");
     Ok(())
-}
-
-fn single_producer(broker: &Broker) -> Result<()> {
-    let (topic, mut producer) = broker.create_single_producer("topic", TopicConfig::new())?;
-    let mut consumer = consumer(&topic)?;
-    rounds(1024, |measure| {
-        measure(&mut || (0..1024).for_each(|n| assert!(producer.publish([n; 4]).is_ok())));
-        expect_records(&mut consumer, 1024)
-    })
-}
-
-fn publish(broker: &Broker, config: TopicConfig<Payload>) -> Result<()> {
-    let topic = broker.create_topic("topic", config)?;
-    let mut consumer = consumer(&topic)?;
-    rounds(1024, |measure| {
-        measure(&mut || (0..1024).for_each(|n| assert!(topic.publish([n; 4]).is_ok())));
-        expect_records(&mut consumer, 1024)
-    })
-}
-
-fn publish_batch(broker: &Broker) -> Result<()> {
-    let topic = broker.create_topic("topic", TopicConfig::new())?;
-    let mut consumer = consumer(&topic)?;
-    let mut values = Vec::new();
-    rounds(64, |measure| {
-        measure(&mut || {
-            values.extend((0..64).map(|n| [n; 4]));
-            topic.publish_batch(&mut values).unwrap();
-        });
-        expect_records(&mut consumer, 64)
-    })
-}
-
-/// Creates a topic with one partition, and with a key function if `order` needs one.
-fn topic_for(broker: &Broker, order: Order) -> Result<Topic<Payload>> {
-    let config = if order == Key {
-        keyed().partitions(1)
-    } else {
-        TopicConfig::new()
-    };
-    Ok(broker.create_topic("topic", config)?)
-}
-
-/// Publishes payloads whose second words add up to `count`. It publishes them one by one, because
-/// a consumer finds the records of a batch with fewer instructions.
-fn publish_distinct_keys(topic: &Topic<Payload>, count: u64) -> Result<()> {
-    Ok((0..count).try_for_each(|key| topic.publish([key, 1, 1, 1]).map(drop))?)
-}
-
-fn pull(broker: &Broker, available: u64, order: Order) -> Result<()> {
-    let topic = topic_for(broker, order)?;
-    let group = topic.group("group", GroupConfig::earliest().order(order))?;
-    let mut consumer = group.consumer("member")?;
-    rounds(available, |measure| {
-        publish_distinct_keys(&topic, available)?;
-        let mut sum = 0;
-        measure(&mut || {
-            let batch = consumer.try_recv(64).unwrap();
-            sum = batch.iter().map(|record| record[1]).sum();
-            batch.ack().unwrap();
-        });
-        ensure!(
-            sum == available,
-            "received {sum} records instead of {available}"
-        );
-        Ok(())
-    })
-}
-
-fn push(broker: &Broker, available: u64, order: Order, lease: Option<Duration>) -> Result<()> {
-    let topic = topic_for(broker, order)?;
-    let config = lease
-        .into_iter()
-        .fold(GroupConfig::earliest().order(order), GroupConfig::lease);
-    let group = topic.group("group", config)?;
-    let (sender, tasks) = mpsc::channel();
-    let member = MemberConfig::new("member").executor(sender);
-    let member = if order == Partition {
-        member
-    } else {
-        member.prefetch(available as usize)
-    };
-    group.subscribe(member, |record| {
-        black_box(record[0]);
-        Ok(())
-    })?;
-    let mut task = tasks.recv()?;
-    task.poll(None);
-    rounds(available, |measure| {
-        publish_distinct_keys(&topic, available)?;
-        measure(&mut || assert!(matches!(task.poll(None), Step::Progress)));
-        ensure!(group.lag()? == 0, "the handler did not get all records");
-        Ok(())
-    })
 }

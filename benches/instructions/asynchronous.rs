@@ -1,0 +1,211 @@
+//! The scenarios that need ringlog's `async` feature.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::task::{Poll, Waker};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_util::StreamExt;
+use ringlog::{Broker, Consumer, GroupConfig, Order, TopicConfig};
+
+use crate::executor::Executor;
+use crate::growth::one_record_at_a_time;
+use crate::payload::{Checker, Sequence, Trade};
+use crate::receive::BACKLOG;
+use crate::rounds::Rounds;
+
+/// `run(1)` takes a backlog, with a handler that never waits.
+pub(crate) fn run(broker: &Broker) -> Result<u64> {
+    receive_backlogs(broker, async |consumer, checker| {
+        let checker = &checker;
+        let run = consumer.run(1, |trade| async move {
+            checker.receive(&trade);
+            Ok(())
+        });
+
+        run.await.unwrap();
+    })
+}
+
+/// A stream takes a backlog, and each delivery is acknowledged before the next.
+pub(crate) fn stream(broker: &Broker) -> Result<u64> {
+    receive_backlogs(broker, async |consumer, checker| {
+        let mut deliveries = consumer.into_stream();
+
+        while let Some(delivery) = deliveries.next().await {
+            checker.receive(delivery.value());
+            delivery.ack().unwrap();
+        }
+    })
+}
+
+/// Measures the task that `receive` returns, from each wake-up until it sleeps again.
+fn receive_backlogs<F>(
+    broker: &Broker,
+    receive: impl FnOnce(Consumer<Trade>, Checker) -> F,
+) -> Result<u64>
+where
+    F: Future<Output = ()> + 'static,
+{
+    let topic = broker.create_topic("topic", TopicConfig::new())?;
+    let group = topic.group("group", GroupConfig::earliest())?;
+    let mut sequence = Sequence::default();
+
+    let mut executor = Executor::default();
+    executor.spawn(receive(group.consumer("member")?, sequence.checker()));
+
+    Rounds::short(BACKLOG).run(|measure| {
+        sequence.publish(&topic, BACKLOG);
+        measure(&mut || executor.run_until_idle());
+
+        ensure!(group.lag()? == 0, "a record was not acknowledged");
+        sequence.ensure_all_received()
+    })
+}
+
+/// A number of `tasks` publish to a topic that a slow consumer keeps full. In each round, the
+/// consumer frees `slots` with one ack, and the tasks fill them again. Both sides are measured.
+pub(crate) fn blocked_publishers(broker: &Broker, tasks: usize, slots: usize) -> Result<u64> {
+    const CAPACITY: usize = 1024;
+
+    // A timeout would start the broker's timer thread, and the count would depend on its timing.
+    let config = TopicConfig::new().capacity(CAPACITY).block(Duration::MAX);
+    let topic = broker.create_topic("topic", config)?;
+    let group = topic.group("group", GroupConfig::earliest())?;
+    let mut consumer = group.consumer("member")?;
+
+    // Each task publishes the ids that leave its index as the remainder of a division by `tasks`.
+    let mut next_ids: Vec<u64> = (0..tasks as u64).collect();
+    let mut executor = Executor::default();
+
+    for &first_id in &next_ids {
+        let topic = topic.clone();
+
+        executor.spawn(async move {
+            for id in (first_id..).step_by(tasks) {
+                topic.publish_async(Trade::new(id)).await.unwrap();
+            }
+        });
+    }
+    executor.run_until_idle();
+
+    let mut received = Vec::with_capacity(slots);
+    Rounds::short(slots as u64).run(|measure| {
+        measure(&mut || {
+            let batch = consumer.try_recv(slots).unwrap();
+            received.extend(batch.iter().map(|trade| *trade));
+            batch.ack().unwrap();
+
+            executor.run_until_idle();
+        });
+
+        ensure!(received.len() == slots, "the batch was incomplete");
+        ensure!(group.lag()? == CAPACITY as u64, "a slot was left empty");
+
+        for trade in received.drain(..) {
+            let next_id = &mut next_ids[trade.id as usize % tasks];
+            ensure!(trade == Trade::new(*next_id), "unexpected {trade:?}");
+            *next_id += tasks as u64;
+        }
+        Ok(())
+    })
+}
+
+/// A work queue has a number of `members`, which all wait in `recv_async` when a record arrives.
+pub(crate) fn idle_members(broker: &Broker, members: usize) -> Result<u64> {
+    let topic = broker.create_topic("topic", TopicConfig::new())?;
+    let group = topic.group("group", GroupConfig::earliest().order(Order::Shared))?;
+    let sequence = Sequence::default();
+
+    let mut executor = Executor::default();
+    for index in 0..members {
+        let mut consumer = group.consumer(format!("member-{index}"))?;
+        let checker = sequence.checker();
+
+        executor.spawn(async move {
+            while let Ok(batch) = consumer.recv_async(1).await {
+                for trade in batch.iter() {
+                    checker.receive(&trade);
+                }
+                batch.ack().unwrap();
+            }
+        });
+    }
+
+    one_record_at_a_time(&topic, &group, sequence, executor)
+}
+
+/// All `calls` of a `run` in shared order are in use. In each round, the oldest call finishes and
+/// the next one starts. Publishing is not measured.
+pub(crate) fn running_calls(broker: &Broker, calls: usize) -> Result<u64> {
+    let topic = broker.create_topic("topic", TopicConfig::new())?;
+    let group = topic.group("group", GroupConfig::earliest().order(Order::Shared))?;
+    let consumer = group.consumer("member")?;
+    let mut sequence = Sequence::default();
+    let gate = Rc::new(Gate::default());
+
+    let checker = sequence.checker();
+    let handler_gate = gate.clone();
+    let run = consumer.run(calls, move |trade| {
+        checker.receive(&trade);
+
+        let gate = handler_gate.clone();
+        async move {
+            gate.wait().await;
+            Ok(())
+        }
+    });
+
+    let mut executor = Executor::default();
+    executor.spawn(async { run.await.unwrap() });
+
+    sequence.publish(&topic, calls as u64);
+    executor.run_until_idle();
+
+    Rounds::short(1).run(|measure| {
+        sequence.publish(&topic, 1);
+
+        measure(&mut || {
+            gate.release_oldest();
+            executor.run_until_idle();
+        });
+
+        ensure!(group.lag()? == calls as u64, "the call did not finish");
+        sequence.ensure_all_received()
+    })
+}
+
+/// Suspends futures, and releases them one at a time in the order of their arrival.
+#[derive(Default)]
+struct Gate {
+    released: Cell<usize>,
+    /// The wakers of the futures that are not released, starting with the oldest.
+    waiting: RefCell<VecDeque<Waker>>,
+}
+
+impl Gate {
+    async fn wait(&self) {
+        let ticket = self.released.get() + self.waiting.borrow().len();
+        self.waiting.borrow_mut().push_back(Waker::noop().clone());
+
+        poll_fn(|cx| {
+            let Some(position) = ticket.checked_sub(self.released.get()) else {
+                return Poll::Ready(());
+            };
+
+            self.waiting.borrow_mut()[position].clone_from(cx.waker());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    fn release_oldest(&self) {
+        let oldest = self.waiting.borrow_mut().pop_front();
+        self.released.set(self.released.get() + 1);
+
+        oldest.expect("a future is waiting").wake();
+    }
+}

@@ -1,0 +1,92 @@
+//! The cost of one record while many push members or partitions are idle.
+
+use std::future::poll_fn;
+use std::sync::mpsc;
+use std::task::Poll;
+
+use anyhow::{Result, ensure};
+use ringlog::config::MemberConfig;
+use ringlog::executor::Step;
+use ringlog::{Broker, Group, GroupConfig, Order, Topic, TopicConfig};
+
+use crate::executor::Executor;
+use crate::payload::{Checker, Sequence, Trade};
+use crate::rounds::Rounds;
+
+/// A work queue has `workers` handlers, which all sleep when a record arrives.
+pub(crate) fn sleeping_workers(broker: &Broker, workers: usize) -> Result<u64> {
+    let topic = broker.create_topic("topic", TopicConfig::new())?;
+    let group = topic.group("group", GroupConfig::earliest().order(Order::Shared))?;
+    let sequence = Sequence::default();
+
+    let mut executor = Executor::default();
+    for index in 0..workers {
+        subscribe(&group, index, sequence.checker(), &mut executor)?;
+    }
+
+    one_record_at_a_time(&topic, &group, sequence, executor)
+}
+
+/// One handler has all `partitions`, of which only the first receives records.
+pub(crate) fn idle_partitions(broker: &Broker, partitions: usize) -> Result<u64> {
+    let config = TopicConfig::new().partitions(partitions as u32);
+    let topic = broker.create_topic("topic", config)?;
+    let group = topic.group("group", GroupConfig::earliest())?;
+    let sequence = Sequence::default();
+
+    let mut executor = Executor::default();
+    subscribe(&group, 0, sequence.checker(), &mut executor)?;
+
+    one_record_at_a_time(&topic, &group, sequence, executor)
+}
+
+/// Measures a publish to the first partition, and all that the members do until they sleep again.
+pub(crate) fn one_record_at_a_time(
+    topic: &Topic<Trade>,
+    group: &Group<Trade>,
+    mut sequence: Sequence,
+    mut executor: Executor,
+) -> Result<u64> {
+    executor.run_until_idle();
+
+    Rounds::short(1).run(|measure| {
+        let trade = Trade::new(sequence.next_ids(1).start);
+
+        measure(&mut || {
+            topic.publish_to(0, trade).unwrap();
+            executor.run_until_idle();
+        });
+
+        ensure!(group.lag()? == 0, "the record was not acknowledged");
+        sequence.ensure_all_received()
+    })
+}
+
+/// Adds a push member that runs on `executor`, and passes its records to `checker`.
+fn subscribe(
+    group: &Group<Trade>,
+    index: usize,
+    checker: Checker,
+    executor: &mut Executor,
+) -> Result<()> {
+    let (sender, tasks) = mpsc::channel();
+    let member = MemberConfig::new(format!("member-{index}")).executor(sender);
+
+    group.subscribe(member, move |trade| {
+        checker.receive(&trade);
+        Ok(())
+    })?;
+
+    let mut task = tasks.recv()?;
+    executor.spawn(poll_fn(move |cx| {
+        loop {
+            match task.poll(Some(cx.waker())) {
+                Step::Progress => {}
+                Step::Idle(_) => return Poll::Pending,
+                Step::Done => return Poll::Ready(()),
+            }
+        }
+    }));
+
+    Ok(())
+}
