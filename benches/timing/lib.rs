@@ -6,9 +6,57 @@ pub mod workload;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde::{Deserialize, Serialize};
 
-/// A 32-byte payload: a sequence number, a key, and two words derived from the sequence number.
-pub type Payload = [u64; 4];
+/// The payload of a record, with 32 bytes.
+///
+/// It is a struct, as most payloads are, because the compiler copies an array in a different way.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Payload {
+    /// The number of the record, from which the other fields are derived.
+    pub sequence: u64,
+    /// One of [`KEYS`] keys.
+    pub key: u64,
+    /// A hash of the sequence number.
+    pub hash: u64,
+    /// The bitwise complement of the sequence number.
+    pub complement: u64,
+}
+
+const _: () = assert!(size_of::<Payload>() == 32);
+
+impl Payload {
+    /// Returns the fields in the order of their declaration.
+    #[inline]
+    pub fn to_words(self) -> [u64; 4] {
+        [self.sequence, self.key, self.hash, self.complement]
+    }
+
+    /// The inverse of [`to_words`](Self::to_words).
+    #[inline]
+    pub fn from_words([sequence, key, hash, complement]: [u64; 4]) -> Self {
+        Self {
+            sequence,
+            key,
+            hash,
+            complement,
+        }
+    }
+
+    /// Encodes the payload.
+    #[inline]
+    pub fn to_bytes(self) -> [u8; 32] {
+        let words = self.to_words().map(u64::to_le_bytes);
+        words.as_flattened().try_into().unwrap()
+    }
+
+    /// Decodes the first 32 bytes, and panics if there are fewer.
+    #[inline]
+    pub fn from_bytes(bytes: &[u8]) -> Self {
+        let word = |index: usize| u64::from_le_bytes(bytes[8 * index..][..8].try_into().unwrap());
+        Self::from_words(std::array::from_fn(word))
+    }
+}
 
 /// The longest time that a benchmark waits before it fails.
 pub const WATCHDOG: Duration = Duration::from_secs(60);
@@ -19,7 +67,12 @@ pub const KEYS: u64 = 16;
 /// Returns the payload with the sequence number `n`.
 #[inline]
 pub fn payload(n: u64) -> Payload {
-    [n, n % KEYS, n.wrapping_mul(0x9e37_79b9_7f4a_7c15), !n]
+    Payload {
+        sequence: n,
+        key: n % KEYS,
+        hash: n.wrapping_mul(0x9e37_79b9_7f4a_7c15),
+        complement: !n,
+    }
 }
 
 /// Returns the payloads that one of several producers sends. Together they send `0..records`.
@@ -37,7 +90,7 @@ pub struct Verifier {
     /// The lowest sequence number that each stream can still deliver.
     next: [u64; KEYS as usize],
     count: u64,
-    /// The exclusive or of the third word of every record.
+    /// The exclusive or of the hash of every record.
     checksum: u64,
     has_error: bool,
 }
@@ -60,13 +113,21 @@ impl Verifier {
     /// Checks and counts one record.
     #[inline]
     pub fn check(&mut self, record: &Payload) {
-        let (n, expected) = (record[0], payload(record[0]));
+        let n = record.sequence;
         let next = &mut self.next[((n & self.stream_mask) % KEYS) as usize];
-        // Comparing word by word keeps `expected` in registers.
-        self.has_error |= n < *next || (1..4).any(|word| record[word] != expected[word]);
+        let is_in_order = n >= *next;
         *next = n.wrapping_add(1);
+
+        self.check_with_order(record, is_in_order);
+    }
+
+    /// Checks and counts one record whose order the caller has checked.
+    #[inline]
+    pub fn check_with_order(&mut self, record: &Payload, is_in_order: bool) {
+        let expected = payload(record.sequence);
+        self.has_error |= !is_in_order || *record != expected;
         self.count += 1;
-        self.checksum ^= expected[2];
+        self.checksum ^= expected.hash;
     }
 
     /// Returns the number of records received.
@@ -95,7 +156,7 @@ pub fn verify(members: &[Verifier], records: u64, dropped: u64) {
         "the number of records is wrong"
     );
     if dropped == 0 {
-        let sent = (0..records).fold(0, |checksum, n| checksum ^ payload(n)[2]);
+        let sent = (0..records).fold(0, |checksum, n| checksum ^ payload(n).hash);
         let received = members
             .iter()
             .fold(0, |checksum, member| checksum ^ member.checksum);
@@ -130,6 +191,6 @@ mod tests {
         assert!(!is_accepted(&[&[b, c]]));
         assert!(!is_accepted(&[&[a, c], &[c]]));
         assert!(!is_accepted(&[&[a, c, b]]));
-        assert!(!is_accepted(&[&[a, [b[0], b[1], b[2], 0], c]]));
+        assert!(!is_accepted(&[&[a, Payload { complement: 0, ..b }, c]]));
     }
 }

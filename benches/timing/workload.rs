@@ -71,7 +71,7 @@ impl Workload {
         let config = TopicConfig::<[Payload; N]>::new().block(WATCHDOG);
         let config = config.partitions(self.partitions).capacity(self.capacity);
         let (config, streams) = match self.publish {
-            Publish::Keyed => (config.key(|value: &[Payload; N]| &value[0][1]), KEYS),
+            Publish::Keyed => (config.key(|value: &[Payload; N]| &value[0].key), KEYS),
             _ => (config, self.producers),
         };
         let (topic, mut producer) = if self.publish == Publish::SingleProducer {

@@ -7,7 +7,7 @@ use std::path::Path;
 use kafko::{LogConfig, Partition};
 use ringlog::durable::RawBytes;
 use ringlog::{Broker, GroupConfig, Topic, TopicConfig};
-use ringlog_benches::{Verifier, WATCHDOG, payload, verify};
+use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use tempfile::TempDir;
 
 use crate::harness::{Sample, Setup, Stopwatch};
@@ -21,12 +21,7 @@ fn directory() -> TempDir {
 
 /// Returns the batches of a run. Each record consists of copies of its payload.
 fn batches(records: u64, batch: u64) -> Vec<Vec<Vec<u8>>> {
-    let record = |n| {
-        payload(n)
-            .map(u64::to_le_bytes)
-            .as_flattened()
-            .repeat(RECORD_LEN / 32)
-    };
+    let record = |n| payload(n).to_bytes().repeat(RECORD_LEN / 32);
     let firsts = (0..records).step_by(batch as usize);
     firsts
         .map(|first| (first..records.min(first + batch)).map(record).collect())
@@ -35,8 +30,7 @@ fn batches(records: u64, batch: u64) -> Vec<Vec<Vec<u8>>> {
 
 fn check(verifier: &mut Verifier, record: &[u8]) {
     assert!(record.len() == RECORD_LEN && record[32..] == record[..RECORD_LEN - 32]);
-    let word = |index: usize| u64::from_le_bytes(record[8 * index..][..8].try_into().unwrap());
-    verifier.check(&std::array::from_fn(word));
+    verifier.check(&Payload::from_bytes(record));
 }
 
 /// Appends each batch to a file with one `write` and one `fdatasync`.

@@ -140,7 +140,7 @@ impl Load {
             .partitions(self.partitions)
             .durable()
             .block(WATCHDOG);
-        let config = config.key_with(move |value: &Payload| value[0] % self.keys);
+        let config = config.key_with(move |value: &Payload| value.sequence % self.keys);
         let topic = broker.remote_topic(name, config).await.unwrap();
         (broker, topic)
     }
@@ -168,7 +168,7 @@ struct KeyVerifiers(Vec<Verifier>);
 
 impl KeyVerifiers {
     fn check(&mut self, value: &Payload) {
-        let key = value[0] as usize % self.0.len();
+        let key = value.sequence as usize % self.0.len();
         self.0[key].check(value);
     }
 

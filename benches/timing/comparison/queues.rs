@@ -110,7 +110,7 @@ pub(crate) mod ringlog {
         if setup.partitions > 1 {
             topic = topic
                 .partitions(setup.partitions)
-                .key(|value: &Payload| &value[1]);
+                .key(|value: &Payload| &value.key);
         }
         if options.drop_oldest {
             topic = topic.drop_oldest();
@@ -429,6 +429,9 @@ pub(crate) mod photon_ring {
 
     use super::*;
 
+    /// photon-ring carries a struct only if it implements an unsafe trait.
+    type Words = [u64; 4];
+
     pub(crate) fn run(setup: &Setup, wait: Wait, drop_oldest: bool) -> Sample {
         setup.run(|| {
             let (publisher, source) = match drop_oldest {
@@ -444,20 +447,20 @@ pub(crate) mod photon_ring {
         })
     }
 
-    impl Sender for Waiting<(Publisher<Payload>, CloseFlag)> {
+    impl Sender for Waiting<(Publisher<Words>, CloseFlag)> {
         #[inline(always)]
         fn send(&mut self, value: Payload) {
-            self.1.until(|| self.0.0.try_publish(value).ok());
+            self.1.until(|| self.0.0.try_publish(value.to_words()).ok());
         }
     }
 
-    impl Receiver for Waiting<(Subscriber<Payload>, Arc<CachePadded<AtomicBool>>)> {
+    impl Receiver for Waiting<(Subscriber<Words>, Arc<CachePadded<AtomicBool>>)> {
         fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
             let Self((mut subscriber, closed), wait) = self;
             ready();
             while wait.until(|| match subscriber.try_recv() {
                 Ok(value) => {
-                    handler.handle(&value);
+                    handler.handle(&Payload::from_words(value));
                     Some(true)
                 }
                 Err(TryRecvError::Lagged { .. }) => Some(true),
@@ -553,7 +556,7 @@ pub(crate) mod noise_floor {
     impl Sender for Counter {
         #[inline(always)]
         fn send(&mut self, value: Payload) {
-            self.0.store(value[0] + 1, Release);
+            self.0.store(value.sequence + 1, Release);
         }
     }
 
