@@ -12,6 +12,8 @@ use cpu_time::ProcessTime;
 use hdrhistogram::Histogram;
 use ringlog_benches::{KEYS, Payload, Verifier, payload, payloads, verify};
 
+use crate::handlers::{Handler, KeyOrder, WithWork};
+
 /// The sending side of a queue. Dropping the last sender closes the queue.
 pub(crate) trait Sender: Send + 'static {
     /// Sends one payload, and waits while the queue is full.
@@ -30,17 +32,6 @@ pub(crate) trait Receiver: Send {
     fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64);
 }
 
-pub(crate) trait Handler: Send + 'static {
-    fn handle(&mut self, value: &Payload);
-}
-
-impl Handler for Verifier {
-    #[inline]
-    fn handle(&mut self, value: &Payload) {
-        self.check(value);
-    }
-}
-
 #[derive(Clone, Copy)]
 pub(crate) struct Setup {
     pub(crate) traffic: Traffic,
@@ -54,6 +45,8 @@ pub(crate) struct Setup {
     pub(crate) batch: u64,
     /// The number of dependent multiplications that the sender does for each record.
     pub(crate) work: u32,
+    /// Whether a receiver [works](crate::handlers::work) on each record.
+    pub(crate) has_handler_work: bool,
     /// With more than one, ringlog routes records by key, and order holds for each key.
     pub(crate) partitions: u32,
     pub(crate) placement: Placement,
@@ -72,6 +65,9 @@ pub(crate) enum Traffic {
     Paced(Duration),
     /// The sender sleeps until each record is due. Latency counts from when it has woken up.
     Sleeping(Duration),
+    /// The sender sleeps for this long before each record, so all receivers are asleep when it
+    /// arrives. Only the CPU time is meaningful.
+    Sparse(Duration),
 }
 
 #[derive(Clone, Copy)]
@@ -82,13 +78,24 @@ pub(crate) enum Receivers {
     Diamond,
     /// Each record goes to one of the receivers.
     Competing(usize),
+    /// Each record goes to one of the receivers, after the earlier records of its
+    /// [key](crate::handlers::order_key).
+    ByKey(usize),
 }
 
 impl Receivers {
     pub(crate) fn count(self) -> usize {
         match self {
-            Self::FanOut(count) | Self::Competing(count) => count,
+            Self::FanOut(count) | Self::Competing(count) | Self::ByKey(count) => count,
             Self::Diamond => 3,
+        }
+    }
+
+    /// Returns the number of receivers that together get each record once.
+    pub(crate) fn group_size(self) -> usize {
+        match self {
+            Self::Competing(count) | Self::ByKey(count) => count,
+            Self::FanOut(_) | Self::Diamond => 1,
         }
     }
 }
@@ -173,13 +180,37 @@ impl Setup {
             (senders.remove(0), receivers.remove(0))
         };
         match self.traffic {
-            Traffic::Throughput => self.throughput(queue()),
+            Traffic::Throughput | Traffic::Sparse(_) => self.throughput(queue()),
             Traffic::RoundTrip => self.round_trip(pair(), pair()),
             Traffic::Paced(period) | Traffic::Sleeping(period) => self.one_way(pair(), period),
         }
     }
 
-    fn throughput(&self, (senders, receivers): (Vec<impl Sender>, Vec<impl Receiver>)) -> Sample {
+    /// Chooses the handler. Each has a type of its own, so that the empty one pays for no other.
+    fn throughput(&self, queue: (Vec<impl Sender>, Vec<impl Receiver>)) -> Sample {
+        if let Receivers::ByKey(_) = self.receivers {
+            return self.send_all(queue, KeyOrder::new(self.has_handler_work));
+        }
+
+        let streams = if self.partitions > 1 {
+            KEYS
+        } else {
+            self.senders as u64
+        };
+        let verifier = Verifier::new(streams);
+        if self.has_handler_work {
+            self.send_all(queue, WithWork(verifier))
+        } else {
+            self.send_all(queue, verifier)
+        }
+    }
+
+    /// Sends all records to receivers that each have a clone of `handler`.
+    fn send_all(
+        &self,
+        (senders, receivers): (Vec<impl Sender>, Vec<impl Receiver>),
+        handler: impl Handler + Clone + Into<Verifier>,
+    ) -> Sample {
         let Self {
             records,
             batch,
@@ -190,10 +221,20 @@ impl Setup {
         let senders = (0..).zip(senders).map(|(index, mut sender)| {
             move |start: &Start| {
                 start.wait();
+
+                if let Traffic::Sparse(pause) = self.traffic {
+                    for value in payloads(index, count, records) {
+                        thread::sleep(pause);
+                        sender.send(value);
+                    }
+                    return;
+                }
+
                 if batch > 1 {
                     let firsts = (0..records).step_by(batch as usize);
                     return firsts.for_each(|n| sender.send_batch(n..records.min(n + batch)));
                 }
+
                 let mut state = 1_u64;
                 for value in payloads(index, count, records) {
                     state = (0..work).fold(state, |state, _| state.wrapping_mul(state) | 3);
@@ -202,24 +243,24 @@ impl Setup {
                 hint::black_box(state);
             }
         });
-        let verifier = &Verifier::new(if self.partitions > 1 { KEYS } else { count });
-        let receivers = receivers
-            .into_iter()
-            .map(|receiver| move |start: &Start| receiver.run(verifier.clone(), || start.wait()));
+        let receivers = receivers.into_iter().map(|receiver| {
+            let handler = handler.clone();
+            move |start: &Start| receiver.run(handler, || start.wait())
+        });
         let (sample, _, received) = self.run_threads(senders, receivers);
-        let (verifiers, dropped): (Vec<_>, Vec<_>) = received.into_iter().unzip();
+
+        let (verifiers, dropped): (Vec<Verifier>, Vec<_>) = received
+            .into_iter()
+            .map(|(handler, dropped)| (handler.into(), dropped))
+            .unzip();
         assert!(
             self.is_lossy || dropped.iter().all(|&count| count == 0),
             "records were dropped"
         );
-        let members = if let Receivers::Competing(count) = self.receivers {
-            count
-        } else {
-            1
-        };
-        verifiers
-            .chunks(members)
-            .for_each(|group| verify(group, records, dropped[0]));
+        for group in verifiers.chunks(self.receivers.group_size()) {
+            verify(group, records, dropped[0]);
+        }
+
         Sample {
             delivered: 1.0 - dropped[0] as f64 / records as f64,
             ..sample

@@ -8,13 +8,16 @@
 //! of a scenario, in alternating order, and ratios are taken within a round.
 
 mod durable;
+mod handlers;
 mod harness;
 #[cfg(feature = "jetstream")]
 mod jetstream;
 mod queues;
+mod scenario;
 mod scenarios;
 mod subscriptions;
 mod tasks;
+mod waiters;
 
 use std::env;
 
@@ -23,7 +26,7 @@ use harness::{Sample, Setup, Traffic};
 use indicatif::ProgressBar;
 use ringlog_benches::progress_bar;
 use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
-use scenarios::{Metric, Queue, Scenario, Target};
+use scenario::{Metric, Queue, Scenario, Target};
 
 /// The number of rounds, unless `RINGLOG_BENCH_ROUNDS` is set.
 const ROUNDS: usize = 15;
@@ -62,7 +65,7 @@ fn main() -> Result<()> {
     let (mut results, mut throughputs) = (Results::default(), String::new());
     // Dropping a scenario stops its servers, which would otherwise disturb the later ones.
     for scenario in scenarios {
-        progress.set_message(scenario.name);
+        progress.set_message(scenario.name.clone());
         let samples = measure(&scenario, rounds(&scenario), &progress);
         if scenario.targets.is_empty() {
             throughputs.extend(throughput_lines(&scenario, &samples));
@@ -163,7 +166,7 @@ fn chart(scenario: &Scenario, samples: &[Vec<Sample>]) -> Option<Chart> {
         .zip(samples)
         .map(|(q, s)| (q.name.into(), points(s)));
     Some(Chart {
-        title: scenario.name.into(),
+        title: scenario.name.clone(),
         series: series.collect(),
         axes,
     })

@@ -14,7 +14,48 @@ use crossbeam_utils::{Backoff, CachePadded};
 use ringlog_benches::workload::Receive;
 use ringlog_benches::{Payload, WATCHDOG, payload};
 
-use crate::harness::{Handler, Receiver, Receivers, Sample, Sender, Setup};
+use crate::handlers::{Handler, order_key};
+use crate::harness::{Receiver, Receivers, Sample, Sender, Setup};
+
+/// The type in which a queue carries a payload.
+pub(crate) trait Message: Clone + Send + Sync + 'static {
+    fn new(value: Payload) -> Self;
+
+    /// Passes the payload to `reader`.
+    fn read<R>(&self, reader: impl FnOnce(&Payload) -> R) -> R;
+}
+
+impl Message for Payload {
+    #[inline(always)]
+    fn new(value: Payload) -> Self {
+        value
+    }
+
+    #[inline(always)]
+    fn read<R>(&self, reader: impl FnOnce(&Payload) -> R) -> R {
+        reader(self)
+    }
+}
+
+/// What follows the payload in a `Vec`.
+const PADDING: [u8; 68] = [0xa5; 68];
+
+/// An allocation of 100 bytes for each record.
+impl Message for Vec<u8> {
+    #[inline]
+    fn new(value: Payload) -> Self {
+        let mut bytes = Vec::with_capacity(size_of::<Payload>() + PADDING.len());
+        bytes.extend_from_slice(&value.to_bytes());
+        bytes.extend_from_slice(&PADDING);
+        bytes
+    }
+
+    #[inline]
+    fn read<R>(&self, reader: impl FnOnce(&Payload) -> R) -> R {
+        assert_eq!(self[size_of::<Payload>()..], PADDING);
+        reader(&Payload::from_bytes(self))
+    }
+}
 
 /// How a thread waits for a record or for free capacity.
 #[derive(Clone, Copy)]
@@ -57,7 +98,7 @@ impl Drop for CloseFlag {
 }
 
 pub(crate) mod ringlog {
-    use ::ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
+    use ::ringlog::config::{BrokerConfig, MemberConfig, RetentionPolicy, WaitStrategy};
     use ::ringlog::{Batch, Broker, Group, GroupConfig, Order, Producer, Topic, TopicConfig};
 
     use super::*;
@@ -68,12 +109,13 @@ pub(crate) mod ringlog {
         pub(crate) driver: Receive,
         pub(crate) wait: Wait,
         pub(crate) drop_oldest: bool,
+        pub(crate) retention: RetentionPolicy,
     }
 
-    pub(crate) fn run(setup: &Setup, options: Options) -> Sample {
+    pub(crate) fn run<M: Message>(setup: &Setup, options: Options) -> Sample {
         match options.single_producer {
             true => setup.run(|| {
-                let (broker, config) = broker(setup, options);
+                let (broker, config) = broker::<M>(setup, options);
                 let (topic, producer) = broker.0.create_single_producer("topic", config).unwrap();
                 let publisher = Publisher {
                     handle: producer,
@@ -83,7 +125,7 @@ pub(crate) mod ringlog {
                 (vec![publisher], members(&topic, setup, options))
             }),
             false => setup.run(|| {
-                let (broker, config) = broker(setup, options);
+                let (broker, config) = broker::<M>(setup, options);
                 let handle = broker.0.create_topic("topic", config).unwrap();
                 let members = members(&handle, setup, options);
                 let publisher = Publisher {
@@ -96,7 +138,7 @@ pub(crate) mod ringlog {
         }
     }
 
-    fn broker(setup: &Setup, options: Options) -> (Arc<CloseOnDrop>, TopicConfig<Payload>) {
+    fn broker<M: Message>(setup: &Setup, options: Options) -> (Arc<CloseOnDrop>, TopicConfig<M>) {
         let strategy = match options.wait {
             Wait::Spin => WaitStrategy::BusySpin,
             Wait::Yield | Wait::Pause => WaitStrategy::Yield,
@@ -106,11 +148,17 @@ pub(crate) mod ringlog {
             .wait_strategy(strategy)
             .close_timeout(WATCHDOG);
         let capacity = setup.capacity / setup.partitions as usize;
-        let mut topic = TopicConfig::new().capacity(capacity).block(WATCHDOG);
+        let mut topic = TopicConfig::new()
+            .capacity(capacity)
+            .block(WATCHDOG)
+            .retention(options.retention);
         if setup.partitions > 1 {
             topic = topic
                 .partitions(setup.partitions)
-                .key(|value: &Payload| &value.key);
+                .key_with(|message: &M| message.read(|value| value.key));
+        }
+        if let Receivers::ByKey(_) = setup.receivers {
+            topic = topic.key_with(|message: &M| message.read(order_key));
         }
         if options.drop_oldest {
             topic = topic.drop_oldest();
@@ -118,21 +166,20 @@ pub(crate) mod ringlog {
         (Arc::new(CloseOnDrop(Broker::with_config(config))), topic)
     }
 
-    fn members(topic: &Topic<Payload>, setup: &Setup, options: Options) -> Vec<Member> {
+    fn members<M: Message>(topic: &Topic<M>, setup: &Setup, options: Options) -> Vec<Member<M>> {
         let member = |index| {
-            let config = MemberConfig::new(format!("member{index}"));
-            let (name, settings) = (format!("group{index}"), GroupConfig::earliest());
-            let (name, settings, config) = match setup.receivers {
+            let own_group = format!("group{index}");
+            let settings = GroupConfig::earliest();
+            let (name, settings) = match setup.receivers {
                 Receivers::Diamond if index == 2 => {
-                    (name, settings.after(["group0", "group1"]), config)
+                    (own_group, settings.after(["group0", "group1"]))
                 }
-                Receivers::FanOut(_) | Receivers::Diamond => (name, settings, config),
-                Receivers::Competing(_) => (
-                    "group".into(),
-                    settings.order(Order::Shared),
-                    config.prefetch(64),
-                ),
+                Receivers::FanOut(_) | Receivers::Diamond => (own_group, settings),
+                Receivers::Competing(_) => ("group".into(), settings.order(Order::Shared)),
+                Receivers::ByKey(_) => ("group".into(), settings.order(Order::Key)),
             };
+
+            let config = MemberConfig::new(format!("member{index}"));
             let group = topic.group(&name, settings).unwrap();
             Member {
                 group,
@@ -154,33 +201,33 @@ pub(crate) mod ringlog {
     }
 
     #[derive(Clone)]
-    struct Publisher<P> {
+    struct Publisher<P, M> {
         handle: P,
-        batch: Vec<Payload>,
+        batch: Vec<M>,
         _broker: Arc<CloseOnDrop>,
     }
 
     macro_rules! impl_sender {
         ($handle:ty) => {
-            impl Sender for Publisher<$handle> {
+            impl<M: Message> Sender for Publisher<$handle, M> {
                 #[inline(always)]
                 fn send(&mut self, value: Payload) {
-                    assert!(self.handle.publish(value).is_ok());
+                    assert!(self.handle.publish(M::new(value)).is_ok());
                 }
 
                 fn send_batch(&mut self, numbers: Range<u64>) {
-                    self.batch.extend(numbers.map(payload));
+                    self.batch.extend(numbers.map(payload).map(M::new));
                     self.handle.publish_batch(&mut self.batch).unwrap();
                 }
             }
         };
     }
 
-    impl_sender!(Topic<Payload>);
-    impl_sender!(Producer<Payload>);
+    impl_sender!(Topic<M>);
+    impl_sender!(Producer<M>);
 
-    struct Member {
-        group: Group<Payload>,
+    struct Member<M> {
+        group: Group<M>,
         config: MemberConfig,
         driver: Receive,
     }
@@ -204,11 +251,13 @@ pub(crate) mod ringlog {
     /// As a parameter, `handler` cannot alias the records, so its state can stay in registers as it
     /// does in the peers' loops.
     #[inline(never)]
-    fn handle_batch(handler: &mut impl Handler, batch: &Batch<'_, Payload>) {
-        batch.iter().for_each(|record| handler.handle(&record));
+    fn handle_batch(handler: &mut impl Handler, batch: &Batch<'_, impl Message>) {
+        for record in batch.iter() {
+            record.value().read(|value| handler.handle(value));
+        }
     }
 
-    impl Receiver for Member {
+    impl<M: Message> Receiver for Member<M> {
         fn run<H: Handler>(self, handler: H, ready: impl FnOnce()) -> (H, u64) {
             let Self {
                 group,
@@ -219,7 +268,7 @@ pub(crate) mod ringlog {
             let mut handler = Returning(Some(handler), sender);
             let subscription = match driver {
                 Receive::Handler => group.subscribe(config.executor(executor), move |record| {
-                    handler.get().handle(&record);
+                    record.value().read(|value| handler.get().handle(value));
                     Ok(())
                 }),
                 Receive::BatchHandler => {
@@ -233,7 +282,9 @@ pub(crate) mod ringlog {
                     let mut handler = handler.0.take().unwrap();
                     ready();
                     while let Ok(batch) = consumer.recv(usize::MAX) {
-                        batch.iter().for_each(|record| handler.handle(&record));
+                        for record in batch.iter() {
+                            record.value().read(|value| handler.handle(value));
+                        }
                         batch.ack().unwrap();
                     }
                     return (handler, group.stats().counters.skipped);
@@ -474,9 +525,9 @@ pub(crate) mod photon_ring {
 pub(crate) mod crossbeam {
     use super::*;
 
-    pub(crate) fn run(setup: &Setup) -> Sample {
+    pub(crate) fn run<M: Message>(setup: &Setup) -> Sample {
         setup.run(|| {
-            let (sender, receiver) = crossbeam_channel::bounded(setup.capacity);
+            let (sender, receiver) = crossbeam_channel::bounded::<M>(setup.capacity);
             (
                 vec![sender; setup.senders],
                 vec![receiver; setup.receivers.count()],
@@ -484,17 +535,39 @@ pub(crate) mod crossbeam {
         })
     }
 
-    impl Sender for crossbeam_channel::Sender<Payload> {
+    /// Keeps the order of each key by sending it to the same thread every time.
+    pub(crate) fn channel_for_each_thread(setup: &Setup) -> Sample {
+        setup.run(|| {
+            let (senders, receivers): (Vec<_>, Vec<_>) = (0..setup.receivers.count())
+                .map(|_| crossbeam_channel::bounded(setup.capacity))
+                .unzip();
+            (vec![Router(senders)], receivers)
+        })
+    }
+
+    struct Router(Vec<crossbeam_channel::Sender<Payload>>);
+
+    impl Sender for Router {
         #[inline(always)]
         fn send(&mut self, value: Payload) {
-            Self::send(self, value).unwrap();
+            let thread = order_key(&value) as usize % self.0.len();
+            self.0[thread].send(value).unwrap();
         }
     }
 
-    impl Receiver for crossbeam_channel::Receiver<Payload> {
+    impl<M: Message> Sender for crossbeam_channel::Sender<M> {
+        #[inline(always)]
+        fn send(&mut self, value: Payload) {
+            Self::send(self, M::new(value)).unwrap();
+        }
+    }
+
+    impl<M: Message> Receiver for crossbeam_channel::Receiver<M> {
         fn run<H: Handler>(self, mut handler: H, ready: impl FnOnce()) -> (H, u64) {
             ready();
-            self.iter().for_each(|value| handler.handle(&value));
+            for message in self {
+                message.read(|value| handler.handle(value));
+            }
             (handler, 0)
         }
     }

@@ -1,19 +1,22 @@
 //! One tokio task sends to other tasks, record by record and as fast as it can.
 
+use std::collections::VecDeque;
+use std::fmt;
 use std::future::ready;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use futures_util::StreamExt;
-use ringlog::{Broker, Consumer, GroupConfig, TopicConfig};
+use futures_util::{FutureExt, StreamExt};
+use ringlog::config::MemberConfig;
+use ringlog::{Broker, Consumer, GroupConfig, Order, Topic, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::{Semaphore, broadcast, mpsc};
+use tokio::sync::{Semaphore, broadcast, mpsc, oneshot};
 use tokio::task::{JoinHandle, coop};
 
-use crate::harness::{Sample, Setup, Stopwatch, cores};
+use crate::harness::{Receivers, Sample, Setup, Stopwatch, cores};
 
 #[derive(Clone, Copy)]
 pub(crate) enum Scheduler {
@@ -22,6 +25,16 @@ pub(crate) enum Scheduler {
     MultiThread,
     /// One runtime for the sender and one for the receivers, so that they always run in parallel.
     TwoRuntimes,
+}
+
+impl fmt::Display for Scheduler {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::CurrentThread => "current-thread",
+            Self::MultiThread => "multi-thread",
+            Self::TwoRuntimes => "two runtimes",
+        })
+    }
 }
 
 /// Whether tokio's channels make a task yield after it has used up its cooperative budget. ringlog
@@ -48,10 +61,10 @@ fn pinned_runtime(indices: Range<usize>) -> Runtime {
 }
 
 /// The sender runs on the first runtime, and the receivers on the last.
-struct Tasks(Vec<Runtime>, Budget);
+pub(crate) struct Tasks(Vec<Runtime>, Budget);
 
 impl Tasks {
-    fn new(scheduler: Scheduler, budget: Budget) -> Self {
+    pub(crate) fn new(scheduler: Scheduler, budget: Budget) -> Self {
         let runtimes = match scheduler {
             Scheduler::CurrentThread => vec![Builder::new_current_thread().build().unwrap()],
             Scheduler::MultiThread => vec![pinned_runtime(0..2)],
@@ -71,47 +84,95 @@ impl Tasks {
         }
     }
 
+    /// Runs one task on the sender's runtime, and returns its result.
+    pub(crate) fn block_on<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        let runtime = &self.0[0];
+        runtime.block_on(self.spawn(runtime, task)).unwrap()
+    }
+
+    /// Starts the receivers and then the sender, and returns their results.
+    pub(crate) fn join<S: Send + 'static, R: Send + 'static>(
+        &self,
+        sender: impl Future<Output = S> + Send + 'static,
+        receivers: Vec<impl Future<Output = R> + Send + 'static>,
+    ) -> (S, Vec<R>) {
+        let last = &self.0[self.0.len() - 1];
+
+        let receivers = Vec::from_iter(receivers.into_iter().map(|task| self.spawn(last, task)));
+        let sent = self.block_on(sender);
+        let received = Vec::from_iter(receivers.into_iter().map(|t| last.block_on(t).unwrap()));
+        (sent, received)
+    }
+
     /// Measures the tasks until all have finished, and checks that each receiver got every record.
-    fn run(
+    pub(crate) fn run(
         self,
         setup: &Setup,
         sender: impl Future<Output = ()> + Send + 'static,
         receivers: Vec<impl Future<Output = Verifier> + Send + 'static>,
     ) -> Sample {
         assert_eq!(receivers.len(), setup.receivers.count());
-        let (first, last) = (&self.0[0], &self.0[self.0.len() - 1]);
+
         let stopwatch = Stopwatch::start();
-        let receivers = Vec::from_iter(receivers.into_iter().map(|task| self.spawn(last, task)));
-        first.block_on(self.spawn(first, sender)).unwrap();
-        let received = Vec::from_iter(receivers.into_iter().map(|t| last.block_on(t).unwrap()));
+        let ((), received) = self.join(sender, receivers);
         let sample = stopwatch.stop(setup.records);
-        received
-            .chunks(1)
-            .for_each(|receiver| verify(receiver, setup.records, 0));
+
+        for group in received.chunks(setup.receivers.group_size()) {
+            verify(group, setup.records, 0);
+        }
         sample
     }
 }
 
-/// `Topic::publish_async`, and a group with one consumer for each receiver.
+/// Creates a topic, and a consumer for each receiver.
+pub(crate) fn open(setup: &Setup) -> (Broker, Topic<Payload>, Vec<Consumer<Payload>>) {
+    let broker = Broker::new();
+    let config = TopicConfig::new()
+        .partitions(setup.partitions)
+        .capacity(setup.capacity)
+        .block(WATCHDOG);
+    let topic = broker.create_topic("topic", config).unwrap();
+
+    let order = match setup.receivers {
+        Receivers::FanOut(_) => Order::Partition,
+        Receivers::Competing(_) => Order::Shared,
+        Receivers::Diamond | Receivers::ByKey(_) => unreachable!("only threads run these"),
+    };
+    let consumers = Vec::from_iter((0..setup.receivers.count()).map(|index| {
+        let name = format!("group{}", index / setup.receivers.group_size());
+        let group = topic
+            .group(&name, GroupConfig::earliest().order(order))
+            .unwrap();
+        group
+            .consumer(MemberConfig::new(format!("member{index}")))
+            .unwrap()
+    }));
+
+    (broker, topic, consumers)
+}
+
+pub(crate) async fn close(broker: Broker) {
+    assert!(broker.close_timeout_async(WATCHDOG).await.is_drained());
+}
+
+/// `Topic::publish_async`, and a consumer for each receiver.
 pub(crate) fn ringlog<F: Future<Output = Verifier> + Send + 'static>(
     setup: &Setup,
     scheduler: Scheduler,
-    receive: fn(Consumer<Payload>) -> F,
+    receive: impl Fn(Consumer<Payload>) -> F,
 ) -> Sample {
-    let (broker, records) = (Broker::new(), setup.records);
-    let config = TopicConfig::new().capacity(setup.capacity).block(WATCHDOG);
-    let topic = broker.create_topic("topic", config).unwrap();
-    let receivers = Vec::from_iter((0..setup.receivers.count()).map(|index| {
-        let group = topic
-            .group(&format!("group{index}"), GroupConfig::earliest())
-            .unwrap();
-        receive(group.consumer("member").unwrap())
-    }));
+    let (broker, topic, consumers) = open(setup);
+    let receivers = consumers.into_iter().map(receive).collect();
+
+    let records = setup.records;
     let sender = async move {
         for n in 0..records {
             assert!(topic.publish_async(payload(n)).await.is_ok());
         }
-        assert!(broker.close_timeout_async(WATCHDOG).await.is_drained());
+        close(broker).await;
     };
     Tasks::new(scheduler, Budget::Default).run(setup, sender, receivers)
 }
@@ -134,9 +195,9 @@ pub(crate) async fn stream(consumer: Consumer<Payload>) -> Verifier {
     verifier
 }
 
-pub(crate) async fn run(consumer: Consumer<Payload>) -> Verifier {
+pub(crate) async fn run(consumer: Consumer<Payload>, concurrency: usize) -> Verifier {
     let mut verifier = Verifier::new(1);
-    let handler = consumer.run(1, |record| {
+    let handler = consumer.run(concurrency, |record| {
         verifier.check(&record);
         ready(Ok(()))
     });
@@ -144,12 +205,65 @@ pub(crate) async fn run(consumer: Consumer<Payload>) -> Verifier {
     verifier
 }
 
+/// Keeps all calls of a concurrent handler in use: the oldest call finishes when the last free one
+/// starts.
+pub(crate) struct BusyCalls {
+    verifier: Verifier,
+    /// Dropping a sender finishes its call.
+    running: VecDeque<oneshot::Sender<()>>,
+    concurrency: usize,
+    records: u64,
+}
+
+impl BusyCalls {
+    pub(crate) fn new(concurrency: usize, records: u64) -> Self {
+        Self {
+            verifier: Verifier::new(1),
+            running: VecDeque::with_capacity(concurrency),
+            concurrency,
+            records,
+        }
+    }
+
+    /// Checks a record, and returns the future of its call.
+    fn start(&mut self, value: &Payload) -> oneshot::Receiver<()> {
+        self.verifier.check(value);
+        let (finish, call) = oneshot::channel();
+        self.running.push_back(finish);
+
+        if self.verifier.count() == self.records {
+            self.running.clear();
+        } else if self.running.len() == self.concurrency {
+            self.running.pop_front();
+        }
+        call
+    }
+
+    pub(crate) async fn run(mut self, consumer: Consumer<Payload>) -> Verifier {
+        let handler = consumer.run(self.concurrency, |record| {
+            self.start(&record).map(|_| Ok(()))
+        });
+        handler.await.unwrap();
+        self.verifier
+    }
+
+    pub(crate) async fn for_each_concurrent(
+        mut self,
+        mut receiver: mpsc::Receiver<Payload>,
+    ) -> Verifier {
+        futures_util::stream::poll_fn(|cx| receiver.poll_recv(cx))
+            .for_each_concurrent(self.concurrency, |value| self.start(&value).map(drop))
+            .await;
+        self.verifier
+    }
+}
+
 /// A bounded channel with one receiver.
 pub(crate) fn mpsc<F: Future<Output = Verifier> + Send + 'static>(
     setup: &Setup,
     scheduler: Scheduler,
     budget: Budget,
-    receive: fn(mpsc::Receiver<Payload>) -> F,
+    receive: impl Fn(mpsc::Receiver<Payload>) -> F,
 ) -> Sample {
     let ((sender, receiver), records) = (mpsc::channel(setup.capacity), setup.records);
     let sender = async move {
@@ -175,6 +289,20 @@ pub(crate) async fn recv(mut receiver: mpsc::Receiver<Payload>) -> Verifier {
     while let Some(value) = receiver.recv().await {
         verifier.check(&value);
     }
+    verifier
+}
+
+pub(crate) async fn for_each_concurrent(
+    mut receiver: mpsc::Receiver<Payload>,
+    concurrency: usize,
+) -> Verifier {
+    let mut verifier = Verifier::new(1);
+    futures_util::stream::poll_fn(|cx| receiver.poll_recv(cx))
+        .for_each_concurrent(concurrency, |value| {
+            verifier.check(&value);
+            ready(())
+        })
+        .await;
     verifier
 }
 

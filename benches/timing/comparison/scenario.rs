@@ -1,0 +1,93 @@
+//! A scenario: a workload, the queues that run it, and the targets for ringlog.
+
+use crate::harness::{Sample, Setup};
+
+pub(crate) struct Scenario {
+    pub(crate) name: String,
+    pub(crate) setup: Setup,
+    pub(crate) queues: Vec<Queue>,
+    /// Without any, the report has the throughput of each queue instead of ratios.
+    pub(crate) targets: Vec<Target>,
+}
+
+pub(crate) fn scenario<const N: usize>(
+    name: impl Into<String>,
+    setup: Setup,
+    queues: impl Into<Vec<Queue>>,
+    targets: [Target; N],
+) -> Scenario {
+    Scenario {
+        name: name.into(),
+        setup,
+        queues: queues.into(),
+        targets: targets.into(),
+    }
+}
+
+/// An implementation with its settings.
+pub(crate) struct Queue {
+    pub(crate) name: &'static str,
+    run: Box<dyn Fn(&Setup) -> Sample>,
+}
+
+impl Queue {
+    pub(crate) fn new(name: &'static str, run: impl Fn(&Setup) -> Sample + 'static) -> Self {
+        Self {
+            name,
+            run: Box::new(run),
+        }
+    }
+
+    pub(crate) fn run(&self, setup: &Setup) -> Sample {
+        (self.run)(setup)
+    }
+}
+
+/// One row of the report.
+pub(crate) struct Target {
+    /// The name of the queue that is judged.
+    pub(crate) ours: &'static str,
+    /// It is compared with the best queue whose name starts with one of these.
+    pub(crate) peers: &'static [&'static str],
+    pub(crate) metric: Metric,
+    pub(crate) required: Option<f64>,
+    pub(crate) goal: Option<f64>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Metric {
+    Time,
+    TimePerDelivery,
+    Cpu,
+    Percentile(f64),
+}
+
+impl Target {
+    pub(crate) fn of(self, ours: &'static str) -> Self {
+        Self { ours, ..self }
+    }
+
+    pub(crate) fn required(self, ratio: f64) -> Self {
+        Self {
+            required: Some(ratio),
+            ..self
+        }
+    }
+
+    pub(crate) fn goal(self, ratio: f64) -> Self {
+        Self {
+            goal: Some(ratio),
+            ..self
+        }
+    }
+}
+
+pub(crate) fn compare(metric: Metric, peers: &'static [&'static str]) -> Target {
+    Target {
+        ours: "ringlog",
+        peers,
+        metric,
+        required: None,
+        goal: None,
+    }
+}

@@ -1,0 +1,153 @@
+//! The setups and the queues that several sections use.
+
+use ringlog::config::RetentionPolicy;
+use ringlog_benches::Payload;
+use ringlog_benches::workload::Receive;
+
+use crate::harness::{Placement, Receivers, Sample, Setup, Traffic};
+use crate::queues::ringlog::Options;
+use crate::queues::{self, Wait};
+use crate::scenario::Metric::{self, Percentile};
+use crate::scenario::Queue;
+use crate::tasks::Budget;
+
+pub(super) const P50: Metric = Percentile(50.0);
+pub(super) const DISRUPTOR: &[&str] = &["disruptor, spinning", "disruptor, yielding"];
+pub(super) const PAUSING: &[&str] = &["disruptor, pausing"];
+pub(super) const CROSSBEAM: &[&str] = &["crossbeam-channel"];
+pub(super) const TOKIO: &[&str] = &["tokio"];
+pub(super) const PULL: &str = "ringlog, recv + ack";
+pub(super) const PUBLISH_BATCH: &str = "ringlog, publish_batch";
+pub(super) const BATCH_HANDLER: &str = "ringlog, batch handler";
+
+pub(super) const THROUGHPUT: Setup = Setup {
+    traffic: Traffic::Throughput,
+    records: 4_000_000,
+    capacity: 1024,
+    senders: 1,
+    receivers: Receivers::FanOut(1),
+    batch: 1,
+    work: 0,
+    has_handler_work: false,
+    partitions: 1,
+    placement: Placement::TwoCores,
+    is_lossy: false,
+};
+pub(super) const ROUND_TRIP: Setup = Setup {
+    traffic: Traffic::RoundTrip,
+    records: 200_000,
+    ..THROUGHPUT
+};
+
+/// The capacity that a topic has by default. The peers get the same.
+pub(super) const DEFAULTS: Setup = Setup {
+    capacity: 8192,
+    ..THROUGHPUT
+};
+/// For more threads than cores, and for tasks.
+pub(super) const UNPINNED: Setup = Setup {
+    placement: Placement::Unpinned,
+    ..DEFAULTS
+};
+
+/// `Topic::publish`, a handler that commits each record, and the default wait strategy.
+pub(super) const TOPIC: Options = Options {
+    single_producer: false,
+    driver: Receive::Handler,
+    wait: Wait::Default,
+    drop_oldest: false,
+    retention: RetentionPolicy::Recent,
+};
+pub(super) const PRODUCER: Options = Options {
+    single_producer: true,
+    ..TOPIC
+};
+
+pub(super) fn ringlog(options: Options) -> Queue {
+    let name = match options.driver {
+        Receive::Handler => "ringlog",
+        Receive::BatchHandler => BATCH_HANDLER,
+        Receive::Pull => PULL,
+    };
+    Queue::new(name, move |setup| {
+        queues::ringlog::run::<Payload>(setup, options)
+    })
+}
+
+pub(super) fn disruptor(run: fn(&Setup, Wait) -> Sample, wait: Wait) -> Queue {
+    let name = match wait {
+        Wait::Spin => "disruptor, spinning",
+        Wait::Pause => "disruptor, pausing",
+        Wait::Yield | Wait::Default => "disruptor, yielding",
+    };
+    Queue::new(name, move |setup| run(setup, wait))
+}
+
+pub(super) fn rtrb(wait: Wait) -> Queue {
+    let name = if let Wait::Spin = wait {
+        "rtrb, spinning"
+    } else {
+        "rtrb, yielding"
+    };
+    Queue::new(name, move |setup| queues::rtrb::run(setup, wait))
+}
+
+pub(super) fn photon_ring(wait: Wait, drop_oldest: bool) -> Queue {
+    let name = if let Wait::Spin = wait {
+        "photon-ring, spinning"
+    } else {
+        "photon-ring, yielding"
+    };
+    Queue::new(name, move |setup| {
+        queues::photon_ring::run(setup, wait, drop_oldest)
+    })
+}
+
+pub(super) fn crossbeam() -> Queue {
+    Queue::new("crossbeam-channel", queues::crossbeam::run::<Payload>)
+}
+
+pub(super) fn tokio_broadcast() -> Queue {
+    Queue::new("tokio broadcast", queues::tokio::broadcast)
+}
+
+pub(super) fn noise_floor() -> Queue {
+    Queue::new("noise floor", queues::noise_floor::run)
+}
+
+/// The queues that can spin, with a `Producer` for ringlog.
+pub(super) fn spinning() -> [Queue; 5] {
+    [
+        ringlog(Options {
+            wait: Wait::Spin,
+            ..PRODUCER
+        }),
+        disruptor(queues::disruptor::single, Wait::Spin),
+        rtrb(Wait::Spin),
+        photon_ring(Wait::Spin, false),
+        noise_floor(),
+    ]
+}
+
+/// A tokio channel with and without its cooperative budget, under the two names.
+pub(super) fn both_budgets(
+    [default, unconstrained]: [&'static str; 2],
+    run: impl Fn(&Setup, Budget) -> Sample + Copy + 'static,
+) -> [Queue; 2] {
+    [
+        Queue::new(default, move |setup| run(setup, Budget::Default)),
+        Queue::new(unconstrained, move |setup| {
+            run(setup, Budget::Unconstrained)
+        }),
+    ]
+}
+
+/// ringlog, followed by its peers.
+pub(super) fn against(
+    peers: impl IntoIterator<Item = Queue>,
+    ours: impl Fn(&Setup) -> Sample + 'static,
+) -> Vec<Queue> {
+    let mut queues = vec![Queue::new("ringlog", ours)];
+    queues.extend(peers);
+    queues
+}

@@ -1,0 +1,350 @@
+//! ringlog with its default settings, against what a user would otherwise write.
+
+use std::time::Duration;
+
+use ringlog::config::RetentionPolicy;
+use ringlog_benches::workload::Receive;
+
+use super::common::{
+    CROSSBEAM, DEFAULTS, P50, PUBLISH_BATCH, PULL, TOKIO, TOPIC, UNPINNED, against, both_budgets,
+    crossbeam, noise_floor, ringlog, tokio_broadcast,
+};
+use crate::harness::{Receivers, Setup, Traffic};
+use crate::queues::ringlog::Options;
+use crate::scenario::Metric::{Cpu, Percentile, Time};
+use crate::scenario::{Queue, Scenario, compare, scenario};
+use crate::tasks::{self, Scheduler};
+use crate::{queues, subscriptions};
+
+pub(super) fn all() -> Vec<Scenario> {
+    let mut all = vec![one_handler(), one_handler_with_vec(), round_trip()];
+    all.extend(work_queue());
+    all.extend(key_order());
+
+    for scheduler in [Scheduler::CurrentThread, Scheduler::MultiThread] {
+        all.extend([
+            run(scheduler),
+            run_in_8_groups(scheduler),
+            run_in_shared_order(scheduler),
+            stream(scheduler),
+        ]);
+    }
+    for scheduler in [
+        Scheduler::CurrentThread,
+        Scheduler::MultiThread,
+        Scheduler::TwoRuntimes,
+    ] {
+        all.extend([recv_async(scheduler), recv_async_in_8_groups(scheduler)]);
+    }
+
+    all.extend([wake_up(), cpu_time(), many_subscriptions()]);
+    all
+}
+
+fn one_handler() -> Scenario {
+    scenario(
+        "One handler",
+        Setup {
+            records: 2_000_000,
+            ..DEFAULTS
+        },
+        [ringlog(TOPIC), crossbeam()],
+        [compare(Time, CROSSBEAM).required(0.5).goal(0.2)],
+    )
+}
+
+fn one_handler_with_vec() -> Scenario {
+    const UNACKED: &str = "ringlog, Unacked";
+
+    let with_retention = |name, retention| {
+        let options = Options { retention, ..TOPIC };
+        Queue::new(name, move |setup| {
+            queues::ringlog::run::<Vec<u8>>(setup, options)
+        })
+    };
+
+    scenario(
+        "One handler, 100-byte Vec",
+        Setup {
+            records: 1_000_000,
+            ..DEFAULTS
+        },
+        [
+            with_retention("ringlog", RetentionPolicy::default()),
+            with_retention(UNACKED, RetentionPolicy::Unacked),
+            Queue::new("crossbeam-channel", queues::crossbeam::run::<Vec<u8>>),
+        ],
+        [
+            compare(Time, CROSSBEAM).required(0.75).goal(0.3),
+            compare(Time, CROSSBEAM).of(UNACKED).required(1.5).goal(0.8),
+        ],
+    )
+}
+
+fn round_trip() -> Scenario {
+    let pull = Options {
+        driver: Receive::Pull,
+        ..TOPIC
+    };
+
+    // The warm-up, which is a twentieth of the records, must fill the topics once.
+    scenario(
+        "Round trip",
+        Setup {
+            traffic: Traffic::RoundTrip,
+            records: 200_000,
+            ..DEFAULTS
+        },
+        [ringlog(TOPIC), ringlog(pull), crossbeam(), noise_floor()],
+        [
+            compare(P50, CROSSBEAM).required(0.8).goal(0.4),
+            compare(Percentile(99.9), CROSSBEAM).required(1.5).goal(0.8),
+            compare(P50, CROSSBEAM).of(PULL).required(1.5).goal(0.8),
+        ],
+    )
+}
+
+fn with_work(setup: Setup) -> Setup {
+    Setup {
+        has_handler_work: true,
+        records: 200_000,
+        ..setup
+    }
+}
+
+fn work_queue() -> [Scenario; 2] {
+    let setup = Setup {
+        receivers: Receivers::Competing(2),
+        records: 1_000_000,
+        ..UNPINNED
+    };
+
+    [
+        scenario(
+            "Work queue, 2 members",
+            setup,
+            [ringlog(TOPIC), crossbeam()],
+            [compare(Time, CROSSBEAM).required(1.25).goal(0.5)],
+        ),
+        scenario(
+            "Work queue, 2 members, with work",
+            with_work(setup),
+            [ringlog(TOPIC), crossbeam()],
+            [compare(Time, CROSSBEAM).required(1.0).goal(0.8)],
+        ),
+    ]
+}
+
+fn key_order() -> [Scenario; 2] {
+    let setup = Setup {
+        receivers: Receivers::ByKey(2),
+        records: 500_000,
+        ..UNPINNED
+    };
+    let channels = || {
+        Queue::new(
+            "crossbeam-channel each",
+            queues::crossbeam::channel_for_each_thread,
+        )
+    };
+
+    [
+        scenario(
+            "Key order, 10,000 keys, 2 members",
+            setup,
+            [ringlog(TOPIC), channels()],
+            [compare(Time, CROSSBEAM).required(12.0).goal(4.0)],
+        ),
+        scenario(
+            "Key order, 10,000 keys, 2 members, with work",
+            with_work(setup),
+            [ringlog(TOPIC), channels()],
+            [compare(Time, CROSSBEAM).required(2.0).goal(1.1)],
+        ),
+    ]
+}
+
+const BY_RECORD: Setup = Setup {
+    records: 1 << 19,
+    ..UNPINNED
+};
+const EIGHT_GROUPS: Setup = Setup {
+    receivers: Receivers::FanOut(8),
+    ..BY_RECORD
+};
+
+fn mpsc_recv(scheduler: Scheduler) -> [Queue; 2] {
+    both_budgets(
+        ["tokio mpsc, recv", "tokio mpsc, recv, no budget"],
+        move |setup, budget| tasks::mpsc(setup, scheduler, budget, tasks::recv),
+    )
+}
+
+fn broadcast(scheduler: Scheduler) -> impl Iterator<Item = Queue> {
+    let paced = both_budgets(
+        [
+            "tokio broadcast, paced",
+            "tokio broadcast, paced, no budget",
+        ],
+        move |setup, budget| tasks::broadcast(setup, scheduler, budget, setup.capacity),
+    );
+
+    // This channel holds all records of a run.
+    let large = both_budgets(
+        [
+            "tokio broadcast, large",
+            "tokio broadcast, large, no budget",
+        ],
+        move |setup, budget| tasks::broadcast(setup, scheduler, budget, setup.records as usize),
+    );
+
+    paced.into_iter().chain(large)
+}
+
+fn run(scheduler: Scheduler) -> Scenario {
+    scenario(
+        format!("Async run(1), {scheduler}"),
+        BY_RECORD,
+        against(mpsc_recv(scheduler), move |setup| {
+            tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, 1))
+        }),
+        [compare(Time, TOKIO).required(1.1).goal(0.6)],
+    )
+}
+
+fn run_in_8_groups(scheduler: Scheduler) -> Scenario {
+    scenario(
+        format!("Async run(1) in 8 groups, {scheduler}"),
+        Setup {
+            records: 1 << 17,
+            ..EIGHT_GROUPS
+        },
+        against(broadcast(scheduler), move |setup| {
+            tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, 1))
+        }),
+        [compare(Time, TOKIO).required(1.1).goal(0.4)],
+    )
+}
+
+fn run_in_shared_order(scheduler: Scheduler) -> Scenario {
+    const CALLS: usize = 16;
+
+    let peers = both_budgets(
+        [
+            "tokio mpsc, concurrent",
+            "tokio mpsc, concurrent, no budget",
+        ],
+        move |setup, budget| {
+            tasks::mpsc(setup, scheduler, budget, |receiver| {
+                tasks::for_each_concurrent(receiver, CALLS)
+            })
+        },
+    );
+
+    scenario(
+        format!("Async run(16), shared order, {scheduler}"),
+        Setup {
+            receivers: Receivers::Competing(1),
+            records: 1 << 18,
+            ..UNPINNED
+        },
+        against(peers, move |setup| {
+            tasks::ringlog(setup, scheduler, |consumer| tasks::run(consumer, CALLS))
+        }),
+        [compare(Time, TOKIO).required(2.0).goal(1.0)],
+    )
+}
+
+fn stream(scheduler: Scheduler) -> Scenario {
+    scenario(
+        format!("Async stream, {scheduler}"),
+        BY_RECORD,
+        against(mpsc_recv(scheduler), move |setup| {
+            tasks::ringlog(setup, scheduler, tasks::stream)
+        }),
+        [compare(Time, TOKIO).required(2.0).goal(1.0)],
+    )
+}
+
+fn recv_async(scheduler: Scheduler) -> Scenario {
+    let peers = both_budgets(
+        ["tokio mpsc, recv_many", "tokio mpsc, recv_many, no budget"],
+        move |setup, budget| tasks::mpsc(setup, scheduler, budget, tasks::recv_many),
+    );
+
+    scenario(
+        format!("Async 1 to 1, {scheduler}"),
+        Setup {
+            records: 1 << 21,
+            ..UNPINNED
+        },
+        against(peers, move |setup| {
+            tasks::ringlog(setup, scheduler, tasks::recv_async)
+        }),
+        [compare(Time, TOKIO).required(1.0).goal(0.4)],
+    )
+}
+
+fn recv_async_in_8_groups(scheduler: Scheduler) -> Scenario {
+    scenario(
+        format!("Async 1 to 8, {scheduler}"),
+        EIGHT_GROUPS,
+        against(broadcast(scheduler), move |setup| {
+            tasks::ringlog(setup, scheduler, tasks::recv_async)
+        }),
+        [compare(Time, TOKIO).required(0.4).goal(0.15)],
+    )
+}
+
+fn wake_up() -> Scenario {
+    scenario(
+        "Wake-up after 5 ms asleep",
+        Setup {
+            traffic: Traffic::Sleeping(Duration::from_millis(5)),
+            records: 120,
+            ..DEFAULTS
+        },
+        [
+            ringlog(TOPIC),
+            crossbeam(),
+            tokio_broadcast(),
+            noise_floor(),
+        ],
+        [compare(P50, CROSSBEAM).required(1.1).goal(0.9)],
+    )
+}
+
+fn cpu_time() -> Scenario {
+    scenario(
+        "CPU time at 10,000 records/s",
+        Setup {
+            traffic: Traffic::Sleeping(Duration::from_micros(100)),
+            records: 3_000,
+            ..DEFAULTS
+        },
+        [ringlog(TOPIC), crossbeam()],
+        [compare(Cpu, CROSSBEAM).required(1.25).goal(0.8)],
+    )
+}
+
+fn many_subscriptions() -> Scenario {
+    // With the default capacity, the topics would still be allocating during the measurement.
+    scenario(
+        "10,000 subscriptions, bursts of 16",
+        Setup {
+            records: 10_000 * subscriptions::RECORDS_EACH,
+            capacity: 64,
+            batch: 16,
+            ..DEFAULTS
+        },
+        [
+            Queue::new("ringlog", |setup| subscriptions::ringlog(setup, false)),
+            Queue::new(PUBLISH_BATCH, |setup| subscriptions::ringlog(setup, true)),
+            Queue::new("tokio mpsc", subscriptions::tokio),
+        ],
+        [
+            compare(Time, TOKIO).required(2.0).goal(0.8),
+            compare(Time, TOKIO).of(PUBLISH_BATCH),
+        ],
+    )
+}

@@ -1,0 +1,155 @@
+//! The cost of a record must not depend on what else is waiting.
+
+use std::time::Duration;
+
+use super::common::{CROSSBEAM, TOKIO, TOPIC, UNPINNED, against, both_budgets, crossbeam, ringlog};
+use crate::harness::{Receivers, Setup, Traffic};
+use crate::scenario::Metric::{Cpu, Time};
+use crate::scenario::{Queue, Scenario, compare, scenario};
+use crate::tasks::Scheduler::CurrentThread;
+use crate::tasks::{self, BusyCalls};
+use crate::waiters;
+
+pub(super) fn all() -> Vec<Scenario> {
+    vec![
+        publisher_tasks("1,000 publisher tasks, a receiver with work", 1_000),
+        publisher_tasks("5,000 publisher tasks, a receiver with work", 5_000),
+        blocked_tasks(),
+        sleeping_workers(),
+        idle_members(),
+        busy_calls(),
+        idle_partitions(),
+    ]
+}
+
+fn publisher_tasks(name: &str, senders: usize) -> Scenario {
+    let by_record = both_budgets(["tokio mpsc", "tokio mpsc, no budget"], |setup, budget| {
+        waiters::mpsc(setup, budget).many_senders(setup, 1)
+    });
+    let by_batch = both_budgets(
+        ["tokio mpsc, batches", "tokio mpsc, batches, no budget"],
+        |setup, budget| waiters::mpsc(setup, budget).many_senders(setup, 256),
+    );
+    let peers = by_record.into_iter().chain(by_batch);
+
+    scenario(
+        name,
+        Setup {
+            senders,
+            records: 100_000,
+            ..UNPINNED
+        },
+        against(peers, |setup| {
+            waiters::ringlog(setup).many_senders(setup, usize::MAX)
+        }),
+        [compare(Time, TOKIO).required(1.5).goal(0.9)],
+    )
+}
+
+fn blocked_tasks() -> Scenario {
+    let peers = both_budgets(["tokio mpsc", "tokio mpsc, no budget"], |setup, budget| {
+        waiters::mpsc(setup, budget).blocked_senders(setup)
+    });
+
+    // With a single slot, the receiver cannot free a second one before a task has filled the first.
+    scenario(
+        "5,000 blocked tasks, one slot freed at a time",
+        Setup {
+            senders: 5_000,
+            capacity: 1,
+            records: 500,
+            ..UNPINNED
+        },
+        against(peers, |setup| {
+            waiters::ringlog(setup).blocked_senders(setup)
+        }),
+        [compare(Time, TOKIO).required(12.0).goal(2.0)],
+    )
+}
+
+fn sleeping_workers() -> Scenario {
+    scenario(
+        "CPU time with 16 sleeping workers",
+        Setup {
+            traffic: Traffic::Sparse(Duration::from_millis(1)),
+            receivers: Receivers::Competing(16),
+            records: 1_000,
+            ..UNPINNED
+        },
+        [ringlog(TOPIC), crossbeam()],
+        [compare(Cpu, CROSSBEAM).required(1.5).goal(1.0)],
+    )
+}
+
+fn idle_members() -> Scenario {
+    scenario(
+        "64 idle async members, one record at a time",
+        Setup {
+            receivers: Receivers::Competing(64),
+            records: 40_000,
+            ..UNPINNED
+        },
+        [
+            Queue::new("ringlog", |setup| {
+                waiters::ringlog(setup).one_at_a_time(setup)
+            }),
+            Queue::new("flume", |setup| waiters::flume(setup).one_at_a_time(setup)),
+        ],
+        [compare(Time, &["flume"]).required(2.5).goal(1.0)],
+    )
+}
+
+fn busy_calls() -> Scenario {
+    let calls = |setup: &Setup| BusyCalls::new(1_000, setup.records);
+    let peers = both_budgets(
+        [
+            "tokio mpsc, concurrent",
+            "tokio mpsc, concurrent, no budget",
+        ],
+        move |setup, budget| {
+            tasks::mpsc(setup, CurrentThread, budget, |receiver| {
+                calls(setup).for_each_concurrent(receiver)
+            })
+        },
+    );
+
+    scenario(
+        "run(1000), all calls in use",
+        Setup {
+            receivers: Receivers::Competing(1),
+            records: 100_000,
+            ..UNPINNED
+        },
+        against(peers, move |setup| {
+            tasks::ringlog(setup, CurrentThread, |consumer| calls(setup).run(consumer))
+        }),
+        [compare(Time, TOKIO).required(3.0).goal(1.25)],
+    )
+}
+
+fn idle_partitions() -> Scenario {
+    const ONE_PARTITION: &str = "ringlog, 1 partition";
+
+    let with_partitions = |name, partitions| {
+        Queue::new(name, move |setup| {
+            let setup = &Setup {
+                partitions,
+                ..*setup
+            };
+            waiters::ringlog(setup).one_at_a_time(setup)
+        })
+    };
+
+    scenario(
+        "An idle member of 1,024 partitions",
+        Setup {
+            records: 20_000,
+            ..UNPINNED
+        },
+        [
+            with_partitions("ringlog", 1_024),
+            with_partitions(ONE_PARTITION, 1),
+        ],
+        [compare(Time, &[ONE_PARTITION]).required(3.0).goal(1.5)],
+    )
+}

@@ -1,0 +1,33 @@
+//! The scenarios, in sections. Each name starts with its section, so a filter can select one.
+
+mod common;
+mod defaults;
+mod disruptor;
+mod growth;
+mod other;
+#[cfg(feature = "jetstream")]
+mod remote;
+mod storage;
+
+use crate::scenario::Scenario;
+
+pub(crate) fn all() -> Vec<Scenario> {
+    let sections = [
+        ("Defaults", defaults::all()),
+        ("Growth", growth::all()),
+        ("Disruptor", disruptor::all()),
+        ("Other", other::all()),
+        ("Storage", storage::all()),
+        #[cfg(feature = "jetstream")]
+        ("Storage", remote::all()),
+    ];
+
+    let mut all = Vec::new();
+    for (section, scenarios) in sections {
+        for mut scenario in scenarios {
+            scenario.name = format!("{section}: {}", scenario.name);
+            all.push(scenario);
+        }
+    }
+    all
+}
