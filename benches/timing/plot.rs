@@ -12,7 +12,7 @@ use plotters::coord::ranged1d::{KeyPointHint, NoDefaultFormatting, ValueFormatte
 use plotters::element::DashedPathElement;
 use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
-use ringlog_benches::results::{Axes, Chart, Results, Summary};
+use ringlog_benches::results::{Axes, Chart, Results, Row, Summary};
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
@@ -24,15 +24,29 @@ const LINE: i32 = 22;
 const TEXT: RGBColor = RGBColor(0x22, 0x22, 0x22);
 const GREY: RGBColor = RGBColor(0x99, 0x99, 0x99);
 
+/// The scenarios in `latency.svg`, which the README shows.
+const LATENCY_CHARTS: [&str; 2] = [
+    "Disruptor: Round trip, spinning, capacity 1,024",
+    "Disruptor: One way at 1 M records/s, spinning, capacity 1,024",
+];
+
 fn main() -> Result<()> {
     let directory = Results::directory();
-    let charts = load(&directory)?;
+    let Results { rows, charts } = load(&directory)?;
+    let directory = directory.canonicalize()?;
+
+    let targets = Vec::from_iter(rows.iter().filter(|row| row.required.is_some()));
+    write(&directory.join("targets.svg"), &targets, draw_targets)?;
+
     let select = |is_selected: fn(&Axes) -> bool| {
         Vec::from_iter(charts.iter().filter(|chart| is_selected(&chart.axes)))
     };
     let percentiles = select(|axes| *axes == Axes::Percentiles);
+    let mut latency = percentiles.clone();
+    latency.retain(|chart| LATENCY_CHARTS.contains(&chart.title.as_str()));
+
     let plots = [
-        ("latency.svg", &percentiles[..percentiles.len().min(2)]),
+        ("latency.svg", &latency),
         ("percentiles.svg", &percentiles),
         ("throughput.svg", &select(|axes| *axes == Axes::Throughput)),
         (
@@ -41,23 +55,28 @@ fn main() -> Result<()> {
         ),
     ];
     for (name, charts) in plots {
-        let path = directory.canonicalize()?.join(name);
-        if !charts.is_empty() {
-            draw(&path, charts).with_context(|| format!("failed to draw {}", path.display()))?;
-            println!("wrote {}", path.display());
-        } else if path.exists() {
-            fs::remove_file(&path)?;
-            println!(
-                "removed {}, because the results no longer cover it",
-                path.display()
-            );
-        }
+        write(&directory.join(name), charts, draw)?;
     }
     Ok(())
 }
 
-/// Returns the charts of all JSON files in `directory`, in the order of the files' names.
-fn load(directory: &Path) -> Result<Vec<Chart>> {
+/// Draws a plot, or removes the one from an earlier run if there is nothing to draw.
+fn write<T>(path: &Path, items: &[T], draw: fn(&Path, &[T]) -> Result<()>) -> Result<()> {
+    if !items.is_empty() {
+        draw(path, items).with_context(|| format!("failed to draw {}", path.display()))?;
+        println!("wrote {}", path.display());
+    } else if path.exists() {
+        fs::remove_file(path)?;
+        println!(
+            "removed {}, because the results no longer cover it",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
+/// Returns the results of all JSON files in `directory`, in the order of the files' names.
+fn load(directory: &Path) -> Result<Results> {
     let missing = || {
         format!(
             "no results to plot in {}; run scripts/bench",
@@ -74,21 +93,98 @@ fn load(directory: &Path) -> Result<Vec<Chart>> {
     });
     ensure!(!paths.is_empty(), missing());
     paths.sort();
+
+    let mut rows = Vec::new();
     let mut charts = Vec::new();
     for path in paths {
         let context = || format!("failed to read {}", path.display());
         let json = fs::read(&path).with_context(context)?;
-        charts.extend(
-            serde_json::from_slice::<Results>(&json)
-                .with_context(context)?
-                .charts,
-        );
+        let results: Results = serde_json::from_slice(&json).with_context(context)?;
+        rows.extend(results.rows);
+        charts.extend(results.charts);
     }
+
     charts
         .iter_mut()
         .for_each(|chart| chart.series.retain(|(_, points)| !points.is_empty()));
     charts.retain(|chart| !chart.series.is_empty());
-    Ok(charts)
+    Ok(Results { rows, charts })
+}
+
+/// Draws a line for each row, with its ratio and its targets on a logarithmic scale.
+fn draw_targets(path: &Path, rows: &[&Row]) -> Result<()> {
+    const NAMES_WIDTH: i32 = 720;
+    const SCALE_WIDTH: i32 = 480;
+    const MET: RGBColor = RGBColor(0x00, 0x72, 0xb2);
+    const MISSED: RGBColor = RGBColor(0xd5, 0x5e, 0x00);
+    const NOTE: &str = "Ratio to the peer: median and range. Lower is better. \
+        The black mark is the required ratio, and the gray mark is the goal.";
+
+    // The scale extends over whole powers of ten, and at least from 0.1 to 10.
+    let extremes = Summary::of(rows.iter().flat_map(|row| [row.ratio.min, row.ratio.max]));
+    let lowest = extremes.min.clamp(1e-3, 0.1).log10().floor();
+    let highest = extremes.max.clamp(10.0, 1e5).log10().ceil();
+    let x = |ratio: f64| {
+        let fraction = (ratio.log10() - lowest) / (highest - lowest);
+        NAMES_WIDTH + (fraction.clamp(0.0, 1.0) * f64::from(SCALE_WIDTH)).round() as i32
+    };
+
+    let top = 3 * LINE;
+    let bottom = top + rows.len() as i32 * LINE;
+    let size = (
+        (NAMES_WIDTH + SCALE_WIDTH + 140) as u32,
+        (bottom + MARGIN) as u32,
+    );
+    let root = SVGBackend::new(path, size).into_drawing_area();
+    root.fill(&WHITE)?;
+    root.draw_text(NOTE, &font(HPos::Left), (MARGIN, LINE))?;
+
+    for power in lowest as i32..=highest as i32 {
+        let tick = 10_f64.powi(power);
+        root.draw(&PathElement::new(
+            [(x(tick), top), (x(tick), bottom)],
+            GREY.mix(0.4),
+        ))?;
+        root.draw_text(
+            &tick.to_string(),
+            &font(HPos::Center),
+            (x(tick), top - LINE / 2),
+        )?;
+    }
+
+    for (row, index) in rows.iter().zip(0..) {
+        let y = top + index * LINE + LINE / 2;
+        let name = format!("{} ({})", row.name, row.peer);
+        root.draw_text(&name, &font(HPos::Right), (NAMES_WIDTH - MARGIN, y))?;
+
+        for (target, color) in [(row.goal, GREY), (row.required, TEXT)] {
+            if let Some(ratio) = target {
+                let ends = [(x(ratio), y - 8), (x(ratio), y + 8)];
+                root.draw(&PathElement::new(ends, color.stroke_width(2)))?;
+            }
+        }
+
+        let Summary { min, median, max } = row.ratio;
+        let is_missed = row.required.is_some_and(|required| median > required);
+        let (color, verdict) = if is_missed {
+            (MISSED, ", missed")
+        } else {
+            (MET, "")
+        };
+        root.draw(&PathElement::new(
+            [(x(min), y), (x(max), y)],
+            color.stroke_width(2),
+        ))?;
+        root.draw(&Circle::new((x(median), y), 4, color.filled()))?;
+
+        let label = format!("{median:.2}{verdict}");
+        root.draw_text(
+            &label,
+            &font(HPos::Left),
+            (NAMES_WIDTH + SCALE_WIDTH + MARGIN, y),
+        )?;
+    }
+    Ok(root.present()?)
 }
 
 /// Draws one panel for each chart, in two columns.
@@ -113,7 +209,7 @@ fn draw(path: &Path, charts: &[&Chart]) -> Result<()> {
     for row in charts.chunks(2) {
         for (chart, x) in row.iter().zip([0, PANEL_WIDTH]) {
             let panel = root.clone().shrink((x, y), (PANEL_WIDTH, height(chart)));
-            let title = ("sans-serif", 19, FontStyle::Bold).into_font().color(&TEXT);
+            let title = ("sans-serif", 18, FontStyle::Bold).into_font().color(&TEXT);
             panel.draw_text(&chart.title, &title, (MARGIN, MARGIN))?;
             let body = panel.margin(MARGIN + LINE, 0, MARGIN, MARGIN);
             let points = || chart.series.iter().flat_map(|(_, points)| points);
@@ -158,6 +254,7 @@ fn color(series: &str) -> RGBColor {
         ("rtrb", RGBColor(0x00, 0x9e, 0x73)),
         ("photon-ring", RGBColor(0xcc, 0x79, 0xa7)),
         ("crossbeam", RGBColor(0x56, 0xb4, 0xe9)),
+        ("flume", RGBColor(0xe6, 0x9f, 0x00)),
         ("tokio", RGBColor(0x55, 0x55, 0x55)),
     ];
     colors
@@ -201,10 +298,11 @@ fn draw_bars(area: &Area, chart: &Chart) -> Result<()> {
             6,
         ))?;
         text(name, HPos::Right, NAMES_WIDTH - 8)?;
-        let digits = if median < 1.0 {
-            3
-        } else {
-            usize::from(median < 100.0)
+        let digits = match median {
+            ..0.01 => 5,
+            ..1.0 => 3,
+            ..100.0 => 1,
+            _ => 0,
         };
         text(&format!("{median:.digits$}"), HPos::Left, x(max) + 6)?;
     }
