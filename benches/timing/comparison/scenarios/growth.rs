@@ -23,14 +23,24 @@ pub(super) fn all() -> Vec<Scenario> {
 }
 
 fn publisher_tasks(name: &str, senders: usize) -> Scenario {
-    let by_record = both_budgets(["tokio mpsc", "tokio mpsc, no budget"], |setup, budget| {
-        waiters::mpsc(setup, budget).many_senders(setup, 1)
-    });
-    let by_batch = both_budgets(
+    const BATCHES: &str = "ringlog, batches";
+
+    // A receiver that takes batches frees many slots at once, which hides the cost of a wake-up.
+    let ours = |name, max| {
+        Queue::new(name, move |setup| {
+            waiters::ringlog(setup).many_senders(setup, max)
+        })
+    };
+    let mut queues = vec![ours("ringlog", 1), ours(BATCHES, usize::MAX)];
+
+    queues.extend(both_budgets(
+        ["tokio mpsc", "tokio mpsc, no budget"],
+        |setup, budget| waiters::mpsc(setup, budget).many_senders(setup, 1),
+    ));
+    queues.extend(both_budgets(
         ["tokio mpsc, batches", "tokio mpsc, batches, no budget"],
         |setup, budget| waiters::mpsc(setup, budget).many_senders(setup, 256),
-    );
-    let peers = by_record.into_iter().chain(by_batch);
+    ));
 
     scenario(
         name,
@@ -39,10 +49,11 @@ fn publisher_tasks(name: &str, senders: usize) -> Scenario {
             records: 100_000,
             ..UNPINNED
         },
-        against(peers, |setup| {
-            waiters::ringlog(setup).many_senders(setup, usize::MAX)
-        }),
-        [compare(Time, TOKIO).required(1.5).goal(0.9)],
+        queues,
+        [
+            compare(Time, TOKIO).required(1.5).goal(0.9),
+            compare(Time, TOKIO).of(BATCHES),
+        ],
     )
 }
 
