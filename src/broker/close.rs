@@ -29,7 +29,7 @@ use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;
 use crate::types::storage::StorageError;
-use crate::wait::Sleep;
+use crate::wait::Recheck;
 
 /// The shortest timeout with which a close stops stalled consumers before its deadline. Under a
 /// shorter one, a delay in scheduling could look like a stall, and fail a close that would succeed.
@@ -52,7 +52,7 @@ pub(super) async fn close(
 
     // A publisher may begin to wait for the caller's record, and nothing reports when it does.
     if !caller.holds().is_empty() {
-        waits = waits.with_rechecks(Sleep::RECHECK_INTERVAL);
+        waits = waits.with_rechecks(Recheck::Soon);
     }
 
     let is_stuck = |group: &GroupState, partition| caller.cannot_wait_for(group, partition);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Runtime;
 #[cfg(feature = "async")]
 use super::TaskWait;
-use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, hook};
+use crate::wait::{CancellationToken, Interrupted, Parker, Recheck, Sleep, Wait, hook};
 
 /// How a call that has a blocking and an async form waits.
 #[derive(Clone, Copy, PartialEq)]
@@ -42,8 +42,8 @@ pub(crate) struct Waits<'a> {
     /// The timeout that the caller has given.
     pub(crate) timeout: Duration,
     wait: Wait<'a>,
-    /// How often, in real time, a blocking wait checks its condition even if nothing wakes it.
-    recheck_interval: Option<Duration>,
+    /// The latest recheck that a blocking wait makes, whatever its condition asks for.
+    recheck: Recheck,
 }
 
 impl<'a> Waits<'a> {
@@ -53,7 +53,7 @@ impl<'a> Waits<'a> {
             mode,
             timeout,
             wait: runtime.wait(timeout),
-            recheck_interval: None,
+            recheck: Recheck::Never,
         }
     }
 
@@ -78,11 +78,9 @@ impl<'a> Waits<'a> {
         self
     }
 
-    /// Makes blocking waits check their conditions at least once in each `interval` of real time,
-    /// even if nothing wakes them.
-    pub(crate) fn with_rechecks(mut self, interval: Duration) -> Self {
-        let previous = self.recheck_interval.unwrap_or(Duration::MAX);
-        self.recheck_interval = Some(previous.min(interval));
+    /// Adds `recheck` to each [`Sleep`] of a blocking wait.
+    pub(crate) fn with_rechecks(mut self, recheck: Recheck) -> Self {
+        self.recheck = self.recheck.min(recheck);
         self
     }
 
@@ -135,14 +133,11 @@ impl<'a> Waits<'a> {
 
     fn block(
         self,
-        check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
+        mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
     ) -> Result<(), Interrupted> {
-        let mut parker = match self.recheck_interval {
-            Some(interval) => Parker::waking_every(interval),
-            None => Parker::default(),
-        };
-
-        self.wait.block_on(&mut parker, check)
+        self.wait.block_on(&mut Parker::default(), |waker| {
+            check(waker).map_err(|sleep| sleep.with_recheck(self.recheck))
+        })
     }
 
     /// Waits for `token` to be cancelled. Returns `false` if the deadline passes first.

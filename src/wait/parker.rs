@@ -19,8 +19,6 @@ const PARKED: u32 = 2;
 #[derive(Default)]
 pub(crate) struct Parker {
     allocated: Option<Allocated>,
-    /// The longest that one call of `park` blocks.
-    max_sleep: Option<Duration>,
 }
 
 struct Allocated {
@@ -34,14 +32,6 @@ struct State {
 }
 
 impl Parker {
-    /// Returns a parker that wakes up at least once in each `interval` of real time.
-    pub(crate) fn waking_every(interval: Duration) -> Self {
-        Self {
-            allocated: None,
-            max_sleep: Some(interval),
-        }
-    }
-
     fn allocated(&mut self) -> &Allocated {
         self.allocated.get_or_insert_with(|| {
             let state = Arc::new(State {
@@ -59,11 +49,6 @@ impl Parker {
     /// Blocks until the waker is woken or the timeout passes, and may return earlier. Returns
     /// `true` if the waker has been woken since the last call.
     pub(crate) fn park(&mut self, timeout: Option<Duration>) -> bool {
-        let timeout = match (timeout, self.max_sleep) {
-            (Some(timeout), Some(max_sleep)) => Some(timeout.min(max_sleep)),
-            _ => timeout.or(self.max_sleep),
-        };
-
         let flags = &self.allocated().state.flags;
         if flags.fetch_or(PARKED, Relaxed) & NOTIFIED == 0 {
             // A wake-up in between sets `NOTIFIED`, which makes this return at once.

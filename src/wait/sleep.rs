@@ -10,13 +10,31 @@ use crate::time::Timestamp;
 pub struct Sleep {
     /// A time on the broker's clock, or [`Timestamp::MAX`] if there is none.
     pub until: Timestamp,
-    /// Whether to check again after [`Sleep::RECHECK_INTERVAL`] of real time. This is set while a
-    /// publish is in progress that began too early to notice the waiter.
-    pub recheck: bool,
+    pub(crate) recheck: Recheck,
+}
+
+/// How soon, in real time, a waiter must look for a change that nothing reports. The variants are
+/// ordered by that time.
+///
+/// It is not a `Duration`, because every empty receive returns a [`Sleep`], which must stay small.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Recheck {
+    /// The waiter is delayed for as long as it misses the change.
+    Soon,
+    /// The change is a rare failure, so frequent checks would be wasted.
+    #[allow(dead_code, reason = "only the JetStream backend uses it")]
+    Occasionally,
+    Never,
+}
+
+impl Recheck {
+    pub(crate) fn soon_if(is_needed: bool) -> Self {
+        if is_needed { Self::Soon } else { Self::Never }
+    }
 }
 
 impl Sleep {
-    /// The longest sleep while [`recheck`](Self::recheck) is set.
+    /// The shortest interval that [`recheck_after`](Self::recheck_after) returns.
     pub const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 
     pub(crate) const UNTIL_WOKEN: Self = Self::until(Timestamp::MAX);
@@ -24,7 +42,29 @@ impl Sleep {
     pub(crate) const fn until(until: Timestamp) -> Self {
         Self {
             until,
-            recheck: false,
+            recheck: Recheck::Never,
+        }
+    }
+
+    /// Returns the longest sleep in real time, if the condition can change without a wake-up. For
+    /// example, a publish may be in progress that began too early to notice the waiter.
+    pub fn recheck_after(self) -> Option<Duration> {
+        match self.recheck {
+            Recheck::Soon => Some(Self::RECHECK_INTERVAL),
+            Recheck::Occasionally => Some(Duration::from_millis(100)),
+            Recheck::Never => None,
+        }
+    }
+
+    pub(crate) fn needs_recheck(self) -> bool {
+        self.recheck != Recheck::Never
+    }
+
+    /// Returns a sleep that also ends when `recheck` is due.
+    pub(crate) fn with_recheck(self, recheck: Recheck) -> Self {
+        Self {
+            until: self.until,
+            recheck: self.recheck.min(recheck),
         }
     }
 
@@ -32,7 +72,7 @@ impl Sleep {
     pub(crate) fn earlier(self, other: Self) -> Self {
         Self {
             until: self.until.min(other.until),
-            recheck: self.recheck || other.recheck,
+            recheck: self.recheck.min(other.recheck),
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::wait::{Interrupted, Sleep};
+use crate::wait::{Interrupted, Recheck, Sleep};
 
 /// The time between commits, and between attempts after a failure.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -182,7 +182,7 @@ impl Tasks {
             result
         };
 
-        let waits = waits.with_rechecks(self.stall_timeout / 4);
+        let waits = waits.with_rechecks(Recheck::Occasionally);
         let result = waits.until_backend(check_or_stall).await;
 
         if is_stalled {
