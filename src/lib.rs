@@ -229,9 +229,10 @@ pub mod future {
 ///
 /// Handlers, consumers, records and settings are those of local topics. The server, which must be
 /// version 2.10.27 or later, stores and replicates the records, the offsets and the dead letters.
-/// Add the `async-nats` crate, version 0.53, to your own dependencies, and configure TLS and
-/// credentials there. `docs/scaling-out.md` in the source distribution lists the guarantees that
-/// differ from those of a local topic, and the layout on the server.
+/// For TLS and credentials, add the `async-nats` crate, version 0.53, to your own dependencies, and
+/// set the [options](jetstream::JetStreamConfig::connect_options) of the client.
+/// `docs/scaling-out.md` in the source distribution lists the guarantees that differ from those of
+/// a local topic, and the layout on the server.
 ///
 /// ```no_run
 /// use ringlog::jetstream::JetStreamConfig;
@@ -240,12 +241,11 @@ pub mod future {
 /// #[tokio::main]
 /// async fn main() -> Result<(), ringlog::Error> {
 ///     let broker = Broker::new();
-///     let client = async_nats::connect("localhost:4222").await?;
-///     broker.connect(client, JetStreamConfig::new()).await?;
+///     broker.connect_async("localhost:4222", JetStreamConfig::new()).await?;
 ///
 ///     let config = TopicConfig::<String>::new().partitions(8).key(|name| name).durable();
-///     let names = broker.remote_topic("names", config).await?;
-///     let greeters = names.group("greeters", GroupConfig::earliest()).await?;
+///     let names = broker.remote_topic_async("names", config).await?;
+///     let greeters = names.group_async("greeters", GroupConfig::earliest()).await?;
 ///     greeters.subscribe("worker", |name| Ok(println!("hello, {name}")))?;
 ///
 ///     names.publish_async("world".into()).await?;
@@ -265,9 +265,7 @@ pub mod future {
 /// more records after that. [`CloseReport::store_errors`] lists the publishes and commits that the
 /// server has not confirmed.
 ///
-/// The blocking versions, and dropping the broker, also work. On the only thread of a
-/// current-thread runtime they cannot wait for the server: `drain` returns
-/// [`Error::WouldDeadlock`], and a close reports that work as unfinished.
+/// The blocking versions, and dropping the broker, do the same.
 ///
 /// # Failures
 ///

@@ -67,15 +67,15 @@ async fn connect(
     url: &str,
     topic: &str,
 ) -> Result<(Broker, RemoteTopic<Departure>, Group<Departure>)> {
-    let client = async_nats::connect(url)
-        .await
-        .with_context(|| format!("cannot reach {url}"))?;
     let broker = Broker::new();
     // A process loses its partitions when its heartbeats have stopped for the session timeout.
     let config = JetStreamConfig::new()
         .process_name(name)
         .session_timeout(Duration::from_secs(3));
-    broker.connect(client, config).await?;
+    broker
+        .connect_async(url, config)
+        .await
+        .with_context(|| format!("cannot connect to {url}"))?;
 
     // The key is the tail number, so the flights of each aircraft are processed in order.
     let config = TopicConfig::<Departure>::new()
@@ -83,8 +83,8 @@ async fn connect(
         .capacity(1024)
         .durable();
     let config = config.block(TIMEOUT).key(|departure| &departure.key);
-    let topic = broker.remote_topic(topic, config).await?;
-    let group = topic.group("delays", GroupConfig::earliest()).await?;
+    let topic = broker.remote_topic_async(topic, config).await?;
+    let group = topic.group_async("delays", GroupConfig::earliest()).await?;
     Ok((broker, topic, group))
 }
 

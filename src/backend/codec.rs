@@ -19,8 +19,9 @@ pub type CodecError = Box<dyn Error + Send + Sync>;
 /// Converts the payloads of a topic to bytes and back.
 ///
 /// A durable topic encodes on the storage thread, so a slow `encode` delays every durable topic. A
-/// remote topic encodes records in the publish call, and dead letters on the tokio runtime. Records
-/// are decoded on the thread of the member that reads them. A panic counts as an error.
+/// remote topic encodes records in the publish call, and converts dead letters on the thread of its
+/// connection, where a slow call delays the heartbeats. Records are decoded on the thread of the
+/// member that reads them. A panic counts as an error.
 ///
 /// `encode` cannot wait for the storage, so if it publishes to a durable topic that is full, the
 /// publish fails at once.

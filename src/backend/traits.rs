@@ -84,9 +84,8 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
         Ok(())
     }
 
-    /// Prepares the calling thread to wait for the backend. Returns `false` if the backend needs
-    /// that thread to make progress.
-    fn prepare_to_block(&self) -> bool {
+    /// Returns `false` if the backend needs the calling thread to make progress.
+    fn can_block(&self) -> bool {
         true
     }
 

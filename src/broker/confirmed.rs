@@ -59,8 +59,8 @@ pub trait ConfirmedPublisher<T>: Sealed + Send + Sync {
     /// Returns [`ConfirmError::NotPublished`], with the value, if the topic has refused the record.
     /// Returns [`ConfirmError::Unconfirmed`] if the storage fails or the broker closes before the
     /// record is safe. That is also the result on a thread that would have to store the record
-    /// itself: with [`Error::WouldDeadlock`] on the only thread of a remote topic's runtime, and
-    /// with [`Error::TimedOut`] in a durable topic's codec.
+    /// itself: with [`Error::WouldDeadlock`] on the thread of a connection to NATS, and with
+    /// [`Error::TimedOut`] in a durable topic's codec.
     ///
     /// # Panics
     ///

@@ -63,9 +63,7 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 /// | `commit`, `delete`, `delivery_state`, `for_each_unacked`, `save_offsets` | return [`Error::InvalidConfig`] |
 ///
 /// The methods of the first row retry for up to the session timeout, and then return
-/// [`Error::Storage`]. Their blocking forms need a thread that runs the broker's tokio tasks. On
-/// the thread of a current-thread runtime, they return [`Error::WouldDeadlock`] at once. They also
-/// return it if the runtime runs no task for a session timeout.
+/// [`Error::Storage`].
 ///
 /// # Examples
 ///

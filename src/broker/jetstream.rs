@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use async_nats::ToServerAddrs;
+
 use super::any_topic::AnyTopic;
 use super::config::{GroupConfig, TopicConfig};
 use super::confirmed::{ConfirmError, ConfirmFuture, ConfirmedPublisher, Sealed};
@@ -55,24 +57,55 @@ fn as_server_topic(backend: &Arc<dyn TopicBackend>) -> Option<Arc<ServerTopic>> 
 
 /// These methods need the [`jetstream`](crate::jetstream) feature.
 impl Broker {
-    /// Lets the broker use NATS JetStream through `client`, for its
+    /// Connects the broker to one of the NATS servers at `addresses`, for its
     /// [remote topics](Self::remote_topic). The [module](crate::jetstream) has an example.
     ///
-    /// The broker's background tasks run on the tokio runtime that polls this future. Close the
-    /// broker before you shut that runtime down.
+    /// This blocks until the server has answered. It starts one thread, which makes all requests
+    /// and ends when the broker and its handles are dropped. The caller needs no tokio runtime.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Storage`] if the server is older than 2.10.27, has JetStream disabled, or
-    /// does not answer within the [session timeout](JetStreamConfig::session_timeout). Returns
-    /// [`Error::InvalidConfig`] for a bad setting, outside a tokio runtime, or if the broker is
-    /// already connected, and [`Error::Closed`] if it is closing.
-    pub async fn connect(
+    /// Returns [`Error::Storage`] if the server is unreachable, rejects the credentials, is older
+    /// than 2.10.27, has JetStream disabled, or does not answer within the
+    /// [session timeout](JetStreamConfig::session_timeout). Returns [`Error::InvalidConfig`] for a
+    /// bad address or setting or if the broker is already connected, [`Error::Spawn`] if the thread
+    /// cannot start, and [`Error::Closed`] if the broker is closing.
+    pub fn connect(
         &self,
-        client: async_nats::Client,
+        addresses: impl ToServerAddrs,
         config: JetStreamConfig,
     ) -> Result<(), Error> {
-        let connection = Connection::new(client, config).await?;
+        complete(self.connect_in(Mode::Block, addresses, config))
+    }
+
+    /// Does what [`connect`](Self::connect) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`connect`](Self::connect).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the broker is not connected.
+    pub async fn connect_async(
+        &self,
+        addresses: impl ToServerAddrs,
+        config: JetStreamConfig,
+    ) -> Result<(), Error> {
+        self.connect_in(Mode::Suspend, addresses, config).await
+    }
+
+    async fn connect_in(
+        &self,
+        mode: Mode,
+        addresses: impl ToServerAddrs,
+        config: JetStreamConfig,
+    ) -> Result<(), Error> {
+        let addresses = addresses
+            .to_server_addrs()
+            .map_err(|error| Error::invalid("addresses", error.to_string()))?
+            .collect();
+        let connection = Connection::new(addresses, config, self.0.context.waits(mode)).await?;
 
         let is_first = self
             .0
@@ -80,12 +113,13 @@ impl Broker {
             .remote_backend
             .set(Box::new(connection))
             .is_ok();
-        Error::require(is_first, "client", "the broker is already connected")?;
+        Error::require(is_first, "broker", "the broker is already connected")?;
 
         self.0.context.check_running()
     }
 
-    /// Opens a topic on the server, and creates it there if it does not exist.
+    /// Opens a topic on the server, and creates it there if it does not exist. This blocks until
+    /// the server has answered.
     ///
     /// `config` needs a codec, from [`durable`](TopicConfig::durable) or
     /// [`durable_with`](TopicConfig::durable_with). All processes must use the same codec, key
@@ -103,8 +137,35 @@ impl Broker {
     /// [`Error::TopicExists`] if this broker already has a topic with the name, and
     /// [`Error::Storage`] if the server has one with other settings, rejects the request or is
     /// unavailable. Returns [`Error::Closed`] if the broker is closing.
-    pub async fn remote_topic<T: Send + Sync + 'static>(
+    pub fn remote_topic<T: Send + Sync + 'static>(
         &self,
+        name: &str,
+        config: TopicConfig<T>,
+    ) -> Result<RemoteTopic<T>, Error> {
+        complete(self.remote_topic_in(Mode::Block, name, config))
+    }
+
+    /// Does what [`remote_topic`](Self::remote_topic) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`remote_topic`](Self::remote_topic).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the server may have some of the topic's streams. A later call
+    /// creates the others.
+    pub async fn remote_topic_async<T: Send + Sync + 'static>(
+        &self,
+        name: &str,
+        config: TopicConfig<T>,
+    ) -> Result<RemoteTopic<T>, Error> {
+        self.remote_topic_in(Mode::Suspend, name, config).await
+    }
+
+    async fn remote_topic_in<T: Send + Sync + 'static>(
+        &self,
+        mode: Mode,
         name: &str,
         config: TopicConfig<T>,
     ) -> Result<RemoteTopic<T>, Error> {
@@ -124,7 +185,7 @@ impl Broker {
             return Err(unsupported("max_bytes"));
         }
 
-        let waits = context.waits(Mode::Suspend);
+        let waits = context.waits(mode);
         let new = self.describe_topic(name, &config)?;
         let backend = server.open_topic(new, waits).await?;
         let server = as_server_topic(&backend).expect("the broker is connected to JetStream");
@@ -142,7 +203,6 @@ impl Broker {
             state: state.clone(),
             server,
             router: config.router(),
-            declaring: Default::default(),
         }));
 
         let registered = self.register(Entry {
@@ -178,7 +238,7 @@ impl Broker {
 /// for order in 2..1000 {
 ///     orders.publish_async(order).await?;
 /// }
-/// orders.flush().await?;
+/// orders.flush_async().await?;
 /// # Ok(())
 /// # }
 /// ```
@@ -189,8 +249,6 @@ struct TopicInner<T> {
     /// The same backend as that of `state`.
     server: Arc<ServerTopic>,
     router: Router<T>,
-    /// Held while a group is declared, because the backend must open each group only once.
-    declaring: tokio::sync::Mutex<()>,
 }
 
 impl<T: Send + Sync + 'static> RemoteTopic<T> {
@@ -210,6 +268,12 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         self.0.state.topic.log_id
     }
 
+    /// Returns the broker's NATS client, for its statistics or for requests of your own. It stays
+    /// connected until the broker and its handles are dropped.
+    pub fn client(&self) -> async_nats::Client {
+        self.0.server.client()
+    }
+
     /// Returns the partition that a publish would choose; see
     /// [`Topic::partition_for`](crate::Topic::partition_for).
     pub fn partition_for(&self, value: &T) -> Option<u32> {
@@ -221,8 +285,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// While the topic's capacity, or 64 MiB, is unconfirmed, this blocks for as long as
     /// [`TopicConfig::block`] allows. A handler of the same broker publishes as through an
     /// [output](Group::output): it waits without that limit, and can publish while the broker
-    /// drains. The thread of a current-thread runtime does not wait, because only it can send the
-    /// records. The wait also ends if the runtime runs no task for a session timeout.
+    /// drains.
     ///
     /// # Errors
     ///
@@ -270,13 +333,19 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// If the future is dropped, nothing is published and the value is dropped with it.
     pub async fn publish_async(&self, value: T) -> Result<Confirmation, PublishError<T>> {
-        self.send(
-            Mode::Suspend,
-            self.0.router.route(&value),
-            value,
-            Duration::MAX,
-        )
-        .await
+        self.publish_to_async(self.0.router.route(&value), value)
+            .await
+    }
+
+    /// Publishes a record as [`publish_to`](Self::publish_to) does, but suspends the task while it
+    /// waits for capacity. It is as cancel safe as [`publish_async`](Self::publish_async).
+    pub async fn publish_to_async(
+        &self,
+        partition: u32,
+        value: T,
+    ) -> Result<Confirmation, PublishError<T>> {
+        self.send(Mode::Suspend, partition, value, Duration::MAX)
+            .await
     }
 
     async fn send(
@@ -360,7 +429,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
                 closing = Some(&context.closing);
             }
         }
-        if mode == Mode::Block && !server.prepare_to_block() {
+
+        // Only the thread of the connection can free capacity.
+        if mode == Mode::Block && !server.can_block() {
             timeout = Duration::ZERO;
         }
 
@@ -389,10 +460,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             }
         };
 
-        // As on a current-thread runtime, nothing would free capacity while this thread blocks.
-        let Ok(waited) = server.connection.tasks.until(waits, try_push).await else {
-            return Err(self.full(record.partition, Duration::ZERO));
-        };
+        let waited = waits.until_backend(try_push).await;
 
         match (waited, pushed) {
             (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
@@ -423,7 +491,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         }
     }
 
-    /// Waits for a confirmation, unless the runtime cannot send its record.
+    /// Waits for a confirmation, unless that would block the thread that sends its record.
     async fn until_confirmed(
         &self,
         mode: Mode,
@@ -435,14 +503,28 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         tasks.wait(waits, confirmation).await?
     }
 
-    /// Waits until the server has confirmed every record that this process has published to the
+    /// Blocks until the server has confirmed every record that this process has published to the
     /// topic so far. It waits without a time limit while the server is unavailable.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Closed`] if the broker closes first, and [`Error::Storage`] if its tokio
-    /// runtime shuts down first.
-    pub async fn flush(&self) -> Result<(), Error> {
+    /// Returns [`Error::Closed`] if the broker closes first.
+    pub fn flush(&self) -> Result<(), Error> {
+        let state = &self.0.state;
+
+        complete(state.flush(state.context.waits(Mode::Block)))
+    }
+
+    /// Does what [`flush`](Self::flush) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`flush`](Self::flush).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future only ends the wait.
+    pub async fn flush_async(&self) -> Result<(), Error> {
         let state = &self.0.state;
 
         state.flush(state.context.waits(Mode::Suspend)).await
@@ -473,7 +555,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         })
     }
 
-    /// Returns a [group](Group#remote-groups), which is created on the server if it is new.
+    /// Returns a [group](Group#remote-groups), which is created on the server if it is new. This
+    /// blocks until the server has the group.
     ///
     /// The server keeps only the group's offsets and dead letters, so the start position applies
     /// only to a new group, and the other settings apply only to this process. If the process has
@@ -486,12 +569,33 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// digits, `-` and `_`, or if `config` is ephemeral or has an overflow policy, an offset store,
     /// upstream groups or a dead-letter capacity other than 0. Returns [`Error::Storage`] if the
     /// server is unavailable, and otherwise fails as [`Topic::group`](crate::Topic::group) does.
-    pub async fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
+    pub fn group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
+        complete(self.group_in(Mode::Block, name, config))
+    }
+
+    /// Does what [`group`](Self::group) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`group`](Self::group).
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the group may or may not be created.
+    pub async fn group_async(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
+        self.group_in(Mode::Suspend, name, config).await
+    }
+
+    async fn group_in(
+        &self,
+        mode: Mode,
+        name: &str,
+        config: GroupConfig<T>,
+    ) -> Result<Group<T>, Error> {
         let TopicInner {
             state,
             server,
             router,
-            declaring,
         } = &*self.0;
         validate_remote_name("group name", name)?;
 
@@ -512,13 +616,19 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         let history = server.log.capacity as u64;
         let settings = group_settings(state, router, &server.log, history, config)?;
 
-        let _declaring = declaring.lock().await;
+        let waits = state.context.waits(mode);
         state.context.check_running()?;
         if state.find_group(name).is_none() {
-            let waits = state.context.waits(Mode::Suspend);
             server.create_group(name, start, waits).await?;
         }
-        declare_group(state, name, settings)
+
+        // The backend must open each group only once. Its tasks run one at a time, so declarations
+        // in them cannot overlap.
+        let state = state.clone();
+        let name = name.to_owned();
+        let declare = async move { declare_group(&state, &name, settings) };
+
+        server.connection.tasks.run(waits, declare).await
     }
 
     /// Returns a group that this process has already [opened](Self::group), with the settings that
@@ -563,12 +673,7 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for RemoteTopic<T> {
     }
 
     fn declare_group(&self, name: &str, config: GroupConfig<T>) -> Result<Group<T>, Error> {
-        let topic = self.clone();
-        let name = name.to_owned();
-        let declare = async move { topic.group(&name, config).await };
-
-        let waits = self.0.state.context.waits(Mode::Block);
-        complete(self.0.server.connection.tasks.run(waits, declare))
+        self.group(name, config)
     }
 
     fn declare_group_async<'a>(
@@ -576,7 +681,7 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for RemoteTopic<T> {
         name: &'a str,
         config: GroupConfig<T>,
     ) -> Operation<'a, Group<T>> {
-        Box::pin(self.group(name, config))
+        Box::pin(self.group_async(name, config))
     }
 }
 

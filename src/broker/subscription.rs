@@ -105,8 +105,7 @@ impl Subscription {
     /// On a remote topic, the call first waits until the process has claimed its share of the
     /// partitions, and succeeds only once the server has their offsets. A partition that moves to
     /// another process before its records are settled therefore leads to [`Error::Incomplete`].
-    /// The call returns [`Error::Closed`] after a close, and [`Error::WouldDeadlock`] on the thread
-    /// of a current-thread runtime.
+    /// The call returns [`Error::Closed`] after a close.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
         complete(self.unsubscribe_in(Mode::Block, timeout))
     }

@@ -64,8 +64,8 @@ pub enum Error {
     /// The timeout passed first.
     TimedOut,
     /// A handler called this, and it would wait for something that cannot happen until that handler
-    /// returns. Or a blocking call needs the runtime of a remote topic, which cannot run its tasks,
-    /// for example because the caller is its only thread; use the async form of the call there.
+    /// returns. Or code that runs on the thread of a connection to NATS, such as a codec, has made
+    /// a blocking call that needs that thread.
     WouldDeadlock,
     /// The call ended although records that it was waiting for are not settled, for example because
     /// their group was deleted or the broker closed.
@@ -149,7 +149,7 @@ impl fmt::Display for Error {
             }
             Self::Closed => f.write_str("the broker is closed, or the topic or group is deleted"),
             Self::WouldDeadlock => {
-                f.write_str("the call would deadlock: it waits for the calling handler, or for a tokio runtime that is blocked")
+                f.write_str("the call would deadlock: it waits for the calling handler or thread")
             }
             Self::TimedOut => f.write_str("the operation timed out"),
             Self::Incomplete { unacked } => {

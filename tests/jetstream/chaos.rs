@@ -23,7 +23,7 @@ use std::{env, thread};
 use async_nats::header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE as EXPECTED_REVISION;
 use async_nats::jetstream::consumer::pull::OrderedConfig;
 use async_nats::jetstream::stream::Info;
-use async_nats::{Client, ConnectOptions, Message, jetstream};
+use async_nats::{ConnectOptions, Message, jetstream};
 use fastrand::Rng;
 use futures::{FutureExt, StreamExt};
 use ringlog::jetstream::{JetStreamConfig, PartitionOwner, RemoteTopic};
@@ -89,7 +89,12 @@ fn faults_preserve_delivery_order_and_fencing() {
     // Before 2.11, a new leader of a stream can refuse a retry until the duplicate window ends, or
     // store it twice (nats-server pull request 6486). No client can prevent either.
     let mut faults = FAULTS.to_vec();
-    if !cluster.publisher.client.is_server_compatible(2, 11, 0) {
+    if !cluster
+        .publisher
+        .topic
+        .client()
+        .is_server_compatible(2, 11, 0)
+    {
         println!("this server is too old for KillStreamLeader");
         faults.retain(|&fault| fault != Fault::KillStreamLeader);
     }
@@ -169,7 +174,6 @@ struct Process {
     broker: Broker,
     topic: RemoteTopic<Departure>,
     group: Group<Departure>,
-    client: Client,
     runtime: Runtime,
 }
 
@@ -179,13 +183,11 @@ impl Process {
         let options = ConnectOptions::new()
             .ignore_discovered_servers()
             .retry_on_initial_connect();
-        let client = runtime.block_on(options.connect(urls)).unwrap();
         let config = JetStreamConfig::new()
+            .connect_options(options)
             .process_name(name)
             .session_timeout(SESSION_TIMEOUT);
-        wait_for("a connection", || {
-            runtime.block_on(broker.connect(client.clone(), config.clone()))
-        });
+        wait_for("a connection", || broker.connect(urls, config.clone()));
 
         let config = TopicConfig::<Departure>::new()
             .partitions(PARTITIONS)
@@ -195,16 +197,15 @@ impl Process {
             .durable()
             .key(|departure| &departure.tail_number);
         let topic = wait_for("the topic", || {
-            runtime.block_on(broker.remote_topic("departures", config.clone()))
+            broker.remote_topic("departures", config.clone())
         });
         let group = wait_for("the group", || {
-            runtime.block_on(topic.group("audit", GroupConfig::earliest()))
+            topic.group("audit", GroupConfig::earliest())
         });
         Self {
             broker,
             topic,
             group,
-            client,
             runtime,
         }
     }
@@ -502,7 +503,7 @@ impl<'a> Cluster<'a> {
             scope.spawn(|| publish(&topic, departures));
             action(self)
         });
-        self.block_on(topic.flush()).unwrap();
+        self.block_on(topic.flush_async()).unwrap();
         wait_for("the commits", || {
             let owners = self.owners();
             let committed: u64 = owners.iter().map(|owner| owner.committed).sum();
@@ -570,7 +571,7 @@ impl<'a> Cluster<'a> {
     /// free, so that later records with the same keys could overtake them on the new connection.
     fn cut_publisher(&mut self, rows: Range<usize>, direction: Direction) -> bool {
         let split = rows.start + (rows.len() / 2).min(CAPACITY / 2);
-        let stats = self.publisher.client.statistics();
+        let stats = self.publisher.topic.client().statistics();
         let sent = stats.out_messages.load(Ordering::Relaxed) + self.rng.u64(50..100);
         let connections = stats.connects.load(Ordering::Relaxed);
         self.publisher_network.stall(direction);

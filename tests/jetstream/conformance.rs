@@ -94,7 +94,7 @@ impl Fixture {
         name: &str,
         config: TopicConfig<Event>,
     ) -> Result<RemoteTopic<Event>, Error> {
-        self.broker.remote_topic(name, config.durable()).await
+        self.broker.remote_topic_async(name, config.durable()).await
     }
 
     async fn topic(&self, name: &str, config: TopicConfig<Event>) -> Result<Events, Error> {
@@ -196,7 +196,9 @@ fn quick_start_runs_on_each_backend() {
                 }
                 Backend::JetStream => quick_start(
                     broker,
-                    &broker.remote_topic("orders", config.durable()).await?,
+                    &broker
+                        .remote_topic_async("orders", config.durable())
+                        .await?,
                 ),
             }
         },

@@ -13,7 +13,7 @@ use ringlog::{Broker, Error, GroupConfig, Overflow, PublishError, RecvError, Sta
 use ringlog::{StorageErrorKind as Kind, TopicConfig};
 
 use crate::nats::{self, Server};
-use crate::support::{Admin, Event, Json, WATCHDOG, assert_clean, at, client, connect, consume};
+use crate::support::{Admin, Event, Json, WATCHDOG, assert_clean, at, connect, consume};
 use crate::support::{event, keyed, millis, open, publish, run, settings, short_timeouts};
 use crate::support::{storage_kind, wait_until};
 
@@ -21,18 +21,19 @@ use crate::support::{storage_kind, wait_until};
 fn unreachable_server_fails_setup_and_queries() {
     run(async {
         let mut server = Server::start();
-        let unused = client(&server.url()).await?;
         let broker = connect(&server.url(), short_timeouts("a")).await?;
         let topic = open(&broker, keyed(1)).await?;
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         server.kill();
 
         let other = Broker::new();
+        let retrying =
+            short_timeouts("b").connect_options(ConnectOptions::new().retry_on_initial_connect());
         let kinds = futures::join!(
-            async { storage_kind(async_nats::connect(server.url()).await.map_err(Error::from)) },
-            async { storage_kind(other.connect(unused, short_timeouts("b")).await) },
-            async { storage_kind(broker.remote_topic("u", keyed(1).durable()).await) },
-            async { storage_kind(topic.group("h", GroupConfig::earliest()).await) },
+            async { storage_kind(other.connect_async(server.url(), short_timeouts("b")).await) },
+            async { storage_kind(other.connect_async(server.url(), retrying).await) },
+            async { storage_kind(broker.remote_topic_async("u", keyed(1).durable()).await) },
+            async { storage_kind(topic.group_async("h", GroupConfig::earliest()).await) },
             async { storage_kind(group.lag_async().await) },
             async { storage_kind(group.seek_async(0, StartAt::Earliest).await) },
             async { storage_kind(group.dead_letters_async().await) },
@@ -41,9 +42,14 @@ fn unreachable_server_fails_setup_and_queries() {
 
         // A failed call leaves nothing that would prevent a second one.
         server.restart();
-        let reopen = async || broker.remote_topic("u", keyed(1).durable()).await.is_ok();
+        let reopen = async || {
+            broker
+                .remote_topic_async("u", keyed(1).durable())
+                .await
+                .is_ok()
+        };
         wait_until("the topic opens", reopen).await;
-        topic.group("h", GroupConfig::earliest()).await?;
+        topic.group_async("h", GroupConfig::earliest()).await?;
         Ok(())
     });
 }
@@ -55,14 +61,16 @@ fn wrong_password_is_unauthorized() {
         let server = Server::start_with(nats::binary(), config);
         let log_in = async |password: &str| {
             let options = ConnectOptions::with_user_and_password("ada".into(), password.into());
-            options.connect(server.url()).await.map_err(Error::from)
+            let broker = Broker::new();
+            let config = settings("a").connect_options(options);
+            broker
+                .connect_async(server.url(), config)
+                .await
+                .map(|()| broker)
         };
         assert_eq!(storage_kind(log_in("wrong").await), Kind::Unauthorized);
 
-        let broker = Broker::new();
-        broker
-            .connect(log_in("right").await?, settings("a"))
-            .await?;
+        let broker = log_in("right").await?;
         publish(&open(&broker, keyed(1)).await?, [0]).await
     });
 }
@@ -75,7 +83,7 @@ fn server_or_account_without_jetstream_is_reported() {
         for config in ["jetstream: false", accounts] {
             let server = Server::start_with(nats::binary(), config);
             let result = Broker::new()
-                .connect(client(&server.url()).await?, settings("a"))
+                .connect_async(server.url(), settings("a"))
                 .await;
             assert_eq!(storage_kind(result), Kind::JetStreamDisabled, "{config}");
         }
@@ -95,7 +103,7 @@ fn old_server_is_rejected() {
     run(async {
         let server = Server::start_with(binary, "");
         let result = Broker::new()
-            .connect(client(&server.url()).await?, settings("a"))
+            .connect_async(server.url(), settings("a"))
             .await;
         let message = result.clone().unwrap_err().to_string();
         assert!(
@@ -170,7 +178,7 @@ fn foreign_stream_is_rejected() {
             };
             change(&mut config);
             admin.context.create_stream(config).await?;
-            let result = broker.remote_topic(name, keyed(1).durable()).await;
+            let result = broker.remote_topic_async(name, keyed(1).durable()).await;
             let message = format!("{result:?}");
             assert_eq!(storage_kind(result), Kind::SettingsMismatch, "{name}");
             assert!(message.contains(&stream), "{message}");
@@ -195,7 +203,7 @@ fn oversized_record_is_returned() {
         let server = Server::start_with(nats::binary(), "max_payload: 4096");
         let broker = connect(&server.url(), settings("a")).await?;
         let config = TopicConfig::<Vec<u8>>::new().durable_with(RawBytes);
-        let topic = broker.remote_topic("t", config).await?;
+        let topic = broker.remote_topic_async("t", config).await?;
         // The server's limit includes the headers, so this record is too large.
         let Err(PublishError {
             value,
@@ -210,7 +218,7 @@ fn oversized_record_is_returned() {
 
         // The largest accepted record is stored, and can also become a dead letter.
         assert_eq!(topic.publish(vec![7; max_bytes as usize])?.await?, at(0, 0));
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         group.subscribe("m", |_| Err(ringlog::Failure::reject("x".repeat(10_000))))?;
         broker.drain_async(WATCHDOG).await.unwrap();
         assert_eq!(group.dead_letters_async().await?[0].position(), at(0, 0));
@@ -241,7 +249,7 @@ fn unencodable_record_is_returned() {
         let server = Server::start();
         let broker = connect(&server.url(), settings("a")).await?;
         let topic = broker
-            .remote_topic("t", keyed(1).capacity(1).durable_with(EvenOnly))
+            .remote_topic_async("t", keyed(1).capacity(1).durable_with(EvenOnly))
             .await?;
         for id in [1, 3] {
             let Err(PublishError {
@@ -274,7 +282,7 @@ fn undecodable_record_stops_partition_until_seek() {
             .await?;
         topic.publish_to(0, event(2))?.await?;
 
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("m")?;
         assert_eq!(consume(&mut consumer, 1).await?, [0]);
         assert_eq!(
@@ -317,23 +325,24 @@ fn assert_invalid<T: Debug>(result: Result<T, Error>, expected: &str) {
 fn unsupported_settings_are_rejected() {
     run(async {
         let server = Server::start();
-        let (broker, client) = (Broker::new(), client(&server.url()).await?);
+        let broker = Broker::new();
         assert_invalid(open(&broker, keyed(1)).await, "broker");
         let config = settings("a").session_timeout(millis(499));
         assert_invalid(
-            broker.connect(client.clone(), config).await,
+            broker.connect_async(server.url(), config).await,
             "session_timeout",
         );
-        broker.connect(client.clone(), settings("a")).await?;
-        assert_invalid(broker.connect(client, settings("a")).await, "client");
+        broker.connect_async(server.url(), settings("a")).await?;
+        assert_invalid(broker.connect(server.url(), settings("a")), "broker");
+        assert_invalid(broker.connect("ftp://host", settings("a")), "addresses");
 
         for name in ["", "a.b", "a b", "a*", "é"] {
             assert_invalid(
-                broker.remote_topic(name, keyed(1).durable()).await,
+                broker.remote_topic_async(name, keyed(1).durable()).await,
                 "topic name",
             );
         }
-        assert_invalid(broker.remote_topic("t", keyed(1)).await, "durable");
+        assert_invalid(broker.remote_topic_async("t", keyed(1)).await, "durable");
         let priorities = TopicConfig::new().priorities([2, 1], |_| 0);
         assert_invalid(open(&broker, priorities).await, "priorities");
         assert_invalid(
@@ -344,9 +353,9 @@ fn unsupported_settings_are_rejected() {
         assert_invalid(open(&broker, delayed).await, "delay_capacity");
 
         let topic = open(&broker, keyed(2)).await?;
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         assert_invalid(
-            topic.group("a.b", GroupConfig::earliest()).await,
+            topic.group_async("a.b", GroupConfig::earliest()).await,
             "group name",
         );
         for (config, field) in [
@@ -365,11 +374,11 @@ fn unsupported_settings_are_rejected() {
                 "dead_letter_capacity",
             ),
         ] {
-            assert_invalid(topic.group("h", config).await, field);
+            assert_invalid(topic.group_async("h", config).await, field);
         }
         assert_invalid(
             topic
-                .group("g", GroupConfig::earliest().filter(|_| true))
+                .group_async("g", GroupConfig::earliest().filter(|_| true))
                 .await,
             "filter",
         );

@@ -14,9 +14,9 @@ use serde_json::Value;
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
+use crate::support::broker_config;
 use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, assert_clean, at};
 use crate::support::{assert_once_in_key_order, connect, consume, event, events, keyed, millis};
-use crate::support::{broker_config, client};
 use crate::support::{open, publish, receive, run, settings, short_timeouts, wait_until};
 
 /// A broker with the topic `t` and its group `g`.
@@ -40,7 +40,7 @@ impl Process {
         let broker = connect(url, settings).await?;
         let topic = open(&broker, topic).await?;
         Ok(Self {
-            group: topic.group("g", group).await?,
+            group: topic.group_async("g", group).await?,
             topic,
             broker,
         })
@@ -464,11 +464,14 @@ fn commit_waits_for_publishes_of_handler() {
         let process = Process::new(&server.url(), settings("a"), 1).await?;
         let groups = [
             process.group.clone(),
-            process.topic.group("h", GroupConfig::earliest()).await?,
+            process
+                .topic
+                .group_async("h", GroupConfig::earliest())
+                .await?,
         ];
         let results = process
             .broker
-            .remote_topic("r", keyed(1).durable_with(Json))
+            .remote_topic_async("r", keyed(1).durable_with(Json))
             .await?;
         let enabled = admin.disable("ringlog_r_0").await?;
 
@@ -580,7 +583,7 @@ fn new_group_counts_the_records_that_are_gone_from_its_start_offset() {
 
         let group = process
             .topic
-            .group("late", GroupConfig::new(StartAt::Offset(2)))
+            .group_async("late", GroupConfig::new(StartAt::Offset(2)))
             .await?;
         let mut consumer = group.consumer("m")?;
         let batch = consumer.recv_async(1).await?;
@@ -699,13 +702,11 @@ fn record_that_is_too_old_is_not_delivered_although_the_server_has_it() {
             is_ahead: is_ahead.clone(),
         };
         let broker = Broker::with_config(broker_config().clock(clock));
-        broker
-            .connect(client(&server.url()).await?, settings("a"))
-            .await?;
+        broker.connect_async(server.url(), settings("a")).await?;
 
         let topic = open(&broker, keyed(1).max_age(millis(3_600_000))).await?;
         publish(&topic, 0..3).await?;
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("m")?;
         consume(&mut consumer, 1).await?;
 
@@ -726,7 +727,7 @@ fn group_keeps_all_dead_letters_or_none_with_a_capacity_of_zero() {
         let process = Process::new(&server.url(), settings("a"), 1).await?;
         publish(&process.topic, 0..3).await?;
         let config = GroupConfig::earliest().dead_letter_capacity(0);
-        let keeps_none = process.topic.group("none", config).await?;
+        let keeps_none = process.topic.group_async("none", config).await?;
 
         for (group, kept) in [(&process.group, 3), (&keeps_none, 0)] {
             group

@@ -36,7 +36,7 @@ fn python_exchanges_records_and_reads_group_state() {
         let server = Server::start();
         let broker = connect(&server.url(), settings("rust")).await?;
         let topic = open(&broker, keyed(2)).await?;
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         let inbox = RecordingHandler::new();
         let mut record = inbox.handler();
         group.subscribe("m", move |event| match event.id {

@@ -1,8 +1,7 @@
-//! Remote topics beside local ones, on a current-thread runtime, and after a group is deleted.
+//! Remote topics beside local ones, and after a group is deleted.
 
-use ringlog::PublishErrorKind::Full;
 use ringlog::stats::PartitionStatus;
-use ringlog::{Broker, Error, Failure, GroupConfig, PublishError, TopicConfig};
+use ringlog::{Broker, Error, Failure, GroupConfig, TopicConfig};
 
 use crate::nats::Server;
 use crate::support::*;
@@ -12,9 +11,7 @@ fn local_topic_cannot_take_the_name_of_a_remote_one() {
     let server = Server::start();
     run(async {
         let broker = Broker::with_config(broker_config().auto_create(TopicConfig::new()));
-        broker
-            .connect(client(&server.url()).await?, settings("a"))
-            .await?;
+        broker.connect_async(server.url(), settings("a")).await?;
         open(&broker, keyed(1)).await?;
         assert!(matches!(
             broker.create_topic("t", keyed(1)),
@@ -36,7 +33,7 @@ fn stats_list_a_remote_topic_once_and_wildcards_ignore_it() {
         let broker = connect(&server.url(), settings("a")).await?;
         let topic = open(&broker, keyed(2)).await?;
         for name in ["second", "first"] {
-            topic.group(name, GroupConfig::earliest()).await?;
+            topic.group_async(name, GroupConfig::earliest()).await?;
         }
         let wildcard = broker.subscribe_matching::<Event>("*", |_| Ok(()))?;
         assert_eq!(wildcard.mismatched_topics(), [""; 0]);
@@ -51,24 +48,6 @@ fn stats_list_a_remote_topic_once_and_wildcards_ignore_it() {
     });
 }
 
-#[tokio::test(flavor = "current_thread")]
-async fn blocking_publish_does_not_wait_on_the_only_runtime_thread() -> TestResult {
-    let server = Server::start();
-    let broker = connect(&server.url(), settings("a")).await?;
-    let topic = open(&broker, keyed(1).capacity(1)).await?;
-    topic.publish(event(0))?;
-    let Err(PublishError {
-        kind: Full { timeout, .. },
-        ..
-    }) = topic.publish_timeout(event(1), millis(50))
-    else {
-        panic!("the runtime cannot have sent the first record");
-    };
-    assert!(timeout.is_zero());
-    assert_clean(broker.close_async().await);
-    Ok(())
-}
-
 #[test]
 fn group_that_is_created_again_stores_a_new_dead_letter_for_the_same_record() {
     let server = Server::start();
@@ -78,7 +57,7 @@ fn group_that_is_created_again_stores_a_new_dead_letter_for_the_same_record() {
             let broker = connect(&server.url(), settings("a")).await?;
             let topic = open(&broker, keyed(1)).await?;
             publish(&topic, round..1).await?;
-            let group = topic.group("g", GroupConfig::earliest()).await?;
+            let group = topic.group_async("g", GroupConfig::earliest()).await?;
             group
                 .consumer("m")?
                 .recv_async(1)
@@ -108,7 +87,7 @@ fn fetch_that_keeps_failing_is_reported() {
         let topic = open(&broker, keyed(1)).await?;
         publish(&topic, 0..1).await?;
         let _consumer = topic
-            .group("g", GroupConfig::earliest())
+            .group_async("g", GroupConfig::earliest())
             .await?
             .consumer("m")?;
         let is_fetch =
@@ -128,7 +107,7 @@ fn process_with_a_deleted_topic_leaves_the_new_one_to_the_others() {
     run(async {
         let old = connect(&server.url(), settings("old")).await?;
         let old_topic = open(&old, keyed(2)).await?;
-        let old_group = old_topic.group("g", GroupConfig::earliest()).await?;
+        let old_group = old_topic.group_async("g", GroupConfig::earliest()).await?;
         let admin = Admin::connect(&server).await?;
         for stream in ["ringlog_t_0", "ringlog_t_1"] {
             admin.context.delete_stream(stream).await?;
@@ -136,7 +115,7 @@ fn process_with_a_deleted_topic_leaves_the_new_one_to_the_others() {
         let new = connect(&server.url(), settings("new")).await?;
         let topic = open(&new, keyed(2)).await?;
         assert_ne!(topic.log_id(), old_topic.log_id());
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         let _old_consumer = old_group.consumer("m")?;
         wait_until("the old process fails", async || {
             !old.storage_errors().is_empty()
@@ -162,7 +141,7 @@ fn close_reports_why_a_process_could_not_join() {
         let broker = connect(&server.url(), settings("a")).await?;
         let group = open(&broker, keyed(1))
             .await?
-            .group("g", GroupConfig::earliest())
+            .group_async("g", GroupConfig::earliest())
             .await?;
         Admin::connect(&server)
             .await?

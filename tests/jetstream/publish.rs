@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use async_nats::Client;
 use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{Closed, Full};
 use ringlog::jetstream::RemoteTopic;
@@ -10,8 +9,8 @@ use ringlog::{Broker, Error, PublishError, StorageErrorKind, TopicConfig};
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
+use crate::support::wait_until;
 use crate::support::{Admin, Event, TestResult, assert_clean, assert_once_in_key_order, at};
-use crate::support::{broker_config, client, wait_until};
 use crate::support::{connect, event, events, keyed, millis, open, publish, run, short_timeouts};
 
 const STREAM: &str = "ringlog_t_0";
@@ -20,7 +19,6 @@ const STREAM: &str = "ringlog_t_0";
 struct Fixture {
     topic: RemoteTopic<Event>,
     broker: Broker,
-    client: Client,
     admin: Admin,
     proxy: Proxy,
     server: Server,
@@ -30,15 +28,10 @@ impl Fixture {
     async fn new(config: TopicConfig<Event>) -> TestResult<Self> {
         let server = Server::start();
         let (proxy, admin) = (Proxy::start(&server.url()), Admin::connect(&server).await?);
-        let (broker, client) = (
-            Broker::with_config(broker_config()),
-            client(&proxy.url()).await?,
-        );
-        broker.connect(client.clone(), short_timeouts("a")).await?;
+        let broker = connect(&proxy.url(), short_timeouts("a")).await?;
         Ok(Self {
             topic: open(&broker, config).await?,
             broker,
-            client,
             admin,
             proxy,
             server,
@@ -68,7 +61,7 @@ fn confirmation_waits_for_server() {
             Err(Error::TimedOut)
         ));
         assert!(confirmation.as_mut().now_or_never().is_none());
-        assert!(fixture.topic.flush().now_or_never().is_none());
+        assert!(fixture.topic.flush_async().now_or_never().is_none());
 
         fixture.proxy.restore();
         assert_eq!(confirmation.await?, at(0, 1));
@@ -132,7 +125,7 @@ fn one_publish_is_in_flight_for_each_key() {
         fixture.wait_until_stored(2).await;
         assert_eq!(fixture.admin.events(STREAM).await?, events([0, 1]));
         fixture.proxy.restore();
-        fixture.topic.flush().await?;
+        fixture.topic.flush_async().await?;
         assert_eq!(fixture.admin.events(STREAM).await?, events([0, 1, 16, 32]));
         Ok(())
     });
@@ -148,7 +141,7 @@ async fn publish_across_cuts(fixture: &Fixture) -> TestResult<Vec<Event>> {
             drop(fixture.topic.publish(event)?);
         }
         fixture.proxy.wait_until_stalled();
-        let connects = || fixture.client.statistics().connects.load(Relaxed);
+        let connects = || fixture.topic.client().statistics().connects.load(Relaxed);
         let before = connects();
         fixture.proxy.cut();
         fixture.proxy.restore();
@@ -230,7 +223,7 @@ fn unreachable_server_fills_capacity() {
         assert_eq!(errors()[0].kind(), StorageErrorKind::Unreachable);
 
         fixture.proxy.restore();
-        topic.flush().await?;
+        topic.flush_async().await?;
         assert_eq!(topic.try_publish(event(4))?.await?, at(0, 4));
         assert_once_in_key_order(&fixture.admin.events(STREAM).await?, 5);
         wait_until("the failure is cleared", async || errors().is_empty()).await;
@@ -259,7 +252,10 @@ fn close_wakes_blocked_publisher_and_returns_unconfirmed() {
         );
         assert!(!report.store_errors.is_empty(), "{report}");
         assert!(matches!(confirmation.await, Err(Error::Closed)));
-        assert!(matches!(fixture.topic.flush().await, Err(Error::Closed)));
+        assert!(matches!(
+            fixture.topic.flush_async().await,
+            Err(Error::Closed)
+        ));
         assert_eq!(fixture.topic.take_unconfirmed(), events([1, 2, 17]));
         assert_eq!(fixture.topic.take_unconfirmed(), []);
         Ok(())

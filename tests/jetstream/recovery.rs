@@ -25,12 +25,12 @@ fn burst_over_slow_link_is_confirmed() {
         let config = TopicConfig::<Vec<u8>>::new()
             .key(|bytes| &bytes[..1])
             .durable_with(RawBytes);
-        let topic = broker.remote_topic("t", config).await?;
+        let topic = broker.remote_topic_async("t", config).await?;
         proxy.throttle(6 << 20);
         for key in 0..72 {
             drop(topic.publish_async(vec![key; 512 << 10]).await?);
         }
-        Ok(tokio::time::timeout(WATCHDOG, topic.flush()).await??)
+        Ok(tokio::time::timeout(WATCHDOG, topic.flush_async()).await??)
     });
 }
 
@@ -42,7 +42,7 @@ fn recreated_group_stores_dead_letter_of_same_record() {
         for _ in 0..2 {
             let broker = connect(&server.url(), settings("a")).await?;
             let topic = open(&broker, keyed(1)).await?;
-            let group = topic.group("g", GroupConfig::earliest()).await?;
+            let group = topic.group_async("g", GroupConfig::earliest()).await?;
             publish(&topic, [0]).await?;
             let mut consumer = group.consumer("worker")?;
             receive(&mut consumer)
@@ -69,7 +69,7 @@ fn owner_commits_after_bucket_has_lost_writes() {
         let (admin, proxy) = (Admin::connect(&server).await?, Proxy::start(&server.url()));
         let broker = connect(&proxy.url(), settings("a").request_timeout(SHORT_SESSION)).await?;
         let topic = open(&broker, keyed(1)).await?;
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("worker")?;
         publish(&topic, 0..2).await?;
         let (_, receipt) = receive(&mut consumer).await?;
@@ -114,7 +114,7 @@ fn stream_that_ends_before_committed_offset_is_reported() {
         let topic = open(&broker, keyed(1)).await?;
         publish(&topic, 0..5).await?;
         let group = topic
-            .group("g", GroupConfig::earliest().start(StartAt::Latest))
+            .group_async("g", GroupConfig::earliest().start(StartAt::Latest))
             .await?;
         admin.recreate("ringlog_t_0").await?;
         publish(&topic, [5]).await?;
@@ -138,7 +138,7 @@ fn error_is_cleared_after_partition_is_given_up() {
         let admin = Admin::connect(&server).await?;
         let broker = connect(&server.url(), settings("a")).await?;
         let topic = open(&broker, keyed(2)).await?;
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("worker")?;
         topic.publish_to(1, event(0))?.await?;
         let (_, receipt) = receive(&mut consumer).await?;
@@ -187,7 +187,7 @@ fn slow_close_does_not_fetch_backlog() {
         let broker = connect(&server.url(), JetStreamConfig::new()).await?;
         let topic = open(&broker, keyed(1).capacity(16)).await?;
         publish(&topic, 0..2000).await?;
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("worker")?;
 
         // The close waits for this dead letter until it gives up.
@@ -227,7 +227,7 @@ fn drain_and_close_do_not_wait_for_deleted_group() {
         let admin = Admin::connect(&server).await?;
         let broker = connect(&server.url(), settings("a")).await?;
         let topic = open(&broker, keyed(1)).await?;
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         group.subscribe("worker", |_| Ok(()))?;
         admin
             .context
@@ -262,7 +262,7 @@ fn message_with_status_code_is_reported() {
         wait_until("the message is stored", is_stored).await;
         publish(&topic, [1]).await?;
 
-        let group = topic.group("g", GroupConfig::earliest()).await?;
+        let group = topic.group_async("g", GroupConfig::earliest()).await?;
         let mut consumer = group.consumer("worker")?;
         let is_reported = async || {
             broker

@@ -102,13 +102,11 @@ pub(crate) fn run(test: impl Future<Output = TestResult>) {
     result.expect("the test timed out").unwrap();
 }
 
-/// Connects a client that reconnects quickly.
-pub(crate) async fn client(url: &str) -> TestResult<Client> {
-    let options = ConnectOptions::new().connection_timeout(WATCHDOG);
-    Ok(options
+/// Returns the options of a client that reconnects quickly.
+pub(crate) fn connect_options() -> ConnectOptions {
+    ConnectOptions::new()
+        .connection_timeout(WATCHDOG)
         .reconnect_delay_callback(|_| millis(10))
-        .connect(url)
-        .await?)
 }
 
 pub(crate) fn broker_config() -> BrokerConfig {
@@ -117,7 +115,9 @@ pub(crate) fn broker_config() -> BrokerConfig {
 
 /// Returns settings whose session outlasts the test, however slow the machine is.
 pub(crate) fn settings(name: &str) -> JetStreamConfig {
-    let config = JetStreamConfig::new().process_name(name);
+    let config = JetStreamConfig::new()
+        .connect_options(connect_options())
+        .process_name(name);
     config
         .session_timeout(5 * WATCHDOG)
         .request_timeout(Duration::from_secs(10))
@@ -126,13 +126,14 @@ pub(crate) fn settings(name: &str) -> JetStreamConfig {
 /// Returns the settings of a process whose requests a test causes to be lost.
 pub(crate) fn short_timeouts(name: &str) -> JetStreamConfig {
     JetStreamConfig::new()
+        .connect_options(connect_options())
         .process_name(name)
         .session_timeout(SHORT_SESSION)
 }
 
 pub(crate) async fn connect(url: &str, config: JetStreamConfig) -> TestResult<Broker> {
     let broker = Broker::with_config(broker_config());
-    broker.connect(client(url).await?, config).await?;
+    broker.connect_async(url, config).await?;
     Ok(broker)
 }
 
@@ -141,7 +142,9 @@ pub(crate) async fn open(
     broker: &Broker,
     config: TopicConfig<Event>,
 ) -> Result<RemoteTopic<Event>, Error> {
-    broker.remote_topic("t", config.durable_with(Json)).await
+    broker
+        .remote_topic_async("t", config.durable_with(Json))
+        .await
 }
 
 /// Publishes consecutive events in order, and waits until they are confirmed.
@@ -154,11 +157,11 @@ pub(crate) async fn publish(
 ) -> TestResult {
     for id in ids {
         if event(id).key == 0 {
-            topic.flush().await?;
+            topic.flush_async().await?;
         }
         drop(topic.publish_async(event(id)).await?);
     }
-    Ok(topic.flush().await?)
+    Ok(topic.flush_async().await?)
 }
 
 /// Receives one record without settling it.
@@ -203,7 +206,7 @@ pub(crate) struct Admin {
 
 impl Admin {
     pub(crate) async fn connect(server: &Server) -> TestResult<Self> {
-        let client = client(&server.url()).await?;
+        let client = connect_options().connect(server.url()).await?;
         let mut context = jetstream::new(client.clone());
         context.set_timeout(WATCHDOG);
         Ok(Self { client, context })

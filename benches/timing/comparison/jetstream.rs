@@ -129,11 +129,13 @@ impl Load {
         KeyVerifiers(vec![Verifier::new(1); self.keys as usize])
     }
 
-    /// Opens a topic that has the default settings apart from its partitions and its key.
+    /// Opens a topic that has the default settings apart from its partitions and its key. The
+    /// broker connects to the same server as `client`.
     async fn open(self, client: Client, name: &str) -> (Broker, RemoteTopic<Payload>) {
         let broker = Broker::new();
+        let port = client.server_info().port;
         broker
-            .connect(client, JetStreamConfig::new())
+            .connect_async(format!("127.0.0.1:{port}"), JetStreamConfig::new())
             .await
             .unwrap();
         let config = TopicConfig::new()
@@ -141,7 +143,7 @@ impl Load {
             .durable()
             .block(WATCHDOG);
         let config = config.key_with(move |value: &Payload| value.sequence % self.keys);
-        let topic = broker.remote_topic(name, config).await.unwrap();
+        let topic = broker.remote_topic_async(name, config).await.unwrap();
         (broker, topic)
     }
 
@@ -151,7 +153,7 @@ impl Load {
         for n in 0..self.records {
             topic.publish_async(payload(n)).await.unwrap();
         }
-        topic.flush().await.unwrap();
+        topic.flush_async().await.unwrap();
         let sample = stopwatch.stop(self.records);
         close(broker).await;
         sample
@@ -267,7 +269,10 @@ pub(crate) fn ringlog_consume(servers: &Servers, load: Load, runtime: Runtime) -
         let shared = Arc::new((Mutex::new(load.verifiers()), Notify::new()));
         let ((verifiers, finished), shared) = (&*shared, shared.clone());
         let (stopwatch, mut remaining) = (Stopwatch::start(), load.records);
-        let group = topic.group(&group, GroupConfig::earliest()).await.unwrap();
+        let group = topic
+            .group_async(&group, GroupConfig::earliest())
+            .await
+            .unwrap();
         let subscription = group.subscribe("member", move |record| {
             shared.0.lock().unwrap().check(&record);
             remaining = remaining.saturating_sub(1);

@@ -98,7 +98,7 @@ impl Backend for Arc<Connection> {
         let task = self.begin_close();
 
         Box::pin(async move {
-            // The task gives up by itself, so this limit matters only if the runtime is blocked.
+            // The task gives up by itself, so this limit matters only if a codec blocks it.
             let waits = waits.for_at_least(self.close_timeout() * 2);
             let _ = self.tasks.wait(waits, task).await;
 
@@ -119,6 +119,10 @@ pub(crate) struct ServerTopic {
 }
 
 impl ServerTopic {
+    pub(crate) fn client(&self) -> async_nats::Client {
+        self.connection.server.client.clone()
+    }
+
     /// Creates the entries of a group, unless the server has them.
     pub(crate) async fn create_group(
         &self,
@@ -173,8 +177,8 @@ impl TopicBackend for ServerTopic {
         Err(unsupported(capability.name()))
     }
 
-    fn prepare_to_block(&self) -> bool {
-        self.connection.tasks.prepare_to_block()
+    fn can_block(&self) -> bool {
+        self.connection.tasks.can_block()
     }
 
     fn log_id(&self) -> Option<u64> {

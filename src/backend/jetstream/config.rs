@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use async_nats::ConnectOptions;
+
 use crate::types::error::Error;
 
 /// The settings of [`Broker::connect`](crate::Broker::connect).
@@ -21,6 +23,7 @@ use crate::types::error::Error;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct JetStreamConfig {
+    pub(super) connect_options: ConnectOptions,
     pub(super) process_name: String,
     pub(super) replicas: Option<usize>,
     pub(super) session_timeout: Duration,
@@ -31,10 +34,20 @@ impl JetStreamConfig {
     /// Returns the default settings.
     pub fn new() -> Self {
         Self {
+            connect_options: ConnectOptions::new(),
             process_name: format!("pid-{}", std::process::id()),
             replicas: None,
             session_timeout: Duration::from_secs(10),
             request_timeout: Duration::from_secs(2),
+        }
+    }
+
+    /// Sets the options of the NATS client, such as TLS and credentials. Their callbacks run on the
+    /// thread of the connection, so they must not block.
+    pub fn connect_options(self, connect_options: ConnectOptions) -> Self {
+        Self {
+            connect_options,
+            ..self
         }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_nats::Client;
+use async_nats::ServerAddr;
 use futures_util::future::{join, join_all};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -13,7 +13,8 @@ use super::group::Coordinator;
 use super::outbox::{Outbox, Outboxes};
 use super::server::Server;
 use super::streams::Streams;
-use super::tasks::{OnDrop, POLL_INTERVAL, Tasks};
+use super::tasks::{POLL_INTERVAL, Tasks};
+use crate::executor::mode::Waits;
 use crate::sync::Mutex;
 use crate::types::Extent;
 use crate::types::error::Error;
@@ -29,12 +30,24 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    pub(crate) async fn new(client: Client, config: JetStreamConfig) -> Result<Arc<Self>, Error> {
+    pub(crate) async fn new(
+        addresses: Vec<ServerAddr>,
+        config: JetStreamConfig,
+        waits: Waits<'_>,
+    ) -> Result<Arc<Self>, Error> {
         config.validate()?;
 
+        // A client runs on the runtime that has created it.
+        let tasks = Tasks::start()?;
+        let connect = async move {
+            let client = config.connect_options.clone().connect(addresses).await?;
+            Ok(Server::connect(client, config).await?)
+        };
+        let server = tasks.run(waits, connect).await?;
+
         Ok(Arc::new(Self {
-            tasks: Tasks::current(config.session_timeout)?,
-            server: Server::connect(client, config).await?,
+            server,
+            tasks,
             outboxes: Arc::default(),
             is_open: Mutex::new(true),
             groups: Mutex::default(),
@@ -100,7 +113,7 @@ impl Connection {
 
     /// Stops accepting and delivering records. The returned task then sends the remaining ones,
     /// commits and leaves the groups, or gives up after [`close_timeout`](Self::close_timeout).
-    pub(super) fn begin_close(&self) -> JoinHandle<()> {
+    pub(super) fn begin_close(self: &Arc<Self>) -> JoinHandle<()> {
         *self.is_open.lock() = false;
 
         for outbox in self.outboxes.all() {
@@ -111,21 +124,15 @@ impl Connection {
             group.stop_delivery();
         }
 
-        // The guard fails the confirmations even if the task never runs.
-        let to_stop = self.outboxes.all();
-        let stop_sending = OnDrop(move || {
-            for outbox in &to_stop {
-                outbox.stop();
-            }
-        });
-
-        let outboxes = self.outboxes.clone();
-        let time_limit = self.close_timeout();
+        // The task keeps the thread running, even if the broker is dropped in the meantime.
+        let this = self.clone();
         self.tasks.runtime.spawn(async move {
             let leave = join_all(groups.iter().map(|group| group.leave()));
-            let _ = timeout(time_limit, join(outboxes.flush(), leave)).await;
+            let _ = timeout(this.close_timeout(), join(this.outboxes.flush(), leave)).await;
 
-            drop(stop_sending);
+            for outbox in this.outboxes.all() {
+                outbox.stop();
+            }
             join_all(groups.iter().map(|group| group.stop())).await;
         })
     }

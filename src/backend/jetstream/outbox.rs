@@ -25,7 +25,7 @@ use tokio::time::sleep;
 
 use super::server::confirm;
 use super::streams::Streams;
-use super::tasks::{AbortOnDrop, OnDrop, POLL_INTERVAL, shutdown_error, unfinished, unique_id};
+use super::tasks::{AbortOnDrop, POLL_INTERVAL, unfinished, unique_id};
 use crate::sync::{Mutex, unwind};
 use crate::trace;
 use crate::types::Position;
@@ -45,27 +45,16 @@ const HEADER_LEN: usize = 128;
 /// The server's confirmation of a published record: a future that returns the record's position.
 ///
 /// Dropping it has no effect on the record. The future returns [`Error::Closed`] if the broker
-/// closes first, and [`Error::Storage`] if its tokio runtime shuts down first. In both cases the
-/// server may or may not have stored the record.
+/// closes first, in which case the server may or may not have stored the record.
 #[derive(Debug)]
-pub struct Confirmation(oneshot::Receiver<Reply>);
-
-/// What a [`Confirmation`] receives. A close sends nothing, and drops the sender.
-#[derive(Debug)]
-enum Reply {
-    Stored(Position),
-    RuntimeShutDown,
-}
+pub struct Confirmation(oneshot::Receiver<Position>);
 
 impl Future for Confirmation {
     type Output = Result<Position, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(cx).map(|reply| match reply {
-            Ok(Reply::Stored(position)) => Ok(position),
-            Ok(Reply::RuntimeShutDown) => Err(shutdown_error().into()),
-            Err(_) => Err(Error::Closed),
-        })
+        // A close drops the sender.
+        Pin::new(&mut self.0).poll(cx).map_err(|_| Error::Closed)
     }
 }
 
@@ -79,7 +68,7 @@ pub(crate) struct OutgoingRecord {
 
 struct Unconfirmed {
     record: OutgoingRecord,
-    confirmation: Option<oneshot::Sender<Reply>>,
+    confirmation: Option<oneshot::Sender<Position>>,
     last_error: Option<StorageError>,
 }
 
@@ -93,15 +82,13 @@ struct State {
     /// The oldest record that was unconfirmed when the task was stopped.
     stopped_at: Option<u64>,
     task: Option<AbortOnDrop>,
-    /// Whether the task has been dropped, so that no record will be confirmed.
-    has_task_ended: bool,
     /// Set while the task has seen all records.
     waker: Option<Waker>,
 }
 
 impl State {
     /// Takes the senders of the confirmations that are still waiting.
-    fn take_senders(&mut self) -> Vec<oneshot::Sender<Reply>> {
+    fn take_senders(&mut self) -> Vec<oneshot::Sender<Position>> {
         let mut senders = Vec::new();
         for unconfirmed in self.records.values_mut() {
             senders.extend(unconfirmed.confirmation.take());
@@ -180,16 +167,8 @@ impl Outbox {
             waiters: Arc::default(),
         });
 
-        // The guard fails the confirmations even if the task never runs.
-        let ended = outbox.clone();
-        let guard = OnDrop(move || ended.end_task());
-        let run = outbox.clone().run();
-
         // With tokio's cooperative budget, the task would poll most publishes without any effect.
-        let task = runtime.spawn(tokio::task::unconstrained(async move {
-            let _guard = guard;
-            run.await;
-        }));
+        let task = runtime.spawn(tokio::task::unconstrained(outbox.clone().run()));
         outbox.state.lock().task = Some(AbortOnDrop(task));
 
         outbox
@@ -227,17 +206,9 @@ impl Outbox {
         }
 
         let (sender, receiver) = oneshot::channel();
-        let confirmation = if state.has_task_ended {
-            // The receiver has no waker yet, so this runs no user code.
-            let _ = sender.send(Reply::RuntimeShutDown);
-            None
-        } else {
-            Some(sender)
-        };
-
         let unconfirmed = Unconfirmed {
             record: record.clone(),
-            confirmation,
+            confirmation: Some(sender),
             last_error: None,
         };
 
@@ -450,23 +421,9 @@ impl Outbox {
 
         // Sending calls the waker of the confirmation, which is user code.
         for (sender, position) in senders {
-            unwind::contain(|| sender.send(Reply::Stored(position)));
+            unwind::contain(|| sender.send(position));
         }
         self.waiters.fence_and_wake();
-    }
-
-    /// Fails the confirmations once the task has been dropped. If any are left, the runtime has
-    /// shut down, because [`stop`](Self::stop) takes them before it aborts the task.
-    fn end_task(&self) {
-        let mut state = self.state.lock();
-        state.has_task_ended = true;
-        let senders = state.take_senders();
-        drop(state);
-
-        // Sending calls the waker of the confirmation, which is user code.
-        for sender in senders {
-            unwind::contain(|| sender.send(Reply::RuntimeShutDown));
-        }
     }
 
     /// Returns the failure of the oldest unconfirmed record that has one.

@@ -30,7 +30,9 @@ impl From<ConnectError> for Error {
         };
 
         let kind = match error.kind() {
-            Configuration | ServerParse => return Self::invalid("client", error.to_string()),
+            Configuration | ServerParse => {
+                return Self::invalid("connect_options", error.to_string());
+            }
             Authentication | AuthorizationViolation => Kind::Unauthorized,
             _ => Kind::Unreachable,
         };

@@ -90,7 +90,7 @@ impl TopicBackend for StoredTopic {
         true
     }
 
-    fn prepare_to_block(&self) -> bool {
+    fn can_block(&self) -> bool {
         !is_writer_thread()
     }
 

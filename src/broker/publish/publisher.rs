@@ -120,7 +120,7 @@ impl Publisher {
     /// Returns how long a call with this timeout may wait for capacity.
     pub(super) fn max_wait(&self, log: &Log, timeout: Duration) -> Duration {
         // Only the storage's writer can free the capacity of a durable topic.
-        if !self.state.backend.prepare_to_block() {
+        if !self.state.backend.can_block() {
             return Duration::ZERO;
         }
 
