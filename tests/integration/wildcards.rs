@@ -483,3 +483,50 @@ fn dead_letters_outlast_the_subscription() -> TestResult {
     assert_eq!(audit.dead_letters().len(), 1);
     Ok(())
 }
+
+#[test]
+fn unsubscribe_async_suspends_until_the_groups_have_settled() -> TestResult {
+    use futures::FutureExt;
+
+    let broker = Broker::new();
+    let topics = [create(&broker, "a")?, create(&broker, "b")?];
+    let (subscription, groups) = collect(&broker, "*", "g", GroupConfig::earliest())?;
+
+    let mut consumers = Vec::new();
+    for (topic, group) in topics.iter().zip(groups.try_iter()) {
+        consumers.push(group.consumer("m")?);
+        topic.publish(1)?;
+    }
+
+    let mut unsubscribe = Box::pin(subscription.unsubscribe_async(secs(600)));
+    for consumer in &mut consumers {
+        assert!(unsubscribe.as_mut().now_or_never().is_none());
+        consumer.recv(1)?.ack()?;
+    }
+
+    assert!(matches!(unsubscribe.now_or_never(), Some(Ok(()))));
+    Ok(())
+}
+
+#[test]
+fn cancelled_unsubscribe_async_deletes_the_groups() -> TestResult {
+    use futures::FutureExt;
+
+    let broker = Broker::new();
+    let topic = create(&broker, "t")?;
+    let (subscription, groups) = collect(&broker, "*", "g", GroupConfig::earliest())?;
+    let _consumer = groups.recv().unwrap().consumer("m")?;
+    topic.publish(1)?;
+
+    assert!(
+        subscription
+            .unsubscribe_async(secs(600))
+            .now_or_never()
+            .is_none()
+    );
+    assert!(matches!(
+        topic.find_group("g"),
+        Err(Error::GroupNotFound(_))
+    ));
+    Ok(())
+}

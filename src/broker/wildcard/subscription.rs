@@ -10,13 +10,15 @@ use super::attach::Wildcard;
 use super::state::{Outcome, Shared, State, TopicGroup, WeakGroup};
 use crate::broker::registry::Registry;
 use crate::driver::current::current_member;
+use crate::executor::mode::{Mode, Waits, complete};
+use crate::executor::offload;
 use crate::group::GroupState;
 use crate::sync::ArcCell;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
 use crate::types::stats::GroupStats;
 use crate::types::storage::StorageError;
-use crate::wait::{Parker, Sleep, Wait};
+use crate::wait::Sleep;
 
 /// A handle to the groups of [`Broker::group_matching`](crate::Broker::group_matching) or
 /// [`Broker::subscribe_matching`](crate::Broker::subscribe_matching).
@@ -109,6 +111,10 @@ impl WildcardSubscription {
     /// deleted, the broker closes, or the subscription has stopped. The subscription stops anyway,
     /// and its [stats](Self::stats) show which topics the records belong to.
     pub fn unsubscribe(&self, timeout: Duration) -> Result<(), Error> {
+        complete(self.unsubscribe_in(Mode::Block, timeout))
+    }
+
+    async fn unsubscribe_in(&self, mode: Mode, timeout: Duration) -> Result<(), Error> {
         // The callback is dropped last, because its destructor is user code.
         let (groups, _wildcards) = self.stop_matching();
 
@@ -118,17 +124,17 @@ impl WildcardSubscription {
         // A handler could be waiting for its own record.
         let runtime = groups.first().map(|(_, group)| group.runtime());
         if let Some(runtime) = runtime.filter(|runtime| current_member(runtime).is_none()) {
-            let wait = runtime.wait(timeout);
+            let waits = Waits::new(runtime, mode, timeout);
             for (_, group) in &groups {
                 let logs = group.topic.logs.iter();
                 let ends: Vec<_> = logs.map(|log| log.ring().end()).collect();
                 group.seal(&ends);
             }
 
-            in_time = delete_when_drained(&groups, wait, &mut storage_error);
+            in_time = delete_when_drained(&groups, waits, &mut storage_error).await;
         }
 
-        let outcome = self.delete_groups(&groups, storage_error);
+        let outcome = self.finish(mode, &groups, storage_error).await?;
         outcome.saved.clone()?;
         if let Some(error) = &outcome.storage_error {
             return Err(error.clone().into());
@@ -152,8 +158,13 @@ impl WildcardSubscription {
     ///
     /// Returns [`Error::Storage`] if they cannot be stored. The subscription stops anyway.
     pub fn stop(&self) -> Result<(), Error> {
+        complete(self.stop_in(Mode::Block))
+    }
+
+    async fn stop_in(&self, mode: Mode) -> Result<(), Error> {
         let (groups, _wildcards) = self.stop_matching();
-        self.delete_groups(&groups, None).saved.clone()
+
+        self.finish(mode, &groups, None).await?.saved.clone()
     }
 
     /// Removes the wildcard from the registry. Returns the groups that remain to be deleted, and
@@ -186,6 +197,21 @@ impl WildcardSubscription {
         (groups, wildcards)
     }
 
+    /// Calls [`delete_groups`](Self::delete_groups) where it may block.
+    async fn finish(
+        &self,
+        mode: Mode,
+        groups: &[TopicGroup],
+        storage_error: Option<StorageError>,
+    ) -> Result<Arc<Outcome>, Error> {
+        let this = self.clone();
+
+        offload_if_durable(mode, groups, move |groups| {
+            this.delete_groups(groups, storage_error)
+        })
+        .await
+    }
+
     /// Stores and deletes the groups, and returns the outcome of the first call that has done so.
     fn delete_groups(
         &self,
@@ -214,48 +240,135 @@ impl WildcardSubscription {
     }
 }
 
+/// These methods need the `async` feature. They suspend the task instead of blocking the thread. To
+/// store the groups of durable topics, they start a thread, and return [`Error::Spawn`] if they
+/// cannot.
+///
+/// # Examples
+///
+/// ```
+/// # use ringlog::*;
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Error> {
+/// # let broker = Broker::new();
+/// let audit = broker.subscribe_matching::<u32>("orders.*", |_| Ok(()))?;
+/// audit.unsubscribe_async(std::time::Duration::from_secs(60)).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[cfg(feature = "async")]
+impl WildcardSubscription {
+    /// Does what [`unsubscribe`](Self::unsubscribe) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`unsubscribe`](Self::unsubscribe).
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, dropping it stops the subscription as a timeout does.
+    pub async fn unsubscribe_async(&self, timeout: Duration) -> Result<(), Error> {
+        let _guard = StopOnDrop(self);
+
+        self.unsubscribe_in(Mode::Suspend, timeout).await
+    }
+
+    /// Does what [`stop`](Self::stop) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`stop`](Self::stop).
+    ///
+    /// # Cancel safety
+    ///
+    /// Once the future has been polled, dropping it only ends the wait.
+    pub async fn stop_async(&self) -> Result<(), Error> {
+        self.stop_in(Mode::Suspend).await
+    }
+}
+
+/// Stops the subscription of an `unsubscribe` whose future is dropped. Its sealed groups would
+/// otherwise block their topics' publishers forever.
+#[cfg(feature = "async")]
+struct StopOnDrop<'a>(&'a WildcardSubscription);
+
+#[cfg(feature = "async")]
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        let _ = complete(self.0.stop_in(Mode::NoWait));
+    }
+}
+
+/// Runs `call`, which blocks if one of the groups belongs to a durable topic. It runs to its end
+/// even if the future is dropped.
+async fn offload_if_durable<R: Send + 'static>(
+    mode: Mode,
+    groups: &[TopicGroup],
+    call: impl FnOnce(&[TopicGroup]) -> R + Send + 'static,
+) -> Result<R, Error> {
+    let Some((topic, _)) = groups.iter().find(|(topic, _)| topic.backend.is_durable()) else {
+        return Ok(call(groups));
+    };
+
+    let groups = groups.to_vec();
+    offload(topic.context.waits(mode), 0, move || Ok(call(&groups))).await
+}
+
 /// Waits for all sealed groups at once, and deletes each one when it has committed its records. If
 /// such a group stayed until the others had finished, it would block its topic's publishers.
 ///
 /// Returns `false` on timeout. It sets `storage_error` if a failure has stopped a group.
-fn delete_when_drained(
+async fn delete_when_drained(
     groups: &[TopicGroup],
-    wait: Wait<'_>,
+    waits: Waits<'_>,
     storage_error: &mut Option<StorageError>,
 ) -> bool {
     let mut pending = Vec::new();
-    for (topic, group) in groups {
-        pending.push((topic, group, until_drained(group)));
+    for entry @ (_, group) in groups {
+        pending.push((entry, until_drained(group)));
     }
 
-    let waited = wait.block_on(&mut Parker::default(), |waker| {
-        let mut sleep = Sleep::UNTIL_WOKEN;
+    while !pending.is_empty() {
+        let mut drained = Vec::new();
+        let any_is_drained = |waker: Option<&Waker>| {
+            let mut sleep = Sleep::UNTIL_WOKEN;
 
-        pending.retain_mut(|(topic, group, is_drained)| {
-            if let Err(next) = is_drained(waker) {
+            pending.retain_mut(|(entry, is_drained)| {
+                let Err(next) = is_drained(waker) else {
+                    drained.push((*entry).clone());
+                    return false;
+                };
                 sleep = sleep.earlier(next);
-                return true;
-            }
+                true
+            });
 
-            // A deleted group no longer reports its failure.
+            if drained.is_empty() {
+                Err(sleep)
+            } else {
+                Ok(())
+            }
+        };
+        if waits.until(any_is_drained).await.is_err() {
+            return false;
+        }
+
+        // A deleted group no longer reports its failure.
+        for (_, group) in &drained {
             if storage_error.is_none() {
                 let mut partitions = group.partitions();
                 *storage_error = partitions.find_map(|p| group.blocking_storage_error(p));
             }
-
-            // A failure to store is permanent, so the caller finds it when it repeats this call.
-            let _ = topic.save_and_delete_group(group);
-            false
-        });
-
-        if pending.is_empty() {
-            Ok(())
-        } else {
-            Err(sleep)
         }
-    });
 
-    waited.is_ok()
+        // The caller repeats this for all groups. A failure to store is permanent, so it finds it.
+        let delete = |groups: &[TopicGroup]| {
+            for (topic, group) in groups {
+                let _ = topic.save_and_delete_group(group);
+            }
+        };
+        let _ = offload_if_durable(waits.mode, &drained, delete).await;
+    }
+    true
 }
 
 /// Returns a condition that holds when a sealed group has committed all records that it can.

@@ -343,3 +343,23 @@ fn cancelled_deletion_lets_successors_that_are_stages_resume() -> TestResult {
     }
     Ok(())
 }
+
+#[test]
+fn stop_async_of_a_wildcard_suspends_until_its_groups_are_stored() -> TestResult {
+    use futures::FutureExt;
+
+    let simulator = simulator(1);
+    let broker = simulator.broker();
+    let topic = broker.create_topic("t", config())?;
+    let wildcard = broker.group_matching("*", "g", GroupConfig::<u64>::earliest(), |_| Ok(()))?;
+    store(&topic, 0..3);
+    consume(&mut topic.find_group("g")?.consumer("m")?);
+
+    let mut stop = Box::pin(wildcard.stop_async());
+    assert!(stop.as_mut().now_or_never().is_none());
+    simulator.run_until_idle();
+    assert!(matches!(stop.now_or_never(), Some(Ok(()))));
+
+    assert_eq!(topic.group("g", GroupConfig::earliest())?.lag()?, 0);
+    Ok(())
+}
