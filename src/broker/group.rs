@@ -47,7 +47,6 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 ///
 /// A method that may wait for a disk, an offset store or a server blocks the thread, and has a form
 /// that ends in `_async` if the `async` feature is enabled. Otherwise both forms return at once.
-/// Only [`for_each_unacked`](Self::for_each_unacked) has no async form.
 ///
 /// # Remote groups
 ///
@@ -606,23 +605,32 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// # Ok::<(), Error>(())
     /// ```
     #[doc(alias = "peek", alias = "browse")]
-    pub fn for_each_unacked(&self, mut visit: impl FnMut(Record<'_, T>)) -> Result<(), Error> {
+    pub fn for_each_unacked(&self, visit: impl FnMut(Record<'_, T>)) -> Result<(), Error> {
+        complete(self.for_each_unacked_in(Mode::Block, visit))
+    }
+
+    pub(super) async fn for_each_unacked_in(
+        &self,
+        mode: Mode,
+        mut visit: impl FnMut(Record<'_, T>),
+    ) -> Result<(), Error> {
         self.topic.backend.require(Capability::VisitUnacked)?;
 
+        let waits = self.waits(mode);
         let mut result = Ok(());
         for partition in self.inner.partitions() {
             // A deleted group retains no records, so any of them may be missing.
             if self.inner.deleted.is_cancelled() {
                 break;
             }
-            let visited = unacked::visit_partition(&self.inner, partition, &mut visit);
-            result = result.and(visited);
+            let visited = unacked::visit_partition(&self.inner, partition, waits, &mut visit);
+            result = result.and(visited.await);
         }
 
         if self.inner.deleted.is_cancelled() {
             return Err(Error::Closed);
         }
-        Ok(result?)
+        result
     }
 
     /// Returns a copy of the dead-letter queue, oldest first.

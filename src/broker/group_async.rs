@@ -3,6 +3,7 @@
 use super::group::Group;
 use crate::driver::handler::call as call_handler;
 use crate::driver::owned_record::OwnedRecord;
+use crate::driver::record::Record;
 use crate::driver::redrive::call_async;
 use crate::executor::mode::Mode;
 use crate::types::dead_letter::DeadLetter;
@@ -12,7 +13,7 @@ use crate::types::policy::StartAt;
 use crate::types::stats::GroupStats;
 
 /// These methods need the `async` feature. They suspend the task while they wait for a server or a
-/// disk. A call that uses an offset store, or searches a durable topic for a time, starts a thread
+/// disk. A call that uses an offset store, or reads or searches a durable topic, starts a thread
 /// for that, and returns [`Error::Spawn`] if it cannot.
 ///
 /// # Examples
@@ -45,8 +46,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.lag_in(Mode::Suspend).await
     }
 
-    /// Does what [`seek`](Self::seek) does, and blocks the thread only to call an offset store or
-    /// to search a durable topic for a time.
+    /// Does what [`seek`](Self::seek) does without blocking the thread.
     ///
     /// # Errors
     ///
@@ -59,8 +59,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         self.seek_in(Mode::Suspend, partition, to).await
     }
 
-    /// Does what [`replay`](Self::replay) does, and blocks the thread only where
-    /// [`seek_async`](Self::seek_async) does.
+    /// Does what [`replay`](Self::replay) does without blocking the thread.
     ///
     /// # Errors
     ///
@@ -71,6 +70,22 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// If the future is dropped, the group may have moved in some partitions.
     pub async fn replay_async(&self, from: StartAt) -> Result<(), Error> {
         self.replay_in(Mode::Suspend, from).await
+    }
+
+    /// Does what [`for_each_unacked`](Self::for_each_unacked) does without blocking the thread.
+    ///
+    /// # Errors
+    ///
+    /// See [`for_each_unacked`](Self::for_each_unacked).
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future has no effect on the group.
+    pub async fn for_each_unacked_async(
+        &self,
+        visit: impl FnMut(Record<'_, T>),
+    ) -> Result<(), Error> {
+        self.for_each_unacked_in(Mode::Suspend, visit).await
     }
 
     /// Does what [`dead_letters`](Self::dead_letters) does without blocking the thread.
@@ -142,8 +157,7 @@ impl<T: Send + Sync + 'static> Group<T> {
         redrive.await
     }
 
-    /// Does what [`save_offsets`](Self::save_offsets) does, and blocks the thread only to call an
-    /// offset store.
+    /// Does what [`save_offsets`](Self::save_offsets) does without blocking the thread.
     ///
     /// # Errors
     ///

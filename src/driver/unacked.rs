@@ -5,19 +5,22 @@ use std::sync::Arc;
 use super::record::Record;
 use crate::delivery::intake::FilterResult;
 use crate::delivery::progress::Progress;
+use crate::executor::mode::Waits;
+use crate::executor::offload;
 use crate::group::GroupState;
 use crate::ring::Reader;
 use crate::source::UpstreamState;
 use crate::types::Position;
-use crate::types::storage::StorageError;
+use crate::types::error::Error;
 
 /// Calls `visit` for each unsettled record of a partition. If some cannot be read from storage, it
 /// continues with those in memory, and then returns the error.
-pub(crate) fn visit_partition<T: 'static>(
+pub(crate) async fn visit_partition<T: 'static>(
     group: &GroupState,
     partition: u32,
+    waits: Waits<'_>,
     visit: &mut impl FnMut(Record<'_, T>),
-) -> Result<(), StorageError> {
+) -> Result<(), Error> {
     let log = group.log(partition);
     let end = readable_end(group, partition);
 
@@ -39,7 +42,7 @@ pub(crate) fn visit_partition<T: 'static>(
             let offset = next;
             next += 1;
 
-            match borrow.fetch(offset) {
+            match borrow.fetch::<T>(offset, waits).await {
                 Ok(true) => {}
                 Ok(false) => continue,
                 Err(error) => {
@@ -84,20 +87,28 @@ struct Borrow<'a> {
 
 impl Borrow<'_> {
     /// Borrows a record. Returns `false` if it has been removed, or is still being published.
-    fn fetch(&mut self, offset: u64) -> Result<bool, StorageError> {
+    async fn fetch<T>(&mut self, offset: u64, waits: Waits<'_>) -> Result<bool, Error> {
         if let Some(count) = self.reader.fetch_with_copies(offset, 1) {
             return Ok(count > 0);
         }
 
         let log = self.group.log(self.partition);
-        if let Some(external) = log.external() {
+        if log.external().is_some() {
             let (start, _) = log.bounds();
             if offset < start.offset {
                 return Ok(false);
             }
 
+            // The caller may stop polling, and a borrowed record would then block publishers.
+            self.release();
+
             // This bypasses the group's source, in which a failed read would stop delivery.
-            let copies = external.records.read(offset)?;
+            let log = self.group.topic.logs[self.partition as usize].clone();
+            let read = move || {
+                let external = log.external().expect("the log is stored");
+                Ok(external.records.read(offset)?)
+            };
+            let copies = offload(waits, size_of::<T>(), read).await?;
             self.reader.set_copies(copies.map(Arc::new));
         } else {
             self.group
@@ -141,13 +152,17 @@ impl Borrow<'_> {
 
         matches!(results[..], [FilterResult::Filtered])
     }
-}
 
-impl Drop for Borrow<'_> {
-    fn drop(&mut self) {
+    fn release(&mut self) {
         // The borrow may have kept records alive that a member has acknowledged in the meantime.
         if self.reader.release() {
             self.group.log(self.partition).reclaim();
         }
+    }
+}
+
+impl Drop for Borrow<'_> {
+    fn drop(&mut self) {
+        self.release();
     }
 }

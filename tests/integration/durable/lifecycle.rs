@@ -363,3 +363,27 @@ fn stop_async_of_a_wildcard_suspends_until_its_groups_are_stored() -> TestResult
     assert_eq!(topic.group("g", GroupConfig::earliest())?.lag()?, 0);
     Ok(())
 }
+
+#[test]
+fn for_each_unacked_async_suspends_while_it_reads_the_disk() -> TestResult {
+    use futures::FutureExt;
+
+    let simulator = simulator(1);
+    let topic = simulator.broker().create_topic("t", config().capacity(2))?;
+    let group = topic.group("g", GroupConfig::earliest())?;
+    store(&topic, 0..10);
+
+    let mut unacked = Vec::new();
+    let mut visit = group
+        .for_each_unacked_async(|record| unacked.push(*record))
+        .boxed();
+    assert!(visit.as_mut().now_or_never().is_none());
+
+    while visit.as_mut().now_or_never().transpose()?.is_none() {
+        simulator.run_until_idle();
+    }
+    drop(visit);
+
+    assert_eq!(unacked, Vec::from_iter(0..10));
+    Ok(())
+}
