@@ -160,6 +160,7 @@ pub use broker::any_topic::AnyTopic;
 pub use broker::config::{GroupConfig, TopicConfig};
 pub use broker::confirmed::{ConfirmError, ConfirmedPublisher};
 pub use broker::group::Group;
+pub use broker::output_target::OutputTarget;
 pub use broker::producer::Producer;
 pub use broker::subscription::Subscription;
 pub use broker::topic::Topic;

@@ -1,8 +1,11 @@
 //! What local and remote topics have in common.
 
+use std::sync::Arc;
+
 use super::config::GroupConfig;
 use super::confirmed::ConfirmedPublisher;
 use super::group::Group;
+use super::output_target::{OutputSource, OutputTarget};
 use super::topic::Topic;
 #[cfg(feature = "async")]
 use crate::backend::Operation;
@@ -67,6 +70,30 @@ pub trait AnyTopic<T>: ConfirmedPublisher<T> {
         name: &'a str,
         config: GroupConfig<T>,
     ) -> Operation<'a, Group<T>>;
+
+    #[doc(hidden)]
+    fn to_output(&self, source: OutputSource<'_>) -> Result<Self, Error>
+    where
+        Self: Sized;
+
+    #[doc(hidden)]
+    fn to_dyn_output(&self, source: OutputSource<'_>) -> Result<Arc<dyn AnyTopic<T>>, Error>;
+}
+
+impl<T, A: AnyTopic<T>> OutputTarget<T> for A {
+    type Output = Self;
+
+    fn output_of(&self, source: OutputSource<'_>) -> Result<Self, Error> {
+        self.to_output(source)
+    }
+}
+
+impl<T> OutputTarget<T> for dyn AnyTopic<T> + '_ {
+    type Output = Arc<dyn AnyTopic<T>>;
+
+    fn output_of(&self, source: OutputSource<'_>) -> Result<Self::Output, Error> {
+        self.to_dyn_output(source)
+    }
 }
 
 impl<T: Send + Sync + 'static> AnyTopic<T> for Topic<T> {
@@ -106,5 +133,13 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for Topic<T> {
             // Restoring a group decodes its dead letters.
             offload(waits, size_of::<T>(), move || topic.group(&name, config)).await
         })
+    }
+
+    fn to_output(&self, source: OutputSource<'_>) -> Result<Self, Error> {
+        Ok(self.clone().into_output(source.add_edge(self.state())?))
+    }
+
+    fn to_dyn_output(&self, source: OutputSource<'_>) -> Result<Arc<dyn AnyTopic<T>>, Error> {
+        Ok(Arc::new(self.to_output(source)?))
     }
 }

@@ -9,9 +9,8 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use super::config::MemberConfig;
-use super::outputs::OutputEdge;
+use super::output_target::{OutputSource, OutputTarget};
 use super::subscription::Subscription;
-use super::topic::Topic;
 use super::topic_state::TopicState;
 use crate::backend::Capability;
 use crate::driver::Fetcher;
@@ -29,8 +28,7 @@ use crate::types::Position;
 use crate::types::dead_letter::{AnyDeadLetter, DeadLetter};
 use crate::types::error::Error;
 use crate::types::failure::Failure;
-use crate::types::policy::{StartAt, WhenFull};
-use crate::types::refusal::Backpressure;
+use crate::types::policy::StartAt;
 use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 
 /// A consumer group: a set of members that share one offset in each partition of a topic.
@@ -355,7 +353,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// - It keeps working while the broker drains, so a graceful close delivers every record to the
     ///   end of the pipeline.
     ///
-    /// The commits of a remote group do not wait for `topic` to store or deliver the records.
+    /// `topic` can be local or remote, or any [`AnyTopic`](crate::AnyTopic). The commits of a remote
+    /// group do not wait for a local one to store or deliver the records.
     ///
     /// A pull consumer keeps its leases, and can publish during a close, through any handle. It
     /// needs an output in these cases:
@@ -391,44 +390,11 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// assert!(broker.close_timeout(std::time::Duration::from_secs(60)).is_drained());
     /// # Ok::<(), ringlog::Error>(())
     /// ```
-    pub fn output<U: Send + Sync + 'static>(&self, topic: &Topic<U>) -> Result<Topic<U>, Error> {
-        let from = &self.topic;
-        let to = topic.state();
-
-        let is_same_broker = Arc::ptr_eq(&from.context, &to.context);
-        Error::require(
-            is_same_broker,
-            "output",
-            "the topic belongs to another broker",
-        )?;
-
-        let reason = format!("topic `{}` has a single producer", topic.name());
-        Error::require(!to.single_producer, "output", &reason)?;
-
-        if self.inner.deleted.is_cancelled() {
-            return Err(Error::Closed);
-        }
-
-        // A wait spreads to the first topic's publishers only if neither side drops records.
-        let target_blocks = to.topic.logs[0].config().when_full != WhenFull::DropOldest;
-        let group_blocks = !self.inner.settings.window.drops_records();
-        let edge = OutputEdge {
-            from: from.topic.log_id,
-            to: to.topic.log_id,
-            blocks: target_blocks && group_blocks,
-            group: Arc::downgrade(&self.inner),
-            group_deleted: self.inner.deleted.clone(),
-        };
-        let Some(edge) = from.context.outputs.add(edge) else {
-            return Err(Error::OutputCycle {
-                from: from.topic.name.to_string(),
-                to: topic.name().into(),
-            });
-        };
-
-        // An output waits without a time limit, so no failure would show this dependency.
-        self.inner.await_topic(&Backpressure::new(to), None);
-        Ok(topic.clone().into_output(edge))
+    pub fn output<U, O: OutputTarget<U> + ?Sized>(&self, topic: &O) -> Result<O::Output, Error> {
+        topic.output_of(OutputSource {
+            topic: &self.topic,
+            group: &self.inner,
+        })
     }
 
     /// Moves the group in one partition, and returns the offset at which it continues.
@@ -576,7 +542,7 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// left behind.
     ///
     /// A close keeps an [ephemeral](crate::GroupConfig::ephemeral) group that has such records. For
-    /// a [`Topic::subscribe`], pass [`Subscription::name`] to [`Topic::find_group`].
+    /// a [`Topic::subscribe`](crate::Topic::subscribe), pass [`Subscription::name`] to [`Topic::find_group`](crate::Topic::find_group).
     ///
     /// While the broker runs, records that are published or settled during the call may or may not
     /// be visited. The call runs the group's filter, and on a durable topic it can read from disk.

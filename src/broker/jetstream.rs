@@ -15,6 +15,8 @@ use super::confirmed::{ConfirmError, ConfirmFuture, ConfirmedPublisher, Sealed};
 use super::declare::{declare_group, find_group, group_settings};
 use super::group::Group;
 use super::handle::Broker;
+use super::output_target::OutputSource;
+use super::outputs::OutputEdge;
 use super::publish::{Router, is_processing};
 use super::topic_state::{Entry, TopicState};
 use crate::backend::jetstream::{
@@ -199,11 +201,15 @@ impl Broker {
             blocked_calls: Default::default(),
         };
         let state = TopicState::new(context.clone(), logs, false, 0, backend.clone());
-        let topic = RemoteTopic(Arc::new(TopicInner {
+        let inner = Arc::new(TopicInner {
             state: state.clone(),
             server,
             router: config.router(),
-        }));
+        });
+        let topic = RemoteTopic {
+            inner,
+            output: None,
+        };
 
         let registered = self.register(Entry {
             state,
@@ -242,7 +248,11 @@ impl Broker {
 /// # Ok(())
 /// # }
 /// ```
-pub struct RemoteTopic<T>(Arc<TopicInner<T>>);
+pub struct RemoteTopic<T> {
+    inner: Arc<TopicInner<T>>,
+    /// Set if the handle is an [output](Group::output).
+    output: Option<Arc<OutputEdge>>,
+}
 
 struct TopicInner<T> {
     state: Arc<TopicState>,
@@ -254,30 +264,30 @@ struct TopicInner<T> {
 impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// Returns the topic's name.
     pub fn name(&self) -> &str {
-        &self.0.state.topic.name
+        &self.inner.state.topic.name
     }
 
     /// Returns the number of partitions.
     pub fn partitions(&self) -> u32 {
-        self.0.router.partitions
+        self.inner.router.partitions
     }
 
     /// Returns a number that is the same in all processes, and that changes if a stream of the
     /// topic is deleted and created again; see [`Topic::log_id`](crate::Topic::log_id).
     pub fn log_id(&self) -> u64 {
-        self.0.state.topic.log_id
+        self.inner.state.topic.log_id
     }
 
     /// Returns the broker's NATS client, for its statistics or for requests of your own. It stays
     /// connected until the broker and its handles are dropped.
     pub fn client(&self) -> async_nats::Client {
-        self.0.server.client()
+        self.inner.server.client()
     }
 
     /// Returns the partition that a publish would choose; see
     /// [`Topic::partition_for`](crate::Topic::partition_for).
     pub fn partition_for(&self, value: &T) -> Option<u32> {
-        self.0.router.by_key(value)
+        self.inner.router.by_key(value)
     }
 
     /// Publishes a record. In async code, use [`publish_async`](Self::publish_async).
@@ -314,7 +324,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         value: T,
         timeout: Duration,
     ) -> Result<Confirmation, PublishError<T>> {
-        complete(self.send(Mode::Block, self.0.router.route(&value), value, timeout))
+        complete(self.send(Mode::Block, self.inner.router.route(&value), value, timeout))
     }
 
     /// Publishes a record to the given partition, whatever its key; see [`publish`](Self::publish).
@@ -333,7 +343,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// If the future is dropped, nothing is published and the value is dropped with it.
     pub async fn publish_async(&self, value: T) -> Result<Confirmation, PublishError<T>> {
-        self.publish_to_async(self.0.router.route(&value), value)
+        self.publish_to_async(self.inner.router.route(&value), value)
             .await
     }
 
@@ -370,8 +380,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     }
 
     fn encode(&self, partition: u32, value: &T) -> Result<OutgoingRecord, PublishErrorKind> {
-        let ServerTopic { outbox, codec, .. } = &*self.0.server;
-        let router = &self.0.router;
+        let ServerTopic { outbox, codec, .. } = &*self.inner.server;
+        let router = &self.inner.router;
 
         if partition >= router.partitions {
             return Err(PublishErrorKind::PartitionNotFound { partition });
@@ -406,13 +416,14 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         record: &OutgoingRecord,
         mut timeout: Duration,
     ) -> Result<Confirmation, PublishErrorKind> {
-        let context = &self.0.state.context;
-        let server = &self.0.server;
+        let context = &self.inner.state.context;
+        let server = &self.inner.server;
 
         // The waker identifies the task of an async consumer.
         let task = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
         let task = (mode != Mode::Block).then_some(&task);
-        if context.closing.is_cancelled() && !is_processing(context, task) {
+        let is_stage = || self.output.is_some() || is_processing(context, task);
+        if context.closing.is_cancelled() && !is_stage() {
             return Err(caller::refuse_for_shutdown(&context.runtime));
         }
 
@@ -421,12 +432,12 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             return Ok(confirmation);
         }
 
-        // A caller that is processing a record waits without the topic's limit, and during a close.
-        let mut closing = None;
+        // A stage waits without the topic's limit, and during a close.
+        let mut shutdown = self.output.as_ref().map(|output| &output.group_deleted);
         if let WhenFull::Block(limit) = server.log.when_full {
-            if !is_processing(context, task) {
+            if !is_stage() {
                 timeout = timeout.min(limit);
-                closing = Some(&context.closing);
+                shutdown = Some(&context.closing);
             }
         }
 
@@ -439,17 +450,21 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             None
         } else {
             let topic = Backpressure::UNKNOWN_TOPIC;
+            let group = self
+                .output
+                .as_ref()
+                .and_then(|output| output.group.upgrade());
             Some(
                 context
                     .consumers
-                    .suspend_leases(running_worker(), task, None, &topic),
+                    .suspend_leases(running_worker(), task, group, &topic),
             )
         };
 
         let member = current_member(&context.runtime);
         let stopping = member.as_ref().map(|member| &member.stopping);
         let waits =
-            Waits::new(&context.runtime, mode, timeout).cancelled_by([None, closing, stopping]);
+            Waits::new(&context.runtime, mode, timeout).cancelled_by([None, shutdown, stopping]);
 
         let mut registration = None;
         let try_push = |waker: Option<&Waker>| {
@@ -476,7 +491,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
 
     /// Returns the error of a publish that has waited for `timeout`.
     fn full(&self, partition: u32, timeout: Duration) -> PublishErrorKind {
-        let outbox = &self.0.server.outbox;
+        let outbox = &self.inner.server.outbox;
         let max_bytes = outbox.exhausted_byte_limit();
 
         PublishErrorKind::Full {
@@ -497,8 +512,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         mode: Mode,
         confirmation: Confirmation,
     ) -> Result<Position, Error> {
-        let tasks = &self.0.server.connection.tasks;
-        let waits = self.0.state.context.waits(mode);
+        let tasks = &self.inner.server.connection.tasks;
+        let waits = self.inner.state.context.waits(mode);
 
         tasks.wait(waits, confirmation).await?
     }
@@ -510,7 +525,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// Returns [`Error::Closed`] if the broker closes first.
     pub fn flush(&self) -> Result<(), Error> {
-        let state = &self.0.state;
+        let state = &self.inner.state;
 
         complete(state.flush(state.context.waits(Mode::Block)))
     }
@@ -525,7 +540,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// Dropping the future only ends the wait.
     pub async fn flush_async(&self) -> Result<(), Error> {
-        let state = &self.0.state;
+        let state = &self.inner.state;
 
         state.flush(state.context.waits(Mode::Suspend)).await
     }
@@ -547,7 +562,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     /// # }
     /// ```
     pub fn take_unconfirmed(&self) -> Vec<T> {
-        let server = &self.0.server;
+        let server = &self.inner.server;
 
         server.outbox.take_unconfirmed(|bytes| {
             let value = server.codec.decode(bytes).ok()?;
@@ -596,7 +611,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             state,
             server,
             router,
-        } = &*self.0;
+        } = &*self.inner;
         validate_remote_name("group name", name)?;
 
         // The server keeps every dead letter that it receives, and the local queue holds only those
@@ -638,7 +653,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
     ///
     /// Returns [`Error::GroupNotFound`] if this process has not opened the group.
     pub fn find_group(&self, name: &str) -> Result<Group<T>, Error> {
-        find_group(&self.0.state, name)
+        find_group(&self.inner.state, name)
     }
 }
 
@@ -683,17 +698,31 @@ impl<T: Send + Sync + 'static> AnyTopic<T> for RemoteTopic<T> {
     ) -> Operation<'a, Group<T>> {
         Box::pin(self.group_async(name, config))
     }
+
+    fn to_output(&self, source: OutputSource<'_>) -> Result<Self, Error> {
+        Ok(Self {
+            inner: self.inner.clone(),
+            output: Some(source.add_edge(&self.inner.state)?),
+        })
+    }
+
+    fn to_dyn_output(&self, source: OutputSource<'_>) -> Result<Arc<dyn AnyTopic<T>>, Error> {
+        Ok(Arc::new(self.to_output(source)?))
+    }
 }
 
 impl<T> Clone for RemoteTopic<T> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self {
+            inner: self.inner.clone(),
+            output: self.output.clone(),
+        }
     }
 }
 
 impl<T> fmt::Debug for RemoteTopic<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = &self.0.state.topic.name;
+        let name = &self.inner.state.topic.name;
         f.debug_struct("RemoteTopic")
             .field("name", name)
             .finish_non_exhaustive()

@@ -23,6 +23,7 @@ mod handle;
 pub(crate) mod jetstream;
 #[cfg(feature = "metrics")]
 pub(crate) mod monitor;
+pub(crate) mod output_target;
 mod outputs;
 pub(crate) mod partitioner;
 pub(crate) mod presets;

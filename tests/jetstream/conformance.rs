@@ -1178,3 +1178,26 @@ fn slow_group_blocks_only_memory_topic() {
         Ok(())
     });
 }
+
+#[test]
+fn output_publishes_from_another_thread_during_a_close() {
+    on_each_backend(async |fixture| {
+        let (_input, stage) = fixture.filled(1, Config::earliest()).await?;
+        let target = fixture.topic("u", keyed(1)).await?;
+        let output = stage.output(&*target)?;
+
+        let mut consumer = stage.consumer("m")?;
+        let (_, receipt) = receive(&mut consumer).await?;
+        let mut close = Box::pin(fixture.broker.close_async());
+        assert!(close.as_mut().now_or_never().is_none());
+
+        let publish = move || [target, output].map(|topic| topic.publish_confirmed(event(0)).ok());
+        let positions = std::thread::spawn(publish).join().unwrap();
+        assert_eq!(positions, [None, Some(at(0, 0))]);
+
+        receipt.ack()?;
+        drop(consumer);
+        assert_clean(close.await);
+        Ok(())
+    });
+}

@@ -282,3 +282,27 @@ fn close_confirms_records_across_server_restart() {
         Ok(())
     });
 }
+
+#[test]
+fn output_waits_without_the_time_limit_until_its_group_is_deleted() {
+    run(async {
+        let fixture = Fixture::new(keyed(1).capacity(1).block(millis(0))).await?;
+        let input = fixture.broker.create_topic("input", keyed(1))?;
+        let stage = input.group("stage", ringlog::GroupConfig::earliest())?;
+        let output = stage.output(&fixture.topic)?;
+
+        fixture.proxy.stall(Direction::ToServer);
+        drop(output.publish(event(0))?);
+        let error = fixture.topic.publish(event(1)).unwrap_err();
+        assert!(matches!(error.kind, Full { .. }));
+
+        let mut waiting = Box::pin(output.publish_async(event(1)));
+        assert!(waiting.as_mut().now_or_never().is_none());
+
+        stage.delete()?;
+        assert!(matches!(waiting.await.unwrap_err().kind, Closed { .. }));
+
+        fixture.proxy.restore();
+        Ok(())
+    });
+}

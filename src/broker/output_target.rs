@@ -1,0 +1,79 @@
+//! Declaring an [output](crate::Group::output), on any kind of topic.
+
+use std::sync::Arc;
+
+use super::outputs::OutputEdge;
+use super::topic_state::TopicState;
+use crate::group::GroupState;
+use crate::types::error::Error;
+use crate::types::policy::WhenFull;
+use crate::types::refusal::Backpressure;
+
+/// A topic that [`Group::output`](crate::Group::output) accepts.
+///
+/// Every [`AnyTopic`](crate::AnyTopic) implements it, and its output has its own type. The output
+/// of a `dyn AnyTopic<T>` is an `Arc<dyn AnyTopic<T>>`.
+pub trait OutputTarget<T> {
+    /// The handle through which the group publishes.
+    type Output;
+
+    #[doc(hidden)]
+    fn output_of(&self, source: OutputSource<'_>) -> Result<Self::Output, Error>;
+}
+
+/// The group that declares an output.
+#[allow(
+    unreachable_pub,
+    missing_debug_implementations,
+    reason = "only hidden methods take it"
+)]
+pub struct OutputSource<'a> {
+    pub(super) topic: &'a TopicState,
+    pub(super) group: &'a Arc<GroupState>,
+}
+
+impl OutputSource<'_> {
+    /// Adds the edge from the group to a topic to the broker's graph.
+    pub(super) fn add_edge(self, to: &Arc<TopicState>) -> Result<Arc<OutputEdge>, Error> {
+        let Self { topic: from, group } = self;
+
+        let is_same_broker = Arc::ptr_eq(&from.context, &to.context);
+        Error::require(
+            is_same_broker,
+            "output",
+            "the topic belongs to another broker",
+        )?;
+
+        let reason = format!("topic `{}` has a single producer", to.topic.name);
+        Error::require(!to.single_producer, "output", &reason)?;
+
+        if group.deleted.is_cancelled() {
+            return Err(Error::Closed);
+        }
+
+        // A wait spreads to the first topic's publishers only if neither side drops records. The
+        // publishers of a remote topic wait only for the server, and never for a group.
+        let is_local = !to.backend.is_remote();
+        let target_blocks = is_local && to.topic.logs[0].config().when_full != WhenFull::DropOldest;
+        let group_blocks = !group.settings.window.drops_records();
+        let edge = OutputEdge {
+            from: from.topic.log_id,
+            to: to.topic.log_id,
+            blocks: target_blocks && group_blocks,
+            group: Arc::downgrade(group),
+            group_deleted: group.deleted.clone(),
+        };
+        let Some(edge) = from.context.outputs.add(edge) else {
+            return Err(Error::OutputCycle {
+                from: from.topic.name.to_string(),
+                to: to.topic.name.to_string(),
+            });
+        };
+
+        // An output waits without a time limit, so no failure would show this dependency.
+        if is_local {
+            group.await_topic(&Backpressure::new(to), None);
+        }
+        Ok(edge)
+    }
+}
