@@ -8,7 +8,6 @@ use crate::time::Timestamp;
 
 /// A codec whose payload type is known only at run time. Its methods do not panic, and its errors
 /// are messages.
-#[allow(dead_code, reason = "only the optional backends use this")]
 pub(crate) trait AnyCodec: Send + Sync {
     /// Returns the size of a decoded value, without the memory that it owns.
     fn payload_size(&self) -> usize;

@@ -230,7 +230,6 @@ pub(crate) trait TopicBackend: Any + Send + Sync {
 }
 
 /// The broker's side of a topic, for a backend that works in the background.
-#[allow(dead_code, reason = "only the redb backend uses this")]
 pub(crate) trait TopicHost: Send + Sync {
     fn groups(&self) -> Vec<Arc<GroupState>>;
 
@@ -255,7 +254,6 @@ pub(crate) enum Capability {
 
 impl Capability {
     /// Returns the name that the setting or the method has in the public API.
-    #[allow(dead_code, reason = "only the JetStream backend uses this")]
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::UpstreamGroups => "after",
@@ -273,7 +271,6 @@ impl Capability {
 }
 
 /// The valid settings of a topic that is being created.
-#[allow(dead_code, reason = "only the optional backends use this")]
 pub(crate) struct NewTopic<'a> {
     pub(crate) name: &'a str,
     pub(crate) partitions: u32,
@@ -294,7 +291,6 @@ pub(crate) struct NewGroup {
     pub(crate) runtime: Arc<Runtime>,
     pub(crate) list: Weak<dyn GroupList>,
     /// Whether the group continues from the state that is stored under its name.
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) resumes: bool,
 }
 

@@ -5,7 +5,6 @@ use super::withheld::Withheld;
 
 /// The state from which a group can resume after a restart.
 #[derive(Clone)]
-#[allow(dead_code, reason = "only the redb backend uses this")]
 pub(crate) struct Checkpoint {
     /// The offset at which the group was created.
     pub(crate) start: u64,
@@ -17,14 +16,12 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     /// Returns the offset to resume at. A group that resumes before a gap finds it again.
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn offset(&self) -> u64 {
         self.committed.saturating_sub(self.unreported)
     }
 }
 
 impl Progress {
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn checkpoint(&self) -> Checkpoint {
         let committed = self.window.committed();
 
@@ -45,7 +42,6 @@ impl Progress {
 
     /// Withholds every committed record below `end`, which frees the memory of the ranges among
     /// them.
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn withhold_below(&mut self, end: u64) {
         self.withheld.insert_below(end.min(self.window.committed()));
     }

@@ -37,13 +37,11 @@ impl Withheld {
     }
 
     /// Returns the number of separate ranges.
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn len(&self) -> usize {
         self.ranges.as_ref().map_or(0, |ranges| ranges.len())
     }
 
     /// Returns all withheld records in order.
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn ranges(&self) -> impl DoubleEndedIterator<Item = Range<u64>> {
         let ranges = self.ranges.iter().flat_map(|ranges| ranges.iter().cloned());
 

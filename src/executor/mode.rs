@@ -114,7 +114,6 @@ impl<'a> Waits<'a> {
 
     /// Does what [`until`](Self::until) does, for a condition that a backend brings about. That
     /// needs no thread of a pool, so even the last one waits for it.
-    #[allow(dead_code, reason = "only the storage backends use it")]
     pub(crate) async fn until_backend(
         self,
         mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,

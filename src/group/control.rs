@@ -106,7 +106,6 @@ impl GroupState {
 
     /// Fences all deliveries of a remote partition and continues at `offset`. Unless that is a
     /// seek, other processes have settled or will settle the records in between.
-    #[allow(dead_code, reason = "only the JetStream backend uses this")]
     pub(crate) fn restart(&self, partition: u32, offset: u64, is_seek: bool) {
         self.source(partition).before_seek();
 

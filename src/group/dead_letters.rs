@@ -132,7 +132,6 @@ impl DeadLetterQueue {
     }
 
     /// Removes the oldest dead letter, which a backend has stored elsewhere.
-    #[allow(dead_code, reason = "only the JetStream backend uses this")]
     pub(crate) fn pop_oldest(&self) -> Option<AnyDeadLetter> {
         let mut state = self.state.lock();
         let oldest = *state.queue.keys().next()?;
@@ -208,7 +207,6 @@ impl DeadLetterQueue {
     }
 
     /// Returns the ids of all dead letters, and the dead letters from `first_id` on.
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn since(&self, first_id: u64) -> (DeadLetterIds, Vec<(u64, AnyDeadLetter)>) {
         let state = self.state.lock();
 
@@ -224,7 +222,6 @@ impl DeadLetterQueue {
     }
 
     /// Returns `true` if no dead letter has been added or removed since the queue had these ids.
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn has_ids(&self, ids: &DeadLetterIds) -> bool {
         self.state.lock().ids == *ids
     }

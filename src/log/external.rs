@@ -59,7 +59,6 @@ pub(crate) struct ExternalLog {
     /// Consumers and publishers that wait for the high watermark.
     pub(crate) waiters: Arc<WaitList>,
     /// The end of the records that publishers have asked to confirm. This is only a hint.
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) awaited_end: AtomicU64,
     /// The reason why the high watermark will not advance again.
     pub(crate) failure: OnceLock<StorageError>,
@@ -70,7 +69,6 @@ pub(crate) struct ExternalLog {
 }
 
 impl ExternalLog {
-    #[allow(dead_code, reason = "only the optional backends use this")]
     pub(crate) fn new(
         records: Box<dyn ReadStored>,
         start: LogStart,

@@ -84,7 +84,6 @@ impl Log {
 
     /// Announces that the external log is about to remove the records below `start`. The caller
     /// must then trim the groups.
-    #[allow(dead_code, reason = "only the redb backend uses this")]
     pub(crate) fn advance_external_start(&self, start: LogStart) {
         if start.expired_end > self.counters.expired_end.load(Relaxed) {
             self.count_expired(self.start(self.ring.end()), start.expired_end);

@@ -86,7 +86,6 @@ impl Ring {
     }
 
     /// Raises the end of a ring that stores no records to at least `end`, unless it is sealed.
-    #[allow(dead_code, reason = "only the JetStream backend uses this")]
     pub(crate) fn extend(&self, end: u64) {
         debug_assert_eq!(self.first_offset, UNLIMITED);
 

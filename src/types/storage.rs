@@ -53,7 +53,6 @@ pub enum StorageErrorKind {
 }
 
 impl StorageError {
-    #[allow(dead_code, reason = "only the optional backends use this")]
     pub(crate) fn new(kind: StorageErrorKind, details: impl fmt::Display) -> Self {
         Self {
             kind,
@@ -61,7 +60,6 @@ impl StorageError {
         }
     }
 
-    #[allow(dead_code, reason = "only the JetStream backend uses this")]
     pub(crate) fn details(&self) -> &str {
         &self.details
     }
