@@ -21,9 +21,6 @@ pub struct Sleep {
 pub(crate) enum Recheck {
     /// The waiter is delayed for as long as it misses the change.
     Soon,
-    /// The change is a rare failure, so frequent checks would be wasted.
-    #[allow(dead_code, reason = "only the JetStream backend uses it")]
-    Occasionally,
     Never,
 }
 
@@ -34,7 +31,7 @@ impl Recheck {
 }
 
 impl Sleep {
-    /// The shortest interval that [`recheck_after`](Self::recheck_after) returns.
+    /// The interval that [`recheck_after`](Self::recheck_after) returns.
     pub const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 
     pub(crate) const UNTIL_WOKEN: Self = Self::until(Timestamp::MAX);
@@ -51,7 +48,6 @@ impl Sleep {
     pub fn recheck_after(self) -> Option<Duration> {
         match self.recheck {
             Recheck::Soon => Some(Self::RECHECK_INTERVAL),
-            Recheck::Occasionally => Some(Duration::from_millis(100)),
             Recheck::Never => None,
         }
     }
