@@ -5,11 +5,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{BuildHasher, Hash, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::{fmt, mem};
 
 use crate::sync::{Mutex, unwind};
+use crate::time::Timestamp;
 use crate::types::failure::Failure;
+use crate::types::refusal::KeyInProgress;
 
 /// Runs an operation successfully at most once for each idempotency key, within a bounded history.
 ///
@@ -83,6 +85,8 @@ struct History<K> {
 struct Entry<K> {
     key: Arc<K>,
     is_completed: bool,
+    /// See [`KeyInProgress`].
+    first_deferral: Arc<OnceLock<Timestamp>>,
 }
 
 impl<K> History<K> {
@@ -105,6 +109,7 @@ impl<K> History<K> {
             Entry {
                 key,
                 is_completed: false,
+                first_deferral: Arc::default(),
             },
         );
         id
@@ -156,12 +161,16 @@ impl<K: Hash + Eq> Deduplicator<K> {
     ///
     /// Returns a retryable failure of the kind `InProgress` if another call is running an operation
     /// for `key`. The record must not be acknowledged yet, because that operation can still fail.
-    /// The failure uses an attempt, so give the group a [`RetryPolicy`](crate::RetryPolicy) whose
-    /// backoff outlasts a slow operation. There are two causes:
+    /// There are two causes:
     ///
     /// - A lease expires, and the record is redelivered while the fenced handler is still running.
     /// - A value was published twice, and both records are handled at once. To prevent that, give
     ///   the topic a [key](crate::TopicConfig::key), and use partition order or key order.
+    ///
+    /// If the handler returns that failure, its record is delivered again after 100 ms, and uses no
+    /// attempt. The wait cannot last forever: the failure does use an attempt once records have
+    /// waited five minutes for one operation, or if the operation has failed before the record is
+    /// settled, as it has if the handler itself was running it.
     ///
     /// # Panics
     ///
@@ -261,6 +270,7 @@ impl<K: Hash + Eq> Deduplicator<K> {
             // Comparing keys runs user code, so it needs a copy of the entry and no lock.
             let other = entry.key.clone();
             let is_completed = entry.is_completed;
+            let refusal = KeyInProgress::new(&entry.first_deferral);
             drop(history);
 
             if *other == *key {
@@ -268,8 +278,7 @@ impl<K: Hash + Eq> Deduplicator<K> {
                     return Ok(None);
                 }
 
-                let message = "another handler is processing the same idempotency key";
-                return Err(Failure::internal("InProgress", message));
+                return Err(Failure::key_in_progress(refusal));
             }
 
             unvisited.sequence = id.sequence + 1;

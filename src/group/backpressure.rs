@@ -60,6 +60,11 @@ impl GroupState {
                     return (Outcome::Defer(delay), None);
                 }
             }
+            Some(Refusal::KeyInProgress(key)) => {
+                if key.try_defer(self.runtime().clock.now()) {
+                    return (Outcome::Defer(DEFAULT_DELAY), None);
+                }
+            }
             Some(Refusal::Closed(closed)) if closed.is_shutdown_of(self.runtime()) => {
                 // No later record could be published either, so the member must not continue.
                 if let Some(member) = self.holder_in_shutdown(last.partition, id) {

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::refusal::Refusal;
+use super::refusal::{KeyInProgress, Refusal};
 use crate::sync::unwind;
 
 type BoxError = Box<dyn Error + Send + Sync>;
@@ -62,7 +62,7 @@ pub struct Failure(Box<Inner>);
 // The fields are boxed so that a handler returns its `Result<(), Failure>` in one register.
 struct Inner {
     disposition: Disposition,
-    /// Present if the failure comes from a publish that a topic has refused.
+    /// Present if the failure comes from a call that a topic or a deduplicator has refused.
     refusal: Option<Refusal>,
     kind: &'static str,
     error: BoxError,
@@ -116,6 +116,14 @@ impl Failure {
 
     pub(crate) fn lease_expired() -> Failure {
         Self::internal("LeaseExpired", "the lease expired")
+    }
+
+    pub(crate) fn key_in_progress(refusal: KeyInProgress) -> Failure {
+        let message = "another handler is processing the same idempotency key";
+        let mut failure = Self::internal("InProgress", message);
+
+        failure.0.refusal = Some(Refusal::KeyInProgress(refusal));
+        failure
     }
 
     /// Creates a retryable failure from the payload of a caught panic.

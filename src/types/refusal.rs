@@ -1,4 +1,4 @@
-//! The publish errors for which a handler's record is not to blame.
+//! The errors for which a handler's record is not to blame.
 //!
 //! A [`PublishError`](crate::PublishError) is generic, so a `dyn Error` cannot be downcast to it
 //! without knowing the payload type. These errors therefore have a `source` of a known type, which
@@ -6,17 +6,24 @@
 
 use std::any::Any;
 use std::error::Error;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 use std::{fmt, iter, ptr};
+
+use crate::time::Timestamp;
 
 /// The number of sources that are searched. A faulty error type could be its own source.
 const MAX_SOURCES: usize = 64;
 
-/// The reason why a topic has refused a record that is valid.
+/// The longest time for which records are deferred because of one operation of a deduplicator.
+const MAX_WAIT_FOR_KEY: Duration = Duration::from_secs(300);
+
+/// The reason why a topic or a deduplicator has refused a record that is valid.
 #[derive(Clone, Debug)]
 pub(crate) enum Refusal {
     Backpressure(Backpressure),
     Closed(Closed),
+    KeyInProgress(KeyInProgress),
 }
 
 impl Refusal {
@@ -140,3 +147,32 @@ impl fmt::Display for Closed {
 }
 
 impl Error for Closed {}
+
+/// The refusal of a deduplicator that is already running an operation for the record's key.
+#[derive(Clone, Debug)]
+pub(crate) struct KeyInProgress {
+    /// When a record was first deferred because of that operation. The deduplicator drops this when
+    /// it forgets the key.
+    first_deferral: Weak<OnceLock<Timestamp>>,
+}
+
+impl KeyInProgress {
+    pub(crate) fn new(first_deferral: &Arc<OnceLock<Timestamp>>) -> Self {
+        Self {
+            first_deferral: Arc::downgrade(first_deferral),
+        }
+    }
+
+    /// Starts or continues the wait for the operation. Returns `false` if it might never end.
+    pub(crate) fn try_defer(&self, now: Timestamp) -> bool {
+        // An operation that has already failed may be that of the refused handler itself, in which
+        // case every later delivery would be refused too.
+        let Some(first_deferral) = self.first_deferral.upgrade() else {
+            return false;
+        };
+
+        // The operation may hang, or its future may have been leaked.
+        let start = *first_deferral.get_or_init(|| now);
+        now < start.saturating_add(MAX_WAIT_FOR_KEY)
+    }
+}

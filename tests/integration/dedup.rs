@@ -10,7 +10,7 @@ use std::thread;
 use futures::FutureExt;
 use ringlog::dedup::Deduplicator;
 use ringlog::testing::Simulator;
-use ringlog::{GroupConfig, RetryPolicy, StartAt, TopicConfig};
+use ringlog::{Error, Failure, Group, GroupConfig, RetryPolicy, StartAt, TopicConfig};
 
 use crate::support::{TestResult, each_driver, millis, secs};
 
@@ -238,4 +238,72 @@ fn async_operation_is_remembered_only_when_it_has_succeeded() {
             .unwrap()
     };
     assert_eq!([runs(), runs()], [true, false]);
+}
+
+/// Subscribes `handler` to a group that allows one attempt, and publishes a record.
+fn group_with_one_attempt(
+    simulator: &Simulator,
+    handler: impl Fn() -> Result<bool, Failure> + Send + 'static,
+) -> Result<Group<u64>, Error> {
+    let topic = simulator.broker().create_topic("t", TopicConfig::new())?;
+    let config = GroupConfig::earliest().retry(RetryPolicy::immediate(1));
+    let group = topic.group("g", config)?;
+
+    group.subscribe("m", move |_| handler().map(drop))?;
+    topic.publish(7)?;
+    Ok(group)
+}
+
+#[test]
+fn duplicate_of_a_slow_operation_uses_no_attempt() -> TestResult {
+    for result in [Ok(()), Err("failed".into())] {
+        let simulator = Simulator::new(0);
+        let deduplicator = Deduplicator::new(1);
+        let clone = deduplicator.clone();
+        let (sender, calls) = mpsc::channel();
+        let group = group_with_one_attempt(&simulator, move || {
+            sender.send(())?;
+            clone.run(7, || Ok(()))
+        })?;
+
+        let _ = deduplicator.run(7, || {
+            simulator.advance(secs(10));
+            result
+        });
+        assert_eq!(calls.try_iter().count(), 101);
+
+        simulator.advance(secs(1));
+        assert_eq!(group.stats().counters.acked, 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn key_that_the_handler_holds_itself_uses_an_attempt() -> TestResult {
+    let simulator = Simulator::new(0);
+    let deduplicator = Deduplicator::new(1);
+    let group = group_with_one_attempt(&simulator, move || {
+        deduplicator.run(7, || deduplicator.run(7, || Ok(())).map(drop))
+    })?;
+
+    simulator.run_until_idle();
+    assert_eq!(group.dead_letters()?.len(), 1);
+    Ok(())
+}
+
+#[test]
+fn key_that_stays_in_progress_uses_attempts_after_five_minutes() -> TestResult {
+    let simulator = Simulator::new(0);
+    let deduplicator = Deduplicator::new(1);
+    let mut stuck = deduplicator.run_async(7, std::future::pending).boxed();
+    assert!(stuck.as_mut().now_or_never().is_none());
+
+    let clone = deduplicator.clone();
+    let group = group_with_one_attempt(&simulator, move || clone.run(7, || Ok(())))?;
+
+    simulator.advance(secs(299));
+    assert!(group.dead_letters()?.is_empty());
+    simulator.advance(secs(2));
+    assert_eq!(group.dead_letters()?.len(), 1);
+    Ok(())
 }
