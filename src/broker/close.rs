@@ -70,6 +70,8 @@ pub(super) async fn close(
     }
 
     seal_in_order(context, topics, waits, is_stuck).await;
+    context.runtime.sealed.cancel();
+
     let running_members = stop_push_members(&groups, &caller, waits).await;
 
     // The storage is about to stop. A later ack or seek would succeed, but a restart would undo it.

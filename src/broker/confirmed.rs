@@ -115,7 +115,8 @@ async fn until_safe<T: Send + Sync + 'static>(
 ///
 /// A handler can return it with `?`. `NotPublished` then
 /// [uses no attempt](crate::Failure#backpressure-and-shutdown) where its [`PublishError`] would use
-/// none. `Unconfirmed` is an ordinary failure, and its retry can publish a duplicate.
+/// none. `Unconfirmed` uses none if the member's own broker has closed. After `Unconfirmed`, the
+/// next delivery of the record can publish a duplicate.
 #[derive(Clone)]
 pub enum ConfirmError<T> {
     /// The topic has refused the record. The error contains the value, which can be published again

@@ -27,6 +27,8 @@ pub(crate) struct Runtime {
     pub(crate) timer: Timer,
     /// Cancelled when the broker begins to close.
     pub(crate) closing: CancellationToken,
+    /// Cancelled when the close has sealed all topics, before it closes the backends.
+    pub(crate) sealed: CancellationToken,
 }
 
 impl Runtime {
@@ -45,6 +47,7 @@ impl Runtime {
             strategy,
             seed,
             closing: CancellationToken::new(),
+            sealed: CancellationToken::new(),
         }
     }
 

@@ -65,14 +65,14 @@ impl GroupState {
                     return (Outcome::Defer(DEFAULT_DELAY), None);
                 }
             }
-            Some(Refusal::Closed(closed)) if closed.is_shutdown_of(self.runtime()) => {
+            Some(refusal) if self.is_own_shutdown(refusal) => {
                 // No later record could be published either, so the member must not continue.
                 if let Some(member) = self.holder_in_shutdown(last.partition, id) {
                     return (Outcome::Release, Some(member));
                 }
             }
             // A deleted topic, or one of another broker, says nothing about the other records.
-            Some(Refusal::Closed(_)) | None => {}
+            Some(Refusal::Closed(_) | Refusal::Ended) | None => {}
         }
 
         (Outcome::Nack(delay), None)
@@ -96,6 +96,16 @@ impl GroupState {
     /// Returns the failure of a handler whose publish has been refused because of a shutdown.
     pub(crate) fn shutdown_failure(&self) -> Failure {
         Failure::from(Closed::by_shutdown(self.runtime()))
+    }
+
+    /// Returns `true` if the cause of a refusal is a shutdown in this group's broker.
+    fn is_own_shutdown(&self, refusal: &Refusal) -> bool {
+        match refusal {
+            Refusal::Closed(closed) => closed.is_shutdown_of(self.runtime()),
+            // A close ends the waits for its backends only after it has sealed the topics.
+            Refusal::Ended => self.runtime().sealed.is_cancelled(),
+            Refusal::Backpressure(_) | Refusal::KeyInProgress(_) => false,
+        }
     }
 
     /// Returns the member of a delivery, if that member is stopping or its broker is closing.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::{error, fmt, io};
 
 use super::publish_error::{PublishError, PublishErrorKind};
+use super::refusal::Ended;
 use super::storage::{StorageError, StorageErrorKind};
 
 /// An error from setting up or controlling a broker, topic or group.
@@ -171,9 +172,11 @@ impl fmt::Display for Error {
 
 impl error::Error for Error {
     fn source(&self) -> Option<&(dyn error::Error + 'static)> {
+        // A group recognizes backpressure and shutdown by the source of its handler's error.
         match self {
-            // A group recognizes backpressure by the source of its handler's error.
             Self::Publish(error) => error.source(),
+            Self::Closed => Some(&Ended),
+            Self::Storage(error) if error.kind() == StorageErrorKind::Closed => Some(&Ended),
             _ => None,
         }
     }

@@ -23,6 +23,7 @@ const MAX_WAIT_FOR_KEY: Duration = Duration::from_secs(300);
 pub(crate) enum Refusal {
     Backpressure(Backpressure),
     Closed(Closed),
+    Ended,
     KeyInProgress(KeyInProgress),
 }
 
@@ -37,6 +38,9 @@ impl Refusal {
             }
             if let Some(closed) = error.downcast_ref::<Closed>() {
                 return Some(Self::Closed(closed.clone()));
+            }
+            if error.is::<Ended>() {
+                return Some(Self::Ended);
             }
         }
 
@@ -147,6 +151,19 @@ impl fmt::Display for Closed {
 }
 
 impl Error for Closed {}
+
+/// The source of an [`Error`](crate::Error) that a close or a deletion has caused, such as that of
+/// a wait for a confirmation. Unlike [`Closed`], it does not identify the broker.
+#[derive(Debug)]
+pub(crate) struct Ended;
+
+impl fmt::Display for Ended {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a close or a deletion has ended the call")
+    }
+}
+
+impl Error for Ended {}
 
 /// The refusal of a deduplicator that is already running an operation for the record's key.
 #[derive(Clone, Debug)]

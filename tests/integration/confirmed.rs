@@ -9,7 +9,7 @@ use ringlog::config::{BrokerConfig, WaitStrategy};
 use ringlog::executor::Pool;
 use ringlog::testing::SimulatedDisk;
 use ringlog::{
-    Broker, ConfirmError, ConfirmedPublisher, Error, GroupConfig, Position, RetryPolicy,
+    Broker, ConfirmError, ConfirmedPublisher, Error, Failure, GroupConfig, Position, RetryPolicy,
     TopicConfig,
 };
 
@@ -117,5 +117,38 @@ fn full_topic_uses_no_attempt_of_the_publishing_consumer() -> TestResult {
     group.consumer("m")?.try_recv(1)?.nack(error)?;
 
     assert!(group.dead_letters().unwrap().is_empty());
+    Ok(())
+}
+
+#[test]
+fn confirmation_that_the_own_close_has_ended_uses_no_attempt() -> TestResult {
+    let failures: [fn(Error) -> Failure; 3] = [
+        |closed| closed.into(),
+        |closed| ConfirmError::<u64>::Unconfirmed(closed).into(),
+        // This is what a remote topic returns.
+        |_| ConfirmError::<u64>::Unconfirmed(Error::Closed).into(),
+    ];
+
+    for failure in failures {
+        for is_own_close in [true, false] {
+            let closing = open(&SimulatedDisk::new(1))?;
+            let output = closing.create_topic("output", TopicConfig::<u64>::new().durable())?;
+
+            let other = Broker::new();
+            let broker = if is_own_close { &closing } else { &other };
+            let input = broker.create_topic("input", TopicConfig::new())?;
+            let config = GroupConfig::earliest().retry(RetryPolicy::immediate(1));
+            let group = input.group("g", config)?;
+            let mut consumer = group.consumer("m")?;
+
+            input.publish(1)?;
+            let batch = consumer.try_recv(1)?;
+            closing.close_timeout(Duration::ZERO);
+            batch.nack(failure(output.flush().unwrap_err()))?;
+
+            assert_eq!(group.dead_letters()?.is_empty(), is_own_close);
+            assert_eq!(group.stats().unacked, u64::from(is_own_close));
+        }
+    }
     Ok(())
 }
