@@ -94,8 +94,13 @@ impl Progress {
     ) -> Acquired {
         debug_assert!(failed.is_empty());
 
-        if self.window.is_deleted() {
-            return Acquired::Closed;
+        if self.window.is_read_only() {
+            // Until the window is sealed, the member could not find out why it has been closed.
+            return if self.window.is_sealed() {
+                Acquired::Closed
+            } else {
+                Acquired::Empty(WakeOn::WINDOW)
+            };
         }
 
         self.window.expire(moment);
@@ -283,6 +288,9 @@ impl Progress {
     pub(super) fn reserve_fast_path(&mut self, member: MemberId) -> Option<DeliveryId> {
         // The fast path applies no policy, and reports no gap.
         if !self.window.config().is_plain() || self.intake.has_gap() {
+            return None;
+        }
+        if self.window.is_read_only() {
             return None;
         }
 

@@ -67,7 +67,7 @@ impl Progress {
     /// Returns the next record for the filter, published or not, or `None` if there will be none.
     pub(crate) fn first_unfiltered(&self) -> Option<u64> {
         let first = self.accepted_end();
-        let has_ended = self.window.is_deleted() || first >= self.window.limit();
+        let has_ended = self.window.is_read_only() || first >= self.window.limit();
 
         (!has_ended).then_some(first)
     }
@@ -115,7 +115,7 @@ impl Progress {
     /// reading them.
     pub(crate) fn skip(&mut self, offsets: Range<u64>, reason: SkipReason) {
         // A seek may have moved the window back since the caller found these records.
-        if self.window.is_deleted() || offsets.start > self.window.next() {
+        if self.window.is_read_only() || offsets.start > self.window.next() {
             return;
         }
 
@@ -129,7 +129,7 @@ impl Progress {
 
     /// [Skips](Self::skip) the records below the start of the log, for the reasons that it gives.
     pub(crate) fn skip_to(&mut self, start: LogStart) {
-        if self.window.is_deleted() || start.offset <= self.window.committed() {
+        if self.window.is_read_only() || start.offset <= self.window.committed() {
             return;
         }
 
@@ -178,7 +178,7 @@ impl Progress {
     /// Restarts delivery at `offset`, which fences every delivery. The unsettled records that this
     /// passes over count as acknowledged if `acknowledge` is set, and as skipped otherwise.
     pub(crate) fn seek(&mut self, offset: u64, acknowledge: bool) {
-        if self.window.is_deleted() {
+        if self.window.is_read_only() {
             return;
         }
 

@@ -92,7 +92,7 @@ impl GroupState {
         let resolve = |start, end| resolve_target(target, log, start, end);
         let update = |offset, bounds| {
             self.cursor(partition).update(|progress| {
-                if progress.window.is_deleted() {
+                if progress.window.is_read_only() {
                     return Err(Error::Closed);
                 }
                 operation(progress, offset, bounds)

@@ -297,6 +297,14 @@ impl Storage {
 
     /// Closes the store, and reports the writer's `outcome` to its topics and to all requests.
     pub(super) fn finish(&self, outcome: Result<(), StorageError>, topics: Vec<TopicWriter>) {
+        // Each later step shows the failure to some caller, whose next ack must not succeed, on any
+        // topic. A close has done this before it has requested the last round.
+        if outcome.is_err() {
+            for topic in &topics {
+                topic.refuse_changes();
+            }
+        }
+
         let closing = self.store.close(outcome.as_ref().err());
         let end = match outcome.and(closing) {
             Ok(()) => StorageError::new(StorageErrorKind::Closed, "the broker has closed"),

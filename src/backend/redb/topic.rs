@@ -165,6 +165,15 @@ impl TopicWriter {
         Ok(())
     }
 
+    /// Makes the stored groups refuse acks, seeks and the removal of dead letters.
+    pub(super) fn refuse_changes(&self) {
+        for group in self.host.groups() {
+            if group.settings.is_stored() {
+                group.refuse_changes();
+            }
+        }
+    }
+
     /// Seals the topic, because the writer will store nothing more of it.
     pub(super) fn fail(&self, error: &StorageError) {
         for partition in &self.partitions {
@@ -177,7 +186,7 @@ impl TopicWriter {
             return;
         }
 
-        // After a failure, an ack or a seek would succeed, although it can never be stored.
+        // The members can now find the failure, so they are closed.
         for group in self.host.groups() {
             if group.settings.is_stored() {
                 group.make_read_only();

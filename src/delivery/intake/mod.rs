@@ -153,7 +153,7 @@ impl Intake {
     pub(super) fn drop_overflow(&mut self, window: &mut Window, end: u64) {
         // A record that the filter rejects uses no capacity, so with a filter the policy is applied
         // in `offer`.
-        if window.is_deleted() || self.config.has_filter {
+        if window.is_read_only() || self.config.has_filter {
             return;
         }
 

@@ -190,7 +190,7 @@ impl Window {
         match oldest {
             Some(State::InFlight(_) | State::Exhausted(Some(_))) => PartitionStatus::InFlight,
             _ if self.paused => PartitionStatus::Paused,
-            _ if self.assigned.is_none() || self.deleted => PartitionStatus::NoMember,
+            _ if self.assigned.is_none() || self.read_only => PartitionStatus::NoMember,
             Some(State::Retry(_)) => PartitionStatus::RetryScheduled,
             _ => PartitionStatus::Pending,
         }

@@ -85,7 +85,7 @@ pub(crate) struct Window {
     paused: bool,
     /// The end of the records that the group will ever receive, once that is known.
     final_end: Option<u64>,
-    deleted: bool,
+    read_only: bool,
     /// Whether an acquire has been refused for a reason that an ack could remove.
     awaiting_ack: bool,
     /// The window counts the outcomes of deliveries. A caller that skips records, or seeks, counts
@@ -107,7 +107,7 @@ impl Window {
             assigned: None,
             paused: false,
             final_end: None,
-            deleted: false,
+            read_only: false,
             awaiting_ack: false,
             counters: Counters::default(),
             notifications: Notifications::default(),
@@ -800,7 +800,12 @@ impl Window {
     /// Seals the window at `end`, and ends all delivery.
     pub(super) fn delete(&mut self, end: u64) {
         self.seal(end);
-        self.deleted = true;
+        self.make_read_only();
+    }
+
+    /// Ends all delivery and refuses every change. Members wait until the window is also sealed.
+    pub(crate) fn make_read_only(&mut self) {
+        self.read_only = true;
 
         // This fences every delivery, and keeps its records in the stats as unsettled.
         for span in self.spans.iter_mut() {
@@ -810,7 +815,11 @@ impl Window {
         }
     }
 
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.read_only
+    }
+
     pub(crate) fn is_deleted(&self) -> bool {
-        self.deleted
+        self.read_only && self.is_sealed()
     }
 }

@@ -2,7 +2,8 @@
 
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
 use futures::stream::FuturesUnordered;
@@ -541,5 +542,67 @@ fn codec_that_publishes_to_a_full_durable_topic_does_not_wait() -> TestResult {
     let topic = simulator.broker().create_topic("t", topic)?;
     topic.confirm(topic.publish(1)?)?;
     assert_eq!(simulator.now(), Timestamp::ZERO);
+    Ok(())
+}
+
+/// Calls a function when it is first woken.
+struct OnWake(Mutex<Option<Box<dyn FnOnce() + Send>>>);
+
+impl Wake for OnWake {
+    fn wake(self: Arc<Self>) {
+        let function = self.0.lock().unwrap().take();
+        if let Some(function) = function {
+            function();
+        }
+    }
+}
+
+#[test]
+fn no_group_accepts_a_change_once_a_confirm_has_failed() -> TestResult {
+    // The writer reports the failure to one topic after the other.
+    for name in ["first", "second"] {
+        let disk = SimulatedDisk::new(1);
+        let simulator = simulator_on(&disk);
+        let broker = simulator.broker();
+        let first = broker.create_topic("first", config())?;
+        broker.create_topic("second", config())?;
+
+        let topic = broker.topic::<u64>(name)?;
+        let group = topic.group("g", GroupConfig::earliest())?;
+        let mut consumer = group.consumer("m")?;
+        store(&topic, 0..2);
+        consumer.recv(1)?.nack(Failure::reject("bad"))?;
+        let receipt = consumer.recv(1)?.detach();
+
+        // The waker runs on the writer, at the first moment at which the failure is visible.
+        let (sender, results) = std::sync::mpsc::channel();
+        let on_wake = move || {
+            let accepted = [
+                receipt.ack().is_ok(),
+                group.seek(0, StartAt::Earliest).is_ok(),
+                group.take_dead_letters().is_ok(),
+            ];
+            let received = consumer.try_recv(1).map(drop);
+            sender.send((accepted, received)).unwrap();
+        };
+        let waker = Waker::from(Arc::new(OnWake(Mutex::new(Some(Box::new(on_wake))))));
+
+        disk.fail_with(ErrorKind::StorageFull);
+        let mut confirm = first.confirm_async(first.publish(9)?).boxed();
+        let poll = confirm.poll_unpin(&mut Context::from_waker(&waker));
+        assert!(poll.is_pending());
+        simulator.run_until_idle();
+
+        let (accepted, received) = results.try_recv().unwrap();
+        assert_eq!(accepted, [false; 3], "{name}");
+
+        // `Closed` would tell the consumer that it has finished normally.
+        assert!(
+            matches!(received, Err(RecvError::Empty | RecvError::Storage(_))),
+            "{name}: {received:?}"
+        );
+        let failed = confirm.now_or_never().unwrap();
+        assert_eq!(storage_kind(failed), StorageErrorKind::DiskFull);
+    }
     Ok(())
 }

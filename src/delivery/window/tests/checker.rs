@@ -231,7 +231,7 @@ impl Checker {
                     log.start.offset + to.index((log.end() - log.start.offset) as usize + 1) as u64;
                 progress.seek(to, acknowledge);
                 assert!(
-                    progress.window.deleted
+                    progress.window.is_deleted()
                         || (progress.window.committed(), progress.window.spans.next()) == (to, to)
                 );
             }
@@ -336,7 +336,7 @@ impl Checker {
             }
             Acquired::Closed => {
                 assert!(
-                    progress.window.deleted
+                    progress.window.is_deleted()
                         || progress.window.final_end == Some(progress.window.committed())
                 )
             }
