@@ -14,10 +14,9 @@ use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use super::catch_up::{add_distinct, append_delayed, catch_up, groups_of, storage_errors};
-use super::collectors::Snapshot;
+use super::collectors::wait_and_stop_stalled;
 use super::context::Context;
 use super::save_offsets::save_offsets;
 use super::topic_state::TopicState;
@@ -30,10 +29,6 @@ use crate::types::error::Error;
 use crate::types::stats::CloseReport;
 use crate::types::storage::StorageError;
 use crate::wait::Recheck;
-
-/// The shortest timeout with which a close stops stalled consumers before its deadline. Under a
-/// shorter one, a delay in scheduling could look like a stall, and fail a close that would succeed.
-const MIN_TIMEOUT_FOR_STALLS: Duration = Duration::from_secs(1);
 
 /// Drains, seals and stops the topics. The caller has already cancelled `context.closing`. Calling
 /// this again completes a call whose future was dropped.
@@ -56,7 +51,10 @@ pub(super) async fn close(
     }
 
     let is_stuck = |group: &GroupState, partition| caller.cannot_wait_for(group, partition);
-    let has_drained = drain_and_stop_stalled(context, topics, waits, is_stuck).await;
+    let drain = |waits| drain_for_close(context, topics, waits, is_stuck);
+    let has_drained = wait_and_stop_stalled(context, topics, waits, drain)
+        .await
+        .is_ok();
 
     // These failures may be over when the backends close, but they explain the unsettled records.
     let mut delays = Vec::new();
@@ -159,64 +157,8 @@ impl Caller {
     }
 }
 
-/// Does what [`drain_for_close`] does, and stops the consumers that stall for half of the timeout;
-/// see [`super::collectors`].
-///
-/// The first check leaves them a quarter of the timeout to settle what they have collected. The
-/// second is at the deadline, and only keeps them from waiting forever. A timeout below
-/// `MIN_TIMEOUT_FOR_STALLS` has only the second check.
-async fn drain_and_stop_stalled(
-    context: &Context,
-    topics: &[Arc<TopicState>],
-    waits: Waits<'_>,
-    is_stuck: impl Fn(&GroupState, u32) -> bool + Copy,
-) -> bool {
-    if waits.timeout.is_zero() || waits.timeout == Duration::MAX {
-        return drain_for_close(context, topics, waits, is_stuck).await;
-    }
-
-    let mut for_first_check = None;
-    let mut for_second_check = None;
-
-    for quarter in 1..=3 {
-        let Some(part) = waits.shortened_to(waits.timeout / 4) else {
-            break;
-        };
-        if drain_for_close(context, topics, part, is_stuck).await {
-            return true;
-        }
-
-        // A wait also ends if its thread may not block, which shows nothing about a consumer.
-        if !part.has_expired() {
-            break;
-        }
-
-        match (quarter, &for_first_check) {
-            (1, _) => for_first_check = Some(Snapshot::take(topics)),
-            (2, _) => for_second_check = Some(Snapshot::take(topics)),
-            (_, Some(snapshot)) if waits.timeout >= MIN_TIMEOUT_FOR_STALLS => {
-                snapshot.stop_stalled(context);
-            }
-            _ => {}
-        }
-    }
-
-    if drain_for_close(context, topics, waits, is_stuck).await {
-        return true;
-    }
-
-    // If a delay has used up the second quarter, the first snapshot is the only one.
-    if let Some(snapshot) = for_second_check
-        .or(for_first_check)
-        .filter(|_| waits.has_expired())
-    {
-        snapshot.stop_stalled_with_backlog();
-    }
-    false
-}
-
 /// Drains the topics before a close seals them. It does not wait for a partition of a group that
-/// `is_stuck`, nor for the stages behind it. Returns `false` on timeout.
+/// `is_stuck`, nor for the stages behind it.
 ///
 /// A consumer that collects records settles the last ones only when it is closed, which needs its
 /// topic to be sealed. Handlers may still publish to that topic, so it is sealed only when nothing
@@ -226,7 +168,7 @@ async fn drain_for_close(
     topics: &[Arc<TopicState>],
     waits: Waits<'_>,
     is_stuck: impl Fn(&GroupState, u32) -> bool,
-) -> bool {
+) -> Result<(), Error> {
     for group in groups_of(topics) {
         group.membership.begin_close();
     }
@@ -244,14 +186,9 @@ async fn drain_for_close(
                 || group.is_stalled_by_upstream(partition, &|up| cannot_advance(up, partition))
         };
 
-        if catch_up(context, topics, waits, Extent::Close, skip)
-            .await
-            .is_err()
-        {
-            return false;
-        }
+        catch_up(context, topics, waits, Extent::Close, skip).await?;
         if !has_skipped.load(Relaxed) {
-            return true;
+            return Ok(());
         }
 
         for topic in topics_to_seal_first(context, topics) {
@@ -334,8 +271,10 @@ async fn seal_in_order(
             topic.seal();
         }
 
-        // The report shows what is left after a timeout.
-        let _ = catch_up(context, &now, waits, Extent::Close, &skip).await;
+        // A record that was accepted after the drain can stall a consumer too. The report shows
+        // what is left after a timeout.
+        let drain = |waits| catch_up(context, &now, waits, Extent::Close, &skip);
+        let _ = wait_and_stop_stalled(context, topics, waits, drain).await;
         open = later;
     }
 }

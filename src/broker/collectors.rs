@@ -6,20 +6,79 @@
 //! another topic too.
 //!
 //! A consumer whose records are being processed on other tasks makes exactly the same calls, but
-//! must be allowed to receive its whole backlog. Only time distinguishes the two. A close therefore
-//! takes a snapshot, waits, and stops the consumers that have settled nothing since then.
+//! must be allowed to receive its whole backlog. Only time distinguishes the two. Once a consumer
+//! has asked for more while it holds records, a close therefore takes snapshots at intervals. It
+//! stops the consumers that have neither received nor settled anything for two intervals.
 //!
 //! `run` and `until_settled` declare that a consumer collects nothing, so it is never stopped.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::context::Context;
 use super::topic_state::TopicState;
+use crate::executor::mode::Waits;
 use crate::group::{Collected, GroupState, Member};
+use crate::types::error::Error;
+
+/// The longest interval between snapshots. Two of them are as long as a publisher waits by default.
+const MAX_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The shortest timeout with which a close stops stalled consumers before its deadline. Under a
+/// shorter one, a delay in scheduling could look like a stall, and fail a close that would succeed.
+const MIN_TIMEOUT_FOR_STALLS: Duration = Duration::from_secs(1);
+
+/// Calls `drain` until it succeeds or `waits` end, and stops the consumers that stall meanwhile.
+pub(super) async fn wait_and_stop_stalled<'a, F: Future<Output = Result<(), Error>>>(
+    context: &'a Context,
+    topics: &[Arc<TopicState>],
+    waits: Waits<'a>,
+    drain: impl Fn(Waits<'a>) -> F,
+) -> Result<(), Error> {
+    let interval = MAX_INTERVAL.min(waits.timeout / 4);
+    if interval.is_zero() {
+        return drain(waits).await;
+    }
+
+    // A close needs no timer of its own until some consumer may be collecting.
+    let collecting = &context.runtime.collecting;
+    let result = drain(waits.cancelled_by([Some(collecting), None, None])).await;
+    if result.is_ok() || !collecting.is_cancelled() {
+        return result;
+    }
+
+    let mut snapshots = VecDeque::from([Snapshot::take(topics)]);
+    while let Some(part) = waits.shortened_to(interval) {
+        if drain(part).await.is_ok() {
+            return Ok(());
+        }
+
+        // A wait also ends if its thread may not block, which shows nothing about a consumer.
+        if !part.has_expired() {
+            break;
+        }
+
+        if snapshots.len() == 2 {
+            if waits.timeout >= MIN_TIMEOUT_FOR_STALLS {
+                snapshots[0].stop_stalled(context);
+            }
+            snapshots.pop_front();
+        }
+        snapshots.push_back(Snapshot::take(topics));
+    }
+
+    // It is too late for this close, but a stalled consumer must not wait forever. A single
+    // snapshot may be too recent to show a stall.
+    let result = drain(waits).await;
+    if result.is_err() && waits.has_expired() && snapshots.len() == 2 {
+        snapshots[0].stop_stalled_with_backlog();
+    }
+    result
+}
 
 /// The state of every consumer that may collect records, at one time.
-pub(super) struct Snapshot(Vec<ConsumerState>);
+struct Snapshot(Vec<ConsumerState>);
 
 struct ConsumerState {
     topic: Arc<TopicState>,
@@ -33,7 +92,7 @@ struct ConsumerState {
 
 impl Snapshot {
     /// Records the state of the consumers of `topics`.
-    pub(super) fn take(topics: &[Arc<TopicState>]) -> Self {
+    fn take(topics: &[Arc<TopicState>]) -> Self {
         let mut consumers = Vec::new();
 
         for topic in topics {
@@ -58,7 +117,7 @@ impl Snapshot {
     }
 
     /// Stops the consumers that still hold exactly what they had collected at the snapshot.
-    pub(super) fn stop_stalled(&self, context: &Context) {
+    fn stop_stalled(&self, context: &Context) {
         let (stalled, others): (Vec<_>, Vec<_>) =
             self.0.iter().partition(|consumer| consumer.is_stalled());
         if stalled.is_empty() {
@@ -81,7 +140,7 @@ impl Snapshot {
 
     /// Stops the stalled consumers that sealing their topics would not close, because they have yet
     /// to receive some records.
-    pub(super) fn stop_stalled_with_backlog(self) {
+    fn stop_stalled_with_backlog(&self) {
         for consumer in &self.0 {
             if consumer.is_stalled() && consumer.has_backlog() {
                 consumer.stop();

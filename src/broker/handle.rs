@@ -146,13 +146,15 @@ impl Broker {
     /// first. A group that a durable topic stores delivers nothing more, and its deliveries in
     /// flight are [fenced](crate::SettleError::Fenced). It receives its backlog after a restart.
     ///
-    /// A consumer that asks for more records, but neither receives nor settles any for half of the
-    /// timeout, may be waiting for its own acks. It is closed so that it can settle what it has. If
-    /// the timeout is at least a second, that happens after three quarters of it. The idle
-    /// consumers are then closed too, because its task may have merged them with it. With a shorter
-    /// timeout, or if the consumer stalls later, it happens when the timeout ends. None of this
-    /// applies to a timeout of zero or [`Duration::MAX`], to `Consumer::run`, or after
-    /// [`Consumer::until_settled`](crate::Consumer::until_settled).
+    /// A consumer that holds records and asks for more, but neither receives nor settles any for 30
+    /// seconds or for half of the timeout, may be waiting for its own acks. It is closed within 15
+    /// more seconds so that it can settle what it has, even if the timeout is [`Duration::MAX`].
+    /// The idle consumers are then closed too, because its task may have merged them with it. With
+    /// a timeout below a second, or if the consumer stalls late, it is closed when the timeout
+    /// ends.
+    /// None of this applies to a timeout of zero, to `Consumer::run`, or after
+    /// [`Consumer::until_settled`](crate::Consumer::until_settled), which is for consumers whose
+    /// records can take longer on other threads.
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
     /// records as unacknowledged. It publishes the [delayed](crate::Topic::publish_after) records

@@ -27,6 +27,8 @@ pub(crate) struct Runtime {
     pub(crate) timer: Timer,
     /// Cancelled when the broker begins to close.
     pub(crate) closing: CancellationToken,
+    /// Cancelled when a consumer first asks for more during a close, while it holds records.
+    pub(crate) collecting: CancellationToken,
     /// Cancelled when the close has sealed all topics, before it closes the backends.
     pub(crate) sealed: CancellationToken,
 }
@@ -47,6 +49,7 @@ impl Runtime {
             strategy,
             seed,
             closing: CancellationToken::new(),
+            collecting: CancellationToken::new(),
             sealed: CancellationToken::new(),
         }
     }

@@ -176,6 +176,12 @@ impl GroupState {
                 has_records = true;
             }
         }
+
+        // The close now begins to watch for consumers that wait for their own acks.
+        let collecting = &self.runtime().collecting;
+        if has_records && !collecting.is_cancelled() {
+            collecting.cancel();
+        }
         has_records
     }
 

@@ -575,3 +575,59 @@ async fn collector_at_max_in_flight_is_closed_when_the_last_records_expire() -> 
     }
     Ok(())
 }
+
+#[tokio::test(start_paused = true)]
+async fn time_until_a_stalled_stream_ends_does_not_grow_with_the_timeout() -> TestResult {
+    for timeout in [secs(3600), Duration::MAX] {
+        let broker = paused_broker();
+        let topic = topic(&broker, "t", 1);
+        let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+        let task = ack_in_chunks(group.consumer("m")?.into_stream());
+        topic.publish_batch(&mut vec![0, 1, 0])?;
+
+        let close = tokio::time::timeout(secs(31), broker.close_timeout_async(timeout));
+        let report = close.await.expect("the close has ended");
+
+        assert_eq!((task.await.unwrap(), report.unacked()), (2, 1));
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_without_a_timeout_ends_a_stream_only_when_it_stops_settling() -> TestResult {
+    let broker = paused_broker();
+    let topic = topic(&broker, "t", 1);
+    let group = topic.group("g", GroupConfig::earliest().order(Order::Key))?;
+    let mut deliveries = group.consumer("m")?.into_stream();
+    topic.publish_batch(&mut vec![7; 12])?;
+
+    // Other tasks settle the first ten records, slowly. The eleventh is collected.
+    let task = tokio::spawn(async move {
+        for _ in 0..10 {
+            let delivery = deliveries.next().await.unwrap();
+            tokio::spawn(async move {
+                sleep(secs(29)).await;
+                delivery.ack().unwrap();
+            });
+        }
+        ack_in_chunks(deliveries).await.unwrap()
+    });
+
+    let close = broker.close_timeout_async(Duration::MAX);
+    let report = tokio::time::timeout(secs(290 + 46), close).await;
+
+    assert_eq!(report.expect("the close has ended").unacked(), 1);
+    assert_eq!(task.await.unwrap(), 1);
+    Ok(())
+}
+
+#[test]
+#[should_panic(expected = "the simulation is deadlocked")]
+fn simulator_still_detects_a_close_that_can_never_end() {
+    let simulator = Simulator::new(0);
+    let topic = topic(simulator.broker(), "t", 1);
+    let _consumer = topic.consumer(GroupConfig::earliest()).unwrap();
+    topic.publish(0).unwrap();
+
+    simulator.broker().close_timeout(Duration::MAX);
+}
