@@ -46,6 +46,7 @@
 //! | [`buffer`], [`single_writer`], [`values`] | The ring itself, and claiming and publishing |
 //! | [`reader`], [`records`], [`copy`] | Borrowing records |
 //! | [`reclaim`], [`weights`] | Dropping records early, and byte limits |
+//! | [`memory`] | Refusing an allocation for which the process would be killed |
 #![allow(unsafe_code)]
 
 mod buffer;
@@ -53,6 +54,7 @@ mod config;
 mod copy;
 mod gating;
 mod limit;
+mod memory;
 mod page;
 mod pinned;
 mod reader;
@@ -70,6 +72,9 @@ pub(crate) use config::{RingConfig, UNLIMITED};
 pub(crate) use copy::CopiedRecords;
 pub(crate) use gating::{Advance, AdvanceSequence, GatingRole, GatingSequence, SettledRecords};
 pub(crate) use limit::Permit;
+pub(crate) use memory::is_available;
+#[cfg(all(test, target_os = "linux", not(miri), not(ringlog_loom)))]
+pub(crate) use memory::{INJECTED, Memory};
 pub(crate) use page::SlotLayout;
 pub(crate) use reader::Reader;
 pub(crate) use records::Records;

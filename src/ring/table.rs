@@ -28,6 +28,7 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicUsize;
 
 use super::config::RingConfig;
+use super::memory;
 use super::page::{Page, SlotLayout, UNUSED, zeroed_words};
 use super::pinned::PinnedPage;
 use super::spares::{SparePage, Spares};
@@ -97,10 +98,13 @@ pub(crate) fn initial_bytes(
 
     let mut bytes_per_entry = size_of::<*mut Page>();
     if single_producer {
-        bytes_per_entry +=
-            size_of::<Page>() + slots * (layout.size() + words_per_slot * size_of::<u64>());
+        bytes_per_entry += page_bytes(layout, words_per_slot, slots);
     }
     entries.saturating_mul(bytes_per_entry)
+}
+
+fn page_bytes(layout: &SlotLayout, words_per_slot: usize, slots: usize) -> usize {
+    size_of::<Page>() + slots * (layout.size() + words_per_slot * size_of::<u64>())
 }
 
 impl PageTable {
@@ -118,6 +122,7 @@ impl PageTable {
         let (slots, len) = dimensions(&layout, capacity, single_producer);
         let shift = slots.ilog2();
 
+        memory::reserve(len.saturating_mul(size_of::<*mut Page>()))?;
         let mut entries = Vec::new();
         entries.try_reserve_exact(len).ok()?;
         entries.resize_with(len, || AtomicPtr::new(ptr::null_mut()));
@@ -357,6 +362,9 @@ impl PageTable {
 
     fn allocate(&self) -> Option<SparePage> {
         let len = 1 << self.shift;
+        let words_per_slot = usize::from(self.timestamps) + usize::from(self.bytes.is_some());
+        memory::reserve(page_bytes(&self.layout, words_per_slot, len))?;
+
         let mut page = Page::new(self.layout, len, self.timestamps)?;
         if self.bytes.is_some() {
             page.weights = zeroed_words(len)?;

@@ -1,0 +1,212 @@
+//! Keeping the rings of a process within the memory that is available.
+//!
+//! Linux grants an allocation that exceeds the free memory or the limit of a control group, and
+//! kills the process when that writes to it. A successful allocation therefore proves little, so
+//! the rings also ask the kernel. Swap does not count, because a ring writes all of its pages on
+//! every lap.
+//!
+//! Asking means reading several files, which is too slow for each page. One answer therefore gives
+//! all rings a common *allowance*, and only the allocation that exhausts it asks again. The
+//! allowance shrinks as the limit gets closer. A ring that has all of its pages uses none.
+
+use std::fs;
+use std::path::Path;
+// This atomic orders nothing, so loom does not model it.
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The largest allowance. The rest of the process uses memory too, so an answer becomes outdated.
+const MAX_ALLOWANCE: u64 = 64 << 20;
+
+/// The bytes that the rings leave, with which the process can handle the error.
+const HEADROOM: u64 = 4 << 20;
+
+static SYSTEM: Memory = Memory::new("/");
+
+#[cfg(test)]
+thread_local! {
+    /// Replaces [`SYSTEM`] on one thread.
+    pub(crate) static INJECTED: std::cell::Cell<Option<&'static Memory>> =
+        const { std::cell::Cell::new(None) };
+}
+
+/// Accounts for `bytes` that a ring is about to allocate. Returns `None` if they are not available.
+pub(super) fn reserve(bytes: usize) -> Option<()> {
+    Memory::current().reserve(bytes as u64)
+}
+
+/// Asks the kernel whether rings can allocate `bytes` more.
+pub(crate) fn is_available(bytes: usize) -> bool {
+    Memory::current().available() >= bytes as u64
+}
+
+/// The memory of the process, as the files below `root` report it.
+pub(crate) struct Memory {
+    root: &'static str,
+    allowance: AtomicU64,
+}
+
+impl Memory {
+    pub(crate) const fn new(root: &'static str) -> Self {
+        Self {
+            root,
+            allowance: AtomicU64::new(0),
+        }
+    }
+
+    fn current() -> &'static Memory {
+        #[cfg(test)]
+        if let Some(injected) = INJECTED.get() {
+            return injected;
+        }
+
+        &SYSTEM
+    }
+
+    fn reserve(&self, bytes: u64) -> Option<()> {
+        let subtract = |left: u64| left.checked_sub(bytes);
+        if self
+            .allowance
+            .fetch_update(Relaxed, Relaxed, subtract)
+            .is_ok()
+        {
+            return Some(());
+        }
+
+        // The other half is for the pages that have been allocated but not written yet, which the
+        // kernel does not count, and for the allocator's overhead.
+        let left = self.available().checked_sub(bytes)?;
+        self.allowance.store(MAX_ALLOWANCE.min(left / 2), Relaxed);
+        Some(())
+    }
+
+    /// Returns the bytes that rings can still use, or `u64::MAX` if no limit is known.
+    #[cold]
+    fn available(&self) -> u64 {
+        if !cfg!(all(target_os = "linux", not(miri))) {
+            return u64::MAX;
+        }
+
+        read_available(Path::new(self.root)).map_or(u64::MAX, |free| free.saturating_sub(HEADROOM))
+    }
+}
+
+/// Where one version of Linux's control groups reports their memory.
+struct Hierarchy {
+    /// The name of the controller in `/proc/self/cgroup`.
+    controller: &'static str,
+    mount: &'static str,
+    limit_file: &'static str,
+    /// The line of `memory.stat` for the memory that the kernel cannot reclaim, unlike its cache.
+    usage_field: &'static str,
+}
+
+const HIERARCHIES: [Hierarchy; 2] = [
+    Hierarchy {
+        controller: "",
+        mount: "sys/fs/cgroup",
+        limit_file: "memory.max",
+        usage_field: "anon",
+    },
+    Hierarchy {
+        controller: "memory",
+        mount: "sys/fs/cgroup/memory",
+        limit_file: "memory.limit_in_bytes",
+        usage_field: "total_rss",
+    },
+];
+
+/// Returns the bytes that this process can still use, if the files below `root` report that.
+fn read_available(root: &Path) -> Option<u64> {
+    let kibibytes = read_field(&root.join("proc/meminfo"), "MemAvailable:");
+    let mut bounds = Vec::from_iter(kibibytes.map(|count| count.saturating_mul(1024)));
+
+    // Each line has the form `id:controllers:path`.
+    let groups = fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    for line in groups.lines() {
+        let fields: Vec<_> = line.splitn(3, ':').collect();
+        let [_, controllers, path] = fields[..] else {
+            continue;
+        };
+
+        let is_listed = |h: &&Hierarchy| controllers.split(',').any(|name| name == h.controller);
+        let Some(hierarchy) = HIERARCHIES.iter().find(is_listed) else {
+            continue;
+        };
+
+        // The limits of the parents apply too. In a container, only the topmost may be visible.
+        for group in Path::new(path.trim_start_matches('/')).ancestors() {
+            bounds.extend(hierarchy.available_bytes(&root.join(hierarchy.mount).join(group)));
+        }
+    }
+
+    bounds.into_iter().min()
+}
+
+impl Hierarchy {
+    /// Returns what is left of the limit of the group in `directory`, if it has a limit.
+    fn available_bytes(&self, directory: &Path) -> Option<u64> {
+        let limit = fs::read_to_string(directory.join(self.limit_file)).ok()?;
+        let limit: u64 = limit.trim().parse().ok()?;
+        let used = read_field(&directory.join("memory.stat"), self.usage_field);
+
+        Some(limit.saturating_sub(used.unwrap_or(0)))
+    }
+}
+
+/// Returns the number that follows `name` on a line of the file.
+fn read_field(path: &Path, name: &str) -> Option<u64> {
+    let text = fs::read_to_string(path).ok()?;
+    let line = text
+        .lines()
+        .find(|line| line.split_whitespace().next() == Some(name))?;
+
+    line.split_whitespace().nth(1)?.parse().ok()
+}
+
+#[cfg(all(test, not(miri)))]
+mod tests {
+    use super::*;
+
+    fn available_with(files: &[(&str, &str)]) -> Option<u64> {
+        let root = tempfile::tempdir().unwrap();
+        for (path, text) in files {
+            let path = root.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+
+        read_available(root.path())
+    }
+
+    #[test]
+    fn available_memory_is_the_lowest_bound_of_the_system_and_the_control_groups() {
+        let system = ("proc/meminfo", "MemTotal:   9 kB\nMemAvailable:   2 kB\n");
+        assert_eq!(available_with(&[]), None);
+        assert_eq!(available_with(&[system]), Some(2048));
+
+        let limited_parent = [
+            system,
+            ("proc/self/cgroup", "0::/a/b\n"),
+            ("sys/fs/cgroup/a/b/memory.max", "max\n"),
+            ("sys/fs/cgroup/a/memory.max", "1000\n"),
+            (
+                "sys/fs/cgroup/a/memory.stat",
+                "anon_thp 1\nanon 300\nfile 600\n",
+            ),
+        ];
+        assert_eq!(available_with(&limited_parent), Some(700));
+
+        let version_1_container = [
+            system,
+            (
+                "proc/self/cgroup",
+                "5:cpu:/other\n4:memory:/docker/id\n0::/\n",
+            ),
+            ("sys/fs/cgroup/memory/other/memory.limit_in_bytes", "1\n"),
+            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "1000\n"),
+            ("sys/fs/cgroup/memory/memory.stat", "rss 1\ntotal_rss 100\n"),
+        ];
+        assert_eq!(available_with(&version_1_container), Some(900));
+    }
+}
