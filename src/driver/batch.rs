@@ -2,15 +2,19 @@
 
 use std::marker::PhantomData;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
 
+use super::current::Scope;
+use super::handler;
 use super::in_flight::InFlightBatch;
 use super::partition_reader::PartitionReader;
 use super::receipt::Receipt;
 use super::record::Record;
 use crate::delivery::cursor::{Cursor, FastBatch};
-use crate::group::Action;
+use crate::group::deadlock::{self, HeldRecord};
+use crate::group::{Action, GroupWorker};
 use crate::log::Log;
 use crate::ring::Records;
 use crate::sync::atomic::Ordering::Relaxed;
@@ -22,8 +26,9 @@ use crate::types::failure::Failure;
 /// One or more consecutive records of one partition, borrowed from the topic.
 ///
 /// Settle the records with [`ack`](Self::ack), [`nack`](Self::nack) or [`release`](Self::release),
-/// one by one with [`settle`](Self::settle), or later and on any thread after
-/// [`detach`](Self::detach). **Dropping a batch nacks the records that are not settled.**
+/// one by one with [`settle`](Self::settle) or [`process`](Self::process), or later and on any
+/// thread after [`detach`](Self::detach). **Dropping a batch nacks the records that are not
+/// settled.**
 ///
 /// That nack uses an attempt, unless a close has refused a publish of the same thread. If a publish
 /// fails, pass its error to `nack` instead of dropping the batch, because backpressure
@@ -226,6 +231,62 @@ impl<'a, T: 'static> Batch<'a, T> {
         };
 
         self.settle_locked(offset..end, action)?;
+        Ok(())
+    }
+
+    /// Calls `handler` for each record of [`iter`](Self::iter), and [settles](Self::settle) the
+    /// record with the result. A panic fails the record.
+    ///
+    /// Use this if the handler publishes. No other thread can settle the batch meanwhile, so a
+    /// publish that would wait for it forever fails with
+    /// [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock), as in a push handler.
+    ///
+    /// # Errors
+    ///
+    /// Stops at the first error of `settle`, and returns it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use ringlog::*;
+    /// # let broker = Broker::new();
+    /// let pages = broker.create_topic("pages", TopicConfig::<u32>::new().capacity(1))?;
+    /// let crawlers = pages.group("crawlers", GroupConfig::earliest())?;
+    /// let mut consumer = crawlers.consumer("crawler")?;
+    /// pages.publish(1)?;
+    ///
+    /// // The topic has no room for the next page until this one is settled.
+    /// consumer.recv(10)?.process(|page| {
+    ///     pages.publish(*page + 1).map_err(Failure::reject)?;
+    ///     Ok(())
+    /// })?;
+    /// assert_eq!(crawlers.stats().dead_letters, 1);
+    /// # Ok::<(), Error>(())
+    /// ```
+    pub fn process(
+        self,
+        mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,
+    ) -> Result<(), SettleError> {
+        let mut worker = Some(Arc::new(GroupWorker {
+            group: Arc::downgrade(&self.partition_reader.group),
+            worker: self.partition_reader.worker.clone(),
+        }));
+
+        for record in &self {
+            let held = HeldRecord {
+                position: record.position,
+                id: self.partition_reader.delivery.id,
+            };
+
+            // The scope must not include the settle, in which a dead-letter hook can run.
+            let result = deadlock::while_handling(held, deadlock::BLOCKING, || {
+                let _scope = Scope::enter(&mut worker);
+                handler::call(|| handler(record))
+            });
+
+            self.settle(held.position.offset, result)?;
+        }
+
         Ok(())
     }
 

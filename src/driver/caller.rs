@@ -3,8 +3,8 @@
 //! Such a caller may publish while the broker drains, and keeps its leases while it waits for
 //! capacity. How it is recognized depends on its driver:
 //!
-//! - The library calls push handlers and the handlers of `run`, and notes their worker as the
-//!   [current](super::current) one.
+//! - The library calls push handlers and the handlers of `run` and `Batch::process`, and notes
+//!   their worker as the [current](super::current) one.
 //! - A blocking consumer is recognized by the thread that receives its records.
 //! - An async consumer is recognized by the waker of its task.
 //! - The calls of `Deliveries::for_each_concurrent` have wakers of their own, so each notes its
@@ -375,7 +375,7 @@ fn waiting_deliveries(worker: &Arc<Worker>, is_async_wait: bool) -> WaitingDeliv
     // An async wait stops only its own call, if the worker runs several at once.
     let record = match StreamCall::current() {
         Some(call) if call.is_of(worker) => Some(call.record),
-        _ => deadlock::polled_record(),
+        _ => deadlock::handled_record(),
     };
 
     match record {

@@ -286,7 +286,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Call<Fut> {
         // A publish that waits must be able to find out which record it holds up.
         let record = receipt.first_record();
         let progress = self.span.in_scope(|| {
-            deadlock::while_polling(record, self.concurrency, || poll_call(future.as_mut(), cx))
+            deadlock::while_handling(record, self.concurrency, || poll_call(future.as_mut(), cx))
         });
 
         if progress.is_pending() {

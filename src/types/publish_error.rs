@@ -117,8 +117,10 @@ pub enum PublishErrorKind {
     /// To break the cycle, give one of its groups an [overflow policy](crate::Overflow) that drops
     /// records.
     ///
-    /// A batch or a receipt can be settled by another thread, so a publish that only those hold up
-    /// never gets this error. It waits for the topic's [time limit](crate::TopicConfig::block).
+    /// A consumer gets this error in [`Batch::process`](crate::Batch::process) and `Consumer::run`.
+    /// Elsewhere, another thread could settle its batch or receipt, so a publish waits for the
+    /// topic's [time limit](crate::TopicConfig::block). An [output](crate::Group::output) rules out
+    /// a cycle for every kind of member.
     #[non_exhaustive]
     WouldDeadlock {
         /// The topic's name.

@@ -501,6 +501,112 @@ fn consumer_waits_for_its_own_batch_because_another_thread_can_settle_it() {
 }
 
 #[test]
+fn one_consumer_in_a_cycle_of_processed_batches_gets_would_deadlock() {
+    with_watchdog(WATCHDOG, || {
+        let limits = [
+            (unlimited(2), GroupConfig::latest()),
+            (
+                unlimited(8),
+                GroupConfig::latest().overflow(Overflow::Block(2)),
+            ),
+            (unlimited(8).max_bytes(2, |_| 1), GroupConfig::latest()),
+        ];
+        for (topic, group) in limits {
+            for (order, count) in ORDERS.into_iter().zip([2, 1, 3]) {
+                let broker = threaded_broker();
+                let topics = create_topics(&broker, count, &topic);
+                let barrier = Arc::new(Barrier::new(count + 1));
+                let (sender, results) = mpsc::channel();
+
+                let mut threads = Vec::new();
+                for (index, topic) in topics.iter().enumerate() {
+                    let mut handler = forward(&topics[(index + 1) % count], &barrier, &sender);
+                    let group = topic.group("g", group.clone().order(order))?;
+                    let mut consumer = group.consumer("m")?;
+                    threads.push(thread::spawn(move || {
+                        while let Ok(batch) = consumer.recv(4) {
+                            batch.process(&mut handler).unwrap();
+                        }
+                    }));
+
+                    topic.publish(0)?;
+                    wait_until(|| group.stats().partitions[0].in_flight == 1);
+                    while topic.try_publish(2).is_ok() {}
+                }
+                barrier.wait();
+
+                let errors = Vec::from_iter(results.iter().take(count).filter(Result::is_err));
+                assert!(
+                    matches!(&errors[..], [error] if is_deadlock(error)),
+                    "{errors:?}"
+                );
+
+                assert!(broker.close().is_drained());
+                for thread in threads {
+                    thread.join().unwrap();
+                }
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn processed_batch_waits_for_an_earlier_receipt_because_another_thread_can_settle_it() -> TestResult
+{
+    for order in [Order::Partition, Order::Shared] {
+        let simulator = Simulator::new(0);
+        let config = unlimited(2).block(secs(60));
+        let topic = simulator.broker().create_topic("t", config)?;
+        let mut consumer = topic.consumer(GroupConfig::latest().order(order))?;
+
+        topic.publish_batch(&mut vec![0, 2])?;
+        let earlier = consumer.try_recv(1)?.detach();
+
+        let mut results = Vec::new();
+        consumer.try_recv(1)?.process(|_| {
+            results.push(topic.publish(1));
+            Ok(())
+        })?;
+        assert!(
+            matches!(&results[..], [Err(error)] if matches!(error.kind, Full { .. })),
+            "{results:?}"
+        );
+        earlier.ack()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn stream_call_waits_for_its_own_delivery_because_another_task_can_settle_it() -> TestResult {
+    let broker = paused_broker();
+    let topic = broker.create_topic("t", unlimited(1))?;
+    let deliveries = topic.consumer(GroupConfig::latest())?.into_stream();
+    topic.publish_async(0).await?;
+
+    let (sender, results) = mpsc::channel();
+    tokio::spawn(deliveries.for_each_concurrent(1, move |delivery| {
+        let topic = topic.clone();
+        let sender = sender.clone();
+        async move {
+            let is_first = *delivery.value() == 0;
+            tokio::spawn(async move {
+                sleep(secs(5)).await;
+                delivery.ack().unwrap();
+            });
+
+            if is_first {
+                sender.send(topic.publish_async(1).await).unwrap();
+            }
+        }
+    }));
+
+    sleep(secs(20)).await;
+    assert_eq!(results.try_recv().unwrap(), Ok(at(0, 1)));
+    Ok(())
+}
+
+#[test]
 fn push_handler_that_blocks_on_an_async_publish_to_its_own_topic_gets_would_deadlock() {
     with_watchdog(WATCHDOG, || {
         let broker = threaded_broker();

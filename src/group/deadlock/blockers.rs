@@ -186,8 +186,12 @@ impl<'a> HeldPartition<'a> {
             return false;
         }
 
-        // Other threads may still settle the receipts of a consumer that is in a hook.
-        if self.readers.iter().any(|reader| self.is_in_hook(reader)) {
+        // Other threads may still settle the receipts of a consumer that cannot receive.
+        if self
+            .readers
+            .iter()
+            .any(|reader| self.cannot_receive(reader))
+        {
             return window.status() != PartitionStatus::InFlight;
         }
 
@@ -196,9 +200,11 @@ impl<'a> HeldPartition<'a> {
         window.holders().all(is_reader)
     }
 
-    /// Returns `true` if a blocked dead-letter hook keeps the consumer `worker` from receiving.
-    fn is_in_hook(&self, worker: &Worker) -> bool {
-        self.holds.iter().any(|held| held.hold.is_hook_of(worker))
+    /// Returns `true` if a blocked call keeps the consumer `worker` from receiving.
+    fn cannot_receive(&self, worker: &Worker) -> bool {
+        self.holds
+            .iter()
+            .any(|held| held.hold.prevents_receive(worker))
     }
 
     /// Returns `false` if the partition has readers and the blocked calls occupy all of them.
@@ -215,7 +221,7 @@ impl<'a> HeldPartition<'a> {
         let mut records = Vec::new();
 
         for &CallHold { hold, .. } in self.holds {
-            if hold.is_hook_of(worker) {
+            if hold.prevents_receive(worker) {
                 return true;
             }
             if !hold.worker().is_some_and(|held| Arc::ptr_eq(held, worker)) {

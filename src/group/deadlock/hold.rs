@@ -33,12 +33,29 @@ impl HeldRecord {
     }
 }
 
-/// One call of an async handler.
+/// The concurrency of a handler that is not async. Its consumer cannot receive until it returns.
+pub(crate) const BLOCKING: usize = 0;
+
+/// One call of a consumer's handler.
 #[derive(Clone, Copy)]
 pub(super) struct HandlerCall {
     pub(super) record: HeldRecord,
-    /// The most calls that the handler's worker runs at once.
+    /// The most calls that the handler's worker runs at once, or [`BLOCKING`].
     pub(super) concurrency: usize,
+}
+
+impl HandlerCall {
+    fn is_blocking(&self) -> bool {
+        self.concurrency == BLOCKING
+    }
+
+    /// Returns the call that this thread is running for `worker`, which is its running worker.
+    fn of(worker: &Worker) -> Option<Self> {
+        // A simulator can run a push handler inside the call of a consumer's handler.
+        HANDLER_CALL
+            .with(Cell::get)
+            .filter(|_| worker.member.is_consumer())
+    }
 }
 
 /// The part of a group that cannot continue until a call returns.
@@ -53,8 +70,8 @@ enum HoldKind {
     /// The worker can neither settle its records nor acquire others.
     Worker(Arc<Worker>),
 
-    /// One call of the worker's async handler cannot settle its record. The others continue.
-    #[cfg_attr(not(feature = "async"), expect(dead_code))]
+    /// One call of a consumer's handler cannot settle its record. The consumer's other calls and its
+    /// receipts are not affected.
     Handler {
         worker: Arc<Worker>,
         call: HandlerCall,
@@ -75,7 +92,10 @@ impl Hold {
 
         if let Some(GroupWorker { group, worker }) = running {
             if let Some(group) = group.upgrade() {
-                let kind = HoldKind::Worker(worker);
+                let kind = match HandlerCall::of(&worker) {
+                    Some(call) if call.is_blocking() => HoldKind::Handler { worker, call },
+                    _ => HoldKind::Worker(worker),
+                };
                 holds.push(Self { group, kind });
             }
         }
@@ -90,12 +110,7 @@ impl Hold {
     pub(crate) fn of_async_handler(running: Option<GroupWorker>) -> Option<Vec<Self>> {
         let GroupWorker { group, worker } = running?;
 
-        // Only `Consumer::run` has async handlers.
-        if !worker.member.is_consumer() {
-            return None;
-        }
-
-        let call = HANDLER_CALL.with(Cell::get)?;
+        let call = HandlerCall::of(&worker).filter(|call| !call.is_blocking())?;
         let group = group.upgrade()?;
         let kind = HoldKind::Handler { worker, call };
 
@@ -110,7 +125,7 @@ impl Hold {
         }
     }
 
-    /// Returns the call of an async handler, if that is all that is held up.
+    /// Returns the call of a consumer's handler, if that is all that is held up.
     pub(super) fn handler_call(&self) -> Option<HandlerCall> {
         match self.kind {
             HoldKind::Handler { call, .. } => Some(call),
@@ -118,15 +133,19 @@ impl Hold {
         }
     }
 
-    /// Returns `true` if this is a dead-letter hook that keeps the consumer `worker` from
-    /// receiving.
-    pub(super) fn is_hook_of(&self, worker: &Worker) -> bool {
-        let HoldKind::DeadLetter { receiver, .. } = self.kind else {
-            return false;
-        };
-
-        // A push member can have other workers, and the calling one has a hold of its own.
-        worker.member.is_consumer() && receiver == Some(worker.member.id)
+    /// Returns `true` if this keeps the consumer `worker` from receiving, although other threads can
+    /// still settle its receipts.
+    pub(super) fn prevents_receive(&self, worker: &Worker) -> bool {
+        match &self.kind {
+            // A push member can have other workers, and the calling one has a hold of its own.
+            HoldKind::DeadLetter { receiver, .. } => {
+                worker.member.is_consumer() && *receiver == Some(worker.member.id)
+            }
+            HoldKind::Handler { worker: own, call } => {
+                call.is_blocking() && ptr::eq(&**own, worker)
+            }
+            HoldKind::Worker(_) => false,
+        }
     }
 
     /// Returns `true` if this keeps a delivery of `member` in flight, and no lease will end that.
@@ -174,7 +193,7 @@ impl Hold {
                 worker.covers(partition) && window.acquire_waits_for(worker.member.id)
             }
             HoldKind::Handler { call, .. } => {
-                // In partition order, `run` makes one call at a time for each partition.
+                // In partition order, a consumer makes one call at a time for each partition.
                 let is_partition_order = self.group.settings.window.is_partition_order();
                 is_partition_order && call.record.is_held_in(partition, window)
             }
@@ -193,36 +212,33 @@ impl Hold {
 }
 
 thread_local! {
-    /// The call of an async handler that this thread is polling.
+    /// The call of a consumer's handler that this thread is running.
     #[allow(clippy::missing_const_for_thread_local, reason = "loom has no `const` form")]
     static HANDLER_CALL: Cell<Option<HandlerCall>> = Cell::new(None);
 }
 
-/// Runs `poll`, which polls the async handler of `record` and must not unwind. The handler's worker
-/// runs up to `concurrency` calls at once.
-#[cfg(feature = "async")]
+/// Runs `handle`, which calls or polls a consumer's handler for `record` and must not unwind. The
+/// consumer runs up to `concurrency` calls at once.
 #[inline]
-pub(crate) fn while_polling<R>(
+pub(crate) fn while_handling<R>(
     record: HeldRecord,
     concurrency: usize,
-    poll: impl FnOnce() -> R,
+    handle: impl FnOnce() -> R,
 ) -> R {
-    debug_assert!(concurrency > 0);
-
     let call = HandlerCall {
         record,
         concurrency,
     };
     let outer = HANDLER_CALL.with(|slot| slot.replace(Some(call)));
 
-    let result = poll();
+    let result = handle();
 
     HANDLER_CALL.with(|slot| slot.set(outer));
     result
 }
 
-/// Returns the record whose async handler this thread is polling, if any.
-pub(crate) fn polled_record() -> Option<HeldRecord> {
+/// Returns the record for which this thread is running a consumer's handler, if any.
+pub(crate) fn handled_record() -> Option<HeldRecord> {
     HANDLER_CALL.with(Cell::get).map(|call| call.record)
 }
 

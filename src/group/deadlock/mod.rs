@@ -29,9 +29,9 @@
 //! # What counts as blocked
 //!
 //! Only what the library runs is known to be blocked: push handlers, the handlers of
-//! `Consumer::run` and dead-letter hooks. A consumer's batch or receipt can be settled by any
-//! thread, so it never counts. But a consumer cannot receive while a hook runs in one of its
-//! receives, or in a call on its batch.
+//! `Consumer::run` and `Batch::process`, and dead-letter hooks. Any other batch or receipt can be
+//! settled by any thread, so it never counts. But a consumer cannot receive while its batch is
+//! being processed, or while a hook runs in one of its receives or in a call on its batch.
 //!
 //! A call with a shorter time limit does not count either, because it ends the cycle by itself. Nor
 //! does a record whose lease is running, if another member could take it over. A publish does not
@@ -44,8 +44,7 @@ mod hold;
 
 pub(crate) use blocked::{Blocked, Deadlock, until_next_check};
 pub(crate) use call::{Awaited, BlockedCall, full_topics_of};
-#[cfg(feature = "async")]
-pub(crate) use hold::while_polling;
 pub(crate) use hold::{
-    HeldRecord, Hold, is_building_dead_letter, partitions_in_hook, polled_record, while_building,
+    BLOCKING, HeldRecord, Hold, handled_record, is_building_dead_letter, partitions_in_hook,
+    while_building, while_handling,
 };
