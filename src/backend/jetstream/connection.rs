@@ -37,7 +37,7 @@ impl Connection {
     ) -> Result<Arc<Self>, Error> {
         config.validate()?;
 
-        // A client runs on the runtime that has created it.
+        // A client runs on the runtime that creates it, so one of our tasks must connect.
         let tasks = Tasks::start()?;
         let connect = async move {
             let client = config.connect_options.clone().connect(addresses).await?;

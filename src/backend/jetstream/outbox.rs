@@ -86,17 +86,6 @@ struct State {
     waker: Option<Waker>,
 }
 
-impl State {
-    /// Takes the senders of the confirmations that are still waiting.
-    fn take_senders(&mut self) -> Vec<oneshot::Sender<Position>> {
-        let mut senders = Vec::new();
-        for unconfirmed in self.records.values_mut() {
-            senders.extend(unconfirmed.confirmation.take());
-        }
-        senders
-    }
-}
-
 /// The records that the task has seen and that are not in flight, each with its id.
 #[derive(Default)]
 struct SendQueue {
@@ -448,7 +437,11 @@ impl Outbox {
             state.stopped_at = state.records.keys().next().copied();
         }
 
-        let senders = state.take_senders();
+        let mut senders = Vec::new();
+        for unconfirmed in state.records.values_mut() {
+            senders.extend(unconfirmed.confirmation.take());
+        }
+
         let task = state.task.take();
         drop(state);
         drop(task);

@@ -1,7 +1,7 @@
 //! The thread that runs the backend's tasks, and waiting for them from any other thread.
 //!
-//! The client's connection is one of those tasks. Nothing therefore depends on a runtime of the
-//! user, which a caller could block, leave idle or shut down.
+//! The NATS client runs on that thread too. The backend therefore needs none of the user's
+//! runtimes, which could be blocked, idle or shut down.
 
 use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
@@ -19,7 +19,7 @@ use crate::sync::Mutex;
 use crate::trace;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::wait::{Interrupted, Sleep};
+use crate::wait::Sleep;
 
 /// The time between commits, and between attempts after a failure.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,7 +37,8 @@ impl Tasks {
     pub(super) fn start() -> Result<Self, Error> {
         let (stop, stopped) = oneshot::channel();
 
-        // Dropping a runtime in async code panics, so it is built only once its thread exists.
+        // The thread starts before the runtime is built. Otherwise a failed spawn would drop the
+        // runtime here, which panics if the caller is async.
         let (sender, receiver) = mpsc::channel::<Runtime>();
         let thread = thread::Builder::new()
             .name("ringlog-nats".into())
@@ -85,7 +86,8 @@ impl Tasks {
         }
     }
 
-    /// Waits for a future that the tasks complete. Fails as [`until`](Self::until) does.
+    /// Waits for a future that the tasks complete. Fails with `WouldDeadlock` instead of blocking
+    /// their own thread.
     pub(crate) async fn wait<F: Future>(
         &self,
         waits: Waits<'_>,
@@ -94,7 +96,7 @@ impl Tasks {
         // The caller may be a task, whose cooperative budget is not renewed while it blocks.
         let mut future = pin!(tokio::task::unconstrained(future));
         let mut output = None;
-        let check = |waker: Option<&Waker>| {
+        let mut check = |waker: Option<&Waker>| {
             let mut cx = Context::from_waker(waker.unwrap_or(Waker::noop()));
             let Poll::Ready(value) = future.as_mut().poll(&mut cx) else {
                 return Err(Sleep::UNTIL_WOKEN);
@@ -104,22 +106,13 @@ impl Tasks {
             Ok(())
         };
 
-        let _ = self.until(waits, check).await?;
-        output.ok_or(Error::TimedOut)
-    }
-
-    /// Does what [`Waits::until`] does, for a condition that the tasks bring about. Fails with
-    /// `WouldDeadlock` instead of blocking their own thread.
-    async fn until(
-        &self,
-        waits: Waits<'_>,
-        mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
-    ) -> Result<Result<(), Interrupted>, Error> {
         if waits.mode == Mode::Block && !self.can_block() {
-            return check(None).map(Ok).map_err(|_| Error::WouldDeadlock);
+            check(None).map_err(|_| Error::WouldDeadlock)?;
+        } else {
+            let _ = waits.until_backend(check).await;
         }
 
-        Ok(waits.until_backend(check).await)
+        output.ok_or(Error::TimedOut)
     }
 }
 
