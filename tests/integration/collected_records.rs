@@ -613,6 +613,7 @@ async fn close_without_a_timeout_ends_a_stream_only_when_it_stops_settling() -> 
         ack_in_chunks(deliveries).await.unwrap()
     });
 
+    // The ten acks take 290 s of paused time, and the close finds the stall within 45 s more.
     let close = broker.close_timeout_async(Duration::MAX);
     let report = tokio::time::timeout(secs(290 + 46), close).await;
 
@@ -623,7 +624,7 @@ async fn close_without_a_timeout_ends_a_stream_only_when_it_stops_settling() -> 
 
 #[test]
 #[should_panic(expected = "the simulation is deadlocked")]
-fn simulator_still_detects_a_close_that_can_never_end() {
+fn simulator_detects_a_close_that_can_never_end() {
     let simulator = Simulator::new(0);
     let topic = topic(simulator.broker(), "t", 1);
     let _consumer = topic.consumer(GroupConfig::earliest()).unwrap();

@@ -552,8 +552,7 @@ fn one_consumer_in_a_cycle_of_processed_batches_gets_would_deadlock() {
 }
 
 #[test]
-fn processed_batch_waits_for_an_earlier_receipt_because_another_thread_can_settle_it() -> TestResult
-{
+fn processed_batch_waits_for_a_receipt_that_another_thread_can_settle() -> TestResult {
     for order in [Order::Partition, Order::Shared] {
         let simulator = Simulator::new(0);
         let config = unlimited(2).block(secs(60));

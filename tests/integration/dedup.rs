@@ -270,6 +270,8 @@ fn duplicate_of_a_slow_operation_uses_no_attempt() -> TestResult {
             simulator.advance(secs(10));
             result
         });
+
+        // The first delivery, and then one every 100 ms.
         assert_eq!(calls.try_iter().count(), 101);
 
         simulator.advance(secs(1));

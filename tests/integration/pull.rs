@@ -68,7 +68,7 @@ fn time_of_the_ack_decides_what_a_failure_repeats() {
         ("after the batch", None, vec![0, 1, 2]),
     ];
 
-    for (time, last_acked, repeated) in cases {
+    for (when, last_acked, repeated) in cases {
         let config = GroupConfig::earliest().retry(RetryPolicy::fixed(2, secs(1)));
         let (simulator, _, _, mut consumer) = setup(config, 3);
 
@@ -79,7 +79,7 @@ fn time_of_the_ack_decides_what_a_failure_repeats() {
         drop(batch);
 
         simulator.advance(secs(1));
-        assert_eq!(consume(&mut consumer), repeated, "ack {time}");
+        assert_eq!(consume(&mut consumer), repeated, "ack {when}");
     }
 }
 

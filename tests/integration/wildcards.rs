@@ -5,6 +5,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Barrier, Mutex, OnceLock};
 use std::thread;
 
+use futures::FutureExt;
 use ringlog::config::BrokerConfig;
 use ringlog::stats::GroupStats;
 use ringlog::testing::Simulator;
@@ -486,8 +487,6 @@ fn dead_letters_outlast_the_subscription() -> TestResult {
 
 #[test]
 fn unsubscribe_async_suspends_until_the_groups_have_settled() -> TestResult {
-    use futures::FutureExt;
-
     let broker = Broker::new();
     let topics = [create(&broker, "a")?, create(&broker, "b")?];
     let (subscription, groups) = collect(&broker, "*", "g", GroupConfig::earliest())?;
@@ -510,8 +509,6 @@ fn unsubscribe_async_suspends_until_the_groups_have_settled() -> TestResult {
 
 #[test]
 fn cancelled_unsubscribe_async_deletes_the_groups() -> TestResult {
-    use futures::FutureExt;
-
     let broker = Broker::new();
     let topic = create(&broker, "t")?;
     let (subscription, groups) = collect(&broker, "*", "g", GroupConfig::earliest())?;

@@ -89,12 +89,8 @@ fn faults_preserve_delivery_order_and_fencing() {
     // Before 2.11, a new leader of a stream can refuse a retry until the duplicate window ends, or
     // store it twice (nats-server pull request 6486). No client can prevent either.
     let mut faults = FAULTS.to_vec();
-    if !cluster
-        .publisher
-        .topic
-        .client()
-        .is_server_compatible(2, 11, 0)
-    {
+    let client = cluster.publisher.topic.client();
+    if !client.is_server_compatible(2, 11, 0) {
         println!("this server is too old for KillStreamLeader");
         faults.retain(|&fault| fault != Fault::KillStreamLeader);
     }

@@ -1,8 +1,8 @@
 //! One suite for in-memory, durable and JetStream topics (A-E7).
 //!
 //! Each behavior is written once and runs on all three. A test that reads `Fixture::backend`
-//! describes a difference between them. Only the publish methods that return at once are specific to
-//! local or remote topics.
+//! describes a difference between them. Only the publish methods that return at once are specific
+//! to local or remote topics.
 
 use std::sync::{Arc, mpsc};
 

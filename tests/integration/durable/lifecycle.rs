@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 
+use futures::FutureExt;
 use ringlog::durable::{Codec, CodecError, Postcard};
 use ringlog::stats::PartitionStatus;
 use ringlog::testing::SimulatedDisk;
@@ -292,8 +293,6 @@ fn delete_erases_a_stopped_wildcard_group_unless_it_has_a_successor() -> TestRes
 
 #[test]
 fn cancelled_deletion_erases_the_group_and_lets_its_successors_resume() -> TestResult {
-    use futures::FutureExt;
-
     let disk = SimulatedDisk::new(1);
     let simulator = simulator_on(&disk);
     let broker = simulator.broker();
@@ -320,8 +319,6 @@ fn cancelled_deletion_erases_the_group_and_lets_its_successors_resume() -> TestR
 
 #[test]
 fn cancelled_deletion_lets_successors_that_are_stages_resume() -> TestResult {
-    use futures::FutureExt;
-
     let simulator = simulator(1);
     let broker = simulator.broker();
     let topic = broker.create_topic("t", config())?;
@@ -346,8 +343,6 @@ fn cancelled_deletion_lets_successors_that_are_stages_resume() -> TestResult {
 
 #[test]
 fn stop_async_of_a_wildcard_suspends_until_its_groups_are_stored() -> TestResult {
-    use futures::FutureExt;
-
     let simulator = simulator(1);
     let broker = simulator.broker();
     let topic = broker.create_topic("t", config())?;
@@ -366,8 +361,6 @@ fn stop_async_of_a_wildcard_suspends_until_its_groups_are_stored() -> TestResult
 
 #[test]
 fn for_each_unacked_async_suspends_while_it_reads_the_disk() -> TestResult {
-    use futures::FutureExt;
-
     let simulator = simulator(1);
     let topic = simulator.broker().create_topic("t", config().capacity(2))?;
     let group = topic.group("g", GroupConfig::earliest())?;
