@@ -168,9 +168,11 @@ impl<K: Hash + Eq> Deduplicator<K> {
     ///   the topic a [key](crate::TopicConfig::key), and use partition order or key order.
     ///
     /// If the handler returns that failure, its record is delivered again after 100 ms, and uses no
-    /// attempt. The wait cannot last forever: the failure does use an attempt once records have
-    /// waited five minutes for one operation, or if the operation has failed before the record is
-    /// settled, as it has if the handler itself was running it.
+    /// attempt. So that this cannot repeat forever, it does use an attempt in two cases:
+    ///
+    /// - Records have been waiting for the same operation for five minutes.
+    /// - The operation has already failed when the record is settled. That happens if a handler
+    ///   nests two calls with the same key, and returns the failure of the inner one.
     ///
     /// # Panics
     ///

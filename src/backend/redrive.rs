@@ -24,7 +24,8 @@ pub(crate) trait RedrivePass: Send {
 /// A pass over the queue of a group that keeps its dead letters in memory.
 pub(super) struct QueuePass<'g> {
     group: &'g GroupState,
-    /// The end of the ids that belong to the pass. A dead letter that fails gets a higher one.
+    /// The pass takes only the ids below this one. A dead letter that fails again is queued with a
+    /// new id, so it is not tried twice.
     end: u64,
     current: Option<Redrive<'g>>,
 }

@@ -113,10 +113,12 @@ async fn until_safe<T: Send + Sync + 'static>(
 
 /// An error from a [`ConfirmedPublisher`].
 ///
-/// A handler can return it with `?`. `NotPublished` then
-/// [uses no attempt](crate::Failure#backpressure-and-shutdown) where its [`PublishError`] would use
-/// none. `Unconfirmed` uses none if the member's own broker has closed. After `Unconfirmed`, the
-/// next delivery of the record can publish a duplicate.
+/// A handler can return it with `?`:
+///
+/// - `NotPublished` has [the same effect](crate::Failure#backpressure-and-shutdown) as its
+///   [`PublishError`].
+/// - `Unconfirmed` uses an attempt, unless the member's own broker has closed. The next delivery of
+///   the record can publish a duplicate.
 #[derive(Clone)]
 pub enum ConfirmError<T> {
     /// The topic has refused the record. The error contains the value, which can be published again

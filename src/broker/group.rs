@@ -44,7 +44,8 @@ use crate::types::stats::{DeliveryState, Diagnosis, GroupStats};
 /// # Blocking and async calls
 ///
 /// A method that may wait for a disk, an offset store or a server blocks the thread, and has a form
-/// that ends in `_async` if the `async` feature is enabled. Otherwise both forms return at once.
+/// that ends in `_async` if the `async` feature is enabled. If the group uses none of the three,
+/// both forms return at once.
 ///
 /// # Remote groups
 ///
@@ -353,8 +354,9 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// - It keeps working while the broker drains, so a graceful close delivers every record to the
     ///   end of the pipeline.
     ///
-    /// `topic` can be local or remote, or any [`AnyTopic`](crate::AnyTopic). The commits of a remote
-    /// group do not wait for a local one to store or deliver the records.
+    /// `topic` can be any [`AnyTopic`](crate::AnyTopic), local or remote. If the group is remote
+    /// and `topic` is local, the group commits without waiting for `topic` to store or deliver the
+    /// records.
     ///
     /// A pull consumer keeps its leases, and can publish during a close, through any handle. It
     /// needs an output in these cases:
@@ -542,7 +544,8 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// left behind.
     ///
     /// A close keeps an [ephemeral](crate::GroupConfig::ephemeral) group that has such records. For
-    /// a [`Topic::subscribe`](crate::Topic::subscribe), pass [`Subscription::name`] to [`Topic::find_group`](crate::Topic::find_group).
+    /// a [`Topic::subscribe`](crate::Topic::subscribe), pass [`Subscription::name`] to
+    /// [`Topic::find_group`](crate::Topic::find_group).
     ///
     /// While the broker runs, records that are published or settled during the call may or may not
     /// be visited. The call runs the group's filter, and on a durable topic it can read from disk.

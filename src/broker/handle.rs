@@ -146,15 +146,16 @@ impl Broker {
     /// first. A group that a durable topic stores delivers nothing more, and its deliveries in
     /// flight are [fenced](crate::SettleError::Fenced). It receives its backlog after a restart.
     ///
-    /// A consumer that holds records and asks for more, but neither receives nor settles any for 30
-    /// seconds or for half of the timeout, may be waiting for its own acks. It is closed within 15
-    /// more seconds so that it can settle what it has, even if the timeout is [`Duration::MAX`].
-    /// The idle consumers are then closed too, because its task may have merged them with it. With
-    /// a timeout below a second, or if the consumer stalls late, it is closed when the timeout
-    /// ends.
-    /// None of this applies to a timeout of zero, to `Consumer::run`, or after
-    /// [`Consumer::until_settled`](crate::Consumer::until_settled), which is for consumers whose
-    /// records can take longer on other threads.
+    /// A consumer that holds records and asks for more may be waiting for its own acks. It counts
+    /// as stalled if it neither receives nor settles a record for 30 seconds or half of the
+    /// timeout, whichever is less. Within 15 more seconds it is closed, so that it can settle what
+    /// it has. The idle consumers are closed with it, because one task may be reading from them
+    /// all. If the timeout is below a second, or the stall begins too late, the stalled consumer is
+    /// closed when the timeout ends.
+    ///
+    /// That applies even to a timeout of [`Duration::MAX`], but not to one of zero, nor to
+    /// `Consumer::run`. If other threads can take that long to settle a consumer's records, exempt
+    /// it with [`Consumer::until_settled`](crate::Consumer::until_settled).
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
     /// records as unacknowledged. It publishes the [delayed](crate::Topic::publish_after) records

@@ -422,8 +422,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
         // The waker identifies the task of an async consumer.
         let task = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
         let task = (mode != Mode::Block).then_some(&task);
-        let is_stage = || self.output.is_some() || is_processing(context, task);
-        if context.closing.is_cancelled() && !is_stage() {
+        let is_member = || self.output.is_some() || is_processing(context, task);
+        if context.closing.is_cancelled() && !is_member() {
             return Err(caller::refuse_for_shutdown(&context.runtime));
         }
 
@@ -432,10 +432,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             return Ok(confirmation);
         }
 
-        // A stage waits without the topic's limit, and during a close.
+        // A group's member waits without the topic's limit, and during a close.
         let mut shutdown = self.output.as_ref().map(|output| &output.group_deleted);
         if let WhenFull::Block(limit) = server.log.when_full {
-            if !is_stage() {
+            if !is_member() {
                 timeout = timeout.min(limit);
                 shutdown = Some(&context.closing);
             }
@@ -637,8 +637,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             server.create_group(name, start, waits).await?;
         }
 
-        // The backend must open each group only once. Its tasks run one at a time, so declarations
-        // in them cannot overlap.
+        // The backend must open each group only once. Its tasks share one thread, so declaring the
+        // group in a task keeps two declarations from overlapping.
         let state = state.clone();
         let name = name.to_owned();
         let declare = async move { declare_group(&state, &name, settings) };

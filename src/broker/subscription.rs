@@ -313,7 +313,8 @@ impl Subscription {
     fn blocked_call(&self, partition: u32, awaited: Awaited, waits: Waits<'_>) -> BlockedCall {
         let holds = match waits.mode {
             Mode::Block => Hold::of_thread(running_worker()),
-            // Code other than an async handler can return while the future is pending.
+            // A pending future holds a record up only in an async handler. Any other caller can
+            // settle its records in the meantime.
             #[cfg(feature = "async")]
             Mode::Suspend | Mode::NoWait => {
                 Hold::of_async_handler(running_worker()).unwrap_or_default()
@@ -396,8 +397,8 @@ impl Subscription {
     }
 }
 
-/// Stops the member of an `unsubscribe` whose future is dropped. That may have sealed the group, in
-/// which the member would then wait for records forever.
+/// Stops the member if the future of an `unsubscribe` is dropped. The call may already have sealed
+/// the group, and the member would then wait for records forever.
 #[cfg(feature = "async")]
 struct StopOnDrop<'a>(&'a Subscription);
 

@@ -95,7 +95,8 @@ impl Progress {
         debug_assert!(failed.is_empty());
 
         if self.window.is_read_only() {
-            // Until the window is sealed, the member could not find out why it has been closed.
+            // After a failed write, the window is sealed only once the failure has been reported.
+            // A member that was closed earlier would take that for a normal end.
             return if self.window.is_sealed() {
                 Acquired::Closed
             } else {

@@ -59,7 +59,7 @@ use crate::types::failure::Failure;
 /// ```
 #[must_use = "dropping a batch nacks its records"]
 pub struct Batch<'a, T> {
-    /// Has acquired the records, and keeps them borrowed.
+    /// The reader that has acquired the records, and keeps them borrowed.
     partition_reader: &'a mut PartitionReader,
     payload: PhantomData<&'a T>,
 }
@@ -237,9 +237,9 @@ impl<'a, T: 'static> Batch<'a, T> {
     /// Calls `handler` for each record of [`iter`](Self::iter), and [settles](Self::settle) the
     /// record with the result. A panic fails the record.
     ///
-    /// Use this if the handler publishes. No other thread can settle the batch meanwhile, so a
-    /// publish that would wait for it forever fails with
-    /// [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock), as in a push handler.
+    /// Use this if the handler publishes. A publish that needs this batch to be settled first then
+    /// fails with [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock), as in a push handler,
+    /// instead of waiting for the topic's time limit.
     ///
     /// # Errors
     ///
@@ -515,13 +515,8 @@ impl<T: 'static> Batch<'_, T> {
     /// that shutdown, so it uses no attempt.
     #[cold]
     fn action_for(&self, failure: Failure) -> Action {
-        if !self
-            .partition_reader
-            .worker
-            .member
-            .interrupted
-            .load(Relaxed)
-        {
+        let member = &self.partition_reader.worker.member;
+        if !member.interrupted.load(Relaxed) {
             return Action::Fail(failure);
         }
 

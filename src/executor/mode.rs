@@ -42,7 +42,7 @@ pub(crate) struct Waits<'a> {
     /// The timeout that the caller has given.
     pub(crate) timeout: Duration,
     wait: Wait<'a>,
-    /// The latest recheck that a blocking wait makes, whatever its condition asks for.
+    /// Whether a blocking wait checks its condition at intervals, even if nothing wakes it.
     recheck: Recheck,
 }
 
@@ -112,8 +112,8 @@ impl<'a> Waits<'a> {
         }
     }
 
-    /// Does what [`until`](Self::until) does, for a condition that a backend brings about. That
-    /// needs no thread of a pool, so even the last one waits for it.
+    /// Does what [`until`](Self::until) does, for a condition that a backend brings about. A
+    /// backend does not run on a pool, so this blocks even a pool's last thread.
     pub(crate) async fn until_backend(
         self,
         mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
@@ -121,6 +121,7 @@ impl<'a> Waits<'a> {
         // The pool first gets the chance to replace the thread.
         let result = self.until(&mut check).await;
 
+        // A timeout before the deadline means that the pool has not let the thread block.
         let was_refused =
             self.mode == Mode::Block && result == Err(Interrupted::TimedOut) && !self.has_expired();
         if !was_refused {

@@ -16,7 +16,8 @@ use crate::wait::CancellationToken;
 /// Returns the result of `call`, which may block.
 ///
 /// A blocking caller runs it itself. For a task, it runs in one of the broker's own jobs, which
-/// continues if the future is dropped. A panic continues in the caller either way.
+/// continues if the future is dropped. In both cases, a panic of `call` unwinds the caller.
+///
 /// `payload_size` is the size of the payloads that `call` keeps on its stack, if any.
 pub(crate) async fn offload<R: Send + 'static>(
     waits: Waits<'_>,
@@ -37,7 +38,7 @@ pub(crate) async fn offload<R: Send + 'static>(
     };
     waits.runtime.spawn("ringlog-io", job)?;
 
-    // A blocking caller could not leave the call at its deadline either.
+    // The deadline is ignored, as it is for a blocking caller, which cannot interrupt `call`.
     let waits = waits.for_at_least(Duration::MAX);
     waits.until_cancelled(&done).await;
 

@@ -102,7 +102,8 @@ impl GroupState {
     fn is_own_shutdown(&self, refusal: &Refusal) -> bool {
         match refusal {
             Refusal::Closed(closed) => closed.is_shutdown_of(self.runtime()),
-            // A close ends the waits for its backends only after it has sealed the topics.
+            // `Ended` names no broker. Our close can be its cause only if it has sealed the topics,
+            // because it closes the backends after that.
             Refusal::Ended => self.runtime().sealed.is_cancelled(),
             Refusal::Backpressure(_) | Refusal::KeyInProgress(_) => false,
         }

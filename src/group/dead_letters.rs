@@ -143,7 +143,7 @@ impl DeadLetterQueue {
         self.state.lock().is_read_only = true;
     }
 
-    /// Returns the end of the ids that a redrive which begins now can take.
+    /// Returns the next id. A redrive that begins now takes only the ids below it.
     pub(crate) fn redrivable_end(&self) -> Result<u64, ReadOnly> {
         let state = self.state.lock();
         if state.is_read_only {
@@ -159,6 +159,7 @@ impl DeadLetterQueue {
         let mut state = self.state.lock();
         let is_read_only = state.is_read_only;
 
+        // A redrive that has nothing left to take succeeds even if the queue has become read-only.
         let Some(oldest) = state.queue.first_entry().filter(|entry| *entry.key() < end) else {
             return Ok(None);
         };

@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering::Relaxed;
 /// The largest allowance. The rest of the process uses memory too, so an answer becomes outdated.
 const MAX_ALLOWANCE: u64 = 64 << 20;
 
-/// The bytes that the rings leave, with which the process can handle the error.
+/// The bytes that the rings leave free, so that the process can still handle the error.
 const HEADROOM: u64 = 4 << 20;
 
 static SYSTEM: Memory = Memory::new("/");
@@ -73,8 +73,8 @@ impl Memory {
             return Some(());
         }
 
-        // The other half is for the pages that have been allocated but not written yet, which the
-        // kernel does not count, and for the allocator's overhead.
+        // The allowance is only half of what is left. The rest covers the allocator's overhead, and
+        // the pages that the kernel does not count yet because they have not been written.
         let left = self.available().checked_sub(bytes)?;
         self.allowance.store(MAX_ALLOWANCE.min(left / 2), Relaxed);
         Some(())

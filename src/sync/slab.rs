@@ -1,8 +1,8 @@
 //! A persistent collection with stable keys, used for copy-on-write lists.
 
-// The default pointer of `rpds` frees a node after a fence, which ThreadSanitizer does not model. It
-// would report a race whenever a value that was in a collection is freed. `ArcK` is the standard
-// library's `Arc`, which it understands.
+// The default pointer of `rpds` frees a node after a fence. ThreadSanitizer does not model fences,
+// so it would report a race whenever a value that was in a collection is freed. `ArcK` selects the
+// standard library's `Arc`, which the sanitizer understands.
 use archery::ArcK;
 use rpds::{RedBlackTreeSet, Vector};
 

@@ -65,8 +65,8 @@ pub enum Error {
     /// The timeout passed first.
     TimedOut,
     /// A handler called this, and it would wait for something that cannot happen until that handler
-    /// returns. Or code that runs on the thread of a connection to NATS, such as a codec, has made
-    /// a blocking call that needs that thread.
+    /// returns. This is also the result of a call that would block the thread of a connection to
+    /// NATS while it needs that thread, for example in a codec.
     WouldDeadlock,
     /// The call ended although records that it was waiting for are not settled, for example because
     /// their group was deleted or the broker closed.

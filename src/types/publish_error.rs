@@ -160,8 +160,8 @@ pub enum PublishErrorKind {
     },
     /// The thread that publishes the topic's delayed records could not be started.
     Spawn,
-    /// There is not enough memory in which to store the record. A later publish may
-    /// succeed; see [`TopicConfig::capacity`](crate::TopicConfig::capacity).
+    /// There is not enough memory to store the record. A later publish may succeed; see
+    /// [`TopicConfig::capacity`](crate::TopicConfig::capacity).
     OutOfMemory,
     /// Only the topic's [`Producer`](crate::Producer) can publish to it.
     SingleProducer,

@@ -180,7 +180,8 @@ impl KeyInProgress {
         }
     }
 
-    /// Starts or continues the wait for the operation. Returns `false` if it might never end.
+    /// Returns `true` if a record may wait for the operation without using an attempt. The first
+    /// call starts the time limit.
     pub(crate) fn try_defer(&self, now: Timestamp) -> bool {
         // An operation that has already failed may be that of the refused handler itself, in which
         // case every later delivery would be refused too.

@@ -97,8 +97,8 @@ pub struct Diagnosis {
     pub failed_attempts: u32,
     /// Whether the record has been returned without using an attempt, because its handler could
     /// not publish; see [`Failure`](crate::Failure). That repeats for as long as the handler fails
-    /// in this way, as it does if it needs more room than the topic has and does not wait. A key
-    /// that a [`Deduplicator`](crate::dedup::Deduplicator) has in progress has the same effect.
+    /// in this way, as it does if it needs more room than the topic has and does not wait. It is
+    /// also set if a [`Deduplicator`](crate::dedup::Deduplicator) had the key in progress.
     pub was_deferred: bool,
     /// When the record's retry is due, if it is waiting for one.
     pub retry_at: Option<Timestamp>,

@@ -37,7 +37,7 @@ pub(crate) fn is_set() -> bool {
 }
 
 /// Calls `wait` without the calling thread's hook, so that it can block even if the hook has
-/// refused. No task of the thread's owner may be needed to end the wait.
+/// refused. The wait must not depend on any task of the pool that owns the thread.
 pub(crate) fn without_hook<R>(wait: impl FnOnce() -> R) -> R {
     /// Restores the hook even if the clock makes the wait unwind.
     struct Restore(Option<Arc<dyn BlockingHook>>);

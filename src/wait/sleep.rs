@@ -13,13 +13,11 @@ pub struct Sleep {
     pub(crate) recheck: Recheck,
 }
 
-/// How soon, in real time, a waiter must look for a change that nothing reports. The variants are
-/// ordered by that time.
-///
-/// It is not a `Duration`, because every empty receive returns a [`Sleep`], which must stay small.
+/// Whether a waiter must look for a change that nothing reports. `Soon` compares as less than
+/// `Never`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Recheck {
-    /// The waiter is delayed for as long as it misses the change.
+    /// After [`Sleep::RECHECK_INTERVAL`] of real time.
     Soon,
     Never,
 }

@@ -297,8 +297,8 @@ impl Storage {
 
     /// Closes the store, and reports the writer's `outcome` to its topics and to all requests.
     pub(super) fn finish(&self, outcome: Result<(), StorageError>, topics: Vec<TopicWriter>) {
-        // Each later step shows the failure to some caller, whose next ack must not succeed, on any
-        // topic. A close has done this before it has requested the last round.
+        // Once a caller has seen the failure, no ack may succeed on any topic. The steps below show
+        // it, so this comes first. Without a failure, the close has already stopped the groups.
         if outcome.is_err() {
             for topic in &topics {
                 topic.refuse_changes();

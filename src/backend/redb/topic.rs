@@ -186,7 +186,7 @@ impl TopicWriter {
             return;
         }
 
-        // The members can now find the failure, so they are closed.
+        // The members are closed only now, when they can find the failure that is the reason.
         for group in self.host.groups() {
             if group.settings.is_stored() {
                 group.make_read_only();

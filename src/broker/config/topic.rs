@@ -156,8 +156,8 @@ impl<T> TopicConfig<T> {
     /// Memory is allocated as a partition first fills, or at once for a single-producer topic. If
     /// the allocator fails, creating the topic returns [`Error::InvalidConfig`], and a publish
     /// returns [`PublishErrorKind::OutOfMemory`](crate::PublishErrorKind::OutOfMemory). On Linux,
-    /// they also fail if the memory would exceed what is available, or what is left of the limit of
-    /// the process's control group, less 4 MiB. Swap does not count.
+    /// both calls also fail if they would leave less than 4 MiB of the available memory, or of the
+    /// limit of the process's control group. Swap does not count.
     ///
     /// With several producers, only a pointer for each page of up to 256 records is allocated at
     /// once. Creating the topic fails if those exceed 1 GiB over all partitions.

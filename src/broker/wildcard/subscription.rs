@@ -197,7 +197,7 @@ impl WildcardSubscription {
         (groups, wildcards)
     }
 
-    /// Calls [`delete_groups`](Self::delete_groups) where it may block.
+    /// Calls [`delete_groups`](Self::delete_groups) without blocking the thread of a task.
     async fn finish(
         &self,
         mode: Mode,
@@ -299,8 +299,8 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Runs `call`, which blocks if one of the groups belongs to a durable topic. It runs to its end
-/// even if the future is dropped.
+/// Runs `call` with the groups. If one belongs to a durable topic, `call` blocks, so it is
+/// [offloaded](offload). It runs to its end even if the future is dropped.
 async fn offload_if_durable<R: Send + 'static>(
     mode: Mode,
     groups: &[TopicGroup],
@@ -360,7 +360,8 @@ async fn delete_when_drained(
             }
         }
 
-        // The caller repeats this for all groups. A failure to store is permanent, so it finds it.
+        // A failure to store is permanent, so the caller gets the error when it stores all groups
+        // again.
         let delete = |groups: &[TopicGroup]| {
             for (topic, group) in groups {
                 let _ = topic.save_and_delete_group(group);

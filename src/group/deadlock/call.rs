@@ -93,7 +93,7 @@ impl BlockedCall {
     /// Returns what `group` must do before this call can proceed. `stages` are the groups that run
     /// after it.
     ///
-    /// The caller has locked the group's `progress`, so the gating sequences are consistent with it.
+    /// The caller has locked the group's `progress`, so the gating sequences agree with it.
     pub(super) fn needs_from(
         &self,
         group: &Arc<GroupState>,

@@ -70,8 +70,8 @@ enum HoldKind {
     /// The worker can neither settle its records nor acquire others.
     Worker(Arc<Worker>),
 
-    /// One call of a consumer's handler cannot settle its record. The consumer's other calls and its
-    /// receipts are not affected.
+    /// One call of a consumer's handler cannot settle its record. The consumer's other calls and
+    /// its receipts are not affected.
     Handler {
         worker: Arc<Worker>,
         call: HandlerCall,
@@ -133,8 +133,8 @@ impl Hold {
         }
     }
 
-    /// Returns `true` if this keeps the consumer `worker` from receiving, although other threads can
-    /// still settle its receipts.
+    /// Returns `true` if this keeps the consumer `worker` from receiving, although other threads
+    /// can still settle its receipts.
     pub(super) fn prevents_receive(&self, worker: &Worker) -> bool {
         match &self.kind {
             // A push member can have other workers, and the calling one has a hold of its own.
