@@ -173,6 +173,11 @@ async fn drain_for_close(
         group.membership.begin_close();
     }
 
+    // A handler that waits for a group without members must now give up.
+    for state in topics {
+        state.topic.wake_commit_waiters();
+    }
+
     loop {
         // This is atomic only so that the future is `Send`.
         let has_skipped = AtomicBool::new(false);

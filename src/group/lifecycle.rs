@@ -74,6 +74,13 @@ impl GroupState {
         self.membership.has_drain_ended() && self.partitions().any(has_unacked)
     }
 
+    /// Returns `true` if the group has no member for a partition, and is not about to be deleted.
+    pub(super) fn is_unattended(&self, partition: u32) -> bool {
+        let is_retained = !self.settings.ephemeral || self.is_kept();
+
+        is_retained && !self.deleted.is_cancelled() && !self.membership.has_member_for(partition)
+    }
+
     /// Returns `true` if the group is ephemeral and will deliver nothing more. Only a handler that
     /// has not returned keeps it from being deleted.
     pub(crate) fn has_ended(&self) -> bool {

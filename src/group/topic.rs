@@ -24,7 +24,7 @@ impl TopicLogs {
     }
 
     /// Makes everything that waits for a commit in any partition check its condition again.
-    pub(super) fn wake_commit_waiters(&self) {
+    pub(crate) fn wake_commit_waiters(&self) {
         for log in self.logs.iter() {
             log.wake_commit_waiters();
         }

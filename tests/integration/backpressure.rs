@@ -644,9 +644,11 @@ mod shutdown {
     use std::thread::ThreadId;
     use std::time::Duration;
 
+    use ringlog::Overflow;
     use ringlog::time::{Clock, Timestamp};
 
     use super::*;
+    use crate::fixtures::HandleOwner;
 
     /// Creates a topic, and records what is published to it.
     fn recorded_topic(broker: &Broker) -> Result<(Topic<u64>, RecordingHandler<u64>), Error> {
@@ -664,6 +666,78 @@ mod shutdown {
             during();
             close.join().unwrap().is_drained()
         })
+    }
+
+    #[test]
+    fn close_does_not_wait_for_a_handler_that_waits_for_a_group_without_members() -> TestResult {
+        let endless = || TopicConfig::new().block(Duration::MAX);
+        let limits = [
+            (endless().capacity(1), GroupConfig::earliest()),
+            (endless().max_bytes(1, |_| 1), GroupConfig::earliest()),
+            (
+                endless(),
+                GroupConfig::earliest().overflow(Overflow::Block(1)),
+            ),
+        ];
+
+        for (topic_config, sink_config) in limits {
+            for leaves_during_close in [false, true] {
+                let broker = Broker::new();
+                let target = broker.create_topic("target", topic_config.clone())?;
+                let sink = target.group("sink", sink_config.clone())?;
+                let mut consumer = Some(sink.consumer("m")?);
+                target.publish(FILLER)?;
+
+                let group = source(&broker, strict(), 1)?;
+                let output = target.clone();
+                group.subscribe("m", move |record| Ok(output.publish(*record).map(drop)?))?;
+                wait_until(|| target.stats().partitions[0].blocked == 1);
+
+                if !leaves_during_close {
+                    consumer = None;
+                }
+                let mut close = pin!(broker.close_timeout_async(Duration::MAX));
+                let mut report = close.as_mut().now_or_never();
+                drop(consumer);
+
+                wait_until(|| {
+                    if report.is_none() {
+                        report = close.as_mut().now_or_never();
+                    }
+                    report.is_some()
+                });
+                assert_eq!(report.unwrap().unacked(), 2);
+                assert_no_attempt_used(&group, 0);
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn close_reports_the_records_of_a_cycle_through_a_collecting_consumer() -> TestResult {
+        let broker = Broker::new();
+        let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;
+        let mut collector = topic.group("collect", strict())?.consumer("m")?;
+        let stage = topic.group("republish", strict().after(["collect"]))?;
+        let owner = HandleOwner::new(&topic);
+        let output = owner.getter();
+        stage.subscribe("m", move |record| {
+            Ok(output().publish(*record).map(drop)?)
+        })?;
+        topic.publish(7)?;
+
+        // The stage needs the collector's ack, which needs the stage's target to be sealed.
+        let receipt = collector.recv(1)?.detach();
+        let is_drained = close_during(&broker, || {
+            assert!(collector.recv(1).is_err());
+            receipt.ack().unwrap();
+        });
+
+        let mut left = Vec::new();
+        stage.for_each_unacked(|record| left.push(*record))?;
+        assert_eq!((is_drained, left), (false, vec![7]));
+        assert_no_attempt_used(&stage, 0);
+        Ok(())
     }
 
     #[test]

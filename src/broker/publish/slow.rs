@@ -4,7 +4,7 @@
 //! suspends the leases of its caller, and then repeats these steps:
 //!
 //! 1. It arms its waker and tries again, in [`Log::poll_append`].
-//! 2. It checks whether it is waiting for itself.
+//! 2. It checks whether it is waiting for itself, or during a close for a group without members.
 //! 3. It sleeps. This is the only step in which a thread and a task differ; see [`Waiter`].
 
 use std::any::Any;
@@ -144,7 +144,12 @@ impl<W> SlowAppend<W> {
                 };
 
                 let queue = record.needed_queue;
-                match call.check_deadlock::<W>(Awaited::Capacity { weight, queue }, blocked) {
+                let awaited = Awaited::Capacity { weight, queue };
+                if call.would_delay_close(awaited) {
+                    return Ok(Err(ErrorCode::Closed));
+                }
+
+                match call.check_deadlock::<W>(awaited, blocked) {
                     Deadlock::No => Err(sleep),
                     Deadlock::Possible => {
                         let runtime = call.publisher.runtime();
@@ -217,6 +222,19 @@ impl<'a> Call<'a> {
         )
     }
 
+    /// Returns `true` if the broker is closing, and the call waits for a group without members.
+    ///
+    /// A close does not wait for such a group, but it would wait for the caller's record.
+    fn would_delay_close(&self, awaited: Awaited) -> bool {
+        if !self.publisher.closing.is_cancelled() {
+            return false;
+        }
+
+        let call = self.describe(awaited, Vec::new());
+        let groups = self.publisher.state.groups();
+        groups.iter().any(|group| call.waits_for_new_member(group))
+    }
+
     /// Checks whether the call waits for itself, and leaves it registered in `blocked`.
     fn check_deadlock<W: Waiter<'a>>(
         &self,
@@ -243,15 +261,20 @@ impl<'a> Call<'a> {
             return None;
         }
 
+        Some(Blocked::register(self.describe(awaited, holds)))
+    }
+
+    fn describe(&self, awaited: Awaited, holds: Vec<Hold>) -> BlockedCall {
         let state = &self.publisher.state;
-        Some(Blocked::register(BlockedCall {
+
+        BlockedCall {
             topic: state.topic.clone(),
             partition: self.partition,
             awaited,
             time_limit: self.publisher.max_wait(self.log(), self.timeout),
             holds,
             backpressure: Some(Backpressure::new(state)),
-        }))
+        }
     }
 
     /// Records a failure in the log's stats, or in the member whose handler is publishing.

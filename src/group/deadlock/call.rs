@@ -90,6 +90,20 @@ impl BlockedCall {
         self.is_publish() && log.config().max_age.is_some_and(is_short)
     }
 
+    /// Returns `true` if the call cannot proceed until a member joins `group`.
+    pub(crate) fn waits_for_new_member(&self, group: &Arc<GroupState>) -> bool {
+        if self.ends_with_expiry() || !group.is_unattended(self.partition) {
+            return false;
+        }
+
+        // This takes a lock, so it must run before the window is locked.
+        let stages = group.stages();
+
+        let cursor = group.cursor(self.partition);
+        let needed = cursor.inspect(|progress| self.needs_from(group, progress, &stages));
+        needed.commit || needed.acquire
+    }
+
     /// Returns what `group` must do before this call can proceed. `stages` are the groups that run
     /// after it.
     ///

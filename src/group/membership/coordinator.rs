@@ -620,6 +620,12 @@ impl Membership {
         let state = self.state.lock();
         state.is_closed && !state.members().any(|member| member.may_read(partition))
     }
+
+    /// Returns `true` if a member may read a partition, or may still settle records of it.
+    pub(crate) fn has_member_for(&self, partition: u32) -> bool {
+        let state = self.state.lock();
+        state.members().any(|member| member.may_read(partition))
+    }
 }
 
 /// Exempts a blocked consumer from its poll deadline until it is dropped.
