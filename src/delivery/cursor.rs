@@ -203,6 +203,14 @@ pub(crate) struct FastBatch<'a> {
 }
 
 impl FastBatch<'_> {
+    /// Returns the records that are not acknowledged yet, unless the fast path has been revoked.
+    pub(crate) fn unsettled(self) -> Option<Range<u64>> {
+        // Relaxed: only the holder advances the word, and its next ack notices a missed revoke.
+        let word = self.sequence.word.load(Relaxed);
+
+        (word & FAST != 0).then_some(word >> SHIFT..self.end)
+    }
+
     /// Acknowledges `offsets`, which must start at the committed offset and lie within the batch.
     /// Returns `false` if the caller must settle under the lock instead.
     #[inline]

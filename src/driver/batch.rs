@@ -234,8 +234,8 @@ impl<'a, T: 'static> Batch<'a, T> {
         Ok(())
     }
 
-    /// Calls `handler` for each record of [`iter`](Self::iter), and [settles](Self::settle) the
-    /// record with the result. A panic fails the record.
+    /// Calls `handler` for each record of [`iter`](Self::iter) that is not settled yet, and
+    /// [settles](Self::settle) the record with the result. A panic fails the record.
     ///
     /// Use this if the handler publishes. A publish that needs this batch to be settled first then
     /// fails with [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock), as in a push handler,
@@ -243,7 +243,8 @@ impl<'a, T: 'static> Batch<'a, T> {
     ///
     /// # Errors
     ///
-    /// Stops at the first error of `settle`, and returns it.
+    /// Returns [`SettleError::Fenced`] if the group has taken the records back, and does not call
+    /// `handler` for the rest. A failure of `handler` is not an error of this method.
     ///
     /// # Examples
     ///
@@ -273,6 +274,10 @@ impl<'a, T: 'static> Batch<'a, T> {
         }));
 
         for record in &self {
+            if !self.is_in_flight(record.offset()) {
+                continue;
+            }
+
             let held = HeldRecord {
                 position: record.position,
                 id: self.partition_reader.delivery.id,
@@ -287,7 +292,8 @@ impl<'a, T: 'static> Batch<'a, T> {
             self.settle(held.position.offset, result)?;
         }
 
-        Ok(())
+        // No record is left, but this fails if some were skipped because they are fenced.
+        self.release()
     }
 
     /// Fails all records that are not settled yet. Each uses an attempt and is retried as the
@@ -440,6 +446,18 @@ impl<T: 'static> Batch<'_, T> {
         } else {
             None
         }
+    }
+
+    /// Returns `false` if a record of this batch has been settled or fenced.
+    fn is_in_flight(&self, offset: u64) -> bool {
+        if let Some(unsettled) = self.fast_path().and_then(FastBatch::unsettled) {
+            return unsettled.contains(&offset);
+        }
+
+        let id = self.partition_reader.delivery.id;
+        self.partition_reader
+            .cursor
+            .inspect(|progress| progress.window.is_in_flight(id, offset))
     }
 
     /// Acknowledges `offsets` on the fast path, if they are the oldest unsettled records.

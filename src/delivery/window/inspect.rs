@@ -31,6 +31,11 @@ impl Window {
         Some(delivery.member)
     }
 
+    /// Returns `true` if the delivery `id` can still settle a record.
+    pub(crate) fn is_in_flight(&self, id: DeliveryId, offset: u64) -> bool {
+        matches!(self.spans.state_of(offset), Some(State::InFlight(delivery)) if delivery.id == id)
+    }
+
     /// Returns the delivery that has a record in flight, or is building its dead letter.
     pub(crate) fn delivery_of(&self, offset: u64) -> Option<DeliveryId> {
         match self.spans.state_of(offset)? {
