@@ -62,6 +62,9 @@ impl Broker {
     /// Connects the broker to one of the NATS servers at `addresses`, for its
     /// [remote topics](Self::remote_topic). The [module](crate::jetstream) has an example.
     ///
+    /// `addresses` is one address, such as `"localhost:4222"` or `"nats://10.0.0.7:4222"`, or a
+    /// `Vec` or a slice of them. A string cannot contain several.
+    ///
     /// This blocks until the server has answered. It starts one thread, which makes all requests
     /// and ends when the broker and its handles are dropped. The caller needs no tokio runtime.
     ///
@@ -103,10 +106,12 @@ impl Broker {
         addresses: impl ToServerAddrs,
         config: JetStreamConfig,
     ) -> Result<(), Error> {
-        let addresses = addresses
+        let addresses: Vec<_> = addresses
             .to_server_addrs()
             .map_err(|error| Error::invalid("addresses", error.to_string()))?
             .collect();
+        Error::require(!addresses.is_empty(), "addresses", "the list is empty")?;
+
         let connection = Connection::new(addresses, config, self.0.context.waits(mode)).await?;
 
         let is_first = self
@@ -228,7 +233,8 @@ impl Broker {
 /// A publish encodes its value and returns without waiting for the server. The broker then sends
 /// the record until the server has confirmed it or the broker has closed, and the server stores it
 /// once. Until then, a crash of the process loses the record. To rule that out, await its
-/// [`Confirmation`] or [`flush`](Self::flush) the topic.
+/// [`Confirmation`], [`flush`](Self::flush) the topic, or use
+/// [`publish_confirmed`](ConfirmedPublisher::publish_confirmed).
 ///
 /// The records that one process publishes with the same key are stored in order, because each is
 /// sent only after the previous one is confirmed. Records without a key are ordered in the same

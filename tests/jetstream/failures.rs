@@ -335,6 +335,8 @@ fn unsupported_settings_are_rejected() {
         broker.connect_async(server.url(), settings("a")).await?;
         assert_invalid(broker.connect(server.url(), settings("a")), "broker");
         assert_invalid(broker.connect("ftp://host", settings("a")), "addresses");
+        let no_addresses = Vec::<String>::new();
+        assert_invalid(broker.connect(no_addresses, settings("a")), "addresses");
 
         for name in ["", "a.b", "a b", "a*", "é"] {
             assert_invalid(

@@ -46,6 +46,9 @@ const HEADER_LEN: usize = 128;
 ///
 /// Dropping it has no effect on the record. The future returns [`Error::Closed`] if the broker
 /// closes first, in which case the server may or may not have stored the record.
+///
+/// Code that is not async gets the position from
+/// [`publish_confirmed`](crate::ConfirmedPublisher::publish_confirmed).
 #[derive(Debug)]
 pub struct Confirmation(oneshot::Receiver<Position>);
 
