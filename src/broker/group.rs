@@ -354,9 +354,11 @@ impl<T: Send + Sync + 'static> Group<T> {
     /// - It keeps working while the broker drains, so a graceful close delivers every record to the
     ///   end of the pipeline.
     ///
-    /// `topic` can be any [`AnyTopic`](crate::AnyTopic), local or remote. If the group is remote
-    /// and `topic` is local, the group commits without waiting for `topic` to store or deliver the
-    /// records.
+    /// `topic` can be any [`AnyTopic`](crate::AnyTopic), local or remote. A commit waits until
+    /// the published records are stored only if this group's topic and `topic` are both durable or
+    /// both remote. Between a durable and a remote topic, use the output's
+    /// [`publish_confirmed`](crate::ConfirmedPublisher::publish_confirmed), or a crash can lose
+    /// records that the group has acknowledged.
     ///
     /// A pull consumer keeps its leases, and can publish during a close, through any handle. It
     /// needs an output in these cases:
