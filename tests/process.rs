@@ -617,6 +617,22 @@ mod out_of_memory {
     }
 
     #[test]
+    fn publish_can_be_repeated_while_every_allocation_fails() {
+        isolated(|| {
+            let broker = Broker::new();
+            let topic = broker.create_topic("t", TopicConfig::new()).unwrap();
+            let is_refused = |_| topic.try_publish([0_u8; 200]).unwrap_err().kind == OutOfMemory;
+
+            // These pages would exhaust the allowance, and asking the kernel for more allocates.
+            MAX_ALLOCATION.set(0);
+            let are_all_refused = (0..2000).all(is_refused);
+            MAX_ALLOCATION.set(usize::MAX);
+
+            assert!(are_all_refused);
+        });
+    }
+
+    #[test]
     fn single_producer_fails_only_while_it_cannot_replace_a_borrowed_page() {
         isolated(|| {
             let broker = Broker::new();

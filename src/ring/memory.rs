@@ -30,7 +30,7 @@ thread_local! {
         const { std::cell::Cell::new(None) };
 }
 
-/// Accounts for `bytes` that a ring is about to allocate. Returns `None` if they are not available.
+/// Accounts for `bytes` that a ring is about to use. Returns `None` if they are not available.
 pub(super) fn reserve(bytes: usize) -> Option<()> {
     Memory::current().reserve(bytes as u64)
 }

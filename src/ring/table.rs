@@ -362,15 +362,18 @@ impl PageTable {
 
     fn allocate(&self) -> Option<SparePage> {
         let len = 1 << self.shift;
-        let words_per_slot = usize::from(self.timestamps) + usize::from(self.bytes.is_some());
-        memory::reserve(page_bytes(&self.layout, words_per_slot, len))?;
-
         let mut page = Page::new(self.layout, len, self.timestamps)?;
         if self.bytes.is_some() {
             page.weights = zeroed_words(len)?;
         }
 
         let page = try_box(|| page)?;
+
+        // Asking the kernel allocates too, and would abort the process if the allocator were
+        // exhausted, so it comes last. Only the slots' headers have been written so far.
+        let words_per_slot = usize::from(self.timestamps) + usize::from(self.bytes.is_some());
+        memory::reserve(page_bytes(&self.layout, words_per_slot, len))?;
+
         Some(SparePage::new(NonNull::from(Box::leak(page))))
     }
 
