@@ -487,7 +487,9 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
             (Err(Interrupted::TimedOut), _) => Err(self.full(record.partition, timeout)),
             _ => {
-                if let Some(member) = &member {
+                // If only the output's group has been deleted, the caller's member continues.
+                let is_closing = context.closing.is_cancelled();
+                if let Some(member) = member.as_ref().filter(|m| is_closing || m.is_stopping()) {
                     member.interrupted.store(true, Relaxed);
                 }
                 Err(caller::refuse_for_shutdown(&context.runtime))

@@ -306,3 +306,28 @@ fn output_waits_without_the_time_limit_until_its_group_is_deleted() {
         Ok(())
     });
 }
+
+#[test]
+fn output_of_a_deleted_group_does_not_interrupt_the_handler_of_another() {
+    run(async {
+        let fixture = Fixture::new(keyed(1).capacity(1)).await?;
+        let input = fixture.broker.create_topic("input", keyed(1))?;
+        let deleted = input.group("deleted", ringlog::GroupConfig::earliest())?;
+        let other = input.group("other", ringlog::GroupConfig::earliest())?;
+        let output = deleted.output(&fixture.topic)?;
+
+        fixture.proxy.stall(Direction::ToServer);
+        drop(output.publish(event(0))?);
+        deleted.delete()?;
+
+        input.publish(event(1))?;
+        other.consumer("m")?.try_recv(1)?.process(|_| {
+            drop(output.publish(event(1)).map_err(ringlog::Failure::reject)?);
+            Ok(())
+        })?;
+
+        fixture.proxy.restore();
+        assert_eq!(other.stats().dead_letters, 1);
+        Ok(())
+    });
+}
