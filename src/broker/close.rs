@@ -28,7 +28,6 @@ use crate::types::Extent;
 use crate::types::error::Error;
 use crate::types::stats::CloseReport;
 use crate::types::storage::StorageError;
-use crate::wait::Recheck;
 
 /// Drains, seals and stops the topics. The caller has already cancelled `context.closing`. Calling
 /// this again completes a call whose future was dropped.
@@ -47,7 +46,7 @@ pub(super) async fn close(
 
     // A publisher may begin to wait for the caller's record, and nothing reports when it does.
     if !caller.holds().is_empty() {
-        waits = waits.with_rechecks(Recheck::Soon);
+        waits = waits.with_rechecks();
     }
 
     let is_stuck = |group: &GroupState, partition| caller.cannot_wait_for(group, partition);

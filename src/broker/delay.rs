@@ -21,7 +21,7 @@ use crate::log::{AppendError, Log, NewRecord};
 use crate::sync::{Mutex, try_box, unwind};
 use crate::time::{Clock, Timestamp};
 use crate::trace::DELAY_THREAD;
-use crate::wait::{Parker, Recheck, Registration, Sleep, Wait, WaitList};
+use crate::wait::{Parker, Registration, Sleep, Wait, WaitList};
 
 thread_local! {
     /// Whether this thread is making a pass. A destructor that it runs must not wait for one.
@@ -70,7 +70,10 @@ impl<T: Send + 'static> Payload for Delayed<T> {
         match result {
             Ok(_) => Ok(()),
             // Nothing reports that memory has become available.
-            Err(AppendError::OutOfMemory) => Err(Sleep::UNTIL_WOKEN.with_recheck(Recheck::Soon)),
+            Err(AppendError::OutOfMemory) => Err(Sleep {
+                recheck: true,
+                ..Sleep::UNTIL_WOKEN
+            }),
             // A log is sealed only after its queue, which ends the pass.
             Err(_) => Err(Sleep::UNTIL_WOKEN),
         }

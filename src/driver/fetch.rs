@@ -25,7 +25,7 @@ use crate::group::{GroupState, GroupWorker, Member, Worker};
 use crate::time::Timestamp;
 #[cfg(feature = "async")]
 use crate::types::error::{Error, RecvError};
-use crate::wait::{Recheck, Sleep};
+use crate::wait::Sleep;
 
 /// The default prefetch of a per-record handler that has several partitions. It bounds the number
 /// of calls for which one partition waits behind another.
@@ -385,9 +385,10 @@ impl Fetcher {
         // An event began before the registration, and may not notice it. If it is still in
         // progress, as when a record is claimed but not published, the caller must poll for it.
         match fetch(self) {
-            Err(NoRecords::Empty(sleep)) => {
-                Err(NoRecords::Empty(sleep.with_recheck(Recheck::Soon)))
-            }
+            Err(NoRecords::Empty(sleep)) => Err(NoRecords::Empty(Sleep {
+                recheck: true,
+                ..sleep
+            })),
             result => result,
         }
     }

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use crate::sync::{Mutex, unwind};
 use crate::time::Timestamp;
-use crate::wait::{Recheck, Sleep};
+use crate::wait::Sleep;
 
 /// Identifies a wake-up. Keys are ordered by time, and then by the order of scheduling.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ pub(super) struct Schedule {
     pub(super) is_stopped: bool,
 }
 
-/// The wake-ups for [`Sleep::recheck_after`]. They all happen when the first of them is due.
+/// The wake-ups for [`Sleep::recheck`]. They all happen when the first of them is due.
 struct Rechecks {
     due: Instant,
     wakers: BTreeMap<Key, Waker>,
@@ -95,7 +95,7 @@ impl Schedule {
         let first = self.alarms.keys().next();
         Sleep {
             until: first.map_or(Timestamp::MAX, |key| key.time),
-            recheck: Recheck::soon_if(self.rechecks.is_some()),
+            recheck: self.rechecks.is_some(),
         }
     }
 

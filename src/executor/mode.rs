@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::Runtime;
 #[cfg(feature = "async")]
 use super::TaskWait;
-use crate::wait::{CancellationToken, Interrupted, Parker, Recheck, Sleep, Wait, hook};
+use crate::wait::{CancellationToken, Interrupted, Parker, Sleep, Wait, hook};
 
 /// How a call that has a blocking and an async form waits.
 #[derive(Clone, Copy, PartialEq)]
@@ -43,7 +43,7 @@ pub(crate) struct Waits<'a> {
     pub(crate) timeout: Duration,
     wait: Wait<'a>,
     /// Whether a blocking wait checks its condition at intervals, even if nothing wakes it.
-    recheck: Recheck,
+    recheck: bool,
 }
 
 impl<'a> Waits<'a> {
@@ -53,7 +53,7 @@ impl<'a> Waits<'a> {
             mode,
             timeout,
             wait: runtime.wait(timeout),
-            recheck: Recheck::Never,
+            recheck: false,
         }
     }
 
@@ -78,9 +78,9 @@ impl<'a> Waits<'a> {
         self
     }
 
-    /// Adds `recheck` to each [`Sleep`] of a blocking wait.
-    pub(crate) fn with_rechecks(mut self, recheck: Recheck) -> Self {
-        self.recheck = self.recheck.min(recheck);
+    /// Sets [`Sleep::recheck`] in each sleep of a blocking wait.
+    pub(crate) fn with_rechecks(mut self) -> Self {
+        self.recheck = true;
         self
     }
 
@@ -136,7 +136,10 @@ impl<'a> Waits<'a> {
         mut check: impl FnMut(Option<&Waker>) -> Result<(), Sleep>,
     ) -> Result<(), Interrupted> {
         self.wait.block_on(&mut Parker::default(), |waker| {
-            check(waker).map_err(|sleep| sleep.with_recheck(self.recheck))
+            check(waker).map_err(|sleep| Sleep {
+                recheck: sleep.recheck || self.recheck,
+                ..sleep
+            })
         })
     }
 

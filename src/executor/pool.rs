@@ -235,7 +235,7 @@ mod tests {
     use crate::executor::{Runtime, Threads, Waiter};
     use crate::sync::LOCKS_TAKEN;
     use crate::time::ManualClock;
-    use crate::wait::{Recheck, Sleep, WaitList};
+    use crate::wait::{Sleep, WaitList};
 
     /// Returns a pool whose first `limit` threads start, and a channel that closes when they have
     /// all exited and the pool has been freed.
@@ -326,12 +326,15 @@ mod tests {
     #[test]
     fn recheck_uses_real_time() {
         /// Asks for a recheck twice, and then drops its sender.
-        struct Rechecker(Runtime, u32, #[expect(dead_code)] mpsc::Sender<()>);
+        struct Recheck(Runtime, u32, #[expect(dead_code)] mpsc::Sender<()>);
 
-        impl Job for Rechecker {
+        impl Job for Recheck {
             fn poll(&mut self, _: Option<&Waker>) -> Step {
                 self.1 += 1;
-                let sleep = Sleep::UNTIL_WOKEN.with_recheck(Recheck::Soon);
+                let sleep = Sleep {
+                    recheck: true,
+                    ..Sleep::UNTIL_WOKEN
+                };
                 if self.1 > 2 {
                     Step::Done
                 } else {
@@ -350,7 +353,7 @@ mod tests {
 
         let (sender, finished) = mpsc::channel();
         let work = JobWork {
-            job: Box::new(Rechecker(runtime, 0, sender)),
+            job: Box::new(Recheck(runtime, 0, sender)),
             alarm: Alarm::default(),
         };
 

@@ -67,7 +67,7 @@ impl Timer {
     pub(super) fn reset(&self, alarm: &mut Alarm, sleep: Sleep, waker: &Waker) {
         // Cloning a waker runs user code, so it must precede the lock.
         let on_time = (sleep.until != Timestamp::MAX).then(|| waker.clone());
-        let on_recheck = sleep.needs_recheck().then(|| waker.clone());
+        let on_recheck = sleep.recheck.then(|| waker.clone());
 
         let (key, replaced) = self.change(|schedule| {
             let replaced = match alarm.key() {
@@ -102,7 +102,7 @@ impl Timer {
         let needed = schedule.next_sleep();
         let is_stopped = schedule.is_stopped;
         let late_task = schedule.idle_task.take_if(|(_, sleep)| {
-            let misses_recheck = needed.recheck < sleep.recheck;
+            let misses_recheck = needed.recheck && !sleep.recheck;
             is_stopped || needed.until < sleep.until || misses_recheck
         });
         drop(schedule);
@@ -157,7 +157,6 @@ mod tests {
 
     use super::*;
     use crate::time::ManualClock;
-    use crate::wait::Recheck;
 
     #[test]
     fn start_is_not_reported_until_a_spawn_has_succeeded() {
@@ -189,8 +188,7 @@ mod tests {
 
         for (nanos, recheck) in [(5, true), (5, true), (9, false), (2, true)] {
             let until = Timestamp::from_nanos(nanos);
-            let sleep = Sleep::until(until).with_recheck(Recheck::soon_if(recheck));
-            timer.reset(&mut alarm, sleep, Waker::noop());
+            timer.reset(&mut alarm, Sleep { until, recheck }, Waker::noop());
             assert_eq!(scheduled(), (vec![until], usize::from(recheck)));
         }
 

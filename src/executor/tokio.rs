@@ -138,7 +138,7 @@ impl TokioClock {
                 Step::Done => return Poll::Ready(()),
                 Step::Progress => false,
                 // A recheck is due after a millisecond of real time, which tokio cannot measure.
-                Step::Idle(sleep) if sleep.needs_recheck() => false,
+                Step::Idle(sleep) if sleep.recheck => false,
                 Step::Idle(sleep) => self.poll_time(sleep.until, timer.as_mut(), cx).is_pending(),
             };
 
@@ -237,9 +237,7 @@ impl BlockingJob {
             let step = unwind::contain(|| task.poll(Some(&self.waker)));
             match step.unwrap_or(Step::Done) {
                 Step::Progress => {}
-                Step::Idle(sleep) if sleep.needs_recheck() => {
-                    std::thread::sleep(Sleep::RECHECK_INTERVAL)
-                }
+                Step::Idle(sleep) if sleep.recheck => std::thread::sleep(Sleep::RECHECK_INTERVAL),
                 Step::Idle(sleep) => {
                     *slot = Some(task);
                     return Some(sleep.until);

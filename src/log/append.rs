@@ -13,7 +13,7 @@ use super::new_record::{Limit, NewRecord, QueueId};
 use super::state::Log;
 use crate::ring::{Advance, Capacity, SettledRecords};
 use crate::time::Timestamp;
-use crate::wait::{Recheck, Registration, Sleep};
+use crate::wait::{Registration, Sleep};
 
 /// A failure that waiting for capacity does not resolve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -174,7 +174,10 @@ impl Log {
 
         if matches!(advance, Advance::Unpublished) {
             // The publisher that is still writing a record does not wake other publishers.
-            return Err(Sleep::UNTIL_WOKEN.with_recheck(Recheck::Soon));
+            return Err(Sleep {
+                recheck: true,
+                ..Sleep::UNTIL_WOKEN
+            });
         }
 
         record.needed_queue = Some(queue);

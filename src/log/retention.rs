@@ -11,7 +11,7 @@ use crate::time::Timestamp;
 use crate::types::LogStart;
 use crate::types::policy::RetentionPolicy;
 use crate::types::storage::StorageError;
-use crate::wait::{Recheck, Sleep};
+use crate::wait::Sleep;
 
 /// Returns when a record that was published at `time` is removed. A record that is exactly
 /// `max_age` old is kept.
@@ -130,7 +130,10 @@ impl Log {
         match timestamp {
             Some(time) => Sleep::until(expiry(time, max_age)),
             // If there is an oldest record, its publisher has not written its timestamp yet.
-            None => Sleep::UNTIL_WOKEN.with_recheck(Recheck::soon_if(oldest < end)),
+            None => Sleep {
+                recheck: oldest < end,
+                ..Sleep::UNTIL_WOKEN
+            },
         }
     }
 

@@ -88,7 +88,7 @@ impl Scheduler {
         let waker = Waker::from(scheduled.woken.clone());
         scheduled.due = match scheduled.task.poll(Some(&waker)) {
             Step::Done => return true,
-            Step::Idle(sleep) if !sleep.needs_recheck() => sleep.until,
+            Step::Idle(sleep) if !sleep.recheck => sleep.until,
             Step::Idle(_) | Step::Progress => Scheduled::IMMEDIATELY,
         };
 

@@ -147,8 +147,12 @@ impl<'a> Wait<'a> {
             };
 
             let mut timeout = self.timeout_until(until, waker, &mut clock_registration);
-            if let Some(interval) = sleep.recheck_after() {
-                timeout = Some(timeout.unwrap_or(Duration::MAX).min(interval));
+            if sleep.recheck {
+                timeout = Some(
+                    timeout
+                        .unwrap_or(Duration::MAX)
+                        .min(Sleep::RECHECK_INTERVAL),
+                );
             }
 
             // Spin again after a wake-up, so that this thread competes on equal terms with threads

@@ -18,4 +18,3 @@ pub use strategy::WaitStrategy;
 pub(crate) use block::{Interrupted, Wait};
 pub(crate) use list::{Registration, WaitList};
 pub(crate) use parker::Parker;
-pub(crate) use sleep::Recheck;

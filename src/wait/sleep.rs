@@ -10,26 +10,14 @@ use crate::time::Timestamp;
 pub struct Sleep {
     /// A time on the broker's clock, or [`Timestamp::MAX`] if there is none.
     pub until: Timestamp,
-    pub(crate) recheck: Recheck,
-}
-
-/// Whether a waiter must look for a change that nothing reports. `Soon` compares as less than
-/// `Never`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Recheck {
-    /// After [`Sleep::RECHECK_INTERVAL`] of real time.
-    Soon,
-    Never,
-}
-
-impl Recheck {
-    pub(crate) fn soon_if(is_needed: bool) -> Self {
-        if is_needed { Self::Soon } else { Self::Never }
-    }
+    /// Whether to check again after [`Sleep::RECHECK_INTERVAL`] of real time. This is set if the
+    /// condition can change without a wake-up. For example, a publish may be in progress that began
+    /// too early to notice the waiter.
+    pub recheck: bool,
 }
 
 impl Sleep {
-    /// The interval that [`recheck_after`](Self::recheck_after) returns.
+    /// The longest sleep while [`recheck`](Self::recheck) is set.
     pub const RECHECK_INTERVAL: Duration = Duration::from_millis(1);
 
     pub(crate) const UNTIL_WOKEN: Self = Self::until(Timestamp::MAX);
@@ -37,28 +25,7 @@ impl Sleep {
     pub(crate) const fn until(until: Timestamp) -> Self {
         Self {
             until,
-            recheck: Recheck::Never,
-        }
-    }
-
-    /// Returns the longest sleep in real time, if the condition can change without a wake-up. For
-    /// example, a publish may be in progress that began too early to notice the waiter.
-    pub fn recheck_after(self) -> Option<Duration> {
-        match self.recheck {
-            Recheck::Soon => Some(Self::RECHECK_INTERVAL),
-            Recheck::Never => None,
-        }
-    }
-
-    pub(crate) fn needs_recheck(self) -> bool {
-        self.recheck != Recheck::Never
-    }
-
-    /// Returns a sleep that also ends when `recheck` is due.
-    pub(crate) fn with_recheck(self, recheck: Recheck) -> Self {
-        Self {
-            until: self.until,
-            recheck: self.recheck.min(recheck),
+            recheck: false,
         }
     }
 
@@ -66,7 +33,7 @@ impl Sleep {
     pub(crate) fn earlier(self, other: Self) -> Self {
         Self {
             until: self.until.min(other.until),
-            recheck: self.recheck.min(other.recheck),
+            recheck: self.recheck || other.recheck,
         }
     }
 }

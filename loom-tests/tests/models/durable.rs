@@ -29,7 +29,7 @@ fn write_until(writer: &mut Task, mut is_done: impl FnMut() -> bool) -> bool {
             Step::Progress if is_done() => return has_slept,
             Step::Progress => {}
             Step::Done => panic!("the writer has stopped"),
-            Step::Idle(sleep) if sleep.recheck_after().is_some() => loom::thread::yield_now(),
+            Step::Idle(sleep) if sleep.recheck => loom::thread::yield_now(),
             Step::Idle(_) => {
                 wakeup.0.wait();
                 has_slept = true;

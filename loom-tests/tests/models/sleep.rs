@@ -96,7 +96,7 @@ fn idle_task_against_publish(producers: Producers) {
         let waker = Waker::from(woken.clone());
         match race(|| task.poll(Some(&waker)), || fixture.publish(0)).0 {
             Step::Progress => "delivered",
-            Step::Idle(sleep) if sleep.recheck_after().is_some() => "recheck",
+            Step::Idle(sleep) if sleep.recheck => "recheck",
             Step::Idle(_) if woken.0.load(Ordering::Relaxed) => "woken",
             _ => "lost",
         }

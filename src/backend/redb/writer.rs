@@ -40,7 +40,7 @@ use crate::group::GroupState;
 use crate::time::Timestamp;
 use crate::types::error::Error;
 use crate::types::storage::{StorageError, StorageErrorKind};
-use crate::wait::{Recheck, Registration, Sleep};
+use crate::wait::{Registration, Sleep};
 
 #[cfg(ringlog_loom)]
 use loom::thread_local;
@@ -303,8 +303,8 @@ impl Writer {
 
     fn step(&mut self, waker: Option<&Waker>) -> Result<Step, StorageError> {
         let recheck = match waker {
-            Some(waker) => Recheck::soon_if(self.wait_for_record(waker)),
-            None => Recheck::Never,
+            Some(waker) => self.wait_for_record(waker),
+            None => false,
         };
 
         let until = self.next_round(waker)?;

@@ -13,7 +13,7 @@ use crate::executor::mode::{Mode, Waits};
 use crate::group::blocked_calls::{BlockedCalls, address};
 use crate::group::{GroupState, TopicLogs};
 use crate::types::error::Error;
-use crate::wait::{Recheck, Sleep};
+use crate::wait::Sleep;
 
 /// How often a task repeats its check while a deadlock is possible. A paused runtime stops at each
 /// of these times as it skips ahead, so the interval is long.
@@ -38,7 +38,10 @@ pub(crate) fn until_next_check(runtime: &Runtime, is_task: bool) -> Sleep {
         return Sleep::until(now.saturating_add(TASK_CHECK_INTERVAL));
     }
 
-    Sleep::UNTIL_WOKEN.with_recheck(Recheck::Soon)
+    Sleep {
+        recheck: true,
+        ..Sleep::UNTIL_WOKEN
+    }
 }
 
 /// Keeps a call registered as blocked until it is dropped.
