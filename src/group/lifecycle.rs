@@ -113,11 +113,11 @@ impl GroupState {
     /// Fences all deliveries and refuses every later change of the offsets and the dead letters,
     /// because it would not be stored. The unsettled records stay readable.
     pub(crate) fn refuse_changes(&self) {
-        self.dead_letters.make_read_only();
+        self.dead_letters.refuse_changes();
 
         for partition in self.partitions() {
             self.trim(partition);
-            self.update(partition, |progress| progress.window.make_read_only());
+            self.update(partition, |progress| progress.window.refuse_changes());
         }
     }
 
