@@ -91,7 +91,7 @@ impl Log {
     }
 
     /// Returns `true` if the log has no groups, and keeps its records for a future one.
-    pub(super) fn keeps_backlog_without_groups(&self) -> bool {
+    pub(crate) fn keeps_backlog_without_groups(&self) -> bool {
         self.config.retention == RetentionPolicy::Backlog && !self.has_groups()
     }
 

@@ -714,6 +714,20 @@ mod shutdown {
     }
 
     #[test]
+    fn close_does_not_wait_for_a_handler_that_waits_for_a_backlog_without_groups() -> TestResult {
+        let simulator = Simulator::new(0);
+        let target = full_topic(simulator.broker(), "target")?;
+        let group = source(simulator.broker(), strict(), 1)?;
+        group.subscribe("m", move |record| Ok(target.publish(*record).map(drop)?))?;
+
+        let report = simulator.broker().close_timeout(secs(100));
+
+        assert_eq!((simulator.now().as_nanos(), report.unacked()), (0, 1));
+        assert_no_attempt_used(&group, 0);
+        Ok(())
+    }
+
+    #[test]
     fn close_reports_the_records_of_a_cycle_through_a_collecting_consumer() -> TestResult {
         let broker = Broker::new();
         let topic = broker.create_topic("t", TopicConfig::<u64>::new())?;

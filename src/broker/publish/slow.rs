@@ -146,7 +146,7 @@ impl<W> SlowAppend<W> {
                 let queue = record.needed_queue;
                 let awaited = Awaited::Capacity { weight, queue };
                 if call.would_delay_close(awaited) {
-                    return Ok(Err(ErrorCode::Closed));
+                    return Ok(call.append_or_refuse(record));
                 }
 
                 match call.check_deadlock::<W>(awaited, blocked) {
@@ -231,8 +231,16 @@ impl<'a> Call<'a> {
         }
 
         let call = self.describe(awaited, Vec::new());
-        let groups = self.publisher.state.groups();
-        groups.iter().any(|group| call.waits_for_new_member(group))
+        call.waits_for_new_member(&self.publisher.state.groups())
+    }
+
+    /// Makes a last attempt, because a group may have freed capacity just before it was deleted.
+    fn append_or_refuse(&self, record: &mut NewRecord<'_>) -> Result<u64, ErrorCode> {
+        match self.log().try_append(record) {
+            Attempt::Appended(offset) => Ok(offset),
+            Attempt::Failed(error) => Err(error.into()),
+            Attempt::Full(_) => Err(ErrorCode::Closed),
+        }
     }
 
     /// Checks whether the call waits for itself, and leaves it registered in `blocked`.

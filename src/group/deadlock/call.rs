@@ -90,12 +90,26 @@ impl BlockedCall {
         self.is_publish() && log.config().max_age.is_some_and(is_short)
     }
 
-    /// Returns `true` if the call cannot proceed until a member joins `group`.
-    pub(crate) fn waits_for_new_member(&self, group: &Arc<GroupState>) -> bool {
-        if self.ends_with_expiry() || !group.is_unattended(self.partition) {
+    /// Returns `true` if this publish, which has found its log full, cannot proceed until a member
+    /// joins. `groups` are those of its topic.
+    pub(crate) fn waits_for_new_member(&self, groups: &[Arc<GroupState>]) -> bool {
+        if self.ends_with_expiry() {
             return false;
         }
 
+        // A durable topic frees its ring by storing the records, which needs no group.
+        let log = &self.topic.logs[self.partition as usize];
+        if log.keeps_backlog_without_groups() && !self.topic.is_durable() {
+            return true;
+        }
+
+        groups
+            .iter()
+            .any(|group| group.is_unattended(self.partition) && self.waits_for(group))
+    }
+
+    /// Returns `true` if the call cannot proceed until `group` advances.
+    fn waits_for(&self, group: &Arc<GroupState>) -> bool {
         // This takes a lock, so it must run before the window is locked.
         let stages = group.stages();
 
