@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
 
-use super::current::Scope;
+use super::current::{Scope, running_worker};
 use super::handler;
 use super::in_flight::InFlightBatch;
 use super::partition_reader::PartitionReader;
@@ -239,7 +239,8 @@ impl<'a, T: 'static> Batch<'a, T> {
     ///
     /// Use this if the handler publishes. A publish that needs this batch to be settled first then
     /// fails with [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock), as in a push handler,
-    /// instead of waiting for the topic's time limit.
+    /// instead of waiting for the topic's time limit. Inside another handler, a publish counts as
+    /// one of that handler instead.
     ///
     /// # Errors
     ///
@@ -273,6 +274,9 @@ impl<'a, T: 'static> Batch<'a, T> {
             worker: self.partition_reader.worker.clone(),
         }));
 
+        // An enclosing handler must stay the current one, or its own waits would go unnoticed.
+        let is_nested = running_worker().is_some();
+
         for record in &self {
             if !self.is_in_flight(record.offset()) {
                 continue;
@@ -284,10 +288,13 @@ impl<'a, T: 'static> Batch<'a, T> {
             };
 
             // The scope must not include the settle, in which a dead-letter hook can run.
-            let result = deadlock::while_handling(held, deadlock::BLOCKING, || {
+            let mut call = || handler::call(|| handler(record));
+            let result = if is_nested {
+                call()
+            } else {
                 let _scope = Scope::enter(&mut worker);
-                handler::call(|| handler(record))
-            });
+                deadlock::while_handling(held, deadlock::BLOCKING, call)
+            };
 
             self.settle(held.position.offset, result)?;
         }

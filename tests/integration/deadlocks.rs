@@ -552,6 +552,28 @@ fn one_consumer_in_a_cycle_of_processed_batches_gets_would_deadlock() {
 }
 
 #[test]
+fn handler_gets_would_deadlock_while_it_processes_a_batch() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 2, &unlimited(1).block(secs(60)));
+    let mut consumer = topics[1].consumer(GroupConfig::latest())?;
+    let (sender, results) = mpsc::channel();
+
+    let own_topic = topics[0].clone();
+    topics[0].subscribe(move |_| {
+        let batch = consumer.try_recv(1)?;
+        Ok(batch.process(|_| Ok(sender.send(own_topic.publish(1))?))?)
+    })?;
+    topics[1].publish(0)?;
+    topics[0].publish(0)?;
+    simulator.advance(secs(0));
+    simulator.broker().close();
+
+    let error = results.try_recv().unwrap().unwrap_err();
+    assert!(matches!(error.kind, WouldDeadlock { .. }), "{error}");
+    Ok(())
+}
+
+#[test]
 fn processed_batch_waits_for_a_receipt_that_another_thread_can_settle() -> TestResult {
     for order in [Order::Partition, Order::Shared] {
         let simulator = Simulator::new(0);
