@@ -112,17 +112,18 @@ impl Broker {
             .collect();
         Error::require(!addresses.is_empty(), "addresses", "the list is empty")?;
 
-        let connection = Connection::new(addresses, config, self.0.context.waits(mode)).await?;
+        // A failure to reach the server must not hide these errors.
+        let context = &self.0.context;
+        let require_first =
+            |is_first| Error::require(is_first, "broker", "the broker is already connected");
+        require_first(context.remote_backend.get().is_none())?;
+        context.check_running()?;
 
-        let is_first = self
-            .0
-            .context
-            .remote_backend
-            .set(Box::new(connection))
-            .is_ok();
-        Error::require(is_first, "broker", "the broker is already connected")?;
+        let connection = Connection::new(addresses, config, context.waits(mode)).await?;
 
-        self.0.context.check_running()
+        // Another call may have connected or closed the broker meanwhile.
+        require_first(context.remote_backend.set(Box::new(connection)).is_ok())?;
+        context.check_running()
     }
 
     /// Opens a topic on the server, and creates it there if it does not exist. This blocks until

@@ -334,6 +334,7 @@ fn unsupported_settings_are_rejected() {
         );
         broker.connect_async(server.url(), settings("a")).await?;
         assert_invalid(broker.connect(server.url(), settings("a")), "broker");
+        assert_invalid(broker.connect("127.0.0.1:1", settings("a")), "broker");
         assert_invalid(broker.connect("ftp://host", settings("a")), "addresses");
         let no_addresses = Vec::<String>::new();
         assert_invalid(broker.connect(no_addresses, settings("a")), "addresses");
