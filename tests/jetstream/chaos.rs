@@ -39,6 +39,8 @@ const WORKERS: usize = 3;
 const CAPACITY: usize = 1024;
 const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 const WATCHDOG: Duration = Duration::from_secs(180);
+/// How long a replica may lag before its server is restarted.
+const MAX_REJOIN_TIME: Duration = Duration::from_secs(40);
 const BUCKET_STREAM: &str = "KV_ringlog_departures";
 /// The subjects of the group's entries in the bucket start with this prefix.
 const GROUP_SUBJECT: &str = "$KV.ringlog_departures.audit.";
@@ -610,7 +612,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Waits until the workers own equal shares and every stream has three current replicas.
-    fn wait_until_healthy(&self) {
+    fn wait_until_healthy(&mut self) {
         wait_for("equal shares", || {
             let owners = self.owners();
             let has_share = |worker: &Worker| worker.share(&owners) == owners.len() / WORKERS;
@@ -624,16 +626,33 @@ impl<'a> Cluster<'a> {
             .map(partition_stream)
             .chain([BUCKET_STREAM.to_owned()])
         {
-            wait_for("current replicas", || {
-                let info = self.info(&stream).cluster.unwrap();
-                let followers = info.replicas.iter().filter(|peer| peer.current).count();
-                if info.leader.is_some() && followers == 2 {
-                    Ok(())
-                } else {
-                    Err(info)
-                }
-            });
+            self.wait_for_replicas(&stream);
         }
+    }
+
+    /// Waits until a stream has a leader and two current followers.
+    ///
+    /// After a restart, nats-server 2.10 occasionally fails to rejoin one of its streams. No client
+    /// can cause or repair that, so this restarts such a server again, as an operator would.
+    fn wait_for_replicas(&mut self, stream: &str) {
+        let mut since = Instant::now();
+
+        wait_for("current replicas", || {
+            let info = self.info(stream).cluster.unwrap();
+            let followers = info.replicas.iter().filter(|peer| peer.current).count();
+            if info.leader.is_some() && followers == 2 {
+                return Ok(());
+            }
+
+            let lagging = info.replicas.iter().find(|peer| !peer.current);
+            if let Some(peer) = lagging.filter(|_| since.elapsed() > MAX_REJOIN_TIME) {
+                println!("restarting {}, which has not rejoined {stream}", peer.name);
+                let server = self.servers.iter_mut().find(|s| s.name() == peer.name);
+                server.unwrap().restart();
+                since = Instant::now();
+            }
+            Err(info)
+        });
     }
 
     fn close(&mut self) {
