@@ -75,7 +75,7 @@ pub(super) async fn close(
     for topic in topics.iter().filter(|topic| topic.backend.is_durable()) {
         for group in topic.groups() {
             if group.settings.is_stored() {
-                group.make_read_only();
+                group.end_delivery();
             }
         }
     }

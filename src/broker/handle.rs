@@ -158,9 +158,10 @@ impl Broker {
     /// it with [`Consumer::until_settled`](crate::Consumer::until_settled).
     ///
     /// The call does not wait for a group that has no members, and the report counts that group's
-    /// records as unacknowledged. A publish that waits for such a group fails with `Closed`. The
-    /// call publishes the [delayed](crate::Topic::publish_after) records that are due, and reports
-    /// the others without waiting for them.
+    /// records as unacknowledged. A publish that waits for such a group fails with `Closed`.
+    ///
+    /// A close publishes the [delayed](crate::Topic::publish_after) records that are due, and
+    /// reports the others without waiting for them.
     ///
     /// A later call waits up to `timeout` for the first one and returns its report. If the first
     /// call has not finished by then, the report is [in progress](CloseReport::in_progress).

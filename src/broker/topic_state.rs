@@ -201,7 +201,7 @@ impl TopicState {
         if !group.deleted.is_cancelled() {
             for other in self.downstream_of(group).iter().chain([group]) {
                 if other.settings.is_stored() {
-                    other.dead_letters.refuse_changes();
+                    other.dead_letters.make_read_only();
                 }
             }
         }

@@ -205,7 +205,8 @@ pub(crate) struct FastBatch<'a> {
 impl FastBatch<'_> {
     /// Returns the records that are not acknowledged yet, unless the fast path has been revoked.
     pub(crate) fn unsettled(self) -> Option<Range<u64>> {
-        // Relaxed: only the holder advances the word, and its next ack notices a missed revoke.
+        // Relaxed: only the holder advances the word. If this load does not see a concurrent
+        // revoke, the compare-and-swap of the next ack does.
         let word = self.sequence.word.load(Relaxed);
 
         (word & FAST != 0).then_some(word >> SHIFT..self.end)

@@ -239,8 +239,8 @@ impl<'a, T: 'static> Batch<'a, T> {
     ///
     /// Use this if the handler publishes. A publish that needs this batch to be settled first then
     /// fails with [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock), as in a push handler,
-    /// instead of waiting for the topic's time limit. Inside another handler, a publish counts as
-    /// one of that handler instead.
+    /// instead of waiting for the topic's time limit. If another handler calls `process`, only
+    /// that handler's records are checked for a deadlock, and not this batch.
     ///
     /// # Errors
     ///
@@ -299,7 +299,7 @@ impl<'a, T: 'static> Batch<'a, T> {
             self.settle(held.position.offset, result)?;
         }
 
-        // No record is left, but this fails if some were skipped because they are fenced.
+        // Nothing is left to release. The call only reports whether the batch has been fenced.
         self.release()
     }
 

@@ -71,7 +71,7 @@ struct State {
     is_read_only: bool,
 }
 
-/// The error of a removal from a queue that is [read-only](DeadLetterQueue::refuse_changes).
+/// The error of a removal from a queue that is [read-only](DeadLetterQueue::make_read_only).
 pub(crate) struct ReadOnly;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -139,7 +139,7 @@ impl DeadLetterQueue {
     }
 
     /// Refuses all later removals. Call it before the queue is stored for the last time.
-    pub(crate) fn refuse_changes(&self) {
+    pub(crate) fn make_read_only(&self) {
         self.state.lock().is_read_only = true;
     }
 

@@ -112,18 +112,18 @@ impl GroupState {
 
     /// Fences all deliveries and refuses every later change of the offsets and the dead letters,
     /// because it would not be stored. The unsettled records stay readable.
-    pub(crate) fn refuse_changes(&self) {
-        self.dead_letters.refuse_changes();
+    pub(crate) fn make_read_only(&self) {
+        self.dead_letters.make_read_only();
 
         for partition in self.partitions() {
             self.trim(partition);
-            self.update(partition, |progress| progress.window.refuse_changes());
+            self.update(partition, |progress| progress.window.make_read_only());
         }
     }
 
-    /// [Refuses all changes](Self::refuse_changes), and closes the members.
-    pub(crate) fn make_read_only(&self) {
-        self.refuse_changes();
+    /// [Refuses all changes](Self::make_read_only), and closes the members.
+    pub(crate) fn end_delivery(&self) {
+        self.make_read_only();
 
         for partition in self.partitions() {
             let end = self.trim(partition);

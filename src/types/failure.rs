@@ -35,8 +35,9 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// | `Full`, `DelayQueueFull`, `Cancelled` | The record is delivered again, alone, after 100 ms or the given delay. |
 /// | `Closed`, because the member's own broker closes or the member stops | The record is released, and the member stops. |
 ///
-/// The first row also applies to a key that a [`Deduplicator`](crate::dedup::Deduplicator::run) has
-/// in progress, and the second to a confirmation or a flush that the broker's close has ended.
+/// The first row also applies if a [`Deduplicator`](crate::dedup::Deduplicator::run) is still
+/// processing a duplicate of the record. The second also applies to a confirmation or a flush that
+/// the broker's close has ended.
 ///
 /// The error is also recognized as the [`source`](Error::source) of another, but not after a
 /// conversion to a string. Backpressure does use an attempt if the full topic is itself waiting for

@@ -301,7 +301,7 @@ impl Storage {
         // it, so this comes first. Without a failure, the close has already stopped the groups.
         if outcome.is_err() {
             for topic in &topics {
-                topic.refuse_changes();
+                topic.make_read_only();
             }
         }
 

@@ -166,10 +166,10 @@ impl TopicWriter {
     }
 
     /// Makes the stored groups refuse acks, seeks and the removal of dead letters.
-    pub(super) fn refuse_changes(&self) {
+    pub(super) fn make_read_only(&self) {
         for group in self.host.groups() {
             if group.settings.is_stored() {
-                group.refuse_changes();
+                group.make_read_only();
             }
         }
     }
@@ -189,7 +189,7 @@ impl TopicWriter {
         // The members are closed only now, when they can find the failure that is the reason.
         for group in self.host.groups() {
             if group.settings.is_stored() {
-                group.make_read_only();
+                group.end_delivery();
             }
         }
     }

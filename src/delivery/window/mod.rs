@@ -800,11 +800,11 @@ impl Window {
     /// Seals the window at `end`, and ends all delivery.
     pub(super) fn delete(&mut self, end: u64) {
         self.seal(end);
-        self.refuse_changes();
+        self.make_read_only();
     }
 
     /// Ends all delivery and refuses every change. Members wait until the window is also sealed.
-    pub(crate) fn refuse_changes(&mut self) {
+    pub(crate) fn make_read_only(&mut self) {
         self.read_only = true;
 
         // This fences every delivery, and keeps its records in the stats as unsettled.
