@@ -28,7 +28,6 @@ use crate::driver::caller;
 use crate::driver::current::{current_member, running_worker};
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::TopicLogs;
-use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::types::Position;
 use crate::types::error::Error;
@@ -488,10 +487,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
             (Err(Interrupted::TimedOut), _) => Err(self.full(record.partition, timeout)),
             _ => {
-                // If only the output's group has been deleted, the caller's member continues.
-                let is_closing = context.closing.is_cancelled();
-                if let Some(member) = member.as_ref().filter(|m| is_closing || m.is_stopping()) {
-                    member.interrupted.store(true, Relaxed);
+                if let Some(member) = &member {
+                    self.inner.state.interrupt(member);
                 }
                 Err(caller::refuse_for_shutdown(&context.runtime))
             }

@@ -10,8 +10,9 @@ use super::group_set::GroupSet;
 use super::publish::ErrorCode;
 use crate::backend::{NewGroup, TopicBackend, TopicHost};
 use crate::executor::mode::{Mode, Waits, complete};
-use crate::group::{GroupList, GroupSettings, GroupState, TopicLogs};
+use crate::group::{GroupList, GroupSettings, GroupState, Member, TopicLogs};
 use crate::sync::Mutex;
+use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
 use crate::types::error::Error;
 use crate::types::refusal::Backpressure;
@@ -75,6 +76,19 @@ impl TopicState {
             });
         }
         state
+    }
+
+    /// Notes that a publish by the handler of `member` has been refused or cancelled. The member is
+    /// marked as interrupted if it is stopping, or if the broker is.
+    pub(super) fn interrupt(&self, member: &Member) {
+        // The handler may still be able to publish to other topics.
+        if self.deletion.get().is_some() {
+            return;
+        }
+
+        if member.stopping.is_cancelled() || self.context.closing.is_cancelled() {
+            member.interrupted.store(true, Relaxed);
+        }
     }
 
     pub(super) fn delay_queue(&self) -> Option<&DelayQueue> {

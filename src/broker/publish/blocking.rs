@@ -179,7 +179,7 @@ impl Publisher {
         };
 
         if let (ErrorCode::Closed, Some(member)) = (code, current_member(self.runtime())) {
-            self.interrupt(&member);
+            self.state.interrupt(&member);
         }
 
         let value = value.expect("a failed publish does not take the value");

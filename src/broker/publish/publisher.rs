@@ -13,7 +13,6 @@ use crate::driver::current::current_member;
 use crate::executor::Runtime;
 use crate::group::{Member, deadlock};
 use crate::log::Log;
-use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind::{self, ContainedArc};
 use crate::types::policy::WhenFull;
 use crate::wait::{CancellationToken, Wait};
@@ -167,18 +166,5 @@ impl Publisher {
             !self.is_cancelled() && self.output.is_none() && !is_in_handler(self.runtime());
 
         is_ended_by_close && self.may_publish_while_closing(task)
-    }
-
-    /// Notes that a publish by the handler of `member` has been refused or cancelled. The member is
-    /// marked as interrupted if it is stopping, or if the broker is.
-    pub(super) fn interrupt(&self, member: &Member) {
-        // The handler may still be able to publish to other topics.
-        if self.state.deletion.get().is_some() {
-            return;
-        }
-
-        if member.stopping.is_cancelled() || self.closing.is_cancelled() {
-            member.interrupted.store(true, Relaxed);
-        }
     }
 }

@@ -290,7 +290,7 @@ impl<'a> Call<'a> {
         match (code, self.member) {
             (ErrorCode::Full(_) | ErrorCode::WouldDeadlock, _) => self.log().count_rejected(),
             (ErrorCode::Closed | ErrorCode::Cancelled, Some(member)) => {
-                self.publisher.interrupt(member);
+                self.publisher.state.interrupt(member);
             }
             _ => {}
         }
