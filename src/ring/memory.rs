@@ -8,6 +8,9 @@
 //! Asking means reading several files, which is too slow for each page. One answer therefore gives
 //! all rings a common *allowance*, and only the allocation that exhausts it asks again. The
 //! allowance shrinks as the limit gets closer. A ring that has all of its pages uses none.
+//!
+//! The kernel also counts memory that the process has freed, but that the allocator has kept. An
+//! allocation is therefore refused only after the allocator has been asked to release that memory.
 
 use std::fs;
 use std::path::Path;
@@ -19,7 +22,7 @@ use std::sync::atomic::Ordering::Relaxed;
 const MAX_ALLOWANCE: u64 = 64 << 20;
 
 /// The bytes that the rings leave free, so that the process can still handle the error.
-const HEADROOM: u64 = 4 << 20;
+pub(super) const HEADROOM: u64 = 4 << 20;
 
 static SYSTEM: Memory = Memory::new("/");
 
@@ -37,7 +40,7 @@ pub(super) fn reserve(bytes: usize) -> Option<()> {
 
 /// Asks the kernel whether rings can allocate `bytes` more.
 pub(crate) fn is_available(bytes: usize) -> bool {
-    Memory::current().available() >= bytes as u64
+    Memory::current().left_after(bytes as u64).is_some()
 }
 
 /// The memory of the process, as the files below `root` report it.
@@ -75,19 +78,46 @@ impl Memory {
 
         // The allowance is only half of what is left. The rest covers the allocator's overhead, and
         // the pages that the kernel does not count yet because they have not been written.
-        let left = self.available().checked_sub(bytes)?;
+        let left = self.left_after(bytes)?;
         self.allowance.store(MAX_ALLOWANCE.min(left / 2), Relaxed);
         Some(())
     }
 
-    /// Returns the bytes that rings can still use, or `u64::MAX` if no limit is known.
+    /// Returns the bytes that are left if rings use `bytes` more, or `None` if they cannot.
     #[cold]
+    fn left_after(&self, bytes: u64) -> Option<u64> {
+        if let Some(left) = self.available().checked_sub(bytes) {
+            return Some(left);
+        }
+
+        release_freed_memory();
+        self.available().checked_sub(bytes)
+    }
+
+    /// Returns the bytes that rings can still use, or `u64::MAX` if no limit is known.
     fn available(&self) -> u64 {
         if !cfg!(all(target_os = "linux", not(miri))) {
             return u64::MAX;
         }
 
         read_available(Path::new(self.root)).map_or(u64::MAX, |free| free.saturating_sub(HEADROOM))
+    }
+}
+
+/// Makes the allocator return the memory that the process has freed to the kernel.
+///
+/// On its own, glibc returns only the end of a heap, so one live allocation can keep all the pages
+/// of a deleted topic resident. musl, jemalloc and mimalloc also return the rest.
+fn release_freed_memory() {
+    #[cfg(all(target_os = "linux", target_env = "gnu", not(miri)))]
+    {
+        // SAFETY: This is the signature in `malloc.h`. The function has no preconditions, and
+        // changes no memory that is allocated.
+        unsafe extern "C" {
+            safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
+        }
+
+        malloc_trim(0);
     }
 }
 
@@ -208,5 +238,52 @@ mod tests {
             ("sys/fs/cgroup/memory/memory.stat", "rss 1\ntotal_rss 100\n"),
         ];
         assert_eq!(available_with(&version_1_container), Some(900));
+    }
+
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    #[test]
+    fn freed_memory_is_returned_to_the_kernel_before_an_allocation_is_refused() {
+        use std::ffi::c_int;
+
+        // The size is too small for glibc to map each block on its own.
+        const BLOCK_BYTES: usize = 96 << 10;
+
+        fn is_resident(address: usize) -> bool {
+            // SAFETY: These are the signatures in `unistd.h` and `sys/mman.h`.
+            unsafe extern "C" {
+                safe fn getpagesize() -> c_int;
+                fn mincore(address: usize, len: usize, status: *mut u8) -> c_int;
+            }
+
+            let page = address - address % getpagesize() as usize;
+            let mut status = 0;
+            // SAFETY: The call writes one byte for the one page, and does not access that page.
+            let is_mapped = unsafe { mincore(page, 1, &mut status) } == 0;
+            is_mapped && status & 1 != 0
+        }
+
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir(root.path().join("proc")).unwrap();
+        fs::write(root.path().join("proc/meminfo"), "MemAvailable: 0 kB").unwrap();
+        let memory = Memory::new(root.path().to_str().unwrap().to_owned().leak());
+
+        // The blocks that stay allocated keep the others away from the end of the heap.
+        let mut blocks: Vec<_> = (0..512).map(|_| vec![1_u8; BLOCK_BYTES]).collect();
+        let mut freed = Vec::with_capacity(blocks.len());
+        for (index, block) in blocks.iter_mut().enumerate() {
+            if index % 16 != 15 {
+                freed.push(block.as_ptr().addr() + BLOCK_BYTES / 2);
+                *block = Vec::new();
+            }
+        }
+
+        assert_eq!(memory.reserve(1), None);
+
+        // Tests on other threads may have reused some of the blocks.
+        let released = freed.iter().filter(|&&block| !is_resident(block)).count();
+        assert!(
+            released > freed.len() / 4,
+            "{released} blocks were released"
+        );
     }
 }

@@ -43,6 +43,15 @@ const MAX_PAGE_SLOTS: usize = 256;
 const MAX_SINGLE_PRODUCER_PAGE_SLOTS: usize = 1024;
 const MAX_PAGE_BYTES: usize = 64 * 1024;
 
+/// The most bytes that creating a page writes: the header of each slot, its timestamp and its
+/// weight. A page that exceeds [`MAX_PAGE_BYTES`] has only one slot, and thus only one header.
+const MAX_INITIALIZED_BYTES: usize =
+    MAX_PAGE_BYTES + MAX_SINGLE_PRODUCER_PAGE_SLOTS * 2 * size_of::<u64>();
+
+// A page is created before its memory is reserved, so the headroom must cover those writes, also
+// when many threads do that at once.
+const _: () = assert!(32 * MAX_INITIALIZED_BYTES as u64 <= memory::HEADROOM);
+
 pub(super) struct PageTable {
     entries: Box<[AtomicPtr<Page>]>,
     /// The base-2 logarithm of the number of slots on a page.
@@ -370,7 +379,7 @@ impl PageTable {
         let page = try_box(|| page)?;
 
         // Asking the kernel allocates too, and would abort the process if the allocator were
-        // exhausted, so it comes last. Only the slots' headers have been written so far.
+        // exhausted, so it comes last. At most `MAX_INITIALIZED_BYTES` have been written so far.
         let words_per_slot = usize::from(self.timestamps) + usize::from(self.bytes.is_some());
         memory::reserve(page_bytes(&self.layout, words_per_slot, len))?;
 
