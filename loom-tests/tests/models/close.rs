@@ -5,7 +5,7 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use ringlog::stats::BrokerState;
-use ringlog::{Error, Order, RecvError, StartAt};
+use ringlog::{Error, GroupConfig, Order, PublishErrorKind, RecvError, StartAt, TopicConfig};
 
 use crate::fixture::{Fixture, Producers, capacity, consume, consume_all, start_at};
 use crate::harness::{check, race};
@@ -102,6 +102,34 @@ fn begin_close(close: Pin<&mut impl Future>) {
             .poll(&mut Context::from_waker(Waker::noop()))
             .is_pending()
     );
+}
+
+/// The start of a close does not cancel the wait of an output. The publisher either sees the close
+/// before it sleeps, or is woken by it. Loom reports a lost wake-up as a deadlock.
+#[test]
+fn publisher_behind_a_group_without_members_against_close() {
+    check(2, [false, true], || {
+        let fixture = Fixture::new(capacity(1));
+        fixture.group("unattended");
+        fixture.publish(0);
+
+        // This record is never received, so the close does not reach the seal, which also wakes.
+        let config = TopicConfig::<u64>::new().capacity(1);
+        let source = fixture.broker.create_topic("source", config).unwrap();
+        let group = source.group("forward", GroupConfig::earliest()).unwrap();
+        let output = group.output(&fixture.topic).unwrap();
+        let _idle = group.consumer("idle").unwrap();
+        source.publish(0).unwrap();
+        let mut close = Box::pin(fixture.broker.close_timeout_async(Duration::MAX));
+
+        let publish = || {
+            let error = output.publish(fixture.payload(1)).unwrap_err();
+            assert!(matches!(error.kind, PublishErrorKind::Closed { .. }));
+        };
+        race(publish, || begin_close(close.as_mut()));
+
+        fixture.sleeps() > 0
+    });
 }
 
 /// What happens to the publish of a consumer that has settled its records.
