@@ -21,6 +21,7 @@ use crate::log::{AppendError, Log, NewRecord};
 use crate::sync::{Mutex, try_box, unwind};
 use crate::time::{Clock, Timestamp};
 use crate::trace::DELAY_THREAD;
+use crate::types::refusal::Shortage;
 use crate::wait::{Parker, Registration, Sleep, Wait, WaitList};
 
 thread_local! {
@@ -41,12 +42,16 @@ trait Payload: Send {
 
     /// Returns the `Option` that contains the value.
     fn value(&mut self) -> &mut dyn Any;
+
+    /// Returns what had no room in the last attempt to append the record, if there has been one.
+    fn shortage(&self) -> Option<Shortage>;
 }
 
 struct Delayed<T> {
     /// The value to publish, or after a successful push the value that it has displaced, if any.
     value: Option<T>,
     weight: Option<u64>,
+    shortage: Option<Shortage>,
 }
 
 impl<T: Send + 'static> Payload for Delayed<T> {
@@ -63,11 +68,17 @@ impl<T: Send + 'static> Payload for Delayed<T> {
 
         // The waker is armed only if the partition is full.
         let result = match log.poll_append(&mut record, registration, None) {
-            Ok(result) => result,
-            Err(_) => log.poll_append(&mut record, registration, waker)?,
+            Ok(result) => Ok(result),
+            Err(_) => log.poll_append(&mut record, registration, waker),
         };
 
-        match result {
+        self.shortage = result.is_err().then_some(Shortage::Log {
+            partition,
+            weight: self.weight,
+            queue: record.needed_queue,
+        });
+
+        match result? {
             Ok(_) => Ok(()),
             // Nothing reports that memory has become available.
             Err(AppendError::OutOfMemory) => Err(Sleep {
@@ -81,6 +92,10 @@ impl<T: Send + 'static> Payload for Delayed<T> {
 
     fn value(&mut self) -> &mut dyn Any {
         &mut self.value
+    }
+
+    fn shortage(&self) -> Option<Shortage> {
+        self.shortage
     }
 }
 
@@ -117,6 +132,11 @@ impl State {
         };
 
         self.records.range(from..).next().map(|(&key, _)| key)
+    }
+
+    /// Returns the earliest record of each partition that has any.
+    fn firsts(&self) -> impl Iterator<Item = Key> {
+        iter::successors(self.first_from(0), |key| self.first_from(key.partition + 1))
     }
 }
 
@@ -169,8 +189,21 @@ impl DelayQueue {
         let now = self.clock.now();
         let state = self.state.lock();
 
-        let next_partition = |key: &Key| state.first_from(key.partition + 1);
-        iter::successors(state.first_from(0), next_partition).any(|key| key.due <= now)
+        state.firsts().any(|key| key.due <= now)
+    }
+
+    /// Returns what keeps the first record of each partition out of its log. Returns `None` if the
+    /// queue is empty, or if a record may still leave it without waiting for capacity.
+    pub(super) fn shortages(&self) -> Option<Vec<Shortage>> {
+        let state = self.state.lock();
+        if state.in_pass || state.records.is_empty() {
+            return None;
+        }
+
+        state
+            .firsts()
+            .map(|key| state.records[&key].shortage())
+            .collect()
     }
 
     /// Moves the value from `value` to the queue, unless that has `capacity` records or is sealed.
@@ -194,6 +227,7 @@ impl DelayQueue {
         let record = try_box(|| Delayed {
             value: value.take(),
             weight,
+            shortage: None,
         });
         let record = record.ok_or(ErrorCode::OutOfMemory)?;
 

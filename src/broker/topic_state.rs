@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use super::context::Context;
 use super::delay::DelayQueue;
@@ -10,12 +11,13 @@ use super::group_set::GroupSet;
 use super::publish::ErrorCode;
 use crate::backend::{NewGroup, TopicBackend, TopicHost};
 use crate::executor::mode::{Mode, Waits, complete};
+use crate::group::deadlock::{Awaited, BlockedCall};
 use crate::group::{GroupList, GroupSettings, GroupState, Member, TopicLogs};
 use crate::sync::Mutex;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
 use crate::types::error::Error;
-use crate::types::refusal::Backpressure;
+use crate::types::refusal::{Backpressure, Shortage};
 use crate::types::stats::{PartitionStats, TopicStats};
 use crate::types::storage::StorageErrorKind;
 
@@ -88,6 +90,38 @@ impl TopicState {
 
         if member.stopping.is_cancelled() || self.context.closing.is_cancelled() {
             member.interrupted.store(true, Relaxed);
+        }
+    }
+
+    /// Returns `true` if a record that has found a partition full cannot be appended until a member
+    /// joins.
+    pub(super) fn waits_for_new_member(&self, partition: u32, awaited: Awaited) -> bool {
+        let call = BlockedCall {
+            topic: self.topic.clone(),
+            partition,
+            awaited,
+            time_limit: Duration::MAX,
+            holds: Vec::new(),
+            backpressure: None,
+        };
+
+        call.waits_for_new_member(&self.groups())
+    }
+
+    /// Returns `true` if `shortage` lasts until a member joins.
+    fn lasts_until_new_member(&self, shortage: Shortage) -> bool {
+        match shortage {
+            Shortage::Log {
+                partition,
+                weight,
+                queue,
+            } => self.waits_for_new_member(partition, Awaited::Capacity { weight, queue }),
+            Shortage::DelayQueue => {
+                // A record that leaves for any partition makes room in the queue.
+                let shortages = self.delay_queue().and_then(DelayQueue::shortages);
+                shortages
+                    .is_some_and(|all| all.into_iter().all(|one| self.lasts_until_new_member(one)))
+            }
         }
     }
 
@@ -396,6 +430,16 @@ impl GroupList for TopicState {
         topic
             .topic::<Self>()
             .map_or_else(Vec::new, |state| state.groups())
+    }
+
+    fn needs_new_member(&self, topic: &Backpressure) -> bool {
+        let Some(shortage) = topic.shortage() else {
+            return false;
+        };
+
+        topic
+            .topic::<Self>()
+            .is_some_and(|state| state.lasts_until_new_member(shortage))
     }
 
     fn downstream_of(&self, group: &GroupState) -> Vec<Arc<GroupState>> {

@@ -26,7 +26,7 @@ impl Entry {
     }
 
     fn is_current(&self, committed: impl Fn(u32) -> u64) -> bool {
-        if self.topic.is_topic_dropped() {
+        if !self.topic.has_topic() {
             return false;
         }
 

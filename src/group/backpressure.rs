@@ -52,6 +52,14 @@ impl GroupState {
 
         match failure.refusal() {
             Some(Refusal::Backpressure(topic)) => {
+                // A close does not wait for a group without members, so it must not wait for a
+                // record behind one. This ends as if the publish had waited and got `Closed`.
+                if self.needs_new_member(topic) {
+                    if let Some(member) = self.holder_in_shutdown(last.partition, id) {
+                        return (Outcome::Release, Some(member));
+                    }
+                }
+
                 self.await_topic(topic, Some(last));
 
                 // In a cycle, the topic would stay full for as long as the record is deferred.
@@ -107,6 +115,13 @@ impl GroupState {
             Refusal::Ended => self.runtime().sealed.is_cancelled(),
             Refusal::Backpressure(_) | Refusal::KeyInProgress(_) => false,
         }
+    }
+
+    /// Returns `true` if `topic` has refused a record during a close, and stays full until a member
+    /// joins.
+    fn needs_new_member(&self, topic: &Backpressure) -> bool {
+        let list = self.list.upgrade();
+        list.is_some_and(|list| list.needs_new_member(topic))
     }
 
     /// Returns the member of a delivery, if that member is stopping or its broker is closing.

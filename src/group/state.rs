@@ -33,6 +33,10 @@ pub(crate) trait GroupList: Send + Sync {
     /// Returns the groups of any topic that has applied backpressure, if that topic is local.
     fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<GroupState>>;
 
+    /// Returns `true` if any topic has refused a record during a close, and will have no room for
+    /// it until a member joins.
+    fn needs_new_member(&self, topic: &Backpressure) -> bool;
+
     /// Returns the groups that run after `group`, directly or not.
     fn downstream_of(&self, group: &GroupState) -> Vec<Arc<GroupState>>;
 }

@@ -9,10 +9,11 @@ use std::sync::Weak;
 use std::task::Waker;
 
 use super::claim_limit::Advanceable;
-use super::new_record::{Limit, NewRecord, QueueId};
+use super::new_record::{Limit, NewRecord};
 use super::state::Log;
 use crate::ring::{Advance, Capacity, SettledRecords};
 use crate::time::Timestamp;
+use crate::types::refusal::QueueId;
 use crate::wait::{Registration, Sleep};
 
 /// A failure that waiting for capacity does not resolve.

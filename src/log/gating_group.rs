@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use super::new_record::{Limit, QueueId};
+use super::new_record::Limit;
 use super::state::Log;
 use crate::ring::{GatingRole, GatingSequence, UNLIMITED};
+use crate::types::refusal::QueueId;
 use crate::types::stats::PartitionStatus;
 
 /// The group that keeps publishers waiting.

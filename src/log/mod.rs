@@ -37,6 +37,6 @@ pub(crate) use external::ExternalLog;
 #[allow(unused_imports, reason = "only the optional backends implement it")]
 pub(crate) use external::ReadStored;
 pub(crate) use memory::check_memory;
-pub(crate) use new_record::{Limit, NewRecord, Pending, QueueId};
+pub(crate) use new_record::{Limit, NewRecord, Pending};
 pub(crate) use retention::expiry;
 pub(crate) use state::Log;

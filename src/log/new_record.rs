@@ -5,6 +5,7 @@ use std::sync::Weak;
 
 use crate::ring::{AdvanceSequence, GatingRole, GatingSequence, Permit};
 use crate::time::Timestamp;
+use crate::types::refusal::QueueId;
 
 /// A publisher's values with the means to write them to one partition, without their type.
 pub(crate) trait Pending {
@@ -41,15 +42,16 @@ pub(crate) enum Limit {
     Bytes,
 }
 
-/// Identifies the queue of a group that filters or conflates, by the address of its owner.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct QueueId(usize);
+impl Limit {
+    pub(crate) fn queue(self) -> Option<QueueId> {
+        match self {
+            Self::Queue(queue) => Some(queue),
+            Self::Capacity | Self::Bytes => None,
+        }
+    }
+}
 
 impl QueueId {
-    pub(super) fn of_owner(owner: &Weak<dyn AdvanceSequence>) -> Self {
-        Self(owner.as_ptr().addr())
-    }
-
     /// Returns `None` unless `sequence` is that of such a queue.
     pub(crate) fn of_sequence(sequence: &GatingSequence) -> Option<Self> {
         let GatingRole::Queue(Some(owner)) = &sequence.role else {

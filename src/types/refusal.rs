@@ -54,36 +54,82 @@ impl Refusal {
     unreachable_pub,
     reason = "it is the type of a hidden field of `PublishErrorKind`"
 )]
-pub struct Backpressure {
-    /// The state of the topic, if it is local and known. Its type belongs to a higher layer.
-    topic: Option<Weak<dyn Any + Send + Sync>>,
+pub struct Backpressure(Origin);
+
+/// The state of a local topic. Its type belongs to a higher layer.
+type WeakTopic = Weak<dyn Any + Send + Sync>;
+
+#[derive(Clone, Debug)]
+enum Origin {
+    Topic(WeakTopic),
+    /// Only a close needs the details. They are on the heap to keep every publish error small.
+    Detailed(Arc<(WeakTopic, Shortage)>),
+}
+
+/// The part of a topic that had no room for a record.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Shortage {
+    Log {
+        partition: u32,
+        /// The record's weight, if the topic has a byte limit.
+        weight: Option<u64>,
+        /// The queue that has refused the record, if it is that of a group that filters.
+        queue: Option<QueueId>,
+    },
+    DelayQueue,
+}
+
+/// Identifies the queue of a group that filters or conflates, by the address of its owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct QueueId(usize);
+
+impl QueueId {
+    pub(crate) fn of_owner<O: ?Sized>(owner: &Weak<O>) -> Self {
+        Self(owner.as_ptr().addr())
+    }
 }
 
 impl Backpressure {
     /// Backpressure that no local group is known to cause.
-    pub(crate) const UNKNOWN_TOPIC: Self = Self { topic: None };
+    pub(crate) const UNKNOWN_TOPIC: Self = Self(Origin::Topic(Weak::<()>::new()));
 
     pub(crate) fn new<S: Any + Send + Sync>(topic: &Arc<S>) -> Self {
         let topic: Weak<S> = Arc::downgrade(topic);
-        Self { topic: Some(topic) }
+        Self(Origin::Topic(topic))
+    }
+
+    /// Unlike [`new`](Self::new), this allocates.
+    pub(crate) fn with_shortage<S: Any + Send + Sync>(topic: &Arc<S>, shortage: Shortage) -> Self {
+        let topic: Weak<S> = Arc::downgrade(topic);
+        Self(Origin::Detailed(Arc::new((topic, shortage))))
+    }
+
+    /// Returns what had no room, if the topic's broker was closing at the time.
+    pub(crate) fn shortage(&self) -> Option<Shortage> {
+        match &self.0 {
+            Origin::Topic(_) => None,
+            Origin::Detailed(details) => Some(details.1),
+        }
+    }
+
+    fn weak_topic(&self) -> &WeakTopic {
+        match &self.0 {
+            Origin::Topic(topic) => topic,
+            Origin::Detailed(details) => &details.0,
+        }
     }
 
     pub(crate) fn topic<S: Any + Send + Sync>(&self) -> Option<Arc<S>> {
-        self.topic.as_ref()?.upgrade()?.downcast().ok()
+        self.weak_topic().upgrade()?.downcast().ok()
     }
 
-    /// Returns `true` if the topic is local and no longer exists.
-    pub(crate) fn is_topic_dropped(&self) -> bool {
-        self.topic
-            .as_ref()
-            .is_some_and(|topic| topic.strong_count() == 0)
+    /// Returns `true` if the topic is local, known, and still exists.
+    pub(crate) fn has_topic(&self) -> bool {
+        self.weak_topic().strong_count() > 0
     }
 
     pub(crate) fn is_same_topic(&self, other: &Self) -> bool {
-        match (&self.topic, &other.topic) {
-            (Some(own), Some(other)) => own.ptr_eq(other),
-            (own, other) => own.is_none() && other.is_none(),
-        }
+        self.weak_topic().ptr_eq(other.weak_topic())
     }
 }
 

@@ -727,6 +727,129 @@ mod shutdown {
         Ok(())
     }
 
+    /// Creates a topic that is full until a member joins, for each limit that can have that effect.
+    fn unattended_topics(broker: &Broker) -> Result<Vec<Topic<u64>>, Error> {
+        let queue = || strict().overflow(Overflow::Block(1));
+        let limits = [
+            (TopicConfig::new().capacity(1), strict()),
+            (TopicConfig::new().max_bytes(3, |_| 2), strict()),
+            (TopicConfig::new(), queue()),
+            (TopicConfig::new(), queue().filter(|_| true)),
+        ];
+
+        let mut topics = vec![full_topic(broker, "backlog")?];
+        for (index, (topic_config, sink_config)) in limits.into_iter().enumerate() {
+            let name = format!("target-{index}");
+            let topic = broker.create_topic(&name, topic_config.delay_capacity(1))?;
+            topic.group("sink", sink_config)?;
+            topic.publish(FILLER)?;
+            topics.push(topic);
+        }
+        Ok(topics)
+    }
+
+    #[test]
+    fn close_does_not_wait_for_a_record_deferred_behind_a_group_without_members() -> TestResult {
+        type Forward = fn(&Topic<u64>) -> Result<(), Failure>;
+        let ways: [Forward; 3] = [
+            |target| Ok(target.try_publish(0).map(drop)?),
+            |target| Ok(target.publish_after(0, Duration::ZERO)?),
+            |target| {
+                let token = CancellationToken::new();
+                token.cancel();
+                Ok(target
+                    .clone()
+                    .with_cancellation(token)
+                    .publish(0)
+                    .map(drop)?)
+            },
+        ];
+
+        for (way, forward) in ways.into_iter().enumerate() {
+            for is_deferred_before in [false, true] {
+                let simulator = Simulator::new(0);
+                let broker = simulator.broker();
+                let targets = unattended_topics(broker)?;
+                for target in &targets {
+                    target.publish_after(FILLER, Duration::ZERO)?;
+                }
+                simulator.advance(Duration::ZERO);
+
+                let topic = broker.create_topic("source", TopicConfig::<u64>::new())?;
+                topic.publish_batch(&mut vec![0, 1])?;
+                let mut groups = Vec::new();
+                for (index, target) in targets.into_iter().enumerate() {
+                    let group = topic.group(&format!("forward-{index}"), strict())?;
+                    group.subscribe("m", move |_| forward(&target))?;
+                    groups.push(group);
+                }
+
+                // A record that is already deferred is decided at its next delivery.
+                let mut end = simulator.now();
+                if is_deferred_before {
+                    simulator.advance(Duration::ZERO);
+                    end = end.saturating_add(millis(100));
+                }
+                let report = broker.close_timeout(secs(1));
+
+                assert_eq!(simulator.now(), end, "way {way}");
+                assert_eq!(report.unacked(), 4 + 2 * 5, "{report}");
+                for group in &groups {
+                    assert_no_attempt_used(group, 0);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn async_close_releases_a_record_deferred_behind_a_group_without_members() {
+        each_driver_and_order(|f| {
+            let broker = f.simulator.broker();
+            let target = full_topic(broker, "target")?;
+            let topic = f.topic(TopicConfig::new());
+            let group = f.group(&topic, "forward", strict())?;
+            let _member = f.join_with(&group, "m", move |r| {
+                Ok(target.try_publish(*r).map(drop)?)
+            });
+            f.publish(&topic, 0..3);
+
+            let mut close = pin!(broker.close_timeout_async(Duration::MAX));
+            let mut report = None;
+            for _ in 0..5 {
+                report = report.or_else(|| close.as_mut().now_or_never());
+                f.run();
+            }
+
+            assert_eq!(report.expect("the close has ended").unacked(), 3);
+            assert_no_attempt_used(&group, 0);
+            Ok(())
+        });
+    }
+
+    #[test]
+    fn close_waits_for_a_deferred_record_that_a_group_without_members_has_room_for() -> TestResult {
+        let simulator = Simulator::new(0);
+        let broker = simulator.broker();
+        let target = broker.create_topic("target", TopicConfig::new().max_bytes(3, |&n| n))?;
+        let retry = RetryPolicy::fixed(2, secs(1));
+        let slow = target.group("slow", GroupConfig::earliest().retry(retry))?;
+        slow.subscribe("m", |record| match record.attempt() {
+            1 => Err("busy".into()),
+            _ => Ok(()),
+        })?;
+        target.publish(2)?;
+        target.group("unattended", GroupConfig::latest())?;
+        target.publish(1)?;
+
+        let group = source(broker, strict(), 1)?;
+        group.subscribe("m", move |_| Ok(target.try_publish(2).map(drop)?))?;
+        broker.close_timeout(secs(100));
+
+        assert_no_attempt_used(&group, 1);
+        Ok(())
+    }
+
     #[test]
     fn close_reports_the_records_of_a_cycle_through_a_collecting_consumer() -> TestResult {
         let broker = Broker::new();

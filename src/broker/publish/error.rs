@@ -9,7 +9,7 @@ use crate::driver::current::running_worker;
 use crate::group::deadlock::Hold;
 use crate::log::Limit;
 use crate::types::publish_error::PublishErrorKind;
-use crate::types::refusal::{Backpressure, Closed};
+use crate::types::refusal::{Backpressure, Closed, Shortage};
 
 impl Publisher {
     /// Describes the failure of a publish that had this `weight` and this `timeout`.
@@ -22,7 +22,7 @@ impl Publisher {
         timeout: Duration,
     ) -> PublishErrorKind {
         match code {
-            ErrorCode::Full(limit) => self.full(partition, limit, timeout),
+            ErrorCode::Full(limit) => self.full(partition, limit, weight, timeout),
             ErrorCode::TooLarge => self.too_large(weight),
             ErrorCode::WouldDeadlock => self.would_deadlock(partition),
             ErrorCode::DelayQueueFull => self.delay_queue_full(),
@@ -38,7 +38,13 @@ impl Publisher {
         }
     }
 
-    fn full(&self, partition: u32, limit: Limit, timeout: Duration) -> PublishErrorKind {
+    fn full(
+        &self,
+        partition: u32,
+        limit: Limit,
+        weight: Option<u64>,
+        timeout: Duration,
+    ) -> PublishErrorKind {
         let log = &self.logs[partition as usize];
         let gating = log.gating_group(limit);
 
@@ -57,7 +63,21 @@ impl Publisher {
             timeout: self.max_wait(log, timeout),
             reason: gating.as_ref().map(|group| group.status),
             gating_group: gating.and_then(|group| group.name),
-            source: Backpressure::new(&self.state),
+            source: self.backpressure(Shortage::Log {
+                partition,
+                weight,
+                queue: limit.queue(),
+            }),
+        }
+    }
+
+    /// Returns the source of an error. During a close, the caller's group needs the `shortage` to
+    /// decide whether to defer the caller's record. That takes locks, so it cannot be decided here.
+    fn backpressure(&self, shortage: Shortage) -> Backpressure {
+        if self.closing.is_cancelled() {
+            Backpressure::with_shortage(&self.state, shortage)
+        } else {
+            Backpressure::new(&self.state)
         }
     }
 
@@ -83,7 +103,7 @@ impl Publisher {
     fn delay_queue_full(&self) -> PublishErrorKind {
         // Until one of its records is due, the queue waits for the clock and for no group.
         let source = match self.state.delay_queue() {
-            Some(queue) if queue.has_due_record() => Backpressure::new(&self.state),
+            Some(queue) if queue.has_due_record() => self.backpressure(Shortage::DelayQueue),
             _ => Backpressure::UNKNOWN_TOPIC,
         };
 

@@ -226,12 +226,9 @@ impl<'a> Call<'a> {
     ///
     /// A close does not wait for such a group, but it would wait for the caller's record.
     fn would_delay_close(&self, awaited: Awaited) -> bool {
-        if !self.publisher.closing.is_cancelled() {
-            return false;
-        }
+        let Publisher { state, closing, .. } = self.publisher;
 
-        let call = self.describe(awaited, Vec::new());
-        call.waits_for_new_member(&self.publisher.state.groups())
+        closing.is_cancelled() && state.waits_for_new_member(self.partition, awaited)
     }
 
     /// Makes a last attempt, because a group may have freed capacity just before it was deleted.
@@ -269,20 +266,15 @@ impl<'a> Call<'a> {
             return None;
         }
 
-        Some(Blocked::register(self.describe(awaited, holds)))
-    }
-
-    fn describe(&self, awaited: Awaited, holds: Vec<Hold>) -> BlockedCall {
         let state = &self.publisher.state;
-
-        BlockedCall {
+        Some(Blocked::register(BlockedCall {
             topic: state.topic.clone(),
             partition: self.partition,
             awaited,
             time_limit: self.publisher.max_wait(self.log(), self.timeout),
             holds,
             backpressure: Some(Backpressure::new(state)),
-        }
+        }))
     }
 
     /// Records a failure in the log's stats, or in the member whose handler is publishing.

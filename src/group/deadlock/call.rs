@@ -9,8 +9,7 @@ use crate::delivery::progress::Progress;
 use crate::group::blocked_calls::address;
 use crate::group::membership::Member;
 use crate::group::{GroupState, TopicLogs};
-use crate::log::QueueId;
-use crate::types::refusal::Backpressure;
+use crate::types::refusal::{Backpressure, QueueId};
 
 /// A cycle is not reported if a `max_age` of at most this length will end it. This is as long as a
 /// publish waits by default. A longer `max_age` would end the cycle too late to be of use.
