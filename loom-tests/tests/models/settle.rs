@@ -2,7 +2,7 @@
 //! or it is fenced and changes nothing.
 
 use ringlog::config::MemberConfig;
-use ringlog::{Batch, SettleError, StartAt};
+use ringlog::{Batch, Record, SettleError, StartAt};
 
 use crate::fixture::{
     Fixture, LEASE, Payload, capacity, consume, consume_all, run_until_idle, start_at,
@@ -70,6 +70,41 @@ fn receive_and_ack_against_seek_to_the_same_offset() {
             )
         },
     );
+}
+
+/// `process` checks each record without the lock, and may miss a concurrent seek. That allows at
+/// most one call for a fenced record, whose ack must fail.
+#[test]
+fn process_against_seek_to_the_start() {
+    // The result, the number of calls, and the number of acknowledged records.
+    let outcomes = [
+        (Fenced, 0, 0),
+        (Fenced, 1, 0),
+        (Fenced, 1, 1),
+        (Fenced, 2, 1),
+        (Accepted, 2, 2),
+    ];
+
+    check(3, outcomes, || {
+        let fixture = Fixture::new(capacity(2));
+        let (group, mut consumer) = fixture.consumer("group");
+        fixture.publish_batch(0..2);
+        let batch = consumer.try_recv(2).unwrap();
+
+        let mut calls = 0;
+        let count_call = |_: Record<'_, Payload>| {
+            calls += 1;
+            Ok(())
+        };
+        let (result, _) = race(
+            || outcome(batch.process(count_call)),
+            || group.seek(0, StartAt::Offset(0)).unwrap(),
+        );
+
+        let acked = group.stats().counters.acked;
+        assert_eq!(consume_all(&mut consumer), [0, 1]);
+        (result, calls, acked)
+    });
 }
 
 /// A second member must not enter the fast path and recreate the word that the ack expects.
