@@ -20,7 +20,7 @@ use super::collectors::wait_and_stop_stalled;
 use super::context::Context;
 use super::save_offsets::save_offsets;
 use super::topic_state::TopicState;
-use crate::driver::current::{current_member, running_worker};
+use crate::driver::current::{current_members, running_handlers};
 use crate::executor::mode::{Mode, Waits};
 use crate::group::deadlock::{self, Blocked, Hold};
 use crate::group::{GroupState, Member, MemberKind};
@@ -39,7 +39,7 @@ pub(super) async fn close(
 ) -> CloseReport {
     let groups = groups_of(topics);
     let caller = Caller {
-        member: current_member(&context.runtime),
+        members: current_members(&context.runtime),
         mode: waits.mode,
         waits_for_consumers: wait_for_consumers,
     };
@@ -95,27 +95,25 @@ pub(super) async fn close(
 
 /// The caller of a close, which cannot wait for anything that waits for it.
 struct Caller {
-    /// The member whose handler is closing the broker.
-    member: Option<Arc<Member>>,
+    /// The members whose handlers are closing the broker.
+    members: Vec<Arc<Member>>,
     mode: Mode,
     waits_for_consumers: bool,
 }
 
 impl Caller {
     fn is(&self, member: &Arc<Member>) -> bool {
-        self.member
-            .as_ref()
-            .is_some_and(|own| Arc::ptr_eq(own, member))
+        self.members.iter().any(|own| Arc::ptr_eq(own, member))
     }
 
     /// Returns what the handler or hook that is making the call holds up, if there is one.
     fn holds(&self) -> Vec<Hold> {
         match self.mode {
-            Mode::Block => Hold::of_thread(running_worker()),
+            Mode::Block => Hold::of_thread(running_handlers()),
             #[cfg(feature = "async")]
-            Mode::Suspend => Hold::of_async_handler(running_worker()).unwrap_or_default(),
+            Mode::Suspend => Hold::of_async_handler(running_handlers()).unwrap_or_default(),
             #[cfg(feature = "async")]
-            Mode::NoWait => Hold::of_thread(running_worker()),
+            Mode::NoWait => Hold::of_thread(running_handlers()),
         }
     }
 

@@ -25,7 +25,7 @@ use crate::backend::jetstream::{
 };
 use crate::backend::{Operation, TopicBackend};
 use crate::driver::caller;
-use crate::driver::current::{current_member, running_worker};
+use crate::driver::current::{current_member, running_handlers};
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::TopicLogs;
 use crate::sync::unwind;
@@ -463,7 +463,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             Some(
                 context
                     .consumers
-                    .suspend_leases(running_worker(), task, group, &topic),
+                    .suspend_leases(running_handlers(), task, group, &topic),
             )
         };
 

@@ -7,7 +7,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use crate::backend::TopicBackend;
-use crate::driver::current::{current_member, running_worker};
+use crate::driver::current::{current_member, running_handlers};
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Hold};
 use crate::group::{GroupState, Member};
@@ -312,12 +312,12 @@ impl Subscription {
     /// Describes a wait of the caller, which the member may be waiting for in turn.
     fn blocked_call(&self, partition: u32, awaited: Awaited, waits: Waits<'_>) -> BlockedCall {
         let holds = match waits.mode {
-            Mode::Block => Hold::of_thread(running_worker()),
+            Mode::Block => Hold::of_thread(running_handlers()),
             // A pending future holds a record up only in an async handler. Any other caller can
             // settle its records in the meantime.
             #[cfg(feature = "async")]
             Mode::Suspend | Mode::NoWait => {
-                Hold::of_async_handler(running_worker()).unwrap_or_default()
+                Hold::of_async_handler(running_handlers()).unwrap_or_default()
             }
         };
         let topic = self.group.topic.clone();
@@ -328,6 +328,7 @@ impl Subscription {
             awaited,
             time_limit: waits.timeout,
             holds,
+            cancelled_by: None,
             backpressure: None,
         }
     }

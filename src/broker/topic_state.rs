@@ -102,6 +102,7 @@ impl TopicState {
             awaited,
             time_limit: Duration::MAX,
             holds: Vec::new(),
+            cancelled_by: None,
             backpressure: None,
         };
 

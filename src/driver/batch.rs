@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, mem};
 
-use super::current::{Scope, running_worker};
+use super::current::{Current, Scope};
 use super::handler;
 use super::in_flight::InFlightBatch;
 use super::partition_reader::PartitionReader;
@@ -239,8 +239,7 @@ impl<'a, T: 'static> Batch<'a, T> {
     ///
     /// Use this if the handler publishes. A publish that needs this batch to be settled first then
     /// fails with [`WouldDeadlock`](crate::PublishErrorKind::WouldDeadlock), as in a push handler,
-    /// instead of waiting for the topic's time limit. If another handler calls `process`, only
-    /// that handler's records are checked for a deadlock, and not this batch.
+    /// instead of waiting for the topic's time limit.
     ///
     /// # Errors
     ///
@@ -269,13 +268,10 @@ impl<'a, T: 'static> Batch<'a, T> {
         self,
         mut handler: impl FnMut(Record<'_, T>) -> Result<(), Failure>,
     ) -> Result<(), SettleError> {
-        let mut worker = Some(Arc::new(GroupWorker {
+        let mut worker = Some(Current::nested(GroupWorker {
             group: Arc::downgrade(&self.partition_reader.group),
             worker: self.partition_reader.worker.clone(),
         }));
-
-        // An enclosing handler must stay the current one, or its own waits would go unnoticed.
-        let is_nested = running_worker().is_some();
 
         for record in &self {
             if !self.is_in_flight(record.offset()) {
@@ -288,13 +284,10 @@ impl<'a, T: 'static> Batch<'a, T> {
             };
 
             // The scope must not include the settle, in which a dead-letter hook can run.
-            let mut call = || handler::call(|| handler(record));
-            let result = if is_nested {
-                call()
-            } else {
+            let result = deadlock::while_handling(held, deadlock::BLOCKING, || {
                 let _scope = Scope::enter(&mut worker);
-                deadlock::while_handling(held, deadlock::BLOCKING, call)
-            };
+                handler::call(|| handler(record))
+            });
 
             self.settle(held.position.offset, result)?;
         }

@@ -24,7 +24,7 @@ use std::task::Waker;
 use loom::thread_local;
 
 use crate::executor::Runtime;
-use crate::group::deadlock::HeldRecord;
+use crate::group::deadlock::{HeldRecord, RunningHandler};
 use crate::group::{GroupState, GroupWorker, SuspendedLeases, WaitingDeliveries, Worker, deadlock};
 use crate::sync::ArcCell;
 use crate::sync::atomic::AtomicBool;
@@ -78,7 +78,7 @@ thread_local! {
 /// Notes that this thread is receiving records for a pull consumer.
 ///
 /// The consumer's code runs outside the library, so only the thread can link a later publish to it.
-/// A push member does not need this, because it is the [running worker](super::current) during its
+/// A push member does not need this, because it is the [current worker](super::current) during its
 /// handler's calls.
 pub(super) fn note_receive(worker: &Worker) {
     static NEXT_ID: AtomicUsize = AtomicUsize::new(NO_THREAD + 1);
@@ -325,19 +325,33 @@ impl Consumers {
 
     /// Suspends the leases of a caller that is about to wait for capacity in `topic`.
     ///
-    /// `handler` is the worker whose handler is running, `waker` is present if the wait is async,
-    /// and `output` is the group whose output the caller is using.
+    /// `handlers` are those that are running, innermost first. `waker` is present if the wait is
+    /// async, and `output` is the group whose output the caller is using.
     pub(crate) fn suspend_leases(
         &self,
-        handler: Option<GroupWorker>,
+        handlers: Vec<RunningHandler>,
         waker: Option<&Waker>,
         output: Option<Arc<GroupState>>,
         topic: &Backpressure,
     ) -> SuspendedLeases {
-        let workers = match handler {
-            Some(worker) => vec![worker],
-            None => self.of_caller(waker),
-        };
+        // The handler of `Batch::process` cannot be suspended, so it blocks on an async publish.
+        let is_async_wait =
+            waker.is_some() && !handlers.iter().any(RunningHandler::processes_batch);
+
+        // The code that calls `Batch::process` can have the records of other consumers too.
+        let mut workers = Vec::new();
+        if handlers.iter().all(RunningHandler::processes_batch) {
+            workers = self.of_caller(waker);
+        }
+
+        for RunningHandler { owner, .. } in handlers {
+            if !workers
+                .iter()
+                .any(|known| Arc::ptr_eq(&known.worker, &owner.worker))
+            {
+                workers.push(owner);
+            }
+        }
 
         let mut leases = SuspendedLeases::default();
         let mut unattributed_output = output;
@@ -347,7 +361,7 @@ impl Consumers {
                 continue;
             };
 
-            leases.add(&group, waiting_deliveries(worker, waker.is_some()), topic);
+            leases.add(&group, waiting_deliveries(worker, is_async_wait), topic);
 
             let is_same_group = |output: &Arc<GroupState>| Arc::ptr_eq(output, &group);
             if unattributed_output.as_ref().is_some_and(is_same_group) {

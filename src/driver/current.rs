@@ -1,18 +1,52 @@
-//! The worker whose handler is running on the current thread.
+//! The handlers that are running on the current thread.
 //!
 //! Calls that wait use this to recognize a handler. It may publish while the broker drains, and it
-//! must not wait for its own member.
+//! must not wait for its own member. There are several if a handler calls `Batch::process`.
 
 use std::cell::Cell;
+use std::iter;
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
 
 use crate::executor::Runtime;
-use crate::group::{GroupWorker, Member, Worker};
+use crate::group::deadlock::RunningHandler;
+use crate::group::{GroupWorker, Member};
+
+/// The worker whose handler a thread runs, and the handlers that wait for that one to return.
+pub(super) struct Current {
+    worker: GroupWorker,
+    /// Innermost first.
+    enclosing: Vec<RunningHandler>,
+}
+
+impl Current {
+    /// For a worker that a thread or task of its own drives. A simulator may run it while another
+    /// handler waits, but it is not a part of that handler.
+    pub(super) fn new(worker: GroupWorker) -> Arc<Self> {
+        let enclosing = Vec::new();
+        Arc::new(Self { worker, enclosing })
+    }
+
+    /// For a worker whose handler is called by the code that this thread is running now.
+    pub(super) fn nested(worker: GroupWorker) -> Arc<Self> {
+        let enclosing = running_handlers();
+        Arc::new(Self { worker, enclosing })
+    }
+
+    /// Returns the members of the broker of `runtime` whose handlers are running, innermost first.
+    fn members(&self, runtime: &Arc<Runtime>) -> impl Iterator<Item = &Arc<Member>> {
+        let enclosing = self.enclosing.iter().map(|handler| &handler.owner);
+
+        iter::once(&self.worker)
+            .chain(enclosing)
+            .map(|owner| &owner.worker.member)
+            .filter(|member| Arc::ptr_eq(&member.runtime, runtime))
+    }
+}
 
 /// A worker, or none. It has no destructor, so an access need not check whether the thread-local
 /// variable has been destroyed.
-type Slot = Cell<ManuallyDrop<Option<Arc<GroupWorker>>>>;
+type Slot = Cell<ManuallyDrop<Option<Arc<Current>>>>;
 
 #[cfg(not(ringlog_loom))]
 thread_local! {
@@ -25,41 +59,54 @@ loom::thread_local! {
 }
 
 #[inline]
-fn replace_current(worker: Option<Arc<GroupWorker>>) -> Option<Arc<GroupWorker>> {
+fn replace_current(worker: Option<Arc<Current>>) -> Option<Arc<Current>> {
     let old = CURRENT.with(|current| current.replace(ManuallyDrop::new(worker)));
     ManuallyDrop::into_inner(old)
 }
 
-/// Returns the worker whose handler is running on this thread, whichever broker it belongs to.
-pub(crate) fn running_worker() -> Option<GroupWorker> {
-    // A `Cell` cannot be borrowed, so this takes the worker out and puts it back.
-    let worker = replace_current(None);
-    let copy = worker.as_deref().cloned();
-    replace_current(worker);
+fn current() -> Option<Arc<Current>> {
+    // A `Cell` cannot be borrowed, so this takes the value out and puts a copy back.
+    let current = replace_current(None);
+    replace_current(current.clone());
 
-    copy
+    current
 }
 
-/// Returns the [running worker](running_worker) if it belongs to the broker of `runtime`.
-pub(crate) fn current_worker(runtime: &Arc<Runtime>) -> Option<Arc<Worker>> {
-    let worker = running_worker()?.worker;
-    Arc::ptr_eq(&worker.member.runtime, runtime).then_some(worker)
+/// Returns the handlers that are running on this thread, innermost first, whichever broker they
+/// belong to.
+pub(crate) fn running_handlers() -> Vec<RunningHandler> {
+    let Some(current) = current() else {
+        return Vec::new();
+    };
+
+    let mut handlers = vec![RunningHandler::innermost(current.worker.clone())];
+    handlers.extend_from_slice(&current.enclosing);
+    handlers
 }
 
-/// Returns the member of the [current worker](current_worker).
+/// Returns the members of the broker of `runtime` whose handlers are running on this thread.
+pub(crate) fn current_members(runtime: &Arc<Runtime>) -> Vec<Arc<Member>> {
+    match current() {
+        Some(current) => current.members(runtime).cloned().collect(),
+        None => Vec::new(),
+    }
+}
+
+/// Returns the outermost of the [current members](current_members). Only that one can be a push
+/// member, whose stop waits for the handler and must therefore interrupt it.
 pub(crate) fn current_member(runtime: &Arc<Runtime>) -> Option<Arc<Member>> {
-    current_worker(runtime).map(|worker| worker.member.clone())
+    current()?.members(runtime).last().cloned()
 }
 
 /// Makes a worker the current one for as long as it lives.
 ///
 /// It swaps the caller's variable with the thread's, and swaps them back when it is dropped. Scopes
 /// can therefore nest, and entering one changes no reference count.
-pub(super) struct Scope<'a>(&'a mut Option<Arc<GroupWorker>>);
+pub(super) struct Scope<'a>(&'a mut Option<Arc<Current>>);
 
 impl<'a> Scope<'a> {
     #[inline]
-    pub(super) fn enter(worker: &'a mut Option<Arc<GroupWorker>>) -> Self {
+    pub(super) fn enter(worker: &'a mut Option<Arc<Current>>) -> Self {
         *worker = replace_current(worker.take());
         Self(worker)
     }

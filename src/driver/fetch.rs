@@ -95,11 +95,11 @@ impl Fetcher {
     }
 
     /// Returns what identifies this worker to the calls that its handlers make.
-    pub(super) fn group_worker(&self) -> Arc<GroupWorker> {
-        Arc::new(GroupWorker {
+    pub(super) fn group_worker(&self) -> GroupWorker {
+        GroupWorker {
             group: Arc::downgrade(&self.group),
             worker: self.worker.clone(),
-        })
+        }
     }
 
     /// Declares that the caller does not wait to be closed before it settles its records.

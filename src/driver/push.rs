@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::batch::Batch;
-use super::current::Scope;
+use super::current::{Current, Scope};
 use super::fetch::Fetcher;
 use super::handler::{action_for, call, describe};
 use super::no_records::NoRecords;
 use super::record::Record;
 use crate::executor::{Alarm, Job, Scheduler, Step, Turn};
-use crate::group::{Action, GroupState, GroupWorker, Member};
+use crate::group::{Action, GroupState, Member};
 use crate::sync::unwind;
 use crate::trace;
 use crate::types::failure::Failure;
@@ -194,7 +194,7 @@ pub(crate) struct PushJob<T, H> {
     fetcher: Fetcher,
     context: HandlerContext,
     /// The worker, which [`Scope`] moves into a thread-local variable during each poll.
-    scope: Option<Arc<GroupWorker>>,
+    scope: Option<Arc<Current>>,
     payload: PhantomData<fn(&T)>,
 }
 
@@ -211,7 +211,7 @@ impl<T: 'static, H: Handler<T>> PushJob<T, H> {
                 group: fetcher.group.clone(),
                 member: fetcher.member().clone(),
             },
-            scope: Some(fetcher.group_worker()),
+            scope: Some(Current::new(fetcher.group_worker())),
             fetcher,
             payload: PhantomData,
         }

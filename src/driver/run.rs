@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::consumer::Consumer;
-use super::current::Scope;
+use super::current::{Current, Scope};
 use super::handler::{action_for, call, describe, poll_call};
 use super::owned_record::OwnedRecord;
 use super::receipt::Receipt;
@@ -110,7 +110,7 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         self.fetcher.settle_while_waiting();
         self.fetcher.ends_at_failure = true;
 
-        let mut scope = Some(self.fetcher.group_worker());
+        let mut scope = Some(Current::new(self.fetcher.group_worker()));
         let mut calls = Calls::new(concurrency, self.fetcher.group.partitions().len());
 
         // The reason why the consumer receives no more records, once there is one.

@@ -1,11 +1,12 @@
 //! Handlers and hooks that wait for each other, and those that only appear to.
 
+use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Barrier, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use ringlog::PublishErrorKind::{Full, WouldDeadlock};
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::Pool;
@@ -13,7 +14,7 @@ use ringlog::stats::BrokerState;
 use ringlog::testing::Simulator;
 use ringlog::time::{ManualClock, Timestamp};
 use ringlog::{
-    Broker, Error, Failure, GroupConfig, Order, Overflow, Position, PublishError, Record,
+    Broker, Consumer, Error, Failure, GroupConfig, Order, Overflow, Position, PublishError, Record,
     RetryPolicy, Subscription, Topic, TopicConfig,
 };
 use tokio::runtime::Handle;
@@ -551,26 +552,124 @@ fn one_consumer_in_a_cycle_of_processed_batches_gets_would_deadlock() {
     });
 }
 
+/// Returns a consumer for each topic, with one record to receive.
+fn consumers_with_a_record(topics: &[Topic<u64>], config: &GroupConfig<u64>) -> Vec<Consumer<u64>> {
+    let mut consumers = Vec::new();
+    for topic in topics {
+        consumers.push(topic.consumer(config.clone()).unwrap());
+        topic.publish(0).unwrap();
+    }
+    consumers
+}
+
+/// Processes a record of each consumer in the handler of the one before, and calls `innermost` in
+/// the last handler.
+fn process_nested(consumers: &mut [Consumer<u64>], innermost: &mut dyn FnMut()) {
+    let Some((first, rest)) = consumers.split_first_mut() else {
+        return innermost();
+    };
+
+    let result = first.try_recv(1).unwrap().process(|_| {
+        process_nested(rest, innermost);
+        Ok(())
+    });
+    assert_eq!(result, Ok(()));
+}
+
 #[test]
-fn handler_gets_would_deadlock_while_it_processes_a_batch() -> TestResult {
+fn publish_in_nested_handlers_gets_would_deadlock_for_the_record_of_each() -> TestResult {
     let simulator = Simulator::new(0);
-    let topics = create_topics(simulator.broker(), 2, &unlimited(1).block(secs(60)));
-    let mut consumer = topics[1].consumer(GroupConfig::latest())?;
+    let topics = create_topics(simulator.broker(), 4, &unlimited(1).block(secs(60)));
+    let mut consumers = consumers_with_a_record(&topics[1..], &GroupConfig::latest());
     let (sender, results) = mpsc::channel();
 
-    let own_topic = topics[0].clone();
+    let targets = topics.clone();
     topics[0].subscribe(move |_| {
-        let batch = consumer.try_recv(1)?;
-        Ok(batch.process(|_| Ok(sender.send(own_topic.publish(1))?))?)
+        process_nested(&mut consumers, &mut || {
+            for topic in &targets {
+                sender.send(topic.publish(1)).unwrap();
+            }
+
+            // The enclosing handler must be recognized again after this.
+            panic!("the innermost handler fails");
+        });
+        Ok(sender.send(targets[0].publish(1))?)
     })?;
-    topics[1].publish(0)?;
     topics[0].publish(0)?;
     simulator.advance(secs(0));
+
+    let results = Vec::from_iter(results.try_iter());
     simulator.broker().close();
 
-    let error = results.try_recv().unwrap().unwrap_err();
-    assert!(matches!(error.kind, WouldDeadlock { .. }), "{error}");
+    assert_eq!(results.len(), 5);
+    assert!(results.iter().all(is_deadlock), "{results:?}");
     Ok(())
+}
+
+#[test]
+fn publish_in_a_batch_that_an_async_handler_processes_gets_would_deadlock() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 2, &unlimited(1).block(secs(60)));
+    let mut inner = consumers_with_a_record(&topics, &GroupConfig::latest());
+    let outer = inner.remove(0);
+
+    let mut results = Vec::new();
+    let run = outer.run(1, |_| {
+        let topics = topics.clone();
+        let mut inner = mem::take(&mut inner);
+        let (sender, receiver) = mpsc::channel();
+        results.push(receiver);
+
+        async move {
+            process_nested(&mut inner, &mut || {
+                for topic in &topics {
+                    sender.send(topic.publish(1)).unwrap();
+                }
+            });
+            Ok(())
+        }
+    });
+    assert!(run.now_or_never().is_none());
+
+    let results = Vec::from_iter(results[0].try_iter());
+    assert_eq!(results.len(), 2);
+    assert!(results.iter().all(is_deadlock), "{results:?}");
+    Ok(())
+}
+
+#[test]
+fn close_in_nested_handlers_waits_for_none_of_them() {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let topics = create_topics(broker, 3, &unlimited(1));
+    let mut consumers = consumers_with_a_record(&topics, &GroupConfig::latest());
+
+    let start = simulator.now();
+    let mut waited = None;
+    process_nested(&mut consumers, &mut || {
+        broker.close_timeout(secs(60));
+        waited = Some(simulator.now() != start);
+    });
+
+    assert_eq!(waited, Some(false));
+}
+
+#[test]
+fn publish_in_nested_handlers_keeps_the_leases_of_all_consumers_of_its_thread() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 4, &unlimited(1).block(secs(60)));
+    let mut consumers = consumers_with_a_record(&topics, &GroupConfig::latest().lease(secs(1)));
+
+    let [_idle, plain, nested @ ..] = &mut consumers[..] else {
+        unreachable!();
+    };
+    let batch = plain.try_recv(1)?;
+
+    let mut results = Vec::new();
+    process_nested(nested, &mut || results.push(topics[0].publish(1)));
+
+    assert!(matches!(&results[..], [Err(error)] if matches!(error.kind, Full { .. })));
+    Ok(batch.ack()?)
 }
 
 #[test]

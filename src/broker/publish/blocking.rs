@@ -9,7 +9,7 @@ use super::publisher::Publisher;
 use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
 use super::writer::{PendingValues, Writer};
-use crate::driver::current::{current_member, running_worker};
+use crate::driver::current::{current_member, running_handlers};
 use crate::executor::Runtime;
 use crate::group::deadlock::Hold;
 use crate::log::{Log, Pending};
@@ -216,7 +216,7 @@ impl<'a> Waiter<'a> for Wait<'a> {
     }
 
     fn holds() -> Vec<Hold> {
-        Hold::of_thread(running_worker())
+        Hold::of_thread(running_handlers())
     }
 
     fn keep_only(&mut self, token: Option<&'a CancellationToken>) {

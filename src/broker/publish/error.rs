@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
 use crate::driver::caller;
-use crate::driver::current::running_worker;
+use crate::driver::current::running_handlers;
 use crate::group::deadlock::Hold;
 use crate::log::Limit;
 use crate::types::publish_error::PublishErrorKind;
@@ -90,7 +90,7 @@ impl Publisher {
 
     fn would_deadlock(&self, partition: u32) -> PublishErrorKind {
         // The group is gone only if it has been deleted since the check.
-        let holds = Hold::of_thread(running_worker());
+        let holds = Hold::of_thread(running_handlers());
         let group = holds.first().map(|hold| hold.group.name.clone());
 
         PublishErrorKind::WouldDeadlock {

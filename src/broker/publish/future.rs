@@ -15,7 +15,7 @@ use super::error_code::ErrorCode;
 use super::publisher::Publisher;
 use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
-use crate::driver::current::{current_member, running_worker};
+use crate::driver::current::{current_member, running_handlers};
 use crate::executor::{Runtime, TaskWait};
 use crate::group::deadlock::Hold;
 use crate::log::{Log, Pending};
@@ -294,7 +294,7 @@ fn poll_slow(
     }
 
     // Code other than an async handler can return while this future is pending.
-    if Hold::of_async_handler(running_worker()).is_none() {
+    if Hold::of_async_handler(running_handlers()).is_none() {
         append.unblock();
     }
 
@@ -311,8 +311,8 @@ impl<'a> Waiter<'a> for TaskWait {
 
     fn holds() -> Vec<Hold> {
         // A push handler or a hook can block its thread on this future.
-        Hold::of_async_handler(running_worker())
-            .unwrap_or_else(|| Hold::of_thread(running_worker()))
+        Hold::of_async_handler(running_handlers())
+            .unwrap_or_else(|| Hold::of_thread(running_handlers()))
     }
 
     fn keep_only(&mut self, token: Option<&'a CancellationToken>) {

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::error_code::ErrorCode;
 use super::publisher::Publisher;
-use crate::driver::current::running_worker;
+use crate::driver::current::running_handlers;
 use crate::executor::Runtime;
 use crate::group::deadlock::{Awaited, Blocked, BlockedCall, Deadlock, Hold, until_next_check};
 use crate::group::{Member, SuspendedLeases};
@@ -215,7 +215,7 @@ impl<'a> Call<'a> {
 
         let consumers = &state.context.consumers;
         consumers.suspend_leases(
-            running_worker(),
+            running_handlers(),
             self.task,
             group,
             &Backpressure::new(state),
@@ -273,6 +273,7 @@ impl<'a> Call<'a> {
             awaited,
             time_limit: self.publisher.max_wait(self.log(), self.timeout),
             holds,
+            cancelled_by: self.member.map(|member| member.stopping.clone()),
             backpressure: Some(Backpressure::new(state)),
         }))
     }

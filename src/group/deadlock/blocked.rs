@@ -119,6 +119,7 @@ impl Blocked {
             // Calls ignore those with a shorter time limit, so this one makes no other call fail.
             time_limit: Duration::ZERO,
             holds,
+            cancelled_by: None,
             backpressure: None,
         });
 

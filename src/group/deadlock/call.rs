@@ -10,6 +10,7 @@ use crate::group::blocked_calls::address;
 use crate::group::membership::Member;
 use crate::group::{GroupState, TopicLogs};
 use crate::types::refusal::{Backpressure, QueueId};
+use crate::wait::CancellationToken;
 
 /// A cycle is not reported if a `max_age` of at most this length will end it. This is as long as a
 /// publish waits by default. A longer `max_age` would end the cycle too late to be of use.
@@ -65,6 +66,8 @@ pub(crate) struct BlockedCall {
     pub(crate) time_limit: Duration,
     /// What cannot continue until the call returns.
     pub(crate) holds: Vec<Hold>,
+    /// The `stopping` token of the member whose stop ends the call, if the call is a publish.
+    pub(crate) cancelled_by: Option<CancellationToken>,
     /// Identifies `topic` in the search for a cycle of full topics, if the call is a publish.
     pub(crate) backpressure: Option<Backpressure>,
 }
@@ -76,9 +79,9 @@ impl BlockedCall {
 
     /// Returns `true` if the call is about to fail, because it is a publish of a stopping member.
     pub(super) fn is_cancelled(&self) -> bool {
-        let mut workers = self.holds.iter().filter_map(Hold::worker);
-
-        self.is_publish() && workers.any(|worker| worker.member.is_stopping())
+        self.cancelled_by
+            .as_ref()
+            .is_some_and(CancellationToken::is_cancelled)
     }
 
     /// Returns `true` if the call is a publish whose capacity a short `max_age` will free.

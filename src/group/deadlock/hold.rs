@@ -48,13 +48,30 @@ impl HandlerCall {
     fn is_blocking(&self) -> bool {
         self.concurrency == BLOCKING
     }
+}
 
-    /// Returns the call that this thread is running for `worker`, which is its running worker.
-    fn of(worker: &Worker) -> Option<Self> {
+/// A handler that this thread is running.
+#[derive(Clone)]
+pub(crate) struct RunningHandler {
+    pub(crate) owner: GroupWorker,
+    /// Present if the handler is a consumer's.
+    call: Option<HandlerCall>,
+}
+
+impl RunningHandler {
+    /// Describes the innermost handler of this thread, which belongs to `owner`.
+    pub(crate) fn innermost(owner: GroupWorker) -> Self {
         // A simulator can run a push handler inside the call of a consumer's handler.
-        HANDLER_CALL
+        let call = HANDLER_CALL
             .with(Cell::get)
-            .filter(|_| worker.member.is_consumer())
+            .filter(|_| owner.worker.member.is_consumer());
+
+        Self { owner, call }
+    }
+
+    /// Returns `true` if this is the handler of `Batch::process`.
+    pub(crate) fn processes_batch(&self) -> bool {
+        self.call.is_some_and(|call| call.is_blocking())
     }
 }
 
@@ -85,19 +102,22 @@ enum HoldKind {
 }
 
 impl Hold {
-    /// Returns what a call holds up if it blocks this thread. `running` is the worker whose handler
-    /// the thread is running.
-    pub(crate) fn of_thread(running: Option<GroupWorker>) -> Vec<Self> {
+    /// Returns what a call holds up if it blocks this thread. `running` are the thread's handlers,
+    /// innermost first, and their holds are in the same order.
+    pub(crate) fn of_thread(running: Vec<RunningHandler>) -> Vec<Self> {
         let mut holds = dead_letter_holds();
 
-        if let Some(GroupWorker { group, worker }) = running {
-            if let Some(group) = group.upgrade() {
-                let kind = match HandlerCall::of(&worker) {
-                    Some(call) if call.is_blocking() => HoldKind::Handler { worker, call },
-                    _ => HoldKind::Worker(worker),
-                };
-                holds.push(Self { group, kind });
-            }
+        for RunningHandler { owner, call } in running {
+            let Some(group) = owner.group.upgrade() else {
+                continue;
+            };
+
+            let worker = owner.worker;
+            let kind = match call {
+                Some(call) if call.is_blocking() => HoldKind::Handler { worker, call },
+                _ => HoldKind::Worker(worker),
+            };
+            holds.push(Self { group, kind });
         }
 
         holds
@@ -107,11 +127,12 @@ impl Hold {
     ///
     /// Returns `None` if the thread is not polling such a handler.
     #[cfg(feature = "async")]
-    pub(crate) fn of_async_handler(running: Option<GroupWorker>) -> Option<Vec<Self>> {
-        let GroupWorker { group, worker } = running?;
+    pub(crate) fn of_async_handler(running: Vec<RunningHandler>) -> Option<Vec<Self>> {
+        let RunningHandler { owner, call } = running.into_iter().next()?;
 
-        let call = HandlerCall::of(&worker).filter(|call| !call.is_blocking())?;
-        let group = group.upgrade()?;
+        let call = call.filter(|call| !call.is_blocking())?;
+        let group = owner.group.upgrade()?;
+        let worker = owner.worker;
         let kind = HoldKind::Handler { worker, call };
 
         Some(vec![Self { group, kind }])

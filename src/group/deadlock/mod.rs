@@ -31,7 +31,8 @@
 //! Only what the library runs is known to be blocked: push handlers, the handlers of
 //! `Consumer::run` and `Batch::process`, and dead-letter hooks. Any other batch or receipt can be
 //! settled by any thread, so it never counts. But a consumer cannot receive while its batch is
-//! being processed, or while a hook runs in one of its receives or in a call on its batch.
+//! being processed, or while a hook runs in one of its receives or in a call on its batch. A call
+//! in `Batch::process` also holds up every handler that encloses it.
 //!
 //! A call with a shorter time limit does not count either, because it ends the cycle by itself. Nor
 //! does a record whose lease is running, if another member could take it over. A publish does not
@@ -45,6 +46,6 @@ mod hold;
 pub(crate) use blocked::{Blocked, Deadlock, until_next_check};
 pub(crate) use call::{Awaited, BlockedCall, full_topics_of};
 pub(crate) use hold::{
-    BLOCKING, HeldRecord, Hold, handled_record, is_building_dead_letter, partitions_in_hook,
-    while_building, while_handling,
+    BLOCKING, HeldRecord, Hold, RunningHandler, handled_record, is_building_dead_letter,
+    partitions_in_hook, while_building, while_handling,
 };
