@@ -1,9 +1,11 @@
 //! Failures and rejected settings are reported with a specific error (A-E7).
 
 use std::fmt::Debug;
+use std::net::TcpListener;
 
 use async_nats::ConnectOptions;
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
+use futures::FutureExt;
 use ringlog::PublishErrorKind::{Storage, TooLarge};
 use ringlog::config::MemberConfig;
 use ringlog::durable::{Codec, CodecError, RawBytes};
@@ -52,6 +54,26 @@ fn unreachable_server_fails_setup_and_queries() {
         topic.group_async("h", GroupConfig::earliest()).await?;
         Ok(())
     });
+}
+
+#[test]
+fn closed_broker_is_reported_before_an_unreachable_server() {
+    let broker = Broker::new();
+    broker.close();
+
+    let result = broker.connect("127.0.0.1:1", settings("a"));
+    assert!(matches!(result, Err(Error::Closed)), "{result:?}");
+}
+
+#[test]
+fn connect_async_suspends_until_the_server_answers() {
+    // The listener never accepts the connection.
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+
+    let broker = Broker::new();
+    let connect = broker.connect_async(address, short_timeouts("a"));
+    assert!(connect.now_or_never().is_none());
 }
 
 #[test]

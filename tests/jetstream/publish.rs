@@ -50,6 +50,26 @@ impl Fixture {
 }
 
 #[test]
+fn async_setup_suspends_until_the_server_answers() {
+    run(async {
+        let fixture = Fixture::new(keyed(1)).await?;
+        fixture.proxy.stall(Direction::ToServer);
+
+        let config = ringlog::GroupConfig::earliest();
+        let mut group = Box::pin(fixture.topic.group_async("g", config));
+        assert!(group.as_mut().now_or_never().is_none());
+
+        let mut topic = Box::pin(fixture.broker.remote_topic_async("u", keyed(1).durable()));
+        assert!(topic.as_mut().now_or_never().is_none());
+
+        fixture.proxy.restore();
+        group.await?;
+        topic.await?;
+        Ok(())
+    });
+}
+
+#[test]
 fn confirmation_waits_for_server() {
     run(async {
         let fixture = Fixture::new(keyed(1)).await?;
