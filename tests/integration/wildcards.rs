@@ -497,7 +497,7 @@ fn unsubscribe_async_suspends_until_the_groups_have_settled() -> TestResult {
         topic.publish(1)?;
     }
 
-    let mut unsubscribe = Box::pin(subscription.unsubscribe_async(secs(600)));
+    let mut unsubscribe = Box::pin(subscription.unsubscribe_async(WATCHDOG));
     for consumer in &mut consumers {
         assert!(unsubscribe.as_mut().now_or_never().is_none());
         consumer.recv(1)?.ack()?;
@@ -517,7 +517,7 @@ fn cancelled_unsubscribe_async_deletes_the_groups() -> TestResult {
 
     assert!(
         subscription
-            .unsubscribe_async(secs(600))
+            .unsubscribe_async(WATCHDOG)
             .now_or_never()
             .is_none()
     );
