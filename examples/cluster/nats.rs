@@ -18,6 +18,10 @@ use tempfile::TempDir;
 
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// How long a new cluster may take to store a stream. This is enough for two elections.
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(20);
+const FORMATION_ATTEMPTS: u32 = 5;
+
 /// Returns the directory that `scripts/install-nats` fills.
 pub(crate) fn install_dir() -> PathBuf {
     // The including package may be a member of the workspace.
@@ -37,11 +41,25 @@ pub(crate) fn binary() -> PathBuf {
         .unwrap_or("nats-server".into())
 }
 
+/// The number of cores that a server uses.
+///
+/// nats-server 2.10.27 has a race at startup: the goroutine that sends its Raft messages can read
+/// the system account before `setSystemAccount` has stored it. Such a server has routes and accepts
+/// clients, but it cannot vote or join a stream until it is restarted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cores {
+    /// The goroutine can win the race only if the Go runtime preempts the one that starts it.
+    One,
+    /// The server's default, for measurements.
+    All,
+}
+
 /// A server with its own store directory. Dropping it kills the process and deletes the store.
 #[derive(Debug)]
 pub(crate) struct Server {
     binary: PathBuf,
     name: String,
+    cores: Cores,
     process: Option<Child>,
     port: Port,
     route_port: Option<Port>,
@@ -64,7 +82,24 @@ impl Server {
     }
 
     /// Starts the servers `n1`, `n2` and so on, and waits until they can all store a stream.
-    pub(crate) fn cluster(size: usize) -> Vec<Self> {
+    ///
+    /// A cluster that does not form in time is replaced with a new one. See [`Cores`] for a cause.
+    pub(crate) fn cluster(size: usize, cores: Cores) -> Vec<Self> {
+        for attempt in 1..=FORMATION_ATTEMPTS {
+            let mut servers = Self::start_members(size, cores);
+            if servers[0].can_replicate(size) {
+                return servers;
+            }
+
+            eprintln!("attempt {attempt} to form a cluster has failed");
+            for server in &servers {
+                eprintln!("the log of {}:\n{}", server.name, server.log());
+            }
+        }
+        panic!("nats-server failed to form a cluster in {FORMATION_ATTEMPTS} attempts");
+    }
+
+    fn start_members(size: usize, cores: Cores) -> Vec<Self> {
         let ports: Vec<_> = (0..size).map(|_| Port::reserve()).collect();
         let routes: Vec<_> = ports
             .iter()
@@ -79,20 +114,28 @@ impl Server {
             );
             let mut server = Self::configure(&binary(), &format!("n{}", index + 1), &config);
             server.route_port = Some(port);
+            server.cores = cores;
             server.restart();
             servers.push(server);
         }
-        // An elected leader is not enough, because it learns about its peers some time later.
-        let stream = format!(r#"{{"name":"probe","storage":"memory","num_replicas":{size}}}"#);
-        servers[0].wait_until("form a cluster", |server| {
+        servers
+    }
+
+    /// Creates and deletes a stream with `replicas` replicas. Returns `false` on a timeout.
+    ///
+    /// An elected leader is not enough, because it learns about its peers some time later.
+    fn can_replicate(&mut self, replicas: usize) -> bool {
+        let stream = format!(r#"{{"name":"probe","storage":"memory","num_replicas":{replicas}}}"#);
+        let create = |server: &Self| {
             let reply = server.request("$JS.API.STREAM.CREATE.probe", &stream)?;
             Ok(reply.contains(r#""config""#) && !reply.contains(r#""error""#))
-        });
-        servers[0].wait_until("delete a stream", |server| {
+        };
+        let delete = |server: &Self| {
             let reply = server.request("$JS.API.STREAM.DELETE.probe", "")?;
             Ok(reply.contains(r#""success":true"#) || reply.contains("stream not found"))
-        });
-        servers
+        };
+
+        self.wait_until(FORMATION_TIMEOUT, create) && self.wait_until(FORMATION_TIMEOUT, delete)
     }
 
     /// Returns the URL for clients, which stays the same after a restart.
@@ -120,7 +163,12 @@ impl Server {
     pub(crate) fn restart(&mut self) {
         self.kill();
         let log = fs::File::create(self.dir.path().join("log")).expect("cannot create the log");
-        let process = Command::new(&self.binary)
+        let mut command = Command::new(&self.binary);
+        if self.cores == Cores::One {
+            command.env("GOMAXPROCS", "1");
+        }
+
+        let process = command
             .args(["--config", "server.conf"])
             .current_dir(self.dir.path())
             .stdin(Stdio::null())
@@ -135,7 +183,14 @@ impl Server {
                 )
             });
         self.process = Some(process);
-        self.wait_until("accept clients", |server| server.connect().map(|_| true));
+
+        let is_ready = self.wait_until(STARTUP_TIMEOUT, |server| server.connect().map(|_| true));
+        assert!(
+            is_ready,
+            "nats-server {} failed to accept clients:\n{}",
+            self.name,
+            self.log()
+        );
     }
 
     fn configure(binary: &Path, name: &str, extra_config: &str) -> Self {
@@ -156,6 +211,7 @@ impl Server {
         Self {
             binary,
             name: name.to_owned(),
+            cores: Cores::All,
             process: None,
             port,
             route_port: None,
@@ -163,20 +219,25 @@ impl Server {
         }
     }
 
-    /// Polls `ready`, and panics with the server's log if the server exits or takes too long.
-    fn wait_until(&mut self, action: &str, ready: impl Fn(&Self) -> io::Result<bool>) {
-        let deadline = Instant::now() + STARTUP_TIMEOUT;
+    /// Polls `ready`. Returns `false` if the server exits or `timeout` passes first.
+    fn wait_until(&mut self, timeout: Duration, ready: impl Fn(&Self) -> io::Result<bool>) -> bool {
+        let deadline = Instant::now() + timeout;
         while !ready(self).unwrap_or(false) {
             let running = self
                 .process
                 .as_mut()
                 .is_some_and(|p| matches!(p.try_wait(), Ok(None)));
             if !running || Instant::now() > deadline {
-                let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-                panic!("nats-server {} failed to {action}:\n{log}", self.name);
+                return false;
             }
             thread::sleep(Duration::from_millis(10));
         }
+        true
+    }
+
+    /// Returns what the server has logged since it was last started.
+    fn log(&self) -> String {
+        fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
     /// Opens a client connection and reads the server's greeting.

@@ -31,7 +31,7 @@ use ringlog::{Broker, Group, GroupConfig, TopicConfig};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
-use crate::nats::Server;
+use crate::nats::{Cores, Server};
 use crate::proxy::{Direction, Proxy};
 
 const PARTITIONS: u32 = 6;
@@ -407,7 +407,7 @@ struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     fn start(departures: &'a [Departure], rng: Rng) -> Self {
-        let servers = Server::cluster(3);
+        let servers = Server::cluster(3, Cores::One);
         let publisher_network = Network::new(&servers);
         let publisher = Process::connect("publisher", &publisher_network.urls());
         let urls: Vec<_> = servers.iter().map(Server::url).collect();
@@ -632,8 +632,8 @@ impl<'a> Cluster<'a> {
 
     /// Waits until a stream has a leader and two current followers.
     ///
-    /// After a restart, nats-server 2.10 occasionally fails to rejoin one of its streams. No client
-    /// can cause or repair that, so this restarts such a server again, as an operator would.
+    /// After a restart, a server can fail to rejoin its streams; see [`Cores`]. No client can cause
+    /// or repair that, so this restarts such a server again, as an operator would.
     fn wait_for_replicas(&mut self, stream: &str) {
         let mut since = Instant::now();
 

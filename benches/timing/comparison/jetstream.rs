@@ -16,7 +16,7 @@ use futures_util::{Stream, StreamExt};
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
 use ringlog::{Broker, GroupConfig, TopicConfig};
 use ringlog_benches::{Payload, Verifier, WATCHDOG, payload, verify};
-use server::Server;
+use server::{Cores, Server};
 use tokio::runtime::Builder;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -61,7 +61,7 @@ impl Servers {
     fn run<R>(&self, runtime: Runtime, job: impl AsyncFnOnce(Client) -> R) -> R {
         let servers = self.servers.get_or_init(|| match self.count {
             1 => vec![Server::start()],
-            count => Server::cluster(count),
+            count => Server::cluster(count, Cores::All),
         });
         let mut builder = match runtime {
             Runtime::CurrentThread => Builder::new_current_thread(),
