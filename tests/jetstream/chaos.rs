@@ -20,6 +20,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
+use anyhow::Context;
 use async_nats::header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE as EXPECTED_REVISION;
 use async_nats::jetstream::consumer::pull::OrderedConfig;
 use async_nats::jetstream::stream::Info;
@@ -29,6 +30,7 @@ use futures::{FutureExt, StreamExt};
 use ringlog::jetstream::{JetStreamConfig, PartitionOwner, RemoteTopic};
 use ringlog::{Broker, Group, GroupConfig, TopicConfig};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use crate::nats::{Cores, Server};
@@ -41,6 +43,10 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(2);
 const WATCHDOG: Duration = Duration::from_secs(180);
 /// How long a replica may lag before its server is restarted.
 const MAX_REJOIN_TIME: Duration = Duration::from_secs(40);
+/// How long the audit waits for a message before it reads the stream again.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of departures that are added to the input for faults that have to be repeated.
+const SPARE_DEPARTURES: usize = 50_000;
 const BUCKET_STREAM: &str = "KV_ringlog_departures";
 /// The subjects of the group's entries in the bucket start with this prefix.
 const GROUP_SUBJECT: &str = "$KV.ringlog_departures.audit.";
@@ -85,27 +91,26 @@ fn faults_preserve_delivery_order_and_fencing() {
     }
     let seed = env::var("RINGLOG_CHAOS_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("RINGLOG_CHAOS_SEED={seed}");
-    let departures = read_departures();
+    let mut departures = read_departures();
+    let input_length = departures.len();
+    add_spare_departures(&mut departures);
     let mut cluster = Cluster::start(&departures, Rng::with_seed(seed));
 
-    // Before 2.11, a new leader of a stream can refuse a retry until the duplicate window ends, or
-    // store it twice (nats-server pull request 6486). No client can prevent either.
     let mut faults = FAULTS.to_vec();
-    let client = cluster.publisher.topic.client();
-    if !client.is_server_compatible(2, 11, 0) {
+    if !cluster.can_kill_stream_leader() {
         println!("this server is too old for KillStreamLeader");
         faults.retain(|&fault| fault != Fault::KillStreamLeader);
     }
 
-    let mut pending = faults.repeat(1 + departures.len() / 100_000);
+    let mut pending = faults.repeat(1 + input_length / 100_000);
+    let length = input_length / (pending.len() + 3);
+    assert!(length >= 400, "the input has too few departures");
     cluster.rng.shuffle(&mut pending);
     let mut injected = BTreeMap::<Fault, u32>::new();
     let (mut next, start) = (0, Instant::now());
     while let Some(fault) = pending.pop() {
-        // Some departures are reserved for the faults that have to be repeated.
-        let length = (departures.len() - next) / (pending.len() + 4);
         assert!(
-            length >= 400,
+            next + length <= departures.len(),
             "too few departures remain for {fault:?} and {pending:?}"
         );
         println!(
@@ -121,12 +126,15 @@ fn faults_preserve_delivery_order_and_fencing() {
         next += length;
     }
     assert!(injected.keys().eq(&faults), "{injected:?}");
+
+    let departures = &departures[..next.max(input_length)];
+    cluster.departures = departures;
     cluster.publish_and_commit(next..departures.len(), |_| ());
     cluster.close();
     println!("{:5.1} s: auditing", start.elapsed().as_secs_f32());
 
     let streams = cluster.audit_streams();
-    audit_log(&cluster.log.entries, &streams, &departures);
+    audit_log(&cluster.log.entries, &streams, departures);
     let (commits, takeovers) = cluster.audit_bucket(&streams);
     println!(
         "{:5.1} s: {} departures, {} duplicates, {commits} commits, {takeovers} takeovers, \
@@ -165,6 +173,16 @@ fn read_departures() -> Vec<Departure> {
         .zip(reader.records().map(Result::unwrap))
         .map(departure)
         .collect()
+}
+
+/// Continues the input with copies of its rows. A loaded machine can miss a condition many times.
+fn add_spare_departures(departures: &mut Vec<Departure>) {
+    for index in 0..SPARE_DEPARTURES {
+        departures.push(Departure {
+            row: departures.len() as u32,
+            ..departures[index].clone()
+        });
+    }
 }
 
 /// The handles of one process. The publisher and the workers make the same declarations.
@@ -411,8 +429,11 @@ impl<'a> Cluster<'a> {
         let publisher_network = Network::new(&servers);
         let publisher = Process::connect("publisher", &publisher_network.urls());
         let urls: Vec<_> = servers.iter().map(Server::url).collect();
+        let client = wait_for("a connection", || {
+            publisher.runtime.block_on(async_nats::connect(&urls))
+        });
         let inspector = publisher.runtime.block_on(async {
-            let mut context = jetstream::new(async_nats::connect(urls).await.unwrap());
+            let mut context = jetstream::new(client);
             context.set_timeout(Duration::from_secs(2));
             context
         });
@@ -484,7 +505,12 @@ impl<'a> Cluster<'a> {
                 let stream = partition_stream(self.rng.u32(..PARTITIONS));
                 self.kill_leader(&stream, &first, &second)
             }
-            Fault::KillBucketLeader => self.kill_leader(BUCKET_STREAM, &first, &second),
+            Fault::KillBucketLeader => {
+                if !self.can_kill_stream_leader() {
+                    self.move_stream_leaders_from(&self.leader(BUCKET_STREAM));
+                }
+                self.kill_leader(BUCKET_STREAM, &first, &second)
+            }
         };
         self.wait_until_healthy();
         happened
@@ -588,12 +614,33 @@ impl<'a> Cluster<'a> {
         stats.connects.load(Ordering::Relaxed) > connections
     }
 
+    /// Before 2.11, a new leader of a stream can refuse a retry until the duplicate window ends, or
+    /// store it twice (nats-server pull request 6486). No client can prevent either.
+    fn can_kill_stream_leader(&self) -> bool {
+        self.publisher.topic.client().is_server_compatible(2, 11, 0)
+    }
+
+    /// Makes other servers lead the partitions' streams. No publish may be in flight.
+    fn move_stream_leaders_from(&self, server: &str) {
+        for stream in (0..PARTITIONS).map(partition_stream) {
+            wait_for("another leader", || {
+                if self.leader(&stream) != server {
+                    return Ok(());
+                }
+
+                // The next attempt shows whether this request has succeeded.
+                let subject = format!("STREAM.LEADER.STEPDOWN.{stream}");
+                let reply: Result<Value, _> =
+                    self.block_on(self.inspector.request(subject, &json!({})));
+                Err(reply)
+            });
+        }
+    }
+
     fn kill_leader(&mut self, stream: &str, first: &Range<usize>, second: &Range<usize>) -> bool {
         let mut index = 0;
         let flowing = self.interrupt(first, |c| {
-            let leader = wait_for("a leader", || {
-                c.info(stream).cluster.unwrap().leader.ok_or(())
-            });
+            let leader = c.leader(stream);
             index = c
                 .servers
                 .iter()
@@ -754,22 +801,29 @@ impl<'a> Cluster<'a> {
         (commits, takeovers)
     }
 
-    /// Reads a whole stream without using ringlog.
+    /// Reads a whole stream without using ringlog, and starts again if the consumer fails.
     fn read_stream<R>(&self, name: &str, convert: impl Fn(&Message) -> R) -> Vec<R> {
         let count = self.info(name).state.messages as usize;
-        let mut messages = wait_for("a consumer", || {
-            self.block_on(async {
-                let stream = self.inspector.get_stream_no_info(name).await?;
-                let consumer = stream.create_consumer(OrderedConfig::default()).await?;
-                anyhow::Ok(consumer.messages().await?)
-            })
-        });
-        self.block_on(async move {
+        let read = async || {
+            let stream = self.inspector.get_stream_no_info(name).await?;
+            let consumer = stream.create_consumer(OrderedConfig::default()).await?;
+            let mut messages = consumer.messages().await?;
+
             let mut values = Vec::new();
             while values.len() < count {
-                values.push(convert(&messages.next().await.unwrap().unwrap()));
+                let message = tokio::time::timeout(READ_TIMEOUT, messages.next()).await?;
+                let message = message.context("the consumer has ended")??;
+                values.push(convert(&message));
             }
-            values
+            anyhow::Ok(values)
+        };
+
+        wait_for("the messages of a stream", || self.block_on(read()))
+    }
+
+    fn leader(&self, stream: &str) -> String {
+        wait_for("a leader", || {
+            self.info(stream).cluster.unwrap().leader.ok_or(())
         })
     }
 
