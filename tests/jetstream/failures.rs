@@ -16,8 +16,8 @@ use ringlog::{StorageErrorKind as Kind, TopicConfig};
 
 use crate::nats::{self, Server};
 use crate::support::{Admin, Event, Json, WATCHDOG, assert_clean, at, connect, consume};
+use crate::support::{declare_group, retry_timeouts, storage_kind, wait_until};
 use crate::support::{event, keyed, millis, open, publish, run, settings, short_timeouts};
-use crate::support::{storage_kind, wait_until};
 
 #[test]
 fn unreachable_server_fails_setup_and_queries() {
@@ -25,7 +25,7 @@ fn unreachable_server_fails_setup_and_queries() {
         let mut server = Server::start();
         let broker = connect(&server.url(), short_timeouts("a")).await?;
         let topic = open(&broker, keyed(1)).await?;
-        let group = topic.group_async("g", GroupConfig::earliest()).await?;
+        let group = declare_group(&topic).await?;
         server.kill();
 
         let other = Broker::new();
@@ -51,7 +51,7 @@ fn unreachable_server_fails_setup_and_queries() {
                 .is_ok()
         };
         wait_until("the topic opens", reopen).await;
-        topic.group_async("h", GroupConfig::earliest()).await?;
+        retry_timeouts(async || topic.group_async("h", GroupConfig::earliest()).await).await?;
         Ok(())
     });
 }

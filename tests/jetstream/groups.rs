@@ -14,9 +14,9 @@ use serde_json::Value;
 
 use crate::nats::Server;
 use crate::proxy::{Direction, Proxy};
-use crate::support::broker_config;
 use crate::support::{Admin, Event, Json, TestResult, WATCHDOG, assert_clean, at};
 use crate::support::{assert_once_in_key_order, connect, consume, event, events, keyed, millis};
+use crate::support::{broker_config, retry_timeouts};
 use crate::support::{open, publish, receive, run, settings, short_timeouts, wait_until};
 
 /// A broker with the topic `t` and its group `g`.
@@ -40,7 +40,7 @@ impl Process {
         let broker = connect(url, settings).await?;
         let topic = open(&broker, topic).await?;
         Ok(Self {
-            group: topic.group_async("g", group).await?,
+            group: retry_timeouts(async || topic.group_async("g", group.clone()).await).await?,
             topic,
             broker,
         })
@@ -234,7 +234,10 @@ fn disconnected_process_loses_partitions_and_rejoins() {
         b.wait_for_spread(&["b"]).await;
         b.drain().await;
         assert_once_in_key_order(&b_inbox.payloads(), 64);
-        assert!(!a.broker.storage_errors().is_empty());
+
+        // The takeover can precede the timeout of the first request after the cut.
+        let errors = || a.broker.storage_errors();
+        wait_until("the failure is reported", async || !errors().is_empty()).await;
 
         proxy.restore();
         b.wait_for_spread(&["a", "b"]).await;

@@ -86,10 +86,7 @@ fn fetch_that_keeps_failing_is_reported() {
         let broker = connect(&server.url(), settings("a").request_timeout(millis(500))).await?;
         let topic = open(&broker, keyed(1)).await?;
         publish(&topic, 0..1).await?;
-        let _consumer = topic
-            .group_async("g", GroupConfig::earliest())
-            .await?
-            .consumer("m")?;
+        let _consumer = declare_group(&topic).await?.consumer("m")?;
         let is_fetch =
             |error: &ringlog::StorageError| error.to_string().contains("sent no records");
         wait_until("the fetch fails", async || {

@@ -25,7 +25,8 @@ fn burst_over_slow_link_is_confirmed() {
         let config = TopicConfig::<Vec<u8>>::new()
             .key(|bytes| &bytes[..1])
             .durable_with(RawBytes);
-        let topic = broker.remote_topic_async("t", config).await?;
+        let topic =
+            retry_timeouts(async || broker.remote_topic_async("t", config.clone()).await).await?;
         proxy.throttle(6 << 20);
         for key in 0..72 {
             drop(topic.publish_async(vec![key; 512 << 10]).await?);
@@ -69,7 +70,7 @@ fn owner_commits_after_bucket_has_lost_writes() {
         let (admin, proxy) = (Admin::connect(&server).await?, Proxy::start(&server.url()));
         let broker = connect(&proxy.url(), settings("a").request_timeout(SHORT_SESSION)).await?;
         let topic = open(&broker, keyed(1)).await?;
-        let group = topic.group_async("g", GroupConfig::earliest()).await?;
+        let group = declare_group(&topic).await?;
         let mut consumer = group.consumer("worker")?;
         publish(&topic, 0..2).await?;
         let (_, receipt) = receive(&mut consumer).await?;
@@ -187,7 +188,7 @@ fn slow_close_does_not_fetch_backlog() {
         let broker = connect(&server.url(), JetStreamConfig::new()).await?;
         let topic = open(&broker, keyed(1).capacity(16)).await?;
         publish(&topic, 0..2000).await?;
-        let group = topic.group_async("g", GroupConfig::earliest()).await?;
+        let group = declare_group(&topic).await?;
         let mut consumer = group.consumer("worker")?;
 
         // The close waits for this dead letter until it gives up.
@@ -262,7 +263,7 @@ fn message_with_status_code_is_reported() {
         wait_until("the message is stored", is_stored).await;
         publish(&topic, [1]).await?;
 
-        let group = topic.group_async("g", GroupConfig::earliest()).await?;
+        let group = declare_group(&topic).await?;
         let mut consumer = group.consumer("worker")?;
         let is_reported = async || {
             broker

@@ -9,7 +9,7 @@ use async_nats::{Client, ConnectOptions};
 use ringlog::config::BrokerConfig;
 use ringlog::durable::{Codec, CodecError};
 use ringlog::jetstream::{JetStreamConfig, RemoteTopic};
-use ringlog::{Broker, CloseReport, Consumer, Error, Position, Receipt};
+use ringlog::{Broker, CloseReport, Consumer, Error, Group, GroupConfig, Position, Receipt};
 use ringlog::{StorageErrorKind, TopicConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -131,9 +131,28 @@ pub(crate) fn short_timeouts(name: &str) -> JetStreamConfig {
         .session_timeout(SHORT_SESSION)
 }
 
+/// Repeats a step of a test's setup while it times out, as it can on a loaded machine if the test
+/// needs a short request timeout.
+pub(crate) async fn retry_timeouts<T>(
+    mut step: impl AsyncFnMut() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let start = Instant::now();
+    loop {
+        let attempt = Instant::now();
+        let result = step().await;
+
+        // An error that comes sooner than any request timeout of the tests is a real one.
+        let timed_out = attempt.elapsed() >= millis(500)
+            && matches!(&result, Err(Error::Storage(error)) if error.kind() == StorageErrorKind::Unreachable);
+        if !timed_out || start.elapsed() > WATCHDOG {
+            return result;
+        }
+    }
+}
+
 pub(crate) async fn connect(url: &str, config: JetStreamConfig) -> TestResult<Broker> {
     let broker = Broker::with_config(broker_config());
-    broker.connect_async(url, config).await?;
+    retry_timeouts(async || broker.connect_async(url, config.clone()).await).await?;
     Ok(broker)
 }
 
@@ -142,9 +161,13 @@ pub(crate) async fn open(
     broker: &Broker,
     config: TopicConfig<Event>,
 ) -> Result<RemoteTopic<Event>, Error> {
-    broker
-        .remote_topic_async("t", config.durable_with(Json))
-        .await
+    let config = config.durable_with(Json);
+    retry_timeouts(async || broker.remote_topic_async("t", config.clone()).await).await
+}
+
+/// Declares the group `g`, which starts at the earliest record.
+pub(crate) async fn declare_group(topic: &RemoteTopic<Event>) -> Result<Group<Event>, Error> {
+    retry_timeouts(async || topic.group_async("g", GroupConfig::earliest()).await).await
 }
 
 /// Publishes consecutive events in order, and waits until they are confirmed.
