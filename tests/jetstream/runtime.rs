@@ -80,7 +80,13 @@ fn connection_ends_with_the_last_handle() {
         assert_eq!(client.connection_state(), State::Connected);
 
         drop((broker, topic, group));
-        wait_until("the client stops", async || client.flush().await.is_err()).await;
+
+        // A flush that races with the end of the client's task may never be answered.
+        let has_stopped = async || {
+            let flush = tokio::time::timeout(millis(100), client.flush());
+            matches!(flush.await, Ok(Err(_)))
+        };
+        wait_until("the client stops", has_stopped).await;
         Ok(())
     });
 }
