@@ -48,7 +48,8 @@ pub(crate) fn binary() -> PathBuf {
 /// clients, but it cannot vote or join a stream until it is restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cores {
-    /// The goroutine can win the race only if the Go runtime preempts the one that starts it.
+    /// Makes the race rare, because the goroutine then runs too early only if the Go runtime
+    /// preempts the one that starts it.
     One,
     /// The server's default, for measurements.
     All,
@@ -121,7 +122,8 @@ impl Server {
         servers
     }
 
-    /// Creates and deletes a stream with `replicas` replicas. Returns `false` on a timeout.
+    /// Creates and deletes a stream with `replicas` replicas. Returns `false` on a timeout, or if
+    /// the server exits.
     ///
     /// An elected leader is not enough, because it learns about its peers some time later.
     fn can_replicate(&mut self, replicas: usize) -> bool {

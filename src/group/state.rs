@@ -33,8 +33,8 @@ pub(crate) trait GroupList: Send + Sync {
     /// Returns the groups of any topic that has applied backpressure, if that topic is local.
     fn groups_of(&self, topic: &Backpressure) -> Vec<Arc<GroupState>>;
 
-    /// Returns `true` if any topic has refused a record during a close, and will have no room for
-    /// it until a member joins.
+    /// Returns `true` if `topic` has refused a record during a close, and will have no room for it
+    /// until a member joins. It can be any topic, not only the one that has these groups.
     fn needs_new_member(&self, topic: &Backpressure) -> bool;
 
     /// Returns the groups that run after `group`, directly or not.

@@ -107,7 +107,7 @@ impl Memory {
 /// Makes the allocator return the memory that the process has freed to the kernel.
 ///
 /// On its own, glibc returns only the end of a heap, so one live allocation can keep all the pages
-/// of a deleted topic resident. musl, jemalloc and mimalloc also return the rest.
+/// of a deleted topic resident. musl, jemalloc and mimalloc return such pages unasked.
 fn release_freed_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu", not(miri)))]
     {

@@ -49,7 +49,7 @@ const MAX_INITIALIZED_BYTES: usize =
     MAX_PAGE_BYTES + MAX_SINGLE_PRODUCER_PAGE_SLOTS * 2 * size_of::<u64>();
 
 // A page is created before its memory is reserved, so the headroom must cover those writes, also
-// when many threads do that at once.
+// when 32 threads create pages at once.
 const _: () = assert!(32 * MAX_INITIALIZED_BYTES as u64 <= memory::HEADROOM);
 
 pub(super) struct PageTable {

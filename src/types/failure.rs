@@ -37,8 +37,10 @@ type BoxError = Box<dyn Error + Send + Sync>;
 ///
 /// The first row also applies if a [`Deduplicator`](crate::dedup::Deduplicator::run) is still
 /// processing a duplicate of the record. The second also applies to a confirmation or a flush that
-/// the broker's close has ended, and during a close to a topic that stays full until a group gets
-/// a member.
+/// the broker's close has ended.
+///
+/// During a close, the second row replaces the first if the topic will stay full until a member
+/// joins one of its groups.
 ///
 /// The error is also recognized as the [`source`](Error::source) of another, but not after a
 /// conversion to a string. Backpressure does use an attempt if the full topic is itself waiting for

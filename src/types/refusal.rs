@@ -73,7 +73,7 @@ pub(crate) enum Shortage {
         partition: u32,
         /// The record's weight, if the topic has a byte limit.
         weight: Option<u64>,
-        /// The queue that has refused the record, if it is that of a group that filters.
+        /// Present if the queue of a group that filters or conflates has refused the record.
         queue: Option<QueueId>,
     },
     DelayQueue,

@@ -793,6 +793,8 @@ mod shutdown {
                 let report = broker.close_timeout(secs(1));
 
                 assert_eq!(simulator.now(), end, "way {way}");
+
+                // One filler in each of the four sinks, and both records in each forwarding group.
                 assert_eq!(report.unacked(), 4 + 2 * 5, "{report}");
                 for group in &groups {
                     assert_no_attempt_used(group, 0);

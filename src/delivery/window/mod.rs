@@ -803,7 +803,7 @@ impl Window {
         self.make_read_only();
     }
 
-    /// Ends all delivery and refuses every change. Members wait until the window is also sealed.
+    /// Fences all deliveries and refuses every change. Members wait until the window is sealed.
     pub(crate) fn make_read_only(&mut self) {
         self.read_only = true;
 
