@@ -141,9 +141,13 @@ pub(crate) async fn retry_timeouts<T>(
         let attempt = Instant::now();
         let result = step().await;
 
+        let is_unreachable = match &result {
+            Err(Error::Storage(error)) => error.kind() == StorageErrorKind::Unreachable,
+            _ => false,
+        };
+
         // An error that comes sooner than any request timeout of the tests is a real one.
-        let timed_out = attempt.elapsed() >= millis(500)
-            && matches!(&result, Err(Error::Storage(error)) if error.kind() == StorageErrorKind::Unreachable);
+        let timed_out = is_unreachable && attempt.elapsed() >= millis(500);
         if !timed_out || start.elapsed() > WATCHDOG {
             return result;
         }
