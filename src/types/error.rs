@@ -222,6 +222,9 @@ pub enum RecvError {
     /// A consumer that holds [receipts](crate::Receipt) gets this error once all records have been
     /// delivered. It can still settle them, and can receive again if that leads to a retry. Any
     /// other consumer gets it once all records are settled.
+    ///
+    /// Records remain if the consumer has stopped because the close refused one of its publishes;
+    /// see [`Failure`](crate::Failure#backpressure-and-shutdown).
     Closed,
     /// The topic is durable or remote, and the next record of a partition cannot be stored or read.
     /// No other partition has a record to deliver. [`Group::diagnose`](crate::Group::diagnose) has
