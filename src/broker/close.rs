@@ -111,7 +111,7 @@ impl Caller {
         match self.mode {
             Mode::Block => Hold::of_thread(running_handlers()),
             #[cfg(feature = "async")]
-            Mode::Suspend => Hold::of_async_handler(running_handlers()).unwrap_or_default(),
+            Mode::Suspend => Hold::of_async_handlers(running_handlers()),
             #[cfg(feature = "async")]
             Mode::NoWait => Hold::of_thread(running_handlers()),
         }

@@ -316,9 +316,7 @@ impl Subscription {
             // A pending future holds a record up only in an async handler. Any other caller can
             // settle its records in the meantime.
             #[cfg(feature = "async")]
-            Mode::Suspend | Mode::NoWait => {
-                Hold::of_async_handler(running_handlers()).unwrap_or_default()
-            }
+            Mode::Suspend | Mode::NoWait => Hold::of_async_handlers(running_handlers()),
         };
         let topic = self.group.topic.clone();
 

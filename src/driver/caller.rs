@@ -25,7 +25,7 @@ use loom::thread_local;
 
 use crate::executor::Runtime;
 use crate::group::deadlock::{HeldRecord, RunningHandler};
-use crate::group::{GroupState, GroupWorker, SuspendedLeases, WaitingDeliveries, Worker, deadlock};
+use crate::group::{GroupState, GroupWorker, SuspendedLeases, WaitingDeliveries, Worker};
 use crate::sync::ArcCell;
 use crate::sync::atomic::AtomicBool;
 use crate::types::publish_error::PublishErrorKind;
@@ -334,34 +334,19 @@ impl Consumers {
         output: Option<Arc<GroupState>>,
         topic: &Backpressure,
     ) -> SuspendedLeases {
-        // The handler of `Batch::process` cannot be suspended, so it blocks on an async publish.
-        let is_async_wait =
-            waker.is_some() && !handlers.iter().any(RunningHandler::processes_batch);
-
-        // The code that calls `Batch::process` can have the records of other consumers too.
-        let mut workers = Vec::new();
-        if handlers.iter().all(RunningHandler::processes_batch) {
-            workers = self.of_caller(waker);
-        }
-
-        for RunningHandler { owner, .. } in handlers {
-            if !workers
-                .iter()
-                .any(|known| Arc::ptr_eq(&known.worker, &owner.worker))
-            {
-                workers.push(owner);
-            }
-        }
-
         let mut leases = SuspendedLeases::default();
         let mut unattributed_output = output;
 
-        for GroupWorker { group, worker } in &workers {
-            let Some(group) = group.upgrade() else {
+        for WaitingWorker { owner, only_record } in self.waiting_workers(&handlers, waker) {
+            let Some(group) = owner.group.upgrade() else {
                 continue;
             };
 
-            leases.add(&group, waiting_deliveries(worker, is_async_wait), topic);
+            let deliveries = match only_record {
+                Some(record) => WaitingDeliveries::One(record.position.partition, record.id),
+                None => WaitingDeliveries::Of(&owner.worker),
+            };
+            leases.add(&group, deliveries, topic);
 
             let is_same_group = |output: &Arc<GroupState>| Arc::ptr_eq(output, &group);
             if unattributed_output.as_ref().is_some_and(is_same_group) {
@@ -377,23 +362,54 @@ impl Consumers {
 
         leases
     }
+
+    /// Returns the workers that cannot settle records while the caller waits.
+    fn waiting_workers(
+        &self,
+        handlers: &[RunningHandler],
+        waker: Option<&Waker>,
+    ) -> Vec<WaitingWorker> {
+        let mut workers = Vec::new();
+
+        // An async wait stops only its own call of an async handler. Other handlers block on it.
+        let suspended = match waker {
+            Some(_) => RunningHandler::count_async(handlers),
+            None => 0,
+        };
+        for (depth, handler) in handlers.iter().enumerate() {
+            workers.push(WaitingWorker {
+                owner: handler.owner.clone(),
+                only_record: handler.async_record().filter(|_| depth < suspended),
+            });
+        }
+
+        // The code that calls `Batch::process` can have the records of other consumers too.
+        let is_consumer_code = handlers.last().is_none_or(RunningHandler::processes_batch);
+        if !is_consumer_code {
+            return workers;
+        }
+
+        let can_suspend = waker.is_some() && handlers.is_empty();
+        let stream_call = StreamCall::current().filter(|_| can_suspend);
+
+        for owner in self.of_caller(waker) {
+            let is_same = |known: &RunningHandler| Arc::ptr_eq(&known.owner.worker, &owner.worker);
+            if handlers.iter().any(is_same) {
+                continue;
+            }
+
+            let own_call = stream_call.filter(|call| call.is_of(&owner.worker));
+            let only_record = own_call.map(|call| call.record);
+            workers.push(WaitingWorker { owner, only_record });
+        }
+
+        workers
+    }
 }
 
-/// Returns the deliveries of `worker` that cannot be settled while the caller waits.
-fn waiting_deliveries(worker: &Arc<Worker>, is_async_wait: bool) -> WaitingDeliveries<'_> {
-    // A blocking wait stops everything on its thread.
-    if !is_async_wait {
-        return WaitingDeliveries::Of(worker);
-    }
-
-    // An async wait stops only its own call, if the worker runs several at once.
-    let record = match StreamCall::current() {
-        Some(call) if call.is_of(worker) => Some(call.record),
-        _ => deadlock::handled_record(),
-    };
-
-    match record {
-        Some(record) => WaitingDeliveries::One(record.position.partition, record.id),
-        None => WaitingDeliveries::Of(worker),
-    }
+/// A worker on whose behalf a call waits.
+struct WaitingWorker {
+    owner: GroupWorker,
+    /// The record that waits, if the worker can still settle its others.
+    only_record: Option<HeldRecord>,
 }

@@ -1,7 +1,8 @@
 //! The handlers that are running on the current thread.
 //!
 //! Calls that wait use this to recognize a handler. It may publish while the broker drains, and it
-//! must not wait for its own member. There are several if a handler calls `Batch::process`.
+//! must not wait for its own member. There are several if a handler calls `Batch::process`
+//! or polls `Consumer::run`.
 
 use std::cell::Cell;
 use std::iter;
@@ -31,6 +32,12 @@ impl Current {
     pub(super) fn nested(worker: GroupWorker) -> Arc<Self> {
         let enclosing = running_handlers();
         Arc::new(Self { worker, enclosing })
+    }
+
+    /// Returns this worker as a [nested](Self::nested) one, or `None` if no handler is running.
+    #[cfg(feature = "async")]
+    pub(super) fn nested_if_enclosed(&self) -> Option<Arc<Self>> {
+        current().map(|_| Self::nested(self.worker.clone()))
     }
 
     /// Returns the members of the broker of `runtime` whose handlers are running, innermost first.

@@ -117,7 +117,13 @@ impl<T: Clone + Send + Sync + 'static> Consumer<T> {
         let mut end = None;
 
         let end = poll_fn(|cx| {
-            let _scope = Scope::enter(&mut scope);
+            // Each poll can be made by another handler, which then waits for these calls.
+            let mut nested = scope.as_deref().and_then(Current::nested_if_enclosed);
+            let _scope = match nested {
+                Some(_) => Scope::enter(&mut nested),
+                None => Scope::enter(&mut scope),
+            };
+            let _call = deadlock::CallScope::between_calls();
 
             loop {
                 // This also polls a call that the previous iteration has started. Each remaining

@@ -637,6 +637,66 @@ fn publish_in_a_batch_that_an_async_handler_processes_gets_would_deadlock() -> T
     Ok(())
 }
 
+/// Polls `consumer.run` once, with a handler that awaits `call` for the first record.
+fn poll_run_once(consumer: Consumer<u64>, call: impl Future<Output = ()>) {
+    let mut call = Some(call);
+    let run = consumer.run(1, |_| {
+        let call = call.take().unwrap();
+        call.map(Ok)
+    });
+
+    assert!(run.now_or_never().is_none());
+}
+
+#[test]
+fn publish_in_a_run_that_a_handler_polls_gets_would_deadlock_for_that_handler() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 3, &unlimited(1).block(secs(60)));
+    let mut consumers = consumers_with_a_record(&topics[1..], &GroupConfig::latest());
+    let (sender, results) = mpsc::channel();
+
+    let targets = topics.clone();
+    topics[0].subscribe(move |_| {
+        let (inner, outer) = (consumers.pop().unwrap(), consumers.pop().unwrap());
+
+        poll_run_once(outer, async {
+            poll_run_once(inner, async {
+                for topic in &targets {
+                    sender.send(topic.publish_async(1).await).unwrap();
+                    sender.send(topic.publish(1)).unwrap();
+                }
+            });
+        });
+        Ok(())
+    })?;
+    topics[0].publish(0)?;
+    simulator.advance(secs(0));
+
+    let results = Vec::from_iter(results.try_iter());
+    assert_eq!(results.len(), 6);
+    assert!(results.iter().all(is_deadlock), "{results:?}");
+    Ok(())
+}
+
+#[test]
+fn publish_in_a_run_that_a_handler_polls_keeps_the_lease_of_that_handler() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 3, &unlimited(1).block(secs(60)));
+    let mut consumers = consumers_with_a_record(&topics, &GroupConfig::latest().lease(secs(1)));
+    let mut inner = consumers.pop();
+
+    let result = consumers[1].try_recv(1)?.process(|_| {
+        poll_run_once(inner.take().unwrap(), async {
+            let mut publish = Box::pin(topics[0].publish_async(1));
+            assert!(futures::poll!(&mut publish).is_pending());
+            simulator.advance(secs(30));
+        });
+        Ok(())
+    });
+
+    Ok(result?)
+}
+
 #[test]
 fn close_in_nested_handlers_waits_for_none_of_them() {
     let simulator = Simulator::new(0);

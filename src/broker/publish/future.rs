@@ -17,7 +17,7 @@ use super::router::Router;
 use super::slow::{Call, SlowAppend, Waiter};
 use crate::driver::current::{current_member, running_handlers};
 use crate::executor::{Runtime, TaskWait};
-use crate::group::deadlock::Hold;
+use crate::group::deadlock::{Hold, RunningHandler};
 use crate::log::{Log, Pending};
 use crate::ring::{Permit, SingleWriter, ValueBatch, Values};
 use crate::sync::unwind;
@@ -294,7 +294,7 @@ fn poll_slow(
     }
 
     // Code other than an async handler can return while this future is pending.
-    if Hold::of_async_handler(running_handlers()).is_none() {
+    if !are_all_async(&running_handlers()) {
         append.unblock();
     }
 
@@ -304,15 +304,28 @@ fn poll_slow(
     Poll::Pending
 }
 
+/// Returns `true` if there is a `running` handler, and a pending future suspends all of them.
+fn are_all_async(running: &[RunningHandler]) -> bool {
+    !running.is_empty() && RunningHandler::count_async(running) == running.len()
+}
+
 impl<'a> Waiter<'a> for TaskWait {
     fn begin(runtime: &Arc<Runtime>, wait: Wait<'a>) -> Self {
         Self::new(runtime, wait)
     }
 
     fn holds() -> Vec<Hold> {
-        // A push handler or a hook can block its thread on this future.
-        Hold::of_async_handler(running_handlers())
-            .unwrap_or_else(|| Hold::of_thread(running_handlers()))
+        let mut running = running_handlers();
+        if are_all_async(&running) {
+            return Hold::of_async_handlers(running);
+        }
+
+        // Any other handler, or a hook, can block its thread on this future.
+        let blocking = running.split_off(RunningHandler::count_async(&running));
+
+        let mut holds = Hold::of_async_handlers(running);
+        holds.extend(Hold::of_thread(blocking));
+        holds
     }
 
     fn keep_only(&mut self, token: Option<&'a CancellationToken>) {

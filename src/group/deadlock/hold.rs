@@ -73,6 +73,20 @@ impl RunningHandler {
     pub(crate) fn processes_batch(&self) -> bool {
         self.call.is_some_and(|call| call.is_blocking())
     }
+
+    /// Returns the record of this call if the handler is async. A pending future suspends such a
+    /// call, and none of the worker's other calls.
+    pub(crate) fn async_record(&self) -> Option<HeldRecord> {
+        let call = self.call.filter(|call| !call.is_blocking())?;
+        Some(call.record)
+    }
+
+    /// Returns the number of `running` handlers, from the innermost on, that a pending future
+    /// suspends. The next one can only block its thread on the future, and with it all the others.
+    pub(crate) fn count_async(running: &[Self]) -> usize {
+        let is_async = |handler: &&Self| handler.async_record().is_some();
+        running.iter().take_while(is_async).count()
+    }
 }
 
 /// The part of a group that cannot continue until a call returns.
@@ -123,19 +137,22 @@ impl Hold {
         holds
     }
 
-    /// Returns what the async handler that this thread is polling holds up while it is suspended.
-    ///
-    /// Returns `None` if the thread is not polling such a handler.
+    /// Returns what the async handlers that this thread is polling hold up while they are
+    /// suspended.
     #[cfg(feature = "async")]
-    pub(crate) fn of_async_handler(running: Vec<RunningHandler>) -> Option<Vec<Self>> {
-        let RunningHandler { owner, call } = running.into_iter().next()?;
+    pub(crate) fn of_async_handlers(mut running: Vec<RunningHandler>) -> Vec<Self> {
+        running.truncate(RunningHandler::count_async(&running));
 
-        let call = call.filter(|call| !call.is_blocking())?;
-        let group = owner.group.upgrade()?;
-        let worker = owner.worker;
-        let kind = HoldKind::Handler { worker, call };
+        let mut holds = Vec::new();
+        for RunningHandler { owner, call } in running {
+            if let (Some(group), Some(call)) = (owner.group.upgrade(), call) {
+                let worker = owner.worker;
+                let kind = HoldKind::Handler { worker, call };
+                holds.push(Self { group, kind });
+            }
+        }
 
-        Some(vec![Self { group, kind }])
+        holds
     }
 
     /// Returns the worker whose handler has made the call, unless a dead-letter hook has.
@@ -238,29 +255,46 @@ thread_local! {
     static HANDLER_CALL: Cell<Option<HandlerCall>> = Cell::new(None);
 }
 
-/// Runs `handle`, which calls or polls a consumer's handler for `record` and must not unwind. The
-/// consumer runs up to `concurrency` calls at once.
+/// Replaces this thread's call of a consumer's handler for as long as it lives.
+pub(crate) struct CallScope {
+    outer: Option<HandlerCall>,
+}
+
+impl CallScope {
+    /// For code that drives a consumer. A call that encloses that code belongs to another consumer.
+    #[cfg(feature = "async")]
+    pub(crate) fn between_calls() -> Self {
+        Self::enter(None)
+    }
+
+    #[inline]
+    fn enter(call: Option<HandlerCall>) -> Self {
+        let outer = HANDLER_CALL.with(|slot| slot.replace(call));
+        Self { outer }
+    }
+}
+
+impl Drop for CallScope {
+    #[inline]
+    fn drop(&mut self) {
+        HANDLER_CALL.with(|slot| slot.set(self.outer));
+    }
+}
+
+/// Runs `handle`, which calls or polls a consumer's handler for `record`. The consumer runs up to
+/// `concurrency` calls at once.
 #[inline]
 pub(crate) fn while_handling<R>(
     record: HeldRecord,
     concurrency: usize,
     handle: impl FnOnce() -> R,
 ) -> R {
-    let call = HandlerCall {
+    let _scope = CallScope::enter(Some(HandlerCall {
         record,
         concurrency,
-    };
-    let outer = HANDLER_CALL.with(|slot| slot.replace(Some(call)));
+    }));
 
-    let result = handle();
-
-    HANDLER_CALL.with(|slot| slot.set(outer));
-    result
-}
-
-/// Returns the record for which this thread is running a consumer's handler, if any.
-pub(crate) fn handled_record() -> Option<HeldRecord> {
-    HANDLER_CALL.with(Cell::get).map(|call| call.record)
+    handle()
 }
 
 thread_local! {

@@ -32,7 +32,7 @@
 //! `Consumer::run` and `Batch::process`, and dead-letter hooks. Any other batch or receipt can be
 //! settled by any thread, so it never counts. But a consumer cannot receive while its batch is
 //! being processed, or while a hook runs in one of its receives or in a call on its batch. A call
-//! in `Batch::process` also holds up every handler that encloses it.
+//! in `Batch::process` or `Consumer::run` also holds up every handler that encloses it.
 //!
 //! A call with a shorter time limit does not count either, because it ends the cycle by itself. Nor
 //! does a record whose lease is running, if another member could take it over. A publish does not
@@ -45,7 +45,9 @@ mod hold;
 
 pub(crate) use blocked::{Blocked, Deadlock, until_next_check};
 pub(crate) use call::{Awaited, BlockedCall, full_topics_of};
+#[cfg(feature = "async")]
+pub(crate) use hold::CallScope;
 pub(crate) use hold::{
-    BLOCKING, HeldRecord, Hold, RunningHandler, handled_record, is_building_dead_letter,
-    partitions_in_hook, while_building, while_handling,
+    BLOCKING, HeldRecord, Hold, RunningHandler, is_building_dead_letter, partitions_in_hook,
+    while_building, while_handling,
 };
