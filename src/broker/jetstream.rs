@@ -487,9 +487,7 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
             (Err(Interrupted::TimedOut), _) => Err(self.full(record.partition, timeout)),
             _ => {
-                if let Some(member) = &member {
-                    self.inner.state.interrupt(member);
-                }
+                self.inner.state.interrupt_handlers();
                 Err(caller::refuse_for_shutdown(&context.runtime))
             }
         }

@@ -10,9 +10,10 @@ use super::delay::DelayQueue;
 use super::group_set::GroupSet;
 use super::publish::ErrorCode;
 use crate::backend::{NewGroup, TopicBackend, TopicHost};
+use crate::driver::current::current_members;
 use crate::executor::mode::{Mode, Waits, complete};
 use crate::group::deadlock::{Awaited, BlockedCall};
-use crate::group::{GroupList, GroupSettings, GroupState, Member, TopicLogs};
+use crate::group::{GroupList, GroupSettings, GroupState, TopicLogs};
 use crate::sync::Mutex;
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::types::Position;
@@ -80,16 +81,18 @@ impl TopicState {
         state
     }
 
-    /// Notes that a publish by the handler of `member` has been refused or cancelled. The member is
-    /// marked as interrupted if it is stopping, or if the broker is.
-    pub(super) fn interrupt(&self, member: &Member) {
+    /// Notes that a publish has been refused or cancelled. Each member whose handler this thread is
+    /// running is marked as interrupted if it is stopping, or if the broker is.
+    pub(super) fn interrupt_handlers(&self) {
         // The handler may still be able to publish to other topics.
         if self.deletion.get().is_some() {
             return;
         }
 
-        if member.stopping.is_cancelled() || self.context.closing.is_cancelled() {
-            member.interrupted.store(true, Relaxed);
+        for member in current_members(&self.context.runtime) {
+            if member.stopping.is_cancelled() || self.context.closing.is_cancelled() {
+                member.interrupted.store(true, Relaxed);
+            }
         }
     }
 

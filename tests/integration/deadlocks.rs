@@ -715,6 +715,29 @@ fn close_in_nested_handlers_waits_for_none_of_them() {
 }
 
 #[test]
+fn publish_that_a_close_refuses_in_nested_handlers_makes_no_dead_letter() -> TestResult {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let topics = create_topics(broker, 2, &unlimited(1));
+    let group = topics[1].group("inner", GroupConfig::latest())?;
+    let mut inner = group.consumer("m")?;
+    topics[1].publish(0)?;
+    let mut outer = consumers_with_a_record(&topics[..1], &GroupConfig::latest());
+
+    process_nested(&mut outer, &mut || {
+        let result = inner.try_recv(1).unwrap().process(|_| {
+            broker.close_timeout(secs(0));
+            Err(Failure::reject(topics[0].publish(1).unwrap_err()))
+        });
+        assert_eq!(result, Ok(()));
+    });
+
+    assert_eq!(group.stats().dead_letters, 0);
+    assert_eq!(group.stats().counters.acked, 0);
+    Ok(())
+}
+
+#[test]
 fn publish_in_nested_handlers_keeps_the_leases_of_all_consumers_of_its_thread() -> TestResult {
     let simulator = Simulator::new(0);
     let topics = create_topics(simulator.broker(), 4, &unlimited(1).block(secs(60)));

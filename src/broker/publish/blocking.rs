@@ -178,8 +178,8 @@ impl Publisher {
             return Ok(());
         };
 
-        if let (ErrorCode::Closed, Some(member)) = (code, current_member(self.runtime())) {
-            self.state.interrupt(&member);
+        if matches!(code, ErrorCode::Closed) {
+            self.state.interrupt_handlers();
         }
 
         let value = value.expect("a failed publish does not take the value");

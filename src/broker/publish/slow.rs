@@ -278,13 +278,11 @@ impl<'a> Call<'a> {
         }))
     }
 
-    /// Records a failure in the log's stats, or in the member whose handler is publishing.
+    /// Records a failure in the log's stats, or in the members whose handlers are publishing.
     fn note_failure(&self, code: ErrorCode) {
-        match (code, self.member) {
-            (ErrorCode::Full(_) | ErrorCode::WouldDeadlock, _) => self.log().count_rejected(),
-            (ErrorCode::Closed | ErrorCode::Cancelled, Some(member)) => {
-                self.publisher.state.interrupt(member);
-            }
+        match code {
+            ErrorCode::Full(_) | ErrorCode::WouldDeadlock => self.log().count_rejected(),
+            ErrorCode::Closed | ErrorCode::Cancelled => self.publisher.state.interrupt_handlers(),
             _ => {}
         }
     }
