@@ -1,8 +1,8 @@
 //! The handlers that are running on the current thread.
 //!
 //! Calls that wait use this to recognize a handler. It may publish while the broker drains, and it
-//! must not wait for its own member. There are several if a handler calls `Batch::process`
-//! or polls `Consumer::run`.
+//! must not wait for its own member. A thread runs several handlers at once if one of them calls
+//! `Batch::process` or polls `Consumer::run`.
 
 use std::cell::Cell;
 use std::iter;

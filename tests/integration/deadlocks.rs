@@ -657,7 +657,8 @@ fn publish_in_a_run_that_a_handler_polls_gets_would_deadlock_for_that_handler() 
 
     let targets = topics.clone();
     topics[0].subscribe(move |_| {
-        let (inner, outer) = (consumers.pop().unwrap(), consumers.pop().unwrap());
+        let inner = consumers.pop().unwrap();
+        let outer = consumers.pop().unwrap();
 
         poll_run_once(outer, async {
             poll_run_once(inner, async {

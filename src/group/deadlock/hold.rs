@@ -54,7 +54,7 @@ impl HandlerCall {
 #[derive(Clone)]
 pub(crate) struct RunningHandler {
     pub(crate) owner: GroupWorker,
-    /// Present if the handler is a consumer's.
+    /// Present if the handler is a consumer's, except between the calls of `Consumer::run`.
     call: Option<HandlerCall>,
 }
 
