@@ -699,6 +699,37 @@ fn publish_in_a_run_that_a_handler_polls_keeps_the_lease_of_that_handler() -> Te
 }
 
 #[test]
+fn one_run_in_a_cycle_that_a_handler_polls_gets_would_deadlock() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 3, &unlimited(1).block(secs(60)));
+    let mut consumers = consumers_with_a_record(&topics, &GroupConfig::latest());
+    let mut outer = consumers.remove(0);
+    let (sender, results) = mpsc::channel();
+
+    // Each of the other two consumers publishes to the topic of the other.
+    let mut runs = Vec::new();
+    for (consumer, target) in consumers.into_iter().zip([&topics[2], &topics[1]]) {
+        let sender = &sender;
+        runs.push(Box::pin(consumer.run(1, move |_| async move {
+            sender.send(target.publish_async(1).await).unwrap();
+            std::future::pending().await
+        })));
+    }
+
+    outer.try_recv(1)?.process(|_| {
+        for run in &mut runs {
+            assert!(run.now_or_never().is_none());
+        }
+        Ok(())
+    })?;
+
+    let results = Vec::from_iter(results.try_iter());
+    assert_eq!(results.len(), 1);
+    assert!(is_deadlock(&results[0]), "{results:?}");
+    Ok(())
+}
+
+#[test]
 fn close_in_nested_handlers_waits_for_none_of_them() {
     let simulator = Simulator::new(0);
     let broker = simulator.broker();

@@ -294,8 +294,9 @@ fn poll_slow(
     }
 
     // Code other than an async handler can return while this future is pending.
-    if !are_all_async(&running_handlers()) {
-        append.unblock();
+    let running = running_handlers();
+    if !are_all_async(&running) {
+        append.hold_only(&call, Hold::of_async_handlers(running));
     }
 
     if suspended.is_none() {
