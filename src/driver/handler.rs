@@ -6,6 +6,7 @@ use std::pin::Pin;
 #[cfg(feature = "async")]
 use std::task::{Context, Poll};
 
+use super::current::current_members;
 use super::record::Record;
 use crate::group::{Action, GroupState, Member};
 use crate::sync::atomic::Ordering::Relaxed;
@@ -65,11 +66,28 @@ pub(super) fn describe<'a, T>(
 #[cold]
 pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) -> Action {
     if !member.interrupted.load(Relaxed) {
-        return Action::Fail(failure);
+        return fail_or_defer(failure, group);
     }
 
     unwind::drop_contained(failure);
     group.stop_member(member);
 
     Action::Release
+}
+
+/// Decides what happens to the failed records of a member that is not interrupted itself.
+///
+/// The stop of an enclosing handler also interrupts the publishes of the handlers that it calls.
+/// Their members continue, so releasing the records could make them spin.
+pub(super) fn fail_or_defer(failure: Failure, group: &GroupState) -> Action {
+    let running = current_members(group.runtime());
+    if !running
+        .iter()
+        .any(|member| member.interrupted.load(Relaxed))
+    {
+        return Action::Fail(failure);
+    }
+
+    unwind::drop_contained(failure);
+    Action::Defer
 }

@@ -86,6 +86,7 @@ impl InFlightBatch {
         let end = offsets.end;
         let is_nack = match &action {
             Action::Fail(failure) => failure.disposition() != Disposition::Reject,
+            Action::Defer => true,
             _ => false,
         };
 

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use super::deadlock;
 use super::membership::{Member, Worker};
-use super::settling::Action;
+use super::settling::{Action, DEFAULT_DELAY};
 use super::state::GroupState;
 use crate::delivery::window::{DeliveryId, Outcome, Resume, Suspension};
 use crate::sync::unwind;
@@ -27,9 +27,6 @@ use crate::time::Timestamp;
 use crate::types::Position;
 use crate::types::failure::{Disposition, Failure};
 use crate::types::refusal::{Backpressure, Closed, Refusal};
-
-/// The delay of a deferred record whose failure has none.
-const DEFAULT_DELAY: Duration = Duration::from_millis(100);
 
 /// The shortest delay of a deferred record. Without one, its member would spin.
 const MIN_DELAY: Duration = Duration::from_millis(1);

@@ -16,11 +16,16 @@ use crate::types::error::SettleError;
 use crate::types::failure::Failure;
 use crate::types::{MemberId, Position};
 
+/// The delay of a deferred record whose failure has none.
+pub(super) const DEFAULT_DELAY: Duration = Duration::from_millis(100);
+
 /// What a member does with records that it has received.
 pub(crate) enum Action {
     Ack,
     Fail(Failure),
     Release,
+    /// Retries after a pause, without using an attempt.
+    Defer,
     Extend(Duration),
 }
 
@@ -38,6 +43,7 @@ impl GroupState {
         let outcome = match action {
             Action::Ack => Outcome::Ack,
             Action::Release => Outcome::Release,
+            Action::Defer => Outcome::Defer(DEFAULT_DELAY),
             Action::Extend(by) => Outcome::Extend(by),
             Action::Fail(failure) => return self.fail(partition, id, offsets, failure, reader),
         };
@@ -47,7 +53,7 @@ impl GroupState {
             progress.window.settle(id, offsets, outcome, moment)
         });
 
-        if matches!(outcome, Outcome::Release) {
+        if matches!(outcome, Outcome::Release | Outcome::Defer(_)) {
             self.after_return(partition);
         }
         result

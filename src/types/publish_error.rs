@@ -121,6 +121,10 @@ pub enum PublishErrorKind {
     /// Elsewhere, another thread could settle its batch or receipt, so a publish waits for the
     /// topic's [time limit](crate::TopicConfig::block). An [output](crate::Group::output) rules out
     /// a cycle for every kind of member.
+    ///
+    /// An async publish is the call of the innermost handler in which it is polled. If a handler
+    /// blocks on a single-threaded executor, that includes the publishes of the executor's other
+    /// tasks, which therefore cannot wait for that handler's record.
     #[non_exhaustive]
     WouldDeadlock {
         /// The topic's name.

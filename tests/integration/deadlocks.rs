@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use futures::{FutureExt, StreamExt};
-use ringlog::PublishErrorKind::{Full, WouldDeadlock};
+use ringlog::PublishErrorKind::{Closed, Full, WouldDeadlock};
 use ringlog::config::{BrokerConfig, MemberConfig, WaitStrategy};
 use ringlog::executor::Pool;
 use ringlog::stats::BrokerState;
@@ -663,8 +663,10 @@ fn publish_in_a_run_that_a_handler_polls_gets_would_deadlock_for_that_handler() 
         poll_run_once(outer, async {
             poll_run_once(inner, async {
                 for topic in &targets {
-                    sender.send(topic.publish_async(1).await).unwrap();
                     sender.send(topic.publish(1)).unwrap();
+                }
+                for topic in &targets[1..] {
+                    sender.send(topic.publish_async(1).await).unwrap();
                 }
             });
         });
@@ -674,8 +676,105 @@ fn publish_in_a_run_that_a_handler_polls_gets_would_deadlock_for_that_handler() 
     simulator.advance(secs(0));
 
     let results = Vec::from_iter(results.try_iter());
-    assert_eq!(results.len(), 6);
+    assert_eq!(results.len(), 5);
     assert!(results.iter().all(is_deadlock), "{results:?}");
+    Ok(())
+}
+
+#[test]
+fn async_publish_of_a_run_waits_for_a_blocking_handler_that_polls_it() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 2, &unlimited(1).block(secs(60)));
+    let mut consumers = consumers_with_a_record(&topics, &GroupConfig::latest());
+    let (sender, results) = mpsc::channel();
+
+    let (sender, target) = (&sender, &topics[0]);
+    let mut run = Box::pin(consumers.remove(1).run(1, |_| async move {
+        Ok(sender.send(target.publish_async(1).await)?)
+    }));
+
+    // A handler that blocks on a shared executor polls unrelated tasks in this way.
+    consumers[0].try_recv(1)?.process(|_| {
+        assert!(run.as_mut().now_or_never().is_none());
+        Ok(())
+    })?;
+    assert!(run.as_mut().now_or_never().is_none());
+
+    assert!(matches!(results.try_recv(), Ok(Ok(_))));
+    Ok(())
+}
+
+#[test]
+fn would_deadlock_in_nested_handlers_names_the_group_that_fills_the_topic() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 2, &unlimited(1).block(secs(60)));
+
+    let mut consumers = Vec::new();
+    for (topic, name) in topics.iter().zip(["outer", "inner"]) {
+        consumers.push(topic.group(name, GroupConfig::latest())?.consumer("m")?);
+        topic.publish(0)?;
+    }
+
+    let mut names = Vec::new();
+    process_nested(&mut consumers, &mut || {
+        for topic in &topics {
+            if let WouldDeadlock { group, .. } = topic.publish(1).unwrap_err().kind {
+                names.push(group.to_string());
+            }
+        }
+    });
+
+    assert_eq!(names, ["outer", "inner"]);
+    Ok(())
+}
+
+#[test]
+fn stop_of_an_enclosing_handler_uses_no_attempt_of_the_inner_record() -> TestResult {
+    for is_run in [false, true] {
+        let simulator = Simulator::new(0);
+        let topics = create_topics(simulator.broker(), 3, &unlimited(1).block(secs(60)));
+        let _idle = consumers_with_a_record(&topics[2..], &GroupConfig::latest());
+
+        let config = GroupConfig::latest().retry(RetryPolicy::immediate(1));
+        let group = topics[1].group("inner", config)?;
+        let mut inner = Some(group.consumer("m")?);
+        topics[1].publish(0)?;
+
+        let subscription = Arc::new(OnceLock::<Subscription>::new());
+        let (own, full) = (Arc::downgrade(&subscription), topics[2].clone());
+        let (sender, results) = mpsc::channel();
+        let handler = move |_: Record<'_, u64>| {
+            own.upgrade().unwrap().get().unwrap().stop();
+
+            let forward = || {
+                let error = full.publish(1).unwrap_err();
+                sender.send(error.kind.clone()).unwrap();
+                Err(Failure::from(error))
+            };
+
+            let mut inner = inner.take().unwrap();
+            if is_run {
+                let run = inner.run(1, |_| std::future::ready(forward()));
+                assert!(run.now_or_never().is_none());
+            } else {
+                inner.try_recv(1)?.process(|_| forward())?;
+            }
+            Ok(())
+        };
+        subscription.set(topics[0].subscribe(handler)?).unwrap();
+
+        topics[0].publish(0)?;
+        simulator.advance(secs(1));
+
+        let results = Vec::from_iter(results.try_iter());
+        assert!(matches!(results[..], [Closed { .. }]), "{results:?}");
+        assert_eq!(group.stats().dead_letters, 0);
+
+        let mut successor = group.consumer("successor")?;
+        let batch = successor.try_recv(1)?;
+        assert_eq!(batch.iter().next().unwrap().attempt(), 1);
+        batch.ack()?;
+    }
     Ok(())
 }
 

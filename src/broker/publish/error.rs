@@ -1,5 +1,6 @@
 //! Expanding an [`ErrorCode`] into the error that the caller gets.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::error_code::ErrorCode;
@@ -89,9 +90,13 @@ impl Publisher {
     }
 
     fn would_deadlock(&self, partition: u32) -> PublishErrorKind {
-        // The group is gone only if it has been deleted since the check.
         let holds = Hold::of_thread(running_handlers());
-        let group = holds.first().map(|hold| hold.group.name.clone());
+
+        // Among nested handlers, one that reads this topic is the likely cause. There is no hold
+        // only if the group has been deleted since the check.
+        let reads_topic = |hold: &&Hold| Arc::ptr_eq(&hold.group.topic, &self.state.topic);
+        let hold = holds.iter().find(reads_topic).or(holds.first());
+        let group = hold.map(|hold| hold.group.name.clone());
 
         PublishErrorKind::WouldDeadlock {
             topic: self.state.topic.name.clone(),

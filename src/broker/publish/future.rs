@@ -294,9 +294,8 @@ fn poll_slow(
     }
 
     // Code other than an async handler can return while this future is pending.
-    let running = running_handlers();
-    if !are_all_async(&running) {
-        append.hold_only(&call, Hold::of_async_handlers(running));
+    if RunningHandler::count_async(&running_handlers()) == 0 {
+        append.unblock();
     }
 
     if suspended.is_none() {
@@ -305,28 +304,22 @@ fn poll_slow(
     Poll::Pending
 }
 
-/// Returns `true` if there is a `running` handler, and a pending future suspends all of them.
-fn are_all_async(running: &[RunningHandler]) -> bool {
-    !running.is_empty() && RunningHandler::count_async(running) == running.len()
-}
-
 impl<'a> Waiter<'a> for TaskWait {
     fn begin(runtime: &Arc<Runtime>, wait: Wait<'a>) -> Self {
         Self::new(runtime, wait)
     }
 
     fn holds() -> Vec<Hold> {
-        let mut running = running_handlers();
-        if are_all_async(&running) {
-            return Hold::of_async_handlers(running);
+        let running = running_handlers();
+
+        // A handler that is not async, or a hook, can block its thread on this future.
+        if RunningHandler::count_async(&running) == 0 {
+            return Hold::of_thread(running);
         }
 
-        // Any other handler, or a hook, can block its thread on this future.
-        let blocking = running.split_off(RunningHandler::count_async(&running));
-
-        let mut holds = Hold::of_async_handlers(running);
-        holds.extend(Hold::of_thread(blocking));
-        holds
+        // Such a handler does not count if it polls `Consumer::run`. That future usually is a task
+        // of its own, on an executor that the handler happens to be driving.
+        Hold::of_async_handlers(running)
     }
 
     fn keep_only(&mut self, token: Option<&'a CancellationToken>) {

@@ -88,19 +88,6 @@ impl<W> SlowAppend<W> {
         }
     }
 
-    /// Makes deadlock detection count only `holds` for this publish until it is polled again.
-    #[cfg(feature = "async")]
-    pub(super) fn hold_only(&mut self, call: &Call<'_>, holds: Vec<Hold>) {
-        let Some(waiting) = &mut self.waiting else {
-            return;
-        };
-
-        // The old registration outlives the creation of the new one, so no check can miss both.
-        if let Some(old) = waiting.blocked.take() {
-            waiting.blocked = call.register_blocked(old.awaited(), holds);
-        }
-    }
-
     /// Appends what is `pending`, waiting for capacity if the call may, and returns its offset.
     pub(super) fn poll<'a>(
         &mut self,
