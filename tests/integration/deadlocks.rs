@@ -2,7 +2,7 @@
 
 use std::mem;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Barrier, OnceLock, mpsc};
+use std::sync::{Arc, Barrier, Mutex, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
@@ -701,6 +701,42 @@ fn async_publish_of_a_run_waits_for_a_blocking_handler_that_polls_it() -> TestRe
     assert!(run.as_mut().now_or_never().is_none());
 
     assert!(matches!(results.try_recv(), Ok(Ok(_))));
+    Ok(())
+}
+
+#[test]
+fn async_publish_of_a_run_outlasts_the_stop_of_a_handler_that_once_polled_it() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 3, &unlimited(1).block(secs(60)));
+    let mut slow = consumers_with_a_record(&topics[2..], &GroupConfig::latest());
+
+    let config = GroupConfig::latest().retry(RetryPolicy::immediate(1));
+    let group = topics[1].group("inner", config)?;
+    let full = topics[2].clone();
+    let run = group.consumer("m")?.run(1, move |_| {
+        let full = full.clone();
+        async move { Ok(full.publish_async(1).await.map(drop)?) }
+    });
+    topics[1].publish(0)?;
+
+    let run = Arc::new(Mutex::new(Box::pin(run)));
+    let poll = move || assert!(run.lock().unwrap().as_mut().now_or_never().is_none());
+
+    let poll_in_handler = poll.clone();
+    let subscription = topics[0].subscribe(move |_| {
+        poll_in_handler();
+        Ok(())
+    })?;
+    topics[0].publish(0)?;
+    simulator.advance(secs(1));
+
+    subscription.stop();
+    poll();
+    assert_eq!(group.stats().dead_letters, 0);
+
+    slow[0].try_recv(1)?.ack()?;
+    poll();
+    assert_eq!(group.stats().counters.acked, 1);
     Ok(())
 }
 

@@ -219,8 +219,8 @@ impl<'a> Waiter<'a> for Wait<'a> {
         Hold::of_thread(running_handlers())
     }
 
-    fn keep_only(&mut self, token: Option<&'a CancellationToken>) {
-        self.tokens = [token, None, None];
+    fn set_tokens(&mut self, tokens: [Option<&'a CancellationToken>; 3]) {
+        self.tokens = tokens;
     }
 
     fn until<R>(

@@ -322,8 +322,8 @@ impl<'a> Waiter<'a> for TaskWait {
         Hold::of_async_handlers(running)
     }
 
-    fn keep_only(&mut self, token: Option<&'a CancellationToken>) {
-        self.set_tokens([token, None, None]);
+    fn set_tokens(&mut self, tokens: [Option<&'a CancellationToken>; 3]) {
+        TaskWait::set_tokens(self, tokens);
     }
 
     fn until<R>(

@@ -143,6 +143,18 @@ impl Publisher {
             return None;
         }
 
+        Some(Wait {
+            tokens: self.tokens(member, task),
+            ..self.runtime().wait(max_wait)
+        })
+    }
+
+    /// Returns the tokens that end the caller's wait for capacity.
+    pub(super) fn tokens<'a>(
+        &'a self,
+        member: Option<&'a Member>,
+        task: Option<&Waker>,
+    ) -> [Option<&'a CancellationToken>; 3] {
         // The start of a close does not end the wait of a caller that the close has to drain.
         let shutdown = match &self.output {
             Some(output) => Some(&output.group_deleted),
@@ -151,20 +163,6 @@ impl Publisher {
         };
         let member_stopping = member.map(|member| &member.stopping);
 
-        Some(Wait {
-            tokens: [self.token.as_ref(), shutdown, member_stopping],
-            ..self.runtime().wait(max_wait)
-        })
-    }
-
-    /// Returns `true` if the cancelled wait was that of a pull consumer, which must continue to
-    /// wait although a close has begun. Until then, the broker does not look for consumers that
-    /// have no lease.
-    pub(super) fn must_wait_again(&self, task: Option<&Waker>) -> bool {
-        // The waits of outputs and handlers do not end when a close begins.
-        let is_ended_by_close =
-            !self.is_cancelled() && self.output.is_none() && !is_in_handler(self.runtime());
-
-        is_ended_by_close && self.may_publish_while_closing(task)
+        [self.token.as_ref(), shutdown, member_stopping]
     }
 }

@@ -33,8 +33,8 @@ pub(super) trait Waiter<'a> {
     /// Returns what cannot proceed while the publisher waits.
     fn holds() -> Vec<Hold>;
 
-    /// Makes `token` the only one that ends the wait.
-    fn keep_only(&mut self, token: Option<&'a CancellationToken>);
+    /// Replaces the tokens that end the wait.
+    fn set_tokens(&mut self, tokens: [Option<&'a CancellationToken>; 3]);
 
     /// Waits until `check` succeeds, as [`Wait::block_on`] does. Only a task gets `Pending`.
     fn until<R>(
@@ -164,14 +164,20 @@ impl<W> SlowAppend<W> {
                 return Poll::Pending;
             };
 
+            // The token may no longer apply. A close looks for consumers without a lease only after
+            // it has begun, and a future can outlive the handler that first polled it.
+            if matches!(waited, Err(Interrupted::Cancelled)) {
+                let tokens = call.publisher.tokens(call.member, call.task);
+                if !tokens.iter().flatten().any(|token| token.is_cancelled()) {
+                    // The same wait continues, with its deadline and its suspended leases.
+                    waiting.waiter.set_tokens(tokens);
+                    continue;
+                }
+            }
+
             let code = match waited {
                 Ok(result) => return Poll::Ready(result),
                 Err(Interrupted::TimedOut) => ErrorCode::Full(record.reached_limit),
-                Err(Interrupted::Cancelled) if call.publisher.must_wait_again(call.task) => {
-                    // The same wait continues, with its deadline and its suspended leases.
-                    waiting.waiter.keep_only(call.publisher.token.as_ref());
-                    continue;
-                }
                 Err(Interrupted::Cancelled) if call.publisher.is_cancelled() => {
                     ErrorCode::Cancelled
                 }
