@@ -438,12 +438,10 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             return Ok(confirmation);
         }
 
-        // A group's member waits without the topic's limit, and during a close.
-        let mut shutdown = self.output.as_ref().map(|output| &output.group_deleted);
+        // A group's member waits without the topic's limit.
         if let WhenFull::Block(limit) = server.log.when_full {
             if !is_member() {
                 timeout = timeout.min(limit);
-                shutdown = Some(&context.closing);
             }
         }
 
@@ -467,13 +465,8 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             )
         };
 
-        let member = current_member(&context.runtime);
-        let stopping = member.as_ref().map(|member| &member.stopping);
-        let waits =
-            Waits::new(&context.runtime, mode, timeout).cancelled_by([None, shutdown, stopping]);
-
         let mut registration = None;
-        let try_push = |waker: Option<&Waker>| {
+        let mut try_push = |waker: Option<&Waker>| {
             pushed = server.outbox.try_push(record, &mut registration, waker);
             match pushed {
                 Poll::Ready(_) => Ok(()),
@@ -481,7 +474,34 @@ impl<T: Send + Sync + 'static> RemoteTopic<T> {
             }
         };
 
-        let waited = waits.until_backend(try_push).await;
+        // The tokens depend on the caller, which can change during the wait: a future can outlive
+        // the handler that first polled it.
+        let waits = Waits::new(&context.runtime, mode, timeout);
+        let waited = loop {
+            let member = current_member(&context.runtime);
+            let stopping = member.as_ref().map(|member| &member.stopping);
+
+            // A group's member continues to wait during a close.
+            let shutdown = match &self.output {
+                Some(output) => Some(&output.group_deleted),
+                None if is_member() => None,
+                None => Some(&context.closing),
+            };
+
+            let tokens = [None, shutdown, stopping];
+            if tokens.iter().flatten().any(|token| token.is_cancelled()) {
+                // Capacity that is already free is still used.
+                break try_push(None).map_err(|_| Interrupted::Cancelled);
+            }
+
+            let waited = waits
+                .cancelled_by(tokens)
+                .until_backend(&mut try_push)
+                .await;
+            if waited != Err(Interrupted::Cancelled) {
+                break waited;
+            }
+        };
 
         match (waited, pushed) {
             (_, Poll::Ready(Some(confirmation))) => Ok(confirmation),
