@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 #[cfg(feature = "async")]
 use std::pin::Pin;
+use std::sync::Arc;
 #[cfg(feature = "async")]
 use std::task::{Context, Poll};
 
@@ -13,6 +14,7 @@ use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::trace::{self, Origin};
 use crate::types::failure::Failure;
+use crate::types::refusal::Refusal;
 
 /// Calls a handler, and turns a panic into a failure.
 #[inline]
@@ -62,7 +64,7 @@ pub(super) fn describe<'a, T>(
 ///
 /// They are nacked, unless a publish of the handler has been interrupted because its member or the
 /// broker is stopping. The records have not caused that failure, so they are released and the
-/// member stops.
+/// member stops. [`fail_or_defer`] has the case of an enclosing handler that is stopping.
 #[cold]
 pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) -> Action {
     if !member.interrupted.load(Relaxed) {
@@ -80,11 +82,10 @@ pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) 
 /// The stop of an enclosing handler also interrupts the publishes of the handlers that it calls.
 /// Their members continue, so releasing the records could make them spin.
 pub(super) fn fail_or_defer(failure: Failure, group: &GroupState) -> Action {
-    let running = current_members(group.runtime());
-    if !running
-        .iter()
-        .any(|member| member.interrupted.load(Relaxed))
-    {
+    let was_refused = matches!(failure.refusal(), Some(Refusal::Closed(_)));
+    let is_interrupted = |member: &Arc<Member>| member.interrupted.load(Relaxed);
+
+    if !(was_refused && current_members(group.runtime()).iter().any(is_interrupted)) {
         return Action::Fail(failure);
     }
 

@@ -765,6 +765,34 @@ fn would_deadlock_in_nested_handlers_names_the_group_that_fills_the_topic() -> T
 }
 
 #[test]
+fn stop_of_an_enclosing_handler_does_not_defer_an_unrelated_rejection() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 3, &unlimited(1).block(secs(60)));
+    let _idle = consumers_with_a_record(&topics[2..], &GroupConfig::latest());
+
+    let group = topics[1].group("inner", GroupConfig::latest())?;
+    let mut inner = group.consumer("m")?;
+    topics[1].publish(0)?;
+
+    let subscription = Arc::new(OnceLock::<Subscription>::new());
+    let (own, full) = (Arc::downgrade(&subscription), topics[2].clone());
+    let handler = move |_: Record<'_, u64>| {
+        own.upgrade().unwrap().get().unwrap().stop();
+        assert!(matches!(full.publish(1).unwrap_err().kind, Closed { .. }));
+
+        let batch = inner.try_recv(1)?;
+        Ok(batch.process(|_| Err(Failure::reject("invalid")))?)
+    };
+    subscription.set(topics[0].subscribe(handler)?).unwrap();
+
+    topics[0].publish(0)?;
+    simulator.advance(secs(1));
+
+    assert_eq!(group.stats().dead_letters, 1);
+    Ok(())
+}
+
+#[test]
 fn stop_of_an_enclosing_handler_uses_no_attempt_of_the_inner_record() -> TestResult {
     for is_run in [false, true] {
         let simulator = Simulator::new(0);
