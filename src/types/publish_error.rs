@@ -122,9 +122,9 @@ pub enum PublishErrorKind {
     /// topic's [time limit](crate::TopicConfig::block). An [output](crate::Group::output) rules out
     /// a cycle for every kind of member.
     ///
-    /// An async publish is the call of the innermost handler in which it is polled. If a handler
-    /// blocks on a single-threaded executor, that includes the publishes of the executor's other
-    /// tasks, which therefore cannot wait for that handler's record.
+    /// An async publish belongs to the handler during whose call it is polled. A handler that
+    /// blocks on a single-threaded executor also polls the other tasks of that executor, so those
+    /// get this error if they wait for the handler's record.
     #[non_exhaustive]
     WouldDeadlock {
         /// The topic's name.
