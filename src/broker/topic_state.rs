@@ -89,9 +89,15 @@ impl TopicState {
             return;
         }
 
-        for member in current_members(&self.context.runtime) {
-            if member.stopping.is_cancelled() || self.context.closing.is_cancelled() {
+        // The stop of a member also interrupts the handlers that its own handler has called.
+        let mut is_enclosing_stopping = false;
+
+        for member in current_members(&self.context.runtime).iter().rev() {
+            if member.is_stopping() || self.context.closing.is_cancelled() {
                 member.interrupted.store(true, Relaxed);
+                is_enclosing_stopping = true;
+            } else if is_enclosing_stopping {
+                member.interrupted_by_enclosing.store(true, Relaxed);
             }
         }
     }

@@ -535,7 +535,7 @@ impl<T: 'static> Batch<'_, T> {
     fn action_for(&self, failure: Failure) -> Action {
         let member = &self.partition_reader.worker.member;
         if !member.interrupted.load(Relaxed) {
-            return handler::fail_or_defer(failure, &self.partition_reader.group);
+            return handler::fail_or_defer(failure, member);
         }
 
         unwind::drop_contained(failure);

@@ -91,7 +91,8 @@ pub(crate) fn running_handlers() -> Vec<RunningHandler> {
     handlers
 }
 
-/// Returns the members of the broker of `runtime` whose handlers are running on this thread.
+/// Returns the members of the broker of `runtime` whose handlers are running on this thread,
+/// innermost first.
 pub(crate) fn current_members(runtime: &Arc<Runtime>) -> Vec<Arc<Member>> {
     match current() {
         Some(current) => current.members(runtime).cloned().collect(),

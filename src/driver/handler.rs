@@ -3,18 +3,15 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 #[cfg(feature = "async")]
 use std::pin::Pin;
-use std::sync::Arc;
 #[cfg(feature = "async")]
 use std::task::{Context, Poll};
 
-use super::current::current_members;
 use super::record::Record;
 use crate::group::{Action, GroupState, Member};
 use crate::sync::atomic::Ordering::Relaxed;
 use crate::sync::unwind;
 use crate::trace::{self, Origin};
 use crate::types::failure::Failure;
-use crate::types::refusal::Refusal;
 
 /// Calls a handler, and turns a panic into a failure.
 #[inline]
@@ -64,11 +61,11 @@ pub(super) fn describe<'a, T>(
 ///
 /// They are nacked, unless a publish of the handler has been interrupted because its member or the
 /// broker is stopping. The records have not caused that failure, so they are released and the
-/// member stops. [`fail_or_defer`] has the case of an enclosing handler that is stopping.
+/// member stops. [`fail_or_defer`] handles the case of an enclosing handler that is stopping.
 #[cold]
 pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) -> Action {
     if !member.interrupted.load(Relaxed) {
-        return fail_or_defer(failure, group);
+        return fail_or_defer(failure, member);
     }
 
     unwind::drop_contained(failure);
@@ -81,11 +78,9 @@ pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) 
 ///
 /// The stop of an enclosing handler also interrupts the publishes of the handlers that it calls.
 /// Their members continue, so releasing the records could make them spin.
-pub(super) fn fail_or_defer(failure: Failure, group: &GroupState) -> Action {
-    let was_refused = matches!(failure.refusal(), Some(Refusal::Closed(_)));
-    let is_interrupted = |member: &Arc<Member>| member.interrupted.load(Relaxed);
-
-    if !(was_refused && current_members(group.runtime()).iter().any(is_interrupted)) {
+pub(super) fn fail_or_defer(failure: Failure, member: &Member) -> Action {
+    let was_interrupted = member.interrupted_by_enclosing.swap(false, Relaxed);
+    if !was_interrupted {
         return Action::Fail(failure);
     }
 

@@ -122,7 +122,7 @@ pub enum PublishErrorKind {
     /// topic's [time limit](crate::TopicConfig::block). An [output](crate::Group::output) rules out
     /// a cycle for every kind of member.
     ///
-    /// An async publish belongs to the handler during whose call it is polled. A handler that
+    /// An async publish belongs to the innermost handler in whose call it is polled. A handler that
     /// blocks on a single-threaded executor also polls the other tasks of that executor, so those
     /// get this error if they wait for the handler's record.
     #[non_exhaustive]

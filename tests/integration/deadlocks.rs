@@ -813,7 +813,9 @@ fn stop_of_an_enclosing_handler_uses_no_attempt_of_the_inner_record() -> TestRes
             let forward = || {
                 let error = full.publish(1).unwrap_err();
                 sender.send(error.kind.clone()).unwrap();
-                Err(Failure::from(error))
+
+                // The text does not say that a stop has caused the error.
+                Err(Failure::reject(error.to_string()))
             };
 
             let mut inner = inner.take().unwrap();
