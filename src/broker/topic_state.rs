@@ -97,7 +97,7 @@ impl TopicState {
                 member.interrupted.store(true, Relaxed);
                 is_enclosing_stopping = true;
             } else if is_enclosing_stopping {
-                member.interrupted_by_enclosing.store(true, Relaxed);
+                member.call_interrupted.store(true, Relaxed);
             }
         }
     }

@@ -273,6 +273,8 @@ impl<'a, T: 'static> Batch<'a, T> {
             worker: self.partition_reader.worker.clone(),
         }));
 
+        let member = &self.partition_reader.worker.member;
+
         for record in &self {
             if !self.is_in_flight(record.offset()) {
                 continue;
@@ -284,12 +286,19 @@ impl<'a, T: 'static> Batch<'a, T> {
             };
 
             // The scope must not include the settle, in which a dead-letter hook can run.
-            let result = deadlock::while_handling(held, deadlock::BLOCKING, || {
-                let _scope = Scope::enter(&mut worker);
-                handler::call(|| handler(record))
-            });
+            let (result, is_interrupted) =
+                deadlock::while_handling(held, deadlock::BLOCKING, || {
+                    let _scope = Scope::enter(&mut worker);
+                    handler::watch_for_interruption(member, || handler::call(|| handler(record)))
+                });
 
-            self.settle(held.position.offset, result)?;
+            match result {
+                Err(failure) if is_interrupted => {
+                    unwind::drop_contained(failure);
+                    self.defer(held.position.offset)?;
+                }
+                result => self.settle(held.position.offset, result)?,
+            }
         }
 
         // Nothing is left to release. The call only reports whether the batch has been fenced.
@@ -527,6 +536,18 @@ impl<T: 'static> Batch<'_, T> {
             .settle_rest(&partition_reader.group, reader, action)
     }
 
+    /// Has the record at `offset` delivered again after a delay, without using an attempt.
+    #[cold]
+    fn defer(&self, offset: u64) -> Result<(), SettleError> {
+        let PartitionReader {
+            delivery, group, ..
+        } = &*self.partition_reader;
+        let end = delivery.end_after(group, offset)?;
+
+        self.settle_locked(offset..end, Action::Defer)?;
+        Ok(())
+    }
+
     /// Returns the action for a failure that is passed to [`settle`](Self::settle).
     ///
     /// Once a shutdown has interrupted a publish of a batch handler, every failure is attributed to
@@ -535,7 +556,7 @@ impl<T: 'static> Batch<'_, T> {
     fn action_for(&self, failure: Failure) -> Action {
         let member = &self.partition_reader.worker.member;
         if !member.interrupted.load(Relaxed) {
-            return handler::fail_or_defer(failure, member);
+            return Action::Fail(failure);
         }
 
         unwind::drop_contained(failure);

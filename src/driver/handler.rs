@@ -57,33 +57,33 @@ pub(super) fn describe<'a, T>(
     }
 }
 
+/// Calls or polls the handler of a consumer. Also returns `true` if the stop of an enclosing handler
+/// has interrupted a publish meanwhile.
+///
+/// If such a call fails, its record is deferred. The record has not caused the failure, and the
+/// consumer continues, so releasing the record could make it spin.
+#[inline]
+pub(super) fn watch_for_interruption<R>(member: &Member, handle: impl FnOnce() -> R) -> (R, bool) {
+    // A consumer runs the code of one call at a time, so no other call can set the flag.
+    member.call_interrupted.store(false, Relaxed);
+    let result = handle();
+
+    (result, member.call_interrupted.load(Relaxed))
+}
+
 /// Decides what happens to the records for which a handler has failed.
 ///
 /// They are nacked, unless a publish of the handler has been interrupted because its member or the
 /// broker is stopping. The records have not caused that failure, so they are released and the
-/// member stops. [`fail_or_defer`] handles the case of an enclosing handler that is stopping.
+/// member stops.
 #[cold]
 pub(super) fn action_for(failure: Failure, group: &GroupState, member: &Member) -> Action {
     if !member.interrupted.load(Relaxed) {
-        return fail_or_defer(failure, member);
+        return Action::Fail(failure);
     }
 
     unwind::drop_contained(failure);
     group.stop_member(member);
 
     Action::Release
-}
-
-/// Decides what happens to the failed records of a member that is not interrupted itself.
-///
-/// The stop of an enclosing handler also interrupts the publishes of the handlers that it calls.
-/// Their members continue, so releasing the records could make them spin.
-pub(super) fn fail_or_defer(failure: Failure, member: &Member) -> Action {
-    let was_interrupted = member.interrupted_by_enclosing.swap(false, Relaxed);
-    if !was_interrupted {
-        return Action::Fail(failure);
-    }
-
-    unwind::drop_contained(failure);
-    Action::Defer
 }

@@ -12,7 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::consumer::Consumer;
 use super::current::{Current, Scope};
-use super::handler::{action_for, call, describe, poll_call};
+use super::handler::{action_for, call, describe, poll_call, watch_for_interruption};
 use super::owned_record::OwnedRecord;
 use super::receipt::Receipt;
 use super::stream::Delivery;
@@ -194,10 +194,13 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
         let span = trace::Span::new(|| describe(member, record.as_record(), 1));
 
         // The handler can panic before it returns its future.
-        let future = match span.in_scope(|| call(|| Ok(Box::pin(handler(record))))) {
+        let (future, is_interrupted) = watch_for_interruption(member, || {
+            span.in_scope(|| call(|| Ok(Box::pin(handler(record)))))
+        });
+        let future = match future {
             Ok(future) => future,
             Err(failure) => {
-                settle(&receipt, Err(failure));
+                CallEnd::returned(Err(failure), is_interrupted).settle(&receipt);
                 return;
             }
         };
@@ -209,19 +212,14 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
             alarm: Alarm::default(),
             span,
             concurrency: self.concurrency,
+            is_interrupted,
         });
     }
 
     /// Polls the calls that have been woken, and settles the records of those that finish.
     fn settle_finished(&mut self, cx: &mut Context<'_>) {
         while let Poll::Ready(Some((receipt, end))) = self.running.poll_next_unpin(cx) {
-            match end {
-                CallEnd::Returned(result) => {
-                    settle(&receipt, result);
-                }
-                CallEnd::LeaseExpired => settle_expired(&receipt),
-            }
-
+            end.settle(&receipt);
             self.is_busy[receipt.partition() as usize] = false;
         }
     }
@@ -255,7 +253,34 @@ fn settle_expired(receipt: &Receipt) {
 enum CallEnd {
     /// The handler has returned this result, or has panicked.
     Returned(Result<(), Failure>),
+    /// The handler has failed after the stop of an enclosing handler had interrupted its publish.
+    Interrupted,
     LeaseExpired,
+}
+
+impl CallEnd {
+    fn returned(result: Result<(), Failure>, is_interrupted: bool) -> Self {
+        match result {
+            Err(failure) if is_interrupted => {
+                unwind::drop_contained(failure);
+                Self::Interrupted
+            }
+            result => Self::Returned(result),
+        }
+    }
+
+    fn settle(self, receipt: &Receipt) {
+        match self {
+            Self::Returned(result) => {
+                settle(receipt, result);
+            }
+            Self::Interrupted => {
+                // If the receipt is fenced, the group has already decided.
+                let _ = receipt.settle_rest(Action::Defer);
+            }
+            Self::LeaseExpired => settle_expired(receipt),
+        }
+    }
 }
 
 /// One call of the handler.
@@ -269,6 +294,8 @@ struct Call<Fut> {
     span: trace::Span,
     /// The most calls that the member runs at once.
     concurrency: usize,
+    /// Whether the stop of an enclosing handler has interrupted a publish of this call.
+    is_interrupted: bool,
 }
 
 impl<Fut: Future<Output = Result<(), Failure>>> Call<Fut> {
@@ -291,15 +318,20 @@ impl<Fut: Future<Output = Result<(), Failure>>> Call<Fut> {
 
         // A publish that waits must be able to find out which record it holds up.
         let record = receipt.first_record();
-        let progress = self.span.in_scope(|| {
+        let poll = || {
             deadlock::while_handling(record, self.concurrency, || poll_call(future.as_mut(), cx))
-        });
+        };
+
+        let member = &receipt.worker().member;
+        let (progress, is_interrupted) =
+            watch_for_interruption(member, || self.span.in_scope(poll));
+        self.is_interrupted |= is_interrupted;
 
         if progress.is_pending() {
             runtime.set_alarm(&mut self.alarm, Sleep::until(self.deadline), cx.waker());
         }
 
-        progress.map(CallEnd::Returned)
+        progress.map(|result| CallEnd::returned(result, self.is_interrupted))
     }
 }
 
