@@ -92,7 +92,8 @@
 //! - `durable`: topics that survive a crash; see the `durable` module. It needs Rust 1.90.
 //! - `jetstream`: topics on a NATS server, with groups that span processes; see the `jetstream`
 //!   module. It includes `tokio`, and needs Rust 1.90.
-//! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time.
+//! - `tokio`: `async`, and `BrokerConfig::tokio_clock` for tests that pause tokio's time. It also
+//!   lets [deadlock detection](PublishErrorKind::WouldDeadlock) tell tokio's tasks apart.
 //! - `metrics`: the `metrics` module, which reports the stats through the `metrics` crate.
 //! - `serde`: serialization of [`stats`], [`CloseReport`] and [`Position`].
 //! - `tracing`: the events and spans below.

@@ -10,7 +10,7 @@ use std::mem::ManuallyDrop;
 use std::sync::Arc;
 
 use crate::executor::Runtime;
-use crate::group::deadlock::RunningHandler;
+use crate::group::deadlock::{RunningHandler, TaskScope};
 use crate::group::{GroupWorker, Member};
 
 /// The worker whose handler a thread runs, and the handlers that wait for that one to return.
@@ -110,19 +110,26 @@ pub(crate) fn current_member(runtime: &Arc<Runtime>) -> Option<Arc<Member>> {
 ///
 /// It swaps the caller's variable with the thread's, and swaps them back when it is dropped. Scopes
 /// can therefore nest, and entering one changes no reference count.
-pub(super) struct Scope<'a>(&'a mut Option<Arc<Current>>);
+pub(super) struct Scope<'a> {
+    outer: &'a mut Option<Arc<Current>>,
+    _task: TaskScope,
+}
 
 impl<'a> Scope<'a> {
     #[inline]
     pub(super) fn enter(worker: &'a mut Option<Arc<Current>>) -> Self {
         *worker = replace_current(worker.take());
-        Self(worker)
+
+        Self {
+            outer: worker,
+            _task: TaskScope::enter(),
+        }
     }
 }
 
 impl Drop for Scope<'_> {
     #[inline]
     fn drop(&mut self) {
-        *self.0 = replace_current(self.0.take());
+        *self.outer = replace_current(self.outer.take());
     }
 }

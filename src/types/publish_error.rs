@@ -122,9 +122,10 @@ pub enum PublishErrorKind {
     /// topic's [time limit](crate::TopicConfig::block). An [output](crate::Group::output) rules out
     /// a cycle for every kind of member.
     ///
-    /// An async publish belongs to the innermost handler in whose call it is polled. A handler that
-    /// blocks on a single-threaded executor also polls the other tasks of that executor, so those
-    /// get this error if they wait for the handler's record.
+    /// An async publish belongs to the innermost handler in whose call it is polled, so a handler
+    /// also gets this error if it blocks on the future. With the `tokio` feature, a task of a tokio
+    /// runtime that the handler blocks on is no part of the handler, and waits. The tasks of other
+    /// executors cannot be told from the handler's own futures, so they are refused.
     #[non_exhaustive]
     WouldDeadlock {
         /// The topic's name.

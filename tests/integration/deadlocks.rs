@@ -844,6 +844,99 @@ fn stop_of_an_enclosing_handler_uses_no_attempt_of_the_inner_record() -> TestRes
     Ok(())
 }
 
+/// Calls `inner` in a push handler that is stopping. It gets a consumer whose group has two records
+/// and allows one attempt, and a topic that is full. Returns the offsets of the dead letters.
+fn dead_letters_inside_stopping_handler(
+    inner: impl Fn(Consumer<u64>, &Topic<u64>) + Send + 'static,
+) -> Result<Vec<u64>, Error> {
+    let simulator = Simulator::new(0);
+    let broker = simulator.broker();
+    let outer = broker.create_topic("outer", unlimited(1))?;
+    let input = broker.create_topic("input", unlimited(2))?;
+    let full = broker.create_topic("full", unlimited(1))?;
+    let _idle = consumers_with_a_record(std::slice::from_ref(&full), &GroupConfig::latest());
+
+    let config = GroupConfig::latest()
+        .order(Order::Shared)
+        .retry(RetryPolicy::immediate(1));
+    let group = input.group("inner", config)?;
+    let mut consumer = Some(group.consumer("m")?);
+    input.publish(0)?;
+    input.publish(1)?;
+
+    let subscription = Arc::new(OnceLock::<Subscription>::new());
+    let own = Arc::downgrade(&subscription);
+    let handler = move |_: Record<'_, u64>| {
+        own.upgrade().unwrap().get().unwrap().stop();
+        inner(consumer.take().unwrap(), &full);
+        Ok(())
+    };
+    subscription.set(outer.subscribe(handler)?).unwrap();
+
+    outer.publish(0)?;
+    simulator.advance(secs(1));
+
+    let letters = group.dead_letters()?;
+    Ok(Vec::from_iter(
+        letters.iter().map(|letter| letter.position().offset),
+    ))
+}
+
+#[test]
+fn stop_of_an_enclosing_handler_defers_exactly_the_calls_that_it_has_interrupted() -> TestResult {
+    for (publishers, rejected) in [(&[0, 1][..], &[][..]), (&[0], &[1]), (&[1], &[0])] {
+        let letters = dead_letters_inside_stopping_handler(move |consumer, full| {
+            // Neither call fails before both have been polled.
+            let (open, gate) = futures::channel::oneshot::channel::<()>();
+            let gate = gate.shared();
+
+            let mut run = Box::pin(consumer.run(2, |record| {
+                let gate = gate.clone();
+                async move {
+                    if publishers.contains(&*record) {
+                        full.publish_async(1).await.unwrap_err();
+                    }
+                    gate.await?;
+                    Err(Failure::reject("failed"))
+                }
+            }));
+
+            assert!(run.as_mut().now_or_never().is_none());
+            open.send(()).unwrap();
+            assert!(run.now_or_never().is_none());
+        })?;
+
+        assert_eq!(letters, rejected);
+    }
+    Ok(())
+}
+
+#[test]
+fn interrupted_publish_that_a_call_ignores_does_not_defer_the_next_record() -> TestResult {
+    for is_run in [false, true] {
+        let letters = dead_letters_inside_stopping_handler(move |mut consumer, full| {
+            let handle = |value: u64| {
+                if value == 1 {
+                    return Err(Failure::reject("failed"));
+                }
+                full.publish(1).unwrap_err();
+                Ok(())
+            };
+
+            if is_run {
+                let run = consumer.run(1, |record| std::future::ready(handle(*record)));
+                assert!(run.now_or_never().is_none());
+            } else {
+                let batch = consumer.try_recv(2).unwrap();
+                batch.process(|record| handle(*record)).unwrap();
+            }
+        })?;
+
+        assert_eq!(letters, [1]);
+    }
+    Ok(())
+}
+
 #[test]
 fn publish_in_a_run_that_a_handler_polls_keeps_the_lease_of_that_handler() -> TestResult {
     let simulator = Simulator::new(0);
@@ -1020,6 +1113,81 @@ fn push_handler_that_blocks_on_an_async_publish_to_its_own_topic_gets_would_dead
         topic.publish(0)?;
 
         assert!(is_deadlock(&results.recv().unwrap()));
+        Ok(())
+    });
+}
+
+#[test]
+fn other_task_of_a_runtime_that_a_handler_or_hook_blocks_on_waits_for_capacity() {
+    for is_hook in [false, true] {
+        with_watchdog(WATCHDOG, move || {
+            let broker = threaded_broker();
+            let topic = broker.create_topic("t", unlimited(1))?;
+            let runtime = Arc::new(
+                tokio::runtime::Builder::new_current_thread()
+                    .build()
+                    .unwrap(),
+            );
+
+            // The task is first polled when the handler or hook blocks on the runtime.
+            let own = topic.clone();
+            let (polled, is_polled) = futures::channel::oneshot::channel();
+            let task = runtime.spawn(async move {
+                let mut publish = own.publish_async(1);
+                let first_poll = futures::poll!(&mut publish);
+                polled.send(()).unwrap();
+
+                assert!(first_poll.is_pending(), "{first_poll:?}");
+                publish.await
+            });
+
+            let shared = runtime.clone();
+            let is_polled = is_polled.shared();
+            let block = move || shared.block_on(is_polled.clone()).unwrap();
+
+            let in_hook = block.clone();
+            let config = GroupConfig::latest().on_dead_letter(move |_| in_hook());
+            let mut consumer = topic.group("g", config)?.consumer("m")?;
+            topic.publish(0)?;
+
+            consumer.try_recv(1)?.process(|_| {
+                if is_hook {
+                    return Err(Failure::reject("failed"));
+                }
+                block();
+                Ok(())
+            })?;
+
+            assert_eq!(runtime.block_on(task).unwrap()?.offset, 1);
+            Ok(())
+        });
+    }
+}
+
+#[test]
+fn handler_in_a_task_that_blocks_on_an_async_publish_to_its_own_topic_gets_would_deadlock() {
+    with_watchdog(WATCHDOG, || {
+        let broker = threaded_broker();
+        let topic = broker.create_topic("t", unlimited(1))?;
+        let mut consumer = topic.group("g", GroupConfig::latest())?.consumer("m")?;
+        topic.publish(0)?;
+
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .build()
+            .unwrap();
+        let task = runtime.spawn_blocking(move || {
+            let mut results = Vec::new();
+            let batch = consumer.try_recv(1).unwrap();
+            let handler = |_: Record<'_, u64>| {
+                results.push(Handle::current().block_on(topic.publish_async(1)));
+                Ok(())
+            };
+
+            batch.process(handler).unwrap();
+            results
+        });
+
+        assert!(is_deadlock(&runtime.block_on(task).unwrap()[0]));
         Ok(())
     });
 }

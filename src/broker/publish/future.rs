@@ -310,16 +310,7 @@ impl<'a> Waiter<'a> for TaskWait {
     }
 
     fn holds() -> Vec<Hold> {
-        let running = running_handlers();
-
-        // A handler that is not async, or a hook, can block its thread on this future.
-        if RunningHandler::count_async(&running) == 0 {
-            return Hold::of_thread(running);
-        }
-
-        // Such a handler does not count if it polls `Consumer::run`. That future usually is a task
-        // of its own, on an executor that the handler happens to be driving.
-        Hold::of_async_handlers(running)
+        Hold::of_future(running_handlers())
     }
 
     fn set_tokens(&mut self, tokens: [Option<&'a CancellationToken>; 3]) {

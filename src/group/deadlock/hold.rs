@@ -8,6 +8,7 @@ use std::sync::Arc;
 #[cfg(ringlog_loom)]
 use loom::thread_local;
 
+use super::task_scope;
 use crate::delivery::window::{DeliveryId, Window};
 use crate::group::membership::Worker;
 use crate::group::{GroupState, GroupWorker};
@@ -137,10 +138,31 @@ impl Hold {
         holds
     }
 
+    /// Returns what a future that this thread is polling holds up while it is pending.
+    #[cfg(feature = "async")]
+    pub(crate) fn of_future(running: Vec<RunningHandler>) -> Vec<Self> {
+        // A blocking handler does not count if it polls `Consumer::run`. That future usually is a
+        // task of its own, on an executor that the handler happens to be driving.
+        if RunningHandler::count_async(&running) > 0 {
+            return Self::of_async_handlers(running);
+        }
+
+        if task_scope::is_in_other_task() {
+            return Vec::new();
+        }
+
+        // A handler that is not async, or a hook, can block its thread on this future.
+        Self::of_thread(running)
+    }
+
     /// Returns what the async handlers that this thread is polling hold up while they are
     /// suspended.
     #[cfg(feature = "async")]
     pub(crate) fn of_async_handlers(mut running: Vec<RunningHandler>) -> Vec<Self> {
+        if task_scope::is_in_other_task() {
+            return Vec::new();
+        }
+
         running.truncate(RunningHandler::count_async(&running));
 
         let mut holds = Vec::new();
@@ -335,6 +357,7 @@ pub(crate) fn while_building<R>(
         holds.insert(0, Hold { group, kind });
     }
     let outer = replace_dead_letter_holds(holds);
+    let _task = task_scope::TaskScope::enter();
 
     let result = build();
 

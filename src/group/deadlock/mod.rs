@@ -43,6 +43,7 @@ mod blocked;
 mod blockers;
 mod call;
 mod hold;
+mod task_scope;
 
 pub(crate) use blocked::{Blocked, Deadlock, until_next_check};
 pub(crate) use call::{Awaited, BlockedCall, full_topics_of};
@@ -52,3 +53,4 @@ pub(crate) use hold::{
     BLOCKING, HeldRecord, Hold, RunningHandler, is_building_dead_letter, partitions_in_hook,
     while_building, while_handling,
 };
+pub(crate) use task_scope::TaskScope;
