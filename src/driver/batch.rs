@@ -293,7 +293,7 @@ impl<'a, T: 'static> Batch<'a, T> {
                 });
 
             match result {
-                Err(failure) if is_interrupted => {
+                Err(failure) if handler::defers_failure(member, is_interrupted) => {
                     unwind::drop_contained(failure);
                     self.defer(held.position.offset)?;
                 }

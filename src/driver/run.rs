@@ -12,12 +12,14 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::consumer::Consumer;
 use super::current::{Current, Scope};
-use super::handler::{action_for, call, describe, poll_call, watch_for_interruption};
+use super::handler::{
+    action_for, call, defers_failure, describe, poll_call, watch_for_interruption,
+};
 use super::owned_record::OwnedRecord;
 use super::receipt::Receipt;
 use super::stream::Delivery;
 use crate::executor::Alarm;
-use crate::group::{Action, deadlock};
+use crate::group::{Action, Member, deadlock};
 use crate::sync::unwind;
 use crate::time::Timestamp;
 use crate::trace;
@@ -200,7 +202,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Calls<Fut> {
         let future = match future {
             Ok(future) => future,
             Err(failure) => {
-                CallEnd::returned(Err(failure), is_interrupted).settle(&receipt);
+                CallEnd::returned(Err(failure), member, is_interrupted).settle(&receipt);
                 return;
             }
         };
@@ -254,16 +256,16 @@ enum CallEnd {
     /// The handler has returned this result, or has panicked.
     Returned(Result<(), Failure>),
     /// The handler has failed after the stop of an enclosing handler had interrupted its publish.
-    Interrupted,
+    Deferred,
     LeaseExpired,
 }
 
 impl CallEnd {
-    fn returned(result: Result<(), Failure>, is_interrupted: bool) -> Self {
+    fn returned(result: Result<(), Failure>, member: &Member, is_interrupted: bool) -> Self {
         match result {
-            Err(failure) if is_interrupted => {
+            Err(failure) if defers_failure(member, is_interrupted) => {
                 unwind::drop_contained(failure);
-                Self::Interrupted
+                Self::Deferred
             }
             result => Self::Returned(result),
         }
@@ -274,7 +276,7 @@ impl CallEnd {
             Self::Returned(result) => {
                 settle(receipt, result);
             }
-            Self::Interrupted => {
+            Self::Deferred => {
                 // If the receipt is fenced, the group has already decided.
                 let _ = receipt.settle_rest(Action::Defer);
             }
@@ -331,7 +333,7 @@ impl<Fut: Future<Output = Result<(), Failure>>> Call<Fut> {
             runtime.set_alarm(&mut self.alarm, Sleep::until(self.deadline), cx.waker());
         }
 
-        progress.map(|result| CallEnd::returned(result, self.is_interrupted))
+        progress.map(|result| CallEnd::returned(result, member, self.is_interrupted))
     }
 }
 
