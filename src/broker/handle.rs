@@ -134,7 +134,7 @@ impl Broker {
     ///    a dead-letter hook, or through an [output](crate::Group::output). A pull consumer can
     ///    publish while it has records in flight: on the thread that receives them, or with an
     ///    async call on the task that does. [`Group::output`](crate::Group::output) lists the cases
-    ///    that this excludes.
+    ///    that this excludes. A task that a handler spawns needs an output.
     /// 2. The call waits until the members have settled all records of their partitions, for at
     ///    most `timeout` on the broker's clock.
     /// 3. All publishes fail, push members stop, and offsets are saved. Offset stores get at least

@@ -106,7 +106,7 @@ pub(crate) fn current_member(runtime: &Arc<Runtime>) -> Option<Arc<Member>> {
     current()?.members(runtime).last().cloned()
 }
 
-/// Makes a worker the current one for as long as it lives.
+/// Makes a worker the current one, and notes the calling task, for as long as it lives.
 ///
 /// It swaps the caller's variable with the thread's, and swaps them back when it is dropped. Scopes
 /// can therefore nest, and entering one changes no reference count.

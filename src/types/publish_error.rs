@@ -123,9 +123,10 @@ pub enum PublishErrorKind {
     /// a cycle for every kind of member.
     ///
     /// An async publish belongs to the innermost handler in whose call it is polled, so a handler
-    /// also gets this error if it blocks on the future. With the `tokio` feature, a task of a tokio
-    /// runtime that the handler blocks on is no part of the handler, and waits. The tasks of other
-    /// executors cannot be told from the handler's own futures, so they are refused.
+    /// also gets this error if it blocks on the future. With the `tokio` feature, a publish in
+    /// another tokio task does not get it, and waits for the time limit even if the handler awaits
+    /// that task. The tasks of other executors cannot be told from the handler's own futures, so
+    /// they get the error if the handler's thread polls them.
     #[non_exhaustive]
     WouldDeadlock {
         /// The topic's name.

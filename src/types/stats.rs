@@ -365,7 +365,7 @@ pub struct GroupPartitionStats {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct CloseReport {
-    /// The final stats of every group, ordered by topic and then by name.
+    /// The stats of every group when the close ended, ordered by topic and then by name.
     pub groups: Vec<GroupStats>,
     /// The topics that have [dropped](PartitionStats::dropped) records, with the number of those.
     pub dropped: Vec<(String, u64)>,

@@ -1119,7 +1119,7 @@ fn push_handler_that_blocks_on_an_async_publish_to_its_own_topic_gets_would_dead
 
 #[test]
 fn other_task_of_a_runtime_that_a_handler_or_hook_blocks_on_waits_for_capacity() {
-    for is_hook in [false, true] {
+    for caller in ["process", "run", "hook"] {
         with_watchdog(WATCHDOG, move || {
             let broker = threaded_broker();
             let topic = broker.create_topic("t", unlimited(1))?;
@@ -1150,13 +1150,20 @@ fn other_task_of_a_runtime_that_a_handler_or_hook_blocks_on_waits_for_capacity()
             let mut consumer = topic.group("g", config)?.consumer("m")?;
             topic.publish(0)?;
 
-            consumer.try_recv(1)?.process(|_| {
-                if is_hook {
+            let handle = || {
+                if caller == "hook" {
                     return Err(Failure::reject("failed"));
                 }
                 block();
                 Ok(())
-            })?;
+            };
+
+            if caller == "run" {
+                let run = consumer.run(1, |_| async { handle() });
+                assert!(run.now_or_never().is_none());
+            } else {
+                consumer.try_recv(1)?.process(|_| handle())?;
+            }
 
             assert_eq!(runtime.block_on(task).unwrap()?.offset, 1);
             Ok(())

@@ -147,6 +147,7 @@ impl Hold {
             return Self::of_async_handlers(running);
         }
 
+        // The handler only drives the executor of such a task, and need not wait for the task.
         if task_scope::is_in_other_task() {
             return Vec::new();
         }

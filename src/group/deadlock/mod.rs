@@ -33,7 +33,8 @@
 //! settled by any thread, so it never counts. But a consumer cannot receive while its batch is
 //! being processed, or while a hook runs in one of its receives or in a call on its batch. A call
 //! in `Batch::process` or `Consumer::run` also holds up every handler that encloses it, except
-//! that a suspended call holds up only those that are suspended with it.
+//! that a suspended call holds up only those that are suspended with it. A future in another
+//! task holds up no handler or hook; see [`task_scope`].
 //!
 //! A call with a shorter time limit does not count either, because it ends the cycle by itself. Nor
 //! does a record whose lease is running, if another member could take it over. A publish does not

@@ -1,8 +1,8 @@
 //! Telling the futures of a handler from the other tasks of an executor that the handler blocks on.
 //!
-//! A handler that blocks on a single-threaded executor polls all tasks of that executor, although it
-//! need not wait for any of them. Only tokio says which task is being polled. On other executors,
-//! every future that is polled during a handler's call counts as a part of that call.
+//! A handler that blocks on a single-threaded executor polls all tasks of that executor, although
+//! it need not wait for any of them. Only tokio says which task is being polled. On other
+//! executors, every future that is polled during a handler's call counts as a part of that call.
 
 #[cfg(feature = "tokio")]
 use std::cell::Cell;
