@@ -24,7 +24,7 @@ use std::task::Waker;
 use loom::thread_local;
 
 use crate::executor::Runtime;
-use crate::group::deadlock::{HeldRecord, RunningHandler};
+use crate::group::deadlock::{HeldRecord, RunningHandler, is_in_other_task};
 use crate::group::{GroupState, GroupWorker, SuspendedLeases, WaitingDeliveries, Worker};
 use crate::sync::ArcCell;
 use crate::sync::atomic::AtomicBool;
@@ -376,11 +376,17 @@ impl Consumers {
             Some(_) => RunningHandler::count_async(handlers),
             None => 0,
         };
-        for (depth, handler) in handlers.iter().enumerate() {
-            workers.push(WaitingWorker {
-                owner: handler.owner.clone(),
-                only_record: handler.async_record().filter(|_| depth < suspended),
-            });
+
+        // Deadlock detection does not count another task as a part of the handlers, so only their
+        // leases can end a cycle through that task.
+        let is_other_task = waker.is_some() && is_in_other_task();
+        if !is_other_task {
+            for (depth, handler) in handlers.iter().enumerate() {
+                workers.push(WaitingWorker {
+                    owner: handler.owner.clone(),
+                    only_record: handler.async_record().filter(|_| depth < suspended),
+                });
+            }
         }
 
         // The code that calls `Batch::process` can have the records of other consumers too.

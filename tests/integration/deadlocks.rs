@@ -15,7 +15,7 @@ use ringlog::testing::Simulator;
 use ringlog::time::{ManualClock, Timestamp};
 use ringlog::{
     Broker, Consumer, Error, Failure, GroupConfig, Order, Overflow, Position, PublishError, Record,
-    RetryPolicy, Subscription, Topic, TopicConfig,
+    RetryPolicy, SettleError, Subscription, Topic, TopicConfig,
 };
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -1169,6 +1169,44 @@ fn other_task_of_a_runtime_that_a_handler_or_hook_blocks_on_waits_for_capacity()
             Ok(())
         });
     }
+}
+
+#[test]
+fn lease_ends_a_cycle_through_a_task_that_a_handler_waits_for() -> TestResult {
+    let simulator = Simulator::new(0);
+    let topics = create_topics(simulator.broker(), 2, &unlimited(1));
+    let leased = GroupConfig::latest().lease(secs(1));
+    let mut first = consumers_with_a_record(&topics[..1], &leased).remove(0);
+    let second = consumers_with_a_record(&topics[1..], &GroupConfig::latest()).remove(0);
+
+    let mut run = Box::pin(second.run(1, |_| async {
+        topics[0].publish_async(1).await?;
+        Ok(())
+    }));
+    assert!(run.as_mut().now_or_never().is_none());
+
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
+    let target = topics[1].clone();
+    let (polled, is_polled) = futures::channel::oneshot::channel();
+    runtime.spawn(async move {
+        let mut publish = target.publish_async(1);
+        assert!(futures::poll!(&mut publish).is_pending());
+        polled.send(()).unwrap();
+        publish.await
+    });
+
+    // Deadlock detection does not see this cycle, so the task must not suspend the lease.
+    let is_polled = is_polled.shared();
+    let result = first.try_recv(1)?.process(|_| {
+        runtime.block_on(is_polled.clone())?;
+        simulator.advance(secs(30));
+        Ok(())
+    });
+
+    assert_eq!(result, Err(SettleError::Fenced));
+    Ok(())
 }
 
 #[test]

@@ -54,4 +54,4 @@ pub(crate) use hold::{
     BLOCKING, HeldRecord, Hold, RunningHandler, is_building_dead_letter, partitions_in_hook,
     while_building, while_handling,
 };
-pub(crate) use task_scope::TaskScope;
+pub(crate) use task_scope::{TaskScope, is_in_other_task};

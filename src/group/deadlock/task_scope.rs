@@ -43,11 +43,11 @@ impl Drop for TaskScope {
 /// Returns `true` if this thread is polling a task other than the one that has called its innermost
 /// handler or hook.
 #[cfg(feature = "tokio")]
-pub(super) fn is_in_other_task() -> bool {
+pub(crate) fn is_in_other_task() -> bool {
     task::try_id().is_some_and(|task| Some(task) != CALLING_TASK.get())
 }
 
-#[cfg(all(feature = "async", not(feature = "tokio")))]
-pub(super) fn is_in_other_task() -> bool {
+#[cfg(not(feature = "tokio"))]
+pub(crate) fn is_in_other_task() -> bool {
     false
 }
