@@ -1,8 +1,10 @@
-//! The cost of one record while many push members or partitions are idle.
+//! The cost of one record while many push members or partitions are idle, or many records are in
+//! flight.
 
 use std::future::poll_fn;
 use std::sync::mpsc;
 use std::task::Poll;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use ringlog::config::MemberConfig;
@@ -10,7 +12,7 @@ use ringlog::executor::Step;
 use ringlog::{Broker, Group, GroupConfig, Order, Topic, TopicConfig};
 
 use crate::executor::Executor;
-use crate::payload::{Checker, Sequence, Trade};
+use crate::payload::{Checker, Sequence, Trade, keyed_arrays};
 use crate::rounds::Rounds;
 
 /// A work queue has `workers` handlers, which all sleep when a record arrives.
@@ -38,6 +40,45 @@ pub(crate) fn idle_partitions(broker: &Broker, partitions: usize) -> Result<u64>
     subscribe(&group, 0, sequence.checker(), &mut executor)?;
 
     one_record_at_a_time(&topic, &group, sequence, executor)
+}
+
+/// A consumer in key order has a number of `keys` in flight, each with a lease of its own. In
+/// each round it acknowledges one of them, in no particular order, and receives the record that was
+/// waiting for that key. Publishing is not measured.
+pub(crate) fn leased_keys(broker: &Broker, keys: usize) -> Result<u64> {
+    /// A prime, so that the rounds visit every key.
+    const STRIDE: usize = 389;
+
+    let config = keyed_arrays().partitions(1).capacity(1 << 14);
+    let topic = broker.create_topic("topic", config)?;
+    let config = GroupConfig::earliest()
+        .order(Order::Key)
+        .lease(Duration::from_secs(3600))
+        .max_in_flight(4 * keys);
+    let group = topic.group("group", config)?;
+    let mut consumer = group.consumer("member")?;
+
+    let mut receipts = Vec::new();
+    for key in 0..keys as u64 {
+        topic.publish([key; 4])?;
+        receipts.push(Some(consumer.try_recv(1)?.detach()));
+    }
+
+    let mut key = 0;
+    Rounds::short(1).run(|measure| {
+        key = (key + STRIDE) % keys;
+        topic.publish([key as u64; 4])?;
+        ensure!(consumer.try_recv(1).is_err(), "a busy key was delivered");
+
+        measure(&mut || {
+            receipts[key].take().unwrap().ack().unwrap();
+
+            let batch = consumer.try_recv(1).unwrap();
+            assert!(batch.iter().all(|record| record[0] == key as u64));
+            receipts[key] = Some(batch.detach());
+        });
+        Ok(())
+    })
 }
 
 /// Measures a publish to the first partition, and all that the members do until they sleep again.

@@ -73,6 +73,7 @@ const DEFAULT_BUILD: &[Scenario] = &[
     })
     .known_miss(2390.0),
     Scenario::growth("growth, sleeping workers", growth::sleeping_workers).known_miss(406.0),
+    Scenario::growth("growth, leased keys", growth::leased_keys),
     Scenario::growth("growth, idle partitions", growth::idle_partitions).known_miss(370.0),
 ];
 
@@ -92,5 +93,5 @@ const ASYNC_BUILD: &[Scenario] = &[
     })
     .known_miss(206.0),
     Scenario::growth("growth, idle async members", asynchronous::idle_members).known_miss(430.0),
-    Scenario::growth("growth, running calls", asynchronous::running_calls).known_miss(49.5),
+    Scenario::growth("growth, running calls", asynchronous::running_calls),
 ];

@@ -411,14 +411,15 @@ impl Cursor {
         }
     }
 
-    /// Acknowledges one record under the lock with [`Window::try_ack`]. If that succeeds, the
-    /// gating sequence may have moved, and there are no other effects.
+    /// Acknowledges the first of `rest` under the lock with [`Window::try_ack`]. If that succeeds,
+    /// the gating sequence may have moved, and there are no other effects.
     // A handler in shared or key order calls this for each record, and a call adds about 25
     // instructions.
     #[inline(always)]
-    pub(crate) fn try_ack(&self, id: DeliveryId, offset: u64) -> bool {
+    pub(crate) fn try_ack(&self, id: DeliveryId, rest: Range<u64>) -> bool {
+        let offset = rest.start;
         let window = &mut self.state.lock().progress.window;
-        let is_acked = window.try_ack(id, offset);
+        let is_acked = window.try_ack(id, rest);
 
         // The committed offset moves only if this was the oldest unsettled record.
         if is_acked && window.committed() > offset {

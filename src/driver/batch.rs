@@ -674,7 +674,7 @@ impl<T: 'static> Batch<'_, T> {
                 return false;
             }
 
-            cursor.try_ack(delivery.id, offset)
+            cursor.try_ack(delivery.id, offset..delivery.offsets.end)
         });
     }
 

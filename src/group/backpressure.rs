@@ -251,17 +251,20 @@ impl WaitingDeliveries<'_> {
             return Vec::new();
         }
 
-        let is_included = |id, member| match self {
-            Self::One(_, own) => id == own,
-            Self::Of(worker) => member == worker.member.id,
-            Self::All => true,
-        };
-
         group.cursor(partition).inspect(|progress| {
-            progress
-                .window
+            let window = &progress.window;
+
+            let worker = match self {
+                Self::One(_, id) => {
+                    return window.records_of(id).map(|run| (id, run.end - 1)).collect();
+                }
+                Self::Of(worker) => Some(worker),
+                Self::All => None,
+            };
+
+            window
                 .deliveries()
-                .filter(|&(id, member, _)| is_included(id, member))
+                .filter(|&(_, member, _)| worker.is_none_or(|worker| worker.member.id == member))
                 .map(|(id, _, last_offset)| (id, last_offset))
                 .collect()
         })
@@ -324,7 +327,9 @@ struct SuspendedPartition {
 
 impl SuspendedPartition {
     fn new(group: &Arc<GroupState>, partition: u32, mut ids: Vec<DeliveryId>, how: Resume) -> Self {
+        // A delivery can have several spans.
         ids.sort_unstable();
+        ids.dedup();
 
         let moment = group.membership.moment(partition);
         let suspensions = group.update(partition, |progress| {

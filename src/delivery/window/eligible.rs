@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::spans::{Spans, State};
+use super::spans::{Class, Spans, State};
 use crate::delivery::config::WindowConfig;
 use crate::time::Timestamp;
 
@@ -19,7 +19,30 @@ pub(crate) struct Eligible {
 
 impl Eligible {
     /// Finds the eligible records, passing over the retries below `first_retry`.
+    #[inline]
     pub(super) fn find(
+        spans: &Spans,
+        config: &WindowConfig,
+        first_retry: u64,
+        now: Timestamp,
+    ) -> Self {
+        let only_new = Self {
+            offsets: spans.next()..spans.next(),
+            room: config.max_in_flight.saturating_sub(spans.unsettled()),
+            next_due: Timestamp::MAX,
+        };
+
+        if spans.has(Class::Ready) {
+            only_new.with_ready_spans(spans, config, first_retry, now)
+        } else {
+            only_new
+        }
+    }
+
+    /// Puts the window's own records before the new ones. Apart from retries, this visits at most
+    /// two spans, because equal neighbors are merged.
+    fn with_ready_spans(
+        self,
         spans: &Spans,
         config: &WindowConfig,
         first_retry: u64,
@@ -31,7 +54,7 @@ impl Eligible {
         let mut next_due = Timestamp::MAX;
         let mut reaches_end = true;
 
-        for span in spans.iter() {
+        for span in spans.of_class(Class::Ready) {
             // Equal retries share a span, so `first_retry` can be in the middle of one.
             let first_ready = match span.state {
                 State::Pending => Some(span.offsets.start),
@@ -76,15 +99,12 @@ impl Eligible {
         }
 
         // A delivery is consecutive, so new records can only follow the window's last record.
-        let room = if reaches_end {
-            config.max_in_flight.saturating_sub(spans.unsettled())
-        } else {
-            0
-        };
+        let offsets = found.unwrap_or(self.offsets);
+        let has_room = reaches_end && offsets.end == spans.next();
 
         Self {
-            offsets: found.unwrap_or(spans.next()..spans.next()),
-            room,
+            offsets,
+            room: if has_room { self.room } else { 0 },
             next_due,
         }
     }

@@ -5,7 +5,7 @@ use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
 use super::Window;
-use super::spans::{DeliveryId, InFlight, State};
+use super::spans::{Class, DeliveryId, InFlight, State};
 use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::stats::{DeliveryState, Diagnosis, PartitionStatus};
@@ -26,9 +26,15 @@ impl Window {
 
     /// Returns the member that has the records of a delivery, unless it has been settled or fenced.
     pub(crate) fn holder_of(&self, id: DeliveryId) -> Option<MemberId> {
-        let (_, delivery) = self.spans.of_delivery(id).next()?;
+        self.deliveries.get(&id).map(|delivery| delivery.member)
+    }
 
-        Some(delivery.member)
+    /// Returns the records that are in flight with `id`, in order.
+    pub(crate) fn records_of(&self, id: DeliveryId) -> impl Iterator<Item = Range<u64>> {
+        let delivery = self.deliveries.get(&id);
+        let offsets = delivery.map_or(0..0, |delivery| delivery.offsets.clone());
+
+        self.in_flight_with(id, offsets)
     }
 
     /// Returns `true` if the delivery `id` can still settle a record.
@@ -60,20 +66,19 @@ impl Window {
 
     /// Returns the records that are not Done, in order.
     pub(in crate::delivery) fn unsettled_records(&self) -> impl Iterator<Item = Range<u64>> {
-        self.spans
-            .iter()
-            .filter(|span| span.state != State::Done)
-            .map(|span| span.offsets.clone())
+        self.spans.iter().map(|span| span.offsets.clone())
     }
 
     /// Returns the settled records that a skip could commit, in order: those that only waiting
     /// records precede.
     pub(in crate::delivery) fn settled_behind_waiting(&self) -> impl Iterator<Item = Range<u64>> {
-        self.spans
-            .iter()
-            .take_while(|span| span.state.is_waiting() || span.state == State::Done)
-            .filter(|span| span.state == State::Done)
-            .map(|span| span.offsets.clone())
+        let waiting = self.spans.iter().take_while(|span| span.state.is_waiting());
+        let starts = self.spans.iter().skip(1).map(|span| span.offsets.start);
+
+        waiting
+            .zip(starts.chain([self.next()]))
+            .map(|(span, next_start)| span.offsets.end..next_start)
+            .filter(|settled| !settled.is_empty())
     }
 }
 
@@ -83,13 +88,17 @@ impl Window {
     /// has been settled or fenced.
     #[cfg(feature = "async")]
     pub(crate) fn deadline_of(&self, id: DeliveryId, now: Timestamp) -> Option<Timestamp> {
-        let (_, delivery) = self.spans.of_delivery(id).next()?;
+        let delivery = self.deliveries.get(&id)?;
+        let Some(leases) = &self.leases else {
+            return Some(Timestamp::MAX);
+        };
 
         // The deadline of a suspended lease may have passed, and moves when the suspension ends.
-        if self.leases.is_suspended(id) {
-            return Some(delivery.deadline.max(self.deadline(now)));
+        let deadline = leases.deadline_of(delivery);
+        if leases.is_suspended(id) {
+            return Some(deadline.max(leases.deadline(now)));
         }
-        Some(delivery.deadline)
+        Some(deadline)
     }
 
     /// Returns `true` if a lease of `member` will expire unless it settles the records.
@@ -101,7 +110,9 @@ impl Window {
 
     /// Returns `true` if the group has a lease, and that of this delivery is not suspended.
     pub(crate) fn is_lease_running(&self, id: DeliveryId) -> bool {
-        self.leases.is_enabled() && !self.leases.is_suspended(id)
+        let leases = self.leases.as_deref();
+
+        leases.is_some_and(|leases| !leases.is_suspended(id))
     }
 }
 
@@ -110,9 +121,11 @@ impl Window {
     /// If there are records in flight and all of them are [collected](Self::mark_collected),
     /// returns [`first_undelivered`](Self::first_undelivered).
     pub(crate) fn collected_end(&self) -> Option<u64> {
-        let mut in_flight = self.spans.in_flight().peekable();
-        let has_in_flight = in_flight.peek().is_some();
-        let are_collected = in_flight.all(|(_, delivery)| delivery.is_collected);
+        let has_in_flight = !self.deliveries.is_empty();
+        let are_collected = self
+            .deliveries
+            .values()
+            .all(|delivery| delivery.is_collected);
 
         (has_in_flight && are_collected).then(|| self.first_undelivered())
     }
@@ -123,7 +136,7 @@ impl Window {
         let mut collected = Vec::new();
 
         for (offsets, delivery) in self.spans.of_member(member) {
-            if !delivery.is_collected {
+            if !self.deliveries[&delivery.id].is_collected {
                 return None;
             }
             collected.push((delivery.id, offsets.end - offsets.start));
@@ -135,20 +148,17 @@ impl Window {
     /// Returns the lowest offset that a member has yet to acquire, if no delivery fails.
     pub(crate) fn first_undelivered(&self) -> u64 {
         // An acquire also claims the records that an expired lease has exhausted.
-        self.first_where(|state| state.is_waiting() || state == State::Exhausted(None))
+        let leases = self.leases.as_deref();
+        let unclaimed = leases.and_then(|leases| leases.unclaimed.first());
+
+        let waiting = self.first_waiting();
+        unclaimed.map_or(waiting, |&unclaimed| unclaimed.min(waiting))
     }
 
     /// Returns `true` if the window is sealed, and has no record left unless a delivery fails.
     pub(crate) fn has_delivered_all(&self) -> bool {
         self.final_end
             .is_some_and(|end| self.first_undelivered() >= end)
-    }
-
-    /// Returns the lowest offset whose state matches, or the end of the window.
-    fn first_where(&self, matches: impl Fn(State) -> bool) -> u64 {
-        let first = self.spans.iter().find(|span| matches(span.state));
-
-        first.map_or(self.next(), |span| span.offsets.start)
     }
 }
 
@@ -190,7 +200,7 @@ impl Window {
 impl Window {
     /// Returns what the oldest unsettled record is waiting for, assuming that there is one.
     pub(crate) fn status(&self) -> PartitionStatus {
-        let oldest = self.spans.iter().next().map(|span| span.state);
+        let oldest = self.spans.first().map(|span| span.state);
 
         match oldest {
             Some(State::InFlight(_) | State::Exhausted(Some(_))) => PartitionStatus::InFlight,
@@ -204,7 +214,7 @@ impl Window {
     /// Returns a diagnosis without the member's name, and the id of that member. The group's
     /// records end at `end`.
     pub(in crate::delivery) fn diagnose(&self, end: u64) -> (Diagnosis, Option<MemberId>) {
-        let oldest = self.spans.iter().next();
+        let oldest = self.spans.first();
         let state = oldest.map(|span| span.state);
 
         let lag = end - self.committed();
@@ -250,7 +260,12 @@ impl Window {
 
     /// Returns the lowest offset that waits for a delivery, or the end of the window.
     pub(in crate::delivery) fn first_waiting(&self) -> u64 {
-        self.first_where(State::is_waiting)
+        let first_of = |class| {
+            let span = self.spans.first_of(class);
+            span.map_or(self.next(), |span| span.offsets.start)
+        };
+
+        first_of(Class::Ready).min(first_of(Class::Blocked))
     }
 
     /// Returns the number of records in flight.
@@ -264,11 +279,9 @@ impl Window {
     /// Returns how long the oldest delivery has been in flight, if the group has a lease.
     pub(in crate::delivery) fn oldest_delivery_age(&self, now: Timestamp) -> Option<Duration> {
         // Without a lease, the fast path does not read the clock.
-        if !self.leases.is_enabled() {
-            return None;
-        }
+        self.leases.as_ref()?;
 
-        let times = self.spans.in_flight().map(|(_, delivery)| delivery.since);
+        let times = self.deliveries.values().map(|delivery| delivery.since);
         Some(now.saturating_duration_since(times.min()?))
     }
 }

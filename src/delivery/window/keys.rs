@@ -1,6 +1,7 @@
 //! The keys of the unsettled records in a window with key order.
 //!
-//! Every record here is `Blocked`, except for the oldest one of each key.
+//! The unsettled records of each key form a doubly linked list. Every record in a list is
+//! `Blocked`, except for the oldest one.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -8,133 +9,182 @@ use std::ops::Range;
 
 use rustc_hash::FxHashMap;
 
-use super::spans::{Spans, State};
+use super::spans::{Class, Spans, State};
 
 #[derive(Clone, Copy, Debug)]
 struct KeyedRecord {
     offset: u64,
     /// The hash of the record's key.
     key: u64,
+    /// The offset of the key's previous unsettled record.
+    older: Option<u64>,
+    /// The offset of the key's next unsettled record.
+    newer: Option<u64>,
+    is_settled: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Keys {
-    /// The records in offset order.
+    /// The records in offset order. Removing one from the middle would move the others, so it is
+    /// only marked as settled. The first record is never settled, and at most half of them are.
     records: VecDeque<KeyedRecord>,
-    /// The number of records with each key hash. No count is zero.
-    counts: FxHashMap<u64, u64>,
+    /// The number of settled records in `records`.
+    settled: usize,
+    /// The offset of the newest unsettled record with each key hash.
+    newest: FxHashMap<u64, u64>,
 }
 
 impl Keys {
-    pub(super) fn has_blocked_records(&self) -> bool {
-        // Each key has exactly one record that is not blocked.
-        self.records.len() > self.counts.len()
-    }
-
     /// Adds a record and returns `true`, if its key is busy.
     pub(super) fn push_if_busy(&mut self, offset: u64, key: u64) -> bool {
-        let Some(count) = self.counts.get_mut(&key) else {
+        let Some(newest) = self.newest.get_mut(&key) else {
             return false;
         };
+        let older = *newest;
+        *newest = offset;
 
-        *count += 1;
-        self.push(offset, key);
+        self.record_mut(older).newer = Some(offset);
+        self.push(offset, key, Some(older));
         true
     }
 
     /// Adds a record and returns `true`, unless its key is busy.
+    #[inline]
     pub(super) fn push_if_free(&mut self, offset: u64, key: u64) -> bool {
-        let Entry::Vacant(count) = self.counts.entry(key) else {
+        let Entry::Vacant(newest) = self.newest.entry(key) else {
             return false;
         };
 
-        count.insert(1);
-        self.push(offset, key);
+        newest.insert(offset);
+        self.push(offset, key, None);
         true
     }
 
-    fn push(&mut self, offset: u64, key: u64) {
+    #[inline]
+    fn push(&mut self, offset: u64, key: u64, older: Option<u64>) {
         debug_assert!(self.records.back().is_none_or(|last| last.offset < offset));
 
-        self.records.push_back(KeyedRecord { offset, key });
+        self.records.push_back(KeyedRecord {
+            offset,
+            key,
+            older,
+            newer: None,
+            is_settled: false,
+        });
     }
 
-    /// Returns the index of the first record at or after `offset`.
-    fn index_of(&self, offset: u64) -> usize {
+    /// Returns the index of a record. One whose key function has failed has none.
+    #[inline]
+    fn index_of(&self, offset: u64) -> Option<usize> {
+        // The offsets are usually consecutive.
+        let distance = offset.checked_sub(self.records.front()?.offset)?;
+        let guess = distance as usize;
+        if self.records.get(guess).is_some_and(|r| r.offset == offset) {
+            return Some(guess);
+        }
+
         self.records
-            .partition_point(|record| record.offset < offset)
+            .binary_search_by_key(&offset, |record| record.offset)
+            .ok()
     }
 
-    /// Forgets the records among `offsets` that are Done, and unblocks their successors.
-    pub(super) fn remove_done(&mut self, offsets: Range<u64>, spans: &mut Spans) {
-        let mut index = self.index_of(offsets.start);
+    fn record_mut(&mut self, offset: u64) -> &mut KeyedRecord {
+        let index = self.index_of(offset).expect("a linked record exists");
 
-        while let Some(&record) = self.records.get(index) {
-            if record.offset >= offsets.end {
-                break;
-            }
+        &mut self.records[index]
+    }
 
-            if spans.state_of(record.offset) == Some(State::Done) {
-                self.remove_at(index);
-                self.release_key(record.key, spans);
-            } else {
-                index += 1;
-            }
+    /// Forgets records that have just become Done, and unblocks their successors.
+    pub(super) fn remove_all(&mut self, offsets: Range<u64>, spans: &mut Spans) {
+        for offset in offsets {
+            self.remove(offset, spans);
         }
     }
 
-    fn remove_at(&mut self, index: usize) {
-        // Records are usually settled in order, and `remove` is much slower even for the first one.
-        if index == 0 {
-            self.records.pop_front();
-        } else {
-            self.records.remove(index);
-        }
-    }
-
-    /// Forgets a record that has been in flight, and unblocks its successor.
-    pub(super) fn remove(&mut self, offset: u64, spans: &mut Spans) {
-        // The first record needs no search.
-        let record = match self.records.front() {
-            Some(first) if first.offset == offset => self.records.pop_front(),
-            _ => self.records.remove(self.index_of(offset)),
-        };
-        let record = record.expect("the record is in the window");
-        debug_assert_eq!(record.offset, offset);
-
-        let has_successor = self.release_key(record.key, spans);
-        if has_successor {
-            spans.normalize();
-        }
-    }
-
-    /// Counts one record less for `key`. If any remain, unblocks the oldest and returns `true`.
+    /// Forgets a record that has just become Done, and unblocks its successor.
     // A call for each record would add about 25 instructions in key order.
     #[inline(always)]
-    fn release_key(&mut self, key: u64, spans: &mut Spans) -> bool {
-        // Removing the entry takes one lookup if this is the key's only record.
-        let remaining = self.counts.remove(&key).expect("every record is counted") - 1;
-        if remaining == 0 {
-            return false;
-        }
-
-        self.unblock_oldest(key, remaining, spans);
-        true
-    }
-
-    // Out of line, because `release_key` is inlined and most keys have one record.
-    #[inline(never)]
-    fn unblock_oldest(&mut self, key: u64, remaining: u64, spans: &mut Spans) {
-        self.counts.insert(key, remaining);
-
-        let Some(oldest) = self.records.iter().find(|record| record.key == key) else {
+    pub(super) fn remove(&mut self, offset: u64, spans: &mut Spans) {
+        // Records are usually settled in order, and the first one needs no search.
+        let record = match self.records.front() {
+            Some(first) if first.offset == offset => self.records.pop_front(),
+            _ => self.mark_settled(offset),
+        };
+        let Some(record) = record else {
             return;
         };
 
-        // A skip can finish a blocked record, or several records of a key at once. The oldest one
-        // is then not blocked.
-        if spans.state_of(oldest.offset) == Some(State::Blocked) {
-            spans.set_state(oldest.offset, State::Pending);
+        if record.older.is_none() && record.newer.is_none() {
+            self.newest.remove(&record.key);
+        } else {
+            self.unlink(record, spans);
         }
+
+        if self.settled > 0 {
+            self.drop_settled();
+        }
+    }
+
+    fn mark_settled(&mut self, offset: u64) -> Option<KeyedRecord> {
+        let index = self.index_of(offset)?;
+        let record = &mut self.records[index];
+        debug_assert!(!record.is_settled);
+
+        record.is_settled = true;
+        self.settled += 1;
+        Some(*record)
+    }
+
+    /// Removes a record from a list that has others.
+    fn unlink(&mut self, record: KeyedRecord, spans: &mut Spans) {
+        if let Some(older) = record.older {
+            self.record_mut(older).newer = record.newer;
+
+            if record.newer.is_none() {
+                self.newest.insert(record.key, older);
+            }
+        }
+
+        if let Some(newer) = record.newer {
+            self.record_mut(newer).older = record.older;
+
+            if record.older.is_none() {
+                spans.set_state(Class::Blocked, newer, State::Pending);
+            }
+        }
+    }
+
+    fn drop_settled(&mut self) {
+        while self.records.front().is_some_and(|first| first.is_settled) {
+            self.records.pop_front();
+            self.settled -= 1;
+        }
+
+        // This visits at most two records for each one that it removes.
+        if self.settled > self.records.len() / 2 {
+            self.records.retain(|record| !record.is_settled);
+            self.settled = 0;
+        }
+    }
+
+    /// Checks the lists against the offset and the key hash of each unsettled record, in order.
+    #[cfg(test)]
+    pub(super) fn assert_matches(&self, expected: &[(u64, u64)]) {
+        let unsettled = Vec::from_iter(self.records.iter().filter(|record| !record.is_settled));
+        assert_eq!(unsettled.len(), expected.len());
+        assert_eq!(self.settled, self.records.len() - unsettled.len());
+        assert!(self.settled <= unsettled.len());
+
+        for (index, record) in unsettled.iter().enumerate() {
+            let same_key = |&(offset, key): &(u64, u64)| (key == record.key).then_some(offset);
+            let older = expected[..index].iter().rev().find_map(same_key);
+            let newer = expected[index + 1..].iter().find_map(same_key);
+
+            assert_eq!((record.offset, record.key), expected[index]);
+            assert_eq!((record.older, record.newer), (older, newer));
+        }
+
+        let newest = expected.iter().map(|&(offset, key)| (key, offset));
+        assert_eq!(self.newest, FxHashMap::from_iter(newest));
     }
 }

@@ -1,12 +1,14 @@
 //! The deadlines of deliveries, and the suspensions that keep them from expiring.
 //!
-//! Each span in flight stores its own deadline. A caller that waits for capacity in a topic
-//! suspends the leases of the records that it is processing, because that wait is not its fault.
+//! A caller that waits for capacity in a topic suspends the leases of the records that it is
+//! processing, because that wait is not its fault.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::spans::{DeliveryId, InFlight, Spans};
+use super::deliveries::{Deliveries, Delivery};
+use super::sorted_map::SortedMap;
+use super::spans::DeliveryId;
 use crate::time::Timestamp;
 use crate::types::MemberId;
 
@@ -28,129 +30,189 @@ pub(crate) enum Resume {
     Continue,
 }
 
+/// The state that only a group with a lease has.
 #[derive(Clone, Debug)]
 pub(super) struct Leases {
-    /// `None` if the group has no lease.
-    duration: Option<Duration>,
+    duration: Duration,
+    /// The deliveries in flight that are not suspended, in the order of their own deadlines.
+    running: SortedMap<(Timestamp, DeliveryId), ()>,
     /// The deliveries whose leases cannot expire, each with its number of suspensions.
     suspended: BTreeMap<DeliveryId, u32>,
+    /// In partition order, the latest deadline since the window last had nothing in flight. It
+    /// applies to all deliveries, because one expiry releases the later records anyway.
+    common_deadline: Option<Timestamp>,
+    /// The records that an expiry has exhausted, and whose dead letters nobody is building yet.
+    pub(super) unclaimed: BTreeSet<u64>,
+    /// The members whose leases have expired, and that have not been marked as stalled yet.
+    pub(super) pending_stalls: Vec<MemberId>,
 }
 
 impl Leases {
-    pub(super) fn new(duration: Option<Duration>) -> Self {
+    pub(super) fn new(duration: Duration, is_partition_order: bool) -> Self {
         Self {
             duration,
+            running: SortedMap::new(),
             suspended: BTreeMap::new(),
+            common_deadline: is_partition_order.then_some(Timestamp::ZERO),
+            unclaimed: BTreeSet::new(),
+            pending_stalls: Vec::new(),
         }
-    }
-
-    pub(super) fn is_enabled(&self) -> bool {
-        self.duration.is_some()
     }
 
     pub(super) fn is_suspended(&self, id: DeliveryId) -> bool {
         self.suspended.contains_key(&id)
     }
 
-    /// Returns the deadline of a delivery made at `now`, or `Timestamp::MAX`.
+    /// Returns the deadline of a delivery made at `now`.
     pub(super) fn deadline(&self, now: Timestamp) -> Timestamp {
-        match self.duration {
-            Some(duration) => now.saturating_add(duration),
-            None => Timestamp::MAX,
-        }
+        now.saturating_add(self.duration)
+    }
+
+    pub(super) fn deadline_of(&self, delivery: &Delivery) -> Timestamp {
+        self.common_deadline.unwrap_or(delivery.deadline)
     }
 
     /// Returns the earliest deadline of a lease that is not suspended, or `Timestamp::MAX`.
     #[inline]
-    pub(super) fn next_deadline(&self, spans: &Spans) -> Timestamp {
-        if !self.is_enabled() {
-            return Timestamp::MAX;
+    pub(super) fn next_deadline(&self) -> Timestamp {
+        match self.running.first() {
+            Some((&(deadline, _), ())) => self.common_deadline.unwrap_or(deadline),
+            None => Timestamp::MAX,
         }
-
-        let mut next = Timestamp::MAX;
-        for (_, delivery) in spans.in_flight() {
-            if !self.is_suspended(delivery.id) {
-                next = next.min(delivery.deadline);
-            }
-        }
-
-        next
     }
 
-    /// Returns the first offset and the delivery of the lowest span whose lease has expired.
-    pub(super) fn first_expired(&self, spans: &Spans, now: Timestamp) -> Option<(u64, InFlight)> {
-        for (offsets, delivery) in spans.in_flight() {
-            if delivery.is_overdue(now) && !self.is_suspended(delivery.id) {
-                return Some((offsets.start, delivery));
-            }
-        }
+    /// Returns a delivery whose lease has expired.
+    #[inline]
+    pub(super) fn find_expired(&self, now: Timestamp) -> Option<DeliveryId> {
+        let (&(deadline, id), ()) = self.running.first()?;
 
-        None
+        is_overdue(self.common_deadline.unwrap_or(deadline), now).then_some(id)
     }
 
-    /// Suspends the leases of those of `ids` that are in flight. Both `ids` and the result are
-    /// sorted by id.
+    /// Starts the lease of a new delivery. `is_only` says that no other one is in flight.
+    pub(super) fn start(&mut self, id: DeliveryId, delivery: &mut Delivery, is_only: bool) {
+        delivery.deadline = self.deadline(delivery.since);
+
+        if let Some(common) = &mut self.common_deadline {
+            if is_only || *common < delivery.deadline {
+                *common = delivery.deadline;
+            }
+        }
+        if !self.is_suspended(id) {
+            self.running.insert((delivery.deadline, id), ());
+        }
+    }
+
+    /// Ends the lease of a delivery.
+    pub(super) fn end(&mut self, id: DeliveryId, delivery: &Delivery) {
+        self.running.remove((delivery.deadline, id));
+    }
+
+    /// Forgets all deliveries and records. The suspensions stay until their callers end them.
+    pub(super) fn end_all(&mut self) {
+        self.running.clear();
+        self.unclaimed.clear();
+    }
+
+    /// Moves the deadline of a delivery to `deadline`, unless it is later already.
+    pub(super) fn extend(&mut self, id: DeliveryId, delivery: &mut Delivery, deadline: Timestamp) {
+        self.end(id, delivery);
+        delivery.deadline = delivery.deadline.max(deadline);
+
+        self.extend_common_deadline(deadline);
+        if !self.is_suspended(id) {
+            self.running.insert((delivery.deadline, id), ());
+        }
+    }
+
+    fn extend_common_deadline(&mut self, deadline: Timestamp) {
+        if let Some(common) = &mut self.common_deadline {
+            *common = deadline.max(*common);
+        }
+    }
+
+    /// Suspends the leases of those of `ids` that are in flight. No id may be listed twice.
     pub(super) fn suspend(
         &mut self,
-        spans: &Spans,
+        deliveries: &Deliveries,
         ids: &[DeliveryId],
         how: Resume,
         now: Timestamp,
     ) -> Vec<Suspension> {
-        debug_assert!(ids.is_sorted());
-
         let mut suspensions = Vec::new();
-        for (_, delivery) in spans.in_flight() {
-            if ids.binary_search(&delivery.id).is_err() {
-                continue;
-            }
 
+        for &id in ids {
+            let Some(delivery) = deliveries.get(&id) else {
+                continue;
+            };
+
+            let deadline = self.deadline_of(delivery);
             let deadline = match how {
-                Resume::Renew => delivery.deadline.max(self.deadline(now)),
+                Resume::Renew => deadline.max(self.deadline(now)),
                 // The deadline has passed, so only an earlier wait keeps this lease. If that wait
                 // is the delivery's own, the lease needs no other. Otherwise the call may be hung,
                 // and this wait must not keep its lease too.
-                Resume::Continue if delivery.is_overdue(now) => continue,
-                Resume::Continue => delivery.deadline,
+                Resume::Continue if is_overdue(deadline, now) => continue,
+                Resume::Continue => deadline,
             };
 
+            self.end(id, delivery);
+            *self.suspended.entry(id).or_default() += 1;
+
             suspensions.push(Suspension {
-                id: delivery.id,
+                id,
                 member: delivery.member,
                 time_left: deadline.saturating_duration_since(now),
             });
-        }
-
-        // A delivery can have several spans, and expires with the first of them.
-        suspensions.sort_unstable_by_key(|suspension| (suspension.id, suspension.time_left));
-        suspensions.dedup_by_key(|suspension| suspension.id);
-
-        for suspension in &suspensions {
-            *self.suspended.entry(suspension.id).or_default() += 1;
         }
 
         suspensions
     }
 
     /// Ends the suspensions of one call of [`suspend`](Self::suspend).
-    pub(super) fn resume(&mut self, spans: &mut Spans, suspensions: &[Suspension], now: Timestamp) {
-        for Suspension { id, .. } in suspensions {
-            let waits = self.suspended.get_mut(id).expect("the lease is suspended");
+    pub(super) fn resume(
+        &mut self,
+        deliveries: &mut Deliveries,
+        suspensions: &[Suspension],
+        now: Timestamp,
+    ) {
+        for &Suspension { id, time_left, .. } in suspensions {
+            let waits = self.suspended.get_mut(&id).expect("the lease is suspended");
             *waits -= 1;
 
             if *waits == 0 {
-                self.suspended.remove(id);
+                self.suspended.remove(&id);
+            }
+
+            // An extension or another suspension may have set a later deadline during the wait.
+            if let Some(delivery) = deliveries.get_mut(&id) {
+                self.extend(id, delivery, now.saturating_add(time_left));
             }
         }
 
-        for delivery in spans.in_flight_mut() {
-            let Ok(index) = suspensions.binary_search_by_key(&delivery.id, |s| s.id) else {
-                continue;
-            };
-
-            // An extension or another suspension may have set a later deadline during the wait.
-            let deadline = now.saturating_add(suspensions[index].time_left);
-            delivery.deadline = delivery.deadline.max(deadline);
-        }
+        self.extend_common_deadline(now);
     }
+
+    /// Checks the index of deadlines against the deliveries.
+    #[cfg(test)]
+    pub(super) fn assert_matches(&self, deliveries: &Deliveries) {
+        let mut running = self.running.clone();
+        let mut earliest = Timestamp::MAX;
+
+        for (&id, delivery) in deliveries {
+            assert!(self.deadline_of(delivery) >= delivery.deadline);
+
+            if !self.is_suspended(id) {
+                assert!(running.remove((delivery.deadline, id)).is_some());
+                earliest = earliest.min(self.deadline_of(delivery));
+            }
+        }
+
+        assert!(running.is_empty());
+        assert_eq!(self.next_deadline(), earliest);
+    }
+}
+
+fn is_overdue(deadline: Timestamp, now: Timestamp) -> bool {
+    deadline <= now && deadline != Timestamp::MAX
 }

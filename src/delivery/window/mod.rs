@@ -18,35 +18,47 @@
 //! Blocked, and becomes Pending when the key's earlier records are Done. [`Window::skip`] takes
 //! records from any waiting state (Pending, Blocked or Retry) to Done.
 //!
+//! # Cost
+//!
+//! An acquire, a settle, a skip or an expiry takes amortized logarithmic time for each span that it
+//! changes, however many others are in flight or blocked. An acquire also visits the retries that
+//! are not due, and a cumulative ack visits the spans in flight below its offset. Only a member's
+//! leaving, a close, and some of the questions in [`inspect`] visit all spans.
+//!
 //! # Invariants
 //!
-//! 1. The spans cover `committed..next` exactly. Only a seek lowers either offset, and `committed`
-//!    otherwise advances only over spans that are Done.
+//! 1. The spans lie within `committed..next`, and the first starts at `committed`. Only a seek
+//!    lowers either offset, and `committed` otherwise advances only over records that are Done.
 //! 2. An offset has at most one live delivery id. Ids are never reused, and a settle with any other
 //!    id changes nothing.
 //! 3. In partition order one member has records in flight. In key order a key has at most one
 //!    record in flight, and that is its oldest unsettled record.
 //! 4. Attempts are stored in the spans, so they survive a rebalance.
 //! 5. At most `max_in_flight` records in the window are not Done.
+//! 6. A delivery is in `deliveries` for exactly as long as it has a span in flight.
 
+mod deliveries;
 mod eligible;
 mod inspect;
 mod keys;
 mod leases;
 mod outcome;
+mod sorted_map;
 mod spans;
 #[cfg(test)]
 mod tests;
 
-use std::mem;
+use std::collections::hash_map::Entry;
 use std::ops::Range;
 use std::sync::Arc;
+use std::{iter, mem};
 
 use super::config::WindowConfig;
 use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::policy::Order;
 use crate::types::stats::Counters;
+use deliveries::{Deliveries, Delivery};
 pub(super) use eligible::Eligible;
 use keys::Keys;
 use leases::Leases;
@@ -56,7 +68,7 @@ pub(crate) use outcome::{
 };
 use outcome::{Notifications, Skipped};
 pub(crate) use spans::DeliveryId;
-use spans::{InFlight, Spans, State};
+use spans::{Class, InFlight, Span, Spans, State};
 
 /// The range that selects every record of a delivery.
 const ALL_OFFSETS: Range<u64> = 0..u64::MAX;
@@ -69,11 +81,11 @@ const MAX_CHECKED_SPANS: usize = 16;
 pub(crate) struct Window {
     config: Arc<WindowConfig>,
     spans: Spans,
+    deliveries: Deliveries,
     /// Present in key order.
     keys: Option<Box<Keys>>,
-    leases: Leases,
-    /// The members whose leases have expired, and that have not been marked as stalled yet.
-    pending_stalls: Vec<MemberId>,
+    /// Present if the group has a lease.
+    leases: Option<Box<Leases>>,
     /// In shared and key order, the end of the last delivery if that was a retry, and otherwise
     /// zero. Retries below it let one other delivery go first, so that records which keep failing
     /// cannot starve the later ones.
@@ -97,11 +109,13 @@ pub(crate) struct Window {
 /// The offsets, and the bookkeeping that all operations share.
 impl Window {
     pub(super) fn new(config: Arc<WindowConfig>, start: u64) -> Self {
+        let new_leases = |duration| Box::new(Leases::new(duration, config.is_partition_order()));
+
         Self {
             spans: Spans::new(start),
+            deliveries: Deliveries::default(),
             keys: (config.order == Order::Key).then(Box::default),
-            leases: Leases::new(config.lease),
-            pending_stalls: Vec::new(),
+            leases: config.lease.map(new_leases),
             next_retry: 0,
             last_id: DeliveryId::default(),
             assigned: None,
@@ -161,14 +175,17 @@ impl Window {
         self.awaiting_ack = false;
     }
 
-    /// Commits the spans that are Done after a change among `offsets`, and wakes a member that may
-    /// have been waiting for that.
-    fn commit(&mut self, offsets: Range<u64>) {
-        // This comes first, because normalizing removes the spans that it looks up.
+    /// Frees the keys of records that have just become Done.
+    fn release_keys(&mut self, offsets: Range<u64>) {
         if let Some(keys) = &mut self.keys {
-            keys.remove_done(offsets, &mut self.spans);
+            keys.remove_all(offsets, &mut self.spans);
         }
-        self.spans.normalize();
+    }
+
+    /// Commits the records that are Done, and wakes a member that may have been waiting for that.
+    #[inline]
+    fn commit(&mut self) {
+        self.spans.commit();
 
         // In a sealed partition, a member also waits for the last record to be settled.
         if self.awaiting_ack || self.is_sealed() {
@@ -192,17 +209,15 @@ impl Window {
         let mut holder = None;
 
         for span in self.spans.iter() {
-            assert!(span.offsets.start == next && span.len() > 0, "invariant 1");
-            next = span.offsets.end;
+            let may_follow_done = unsettled > 0 && span.offsets.start > next;
+            assert!(span.offsets.start == next || may_follow_done, "invariant 1");
 
-            if matches!(span.state, State::Done) {
-                assert!(span.offsets.start > self.committed(), "invariant 1");
-            } else {
-                unsettled += span.len();
-            }
+            next = span.offsets.end;
+            unsettled += span.len();
 
             if let State::InFlight(delivery) = &span.state {
                 assert!(delivery.id <= self.last_id, "invariant 2");
+                assert!(self.deliveries.contains_key(&delivery.id), "invariant 6");
 
                 let is_only_holder = holder.is_none_or(|member| member == delivery.member);
                 assert!(
@@ -213,6 +228,10 @@ impl Window {
             }
         }
 
+        assert!(
+            next <= self.next() && unsettled == self.unsettled(),
+            "invariant 1"
+        );
         assert!(unsettled <= self.config.max_in_flight, "invariant 5");
     }
 }
@@ -226,7 +245,9 @@ impl Window {
         }
 
         // During a handover, the previous member must first settle what it has.
-        if self.config.is_partition_order() && self.holders().any(|holder| holder != member) {
+        // By invariant 3, any span in flight names that member.
+        let may_be_handover = self.config.is_partition_order() && !self.deliveries.is_empty();
+        if may_be_handover && self.holders().next() != Some(member) {
             self.wake_on_ack();
             return false;
         }
@@ -240,13 +261,12 @@ impl Window {
 
     /// Gives the caller a record that an expired lease has exhausted, to build its dead letter.
     pub(super) fn claim_exhausted(&mut self) -> Option<Exhausted> {
-        let unclaimed = State::Exhausted(None);
-        let span = self.spans.iter().find(|span| span.state == unclaimed)?;
-        let offset = span.offsets.start;
-        let attempts = span.attempts;
+        let offset = self.leases.as_mut()?.unclaimed.pop_first()?;
+        let attempts = self.failed_attempts(offset);
 
         let id = self.new_id();
-        self.spans.set_state(offset, State::Exhausted(Some(id)));
+        self.spans
+            .set_state(Class::Active, offset, State::Exhausted(Some(id)));
 
         Some(Exhausted {
             id,
@@ -271,9 +291,7 @@ impl Window {
     }
 
     pub(super) fn has_blocked_records(&self) -> bool {
-        let keys = self.keys.as_deref();
-
-        keys.is_some_and(Keys::has_blocked_records)
+        self.spans.has(Class::Blocked)
     }
 
     /// If `key` is busy, adds the next new record as Blocked and returns `true`.
@@ -285,7 +303,7 @@ impl Window {
             return false;
         }
 
-        self.spans.push_blocked();
+        self.spans.extend_to(self.next() + 1, State::Blocked);
         true
     }
 
@@ -324,23 +342,22 @@ impl Window {
         debug_assert!(offsets.start <= next, "invariant 1");
 
         let id = self.new_id();
-        let delivery = self.new_delivery(id, member, now);
+        let state = State::InFlight(InFlight { id, member });
 
         // Only a record that is already in the window can have failed before.
-        if offsets.start < next {
-            for span in self.spans.isolate(offsets.start..offsets.end.min(next)) {
-                debug_assert!(matches!(span.state, State::Pending | State::Retry(_)));
-                span.state = State::InFlight(delivery);
+        let mut old = offsets.start..offsets.end.min(next);
+        while let Some(span) = self.spans.take(Class::Ready, old.clone(), |_| true) {
+            debug_assert_eq!(span.offsets.start, old.start, "the records are eligible");
+            old.start = span.offsets.end;
 
-                if span.attempts > 0 {
-                    failed.push((span.offsets.clone(), span.attempts));
-                }
+            if span.attempts > 0 {
+                failed.push((span.offsets.clone(), span.attempts));
             }
+            self.spans.put(Span { state, ..span });
         }
-        self.spans.extend_to(offsets.end, State::InFlight(delivery));
 
-        self.extend_common_deadline(delivery.deadline);
-        self.spans.normalize();
+        self.spans.extend_to(offsets.end, state);
+        self.add_delivery(id, member, offsets.clone(), now);
 
         let lets_others_pass = !failed.is_empty() && !self.config.is_partition_order();
         self.next_retry = if lets_others_pass { offsets.end } else { 0 };
@@ -354,14 +371,26 @@ impl Window {
         self.last_id
     }
 
-    fn new_delivery(&self, id: DeliveryId, member: MemberId, since: Timestamp) -> InFlight {
-        InFlight {
-            id,
+    #[inline]
+    fn add_delivery(
+        &mut self,
+        id: DeliveryId,
+        member: MemberId,
+        offsets: Range<u64>,
+        since: Timestamp,
+    ) {
+        let mut delivery = Delivery {
             member,
+            offsets,
             since,
-            deadline: self.deadline(since),
+            deadline: Timestamp::MAX,
             is_collected: false,
+        };
+
+        if let Some(leases) = &mut self.leases {
+            leases.start(id, &mut delivery, self.deliveries.is_empty());
         }
+        self.deliveries.insert(id, delivery);
     }
 
     /// Reserves a delivery id for the cursor's fast path, if the window is empty and `member` may
@@ -389,9 +418,11 @@ impl Window {
         self.counters.acked += in_flight.start - self.committed();
         self.spans.reset(in_flight.start);
 
-        let delivery = self.new_delivery(id, member, since);
-        self.spans
-            .extend_to(in_flight.end, State::InFlight(delivery));
+        if !in_flight.is_empty() {
+            let state = State::InFlight(InFlight { id, member });
+            self.spans.extend_to(in_flight.end, state);
+            self.add_delivery(id, member, in_flight, since);
+        }
     }
 }
 
@@ -405,37 +436,39 @@ impl Window {
         outcome: Outcome,
         moment: Moment,
     ) -> Result<Settled, SettleErrorKind> {
-        let mut holder = None;
-        let mut count = 0;
-        for (span, delivery) in self.spans.of_delivery(id) {
-            let start = span.start.max(offsets.start);
-            let end = span.end.min(offsets.end);
-
-            holder = Some(delivery.member);
-            count += end.saturating_sub(start);
-        }
-
         // Invariant 2: a refused settle changes nothing.
-        let member = holder.ok_or(SettleErrorKind::Fenced)?;
-        if count == 0 {
+        let delivery = self.deliveries.get(&id).ok_or(SettleErrorKind::Fenced)?;
+        let member = delivery.member;
+        let all = delivery.offsets.clone();
+        let offsets = offsets.start.max(all.start)..offsets.end.min(all.end);
+
+        let mut exhausted = Vec::new();
+        let has_changed = match outcome {
+            Outcome::Ack => self.ack(id, offsets),
+            Outcome::Extend(by) => self.extend(id, offsets, moment.now.saturating_add(by)),
+            _ => self.give_back(id, offsets, outcome, moment, &mut exhausted),
+        };
+        if !has_changed {
             return Err(SettleErrorKind::NotInFlight);
         }
 
-        let exhausted = self.apply(id, offsets, count, outcome, moment);
+        let has_remaining = self.update_delivery(id);
+        self.commit();
 
         Ok(Settled {
-            has_remaining: self.holder_of(id).is_some(),
+            has_remaining,
             interrupted: !self.may_deliver_to(member),
             exhausted,
         })
     }
 
-    /// Acknowledges one record as [`settle`](Self::settle) would, if the member can continue with
-    /// the next record of the delivery and no waiter needs a notification. Otherwise this changes
-    /// nothing and returns `false`.
+    /// Acknowledges the first of `rest`, which are the remaining records of a delivery, as
+    /// [`settle`](Self::settle) would, if the member can continue with the next one and no waiter
+    /// needs a notification. Otherwise this changes nothing and returns `false`.
     // Inlined for the same reason as `Cursor::try_ack`.
     #[inline(always)]
-    pub(super) fn try_ack(&mut self, id: DeliveryId, offset: u64) -> bool {
+    pub(super) fn try_ack(&mut self, id: DeliveryId, rest: Range<u64>) -> bool {
+        let offset = rest.start;
         if self.awaiting_ack | self.paused | self.final_end.is_some() {
             return false;
         }
@@ -444,7 +477,7 @@ impl Window {
             delivery.id == id
                 && (!self.config.is_partition_order() || self.assigned == Some(delivery.member))
         };
-        if !self.spans.finish_first(offset, can_continue) {
+        if !self.spans.finish_first(rest, can_continue) {
             return false;
         }
 
@@ -456,47 +489,93 @@ impl Window {
         true
     }
 
-    /// Changes the state of the `count` records among `offsets` that are in flight with `id`.
-    fn apply(
+    /// Removes the first records among `offsets` that are in flight with `id`, and advances the
+    /// start of `offsets` past them.
+    #[inline]
+    fn take_in_flight(&mut self, id: DeliveryId, offsets: &mut Range<u64>) -> Option<Span> {
+        let is_own = |state: State| state.is_in_flight_with(id);
+        let span = self.spans.take(Class::Active, offsets.clone(), is_own)?;
+
+        offsets.start = span.offsets.end;
+        Some(span)
+    }
+
+    /// Returns those of `offsets` that are in flight with `id`, in order.
+    fn in_flight_with(
+        &self,
+        id: DeliveryId,
+        mut offsets: Range<u64>,
+    ) -> impl Iterator<Item = Range<u64>> {
+        iter::from_fn(move || {
+            let is_own = |state: State| state.is_in_flight_with(id);
+            let span = self.spans.find(Class::Active, offsets.clone(), is_own)?;
+
+            let found = span.offsets.start.max(offsets.start)..span.offsets.end.min(offsets.end);
+            offsets.start = found.end;
+            Some(found)
+        })
+    }
+
+    /// Marks those of `offsets` that are in flight with `id` as Done. Returns `false` if none is.
+    #[inline]
+    fn ack(&mut self, id: DeliveryId, mut offsets: Range<u64>) -> bool {
+        let mut count = 0;
+
+        while let Some(span) = self.take_in_flight(id, &mut offsets) {
+            count += span.len();
+            self.release_keys(span.offsets);
+        }
+
+        self.counters.acked += count;
+        count > 0
+    }
+
+    /// Extends the lease of a whole delivery. Returns `false` if none of `offsets` belongs to it.
+    fn extend(&mut self, id: DeliveryId, offsets: Range<u64>, deadline: Timestamp) -> bool {
+        if self.in_flight_with(id, offsets).next().is_none() {
+            return false;
+        }
+
+        if let Some(leases) = &mut self.leases {
+            let delivery = self.deliveries.get_mut(&id).expect("invariant 6");
+            leases.extend(id, delivery, deadline);
+        }
+        true
+    }
+
+    /// Applies an outcome other than an ack or an extension to those of `offsets` that are in
+    /// flight with `id`. Returns `false` if none is.
+    #[inline(never)]
+    fn give_back(
         &mut self,
         id: DeliveryId,
-        offsets: Range<u64>,
-        count: u64,
+        mut offsets: Range<u64>,
         outcome: Outcome,
         Moment { now, jitter }: Moment,
-    ) -> Vec<Exhausted> {
+        exhausted: &mut Vec<Exhausted>,
+    ) -> bool {
+        let mut records = self.in_flight_with(id, offsets.clone()).flatten();
+        let Some(lowest) = records.next() else {
+            return false;
+        };
+        let are_several = records.next().is_some();
+        drop(records);
+
         let retry = self.config.retry;
-        let mut exhausted = Vec::new();
-        let mut lowest = offsets.end;
-
-        for span in self.spans.isolate(offsets.clone()) {
-            let delivery = match span.state {
-                State::InFlight(delivery) if delivery.id == id => delivery,
-                _ => continue,
-            };
-            lowest = lowest.min(span.offsets.start);
-
+        while let Some(mut span) = self.take_in_flight(id, &mut offsets) {
             if matches!(outcome, Outcome::Nack(_) | Outcome::Reject) {
                 span.attempts = span.attempts.saturating_add(1);
             }
             let attempts = span.attempts;
 
             span.state = match outcome {
-                Outcome::Ack => {
-                    self.counters.acked += span.len();
-                    State::Done
-                }
                 Outcome::Release => State::Pending,
                 Outcome::Defer(delay) => {
                     span.was_deferred = true;
                     State::Retry(now.saturating_add(delay))
                 }
-                Outcome::Extend(by) => State::InFlight(InFlight {
-                    deadline: delivery.deadline.max(now.saturating_add(by)),
-                    ..delivery
-                }),
                 // When several records fail together the cause is unknown, so none is exhausted.
-                Outcome::Nack(delay) if count > 1 || retry.should_retry(attempts) => {
+                Outcome::Nack(delay) if are_several || retry.should_retry(attempts) => {
                     self.counters.retried += span.len();
 
                     let delay = delay.unwrap_or_else(|| retry.jittered_delay(attempts, jitter));
@@ -510,37 +589,55 @@ impl Window {
                     }));
                     State::Exhausted(Some(id))
                 }
+                Outcome::Ack | Outcome::Extend(_) => unreachable!("`settle` handles these"),
             };
+            self.spans.put(span);
         }
 
-        match outcome {
-            Outcome::Nack(_) | Outcome::Defer(_) | Outcome::Release => {
-                // In partition order, the later records must not overtake those that were returned.
-                if self.config.is_partition_order() {
-                    self.release_where(|offset, _| offset > lowest);
-                }
-                self.wake();
+        if outcome != Outcome::Reject {
+            // In partition order, the later records must not overtake those that were returned.
+            if self.config.is_partition_order() {
+                self.release_where(lowest..self.next(), |_| true);
             }
-            Outcome::Extend(_) => self.extend_common_deadline(now),
-            Outcome::Ack | Outcome::Reject => {}
+            self.wake();
         }
-
-        self.commit(offsets);
-        exhausted
+        true
     }
 
-    /// Returns spans in flight to Pending. `matches` receives the first offset and the member of
-    /// each.
-    fn release_where(&mut self, matches: impl Fn(u64, MemberId) -> bool) {
-        for span in self.spans.iter_mut() {
-            let State::InFlight(delivery) = &span.state else {
-                continue;
-            };
+    /// Returns the records in flight among `offsets` whose member matches to Pending.
+    fn release_where(&mut self, mut offsets: Range<u64>, matches: impl Fn(MemberId) -> bool) {
+        let is_match = |state| matches!(state, State::InFlight(held) if matches(held.member));
 
-            if matches(span.offsets.start, delivery.member) {
-                span.state = State::Pending;
+        while let Some(mut span) = self.spans.take(Class::Active, offsets.clone(), is_match) {
+            offsets.start = span.offsets.end;
+
+            if let State::InFlight(delivery) = mem::replace(&mut span.state, State::Pending) {
+                self.update_delivery(delivery.id);
             }
+            self.spans.put(span);
         }
+    }
+
+    /// Restores invariant 6 after records have left a delivery. Returns `true` if it has others.
+    #[inline]
+    fn update_delivery(&mut self, id: DeliveryId) -> bool {
+        let Entry::Occupied(mut entry) = self.deliveries.entry(id) else {
+            return false;
+        };
+        let offsets = &mut entry.get_mut().offsets;
+
+        let is_own = |state: State| state.is_in_flight_with(id);
+        if let Some(first) = self.spans.find(Class::Active, offsets.clone(), is_own) {
+            // The next search need not pass the spans of other deliveries again.
+            offsets.start = first.offsets.start;
+            return true;
+        }
+
+        let delivery = entry.remove();
+        if let Some(leases) = &mut self.leases {
+            leases.end(id, &delivery);
+        }
+        false
     }
 
     /// Acknowledges every record up to `offset` that `member` has in flight. Returns `false`, and
@@ -552,8 +649,11 @@ impl Window {
         }
 
         let mut ids = Vec::new();
-        for (offsets, delivery) in self.spans.of_member(member) {
-            if offsets.start <= offset {
+        for (offsets, delivery) in self.spans.in_flight() {
+            if offsets.start > offset {
+                break;
+            }
+            if delivery.member == member {
                 ids.push(delivery.id);
             }
         }
@@ -576,13 +676,13 @@ impl Window {
     /// Returns one record of a delivery to Pending. Unlike a release, this leaves the later records
     /// in flight in every order. Returns `false` if the delivery is fenced.
     pub(super) fn take_back(&mut self, id: DeliveryId, offset: u64) -> bool {
-        match self.spans.state_of(offset) {
-            Some(State::InFlight(delivery)) if delivery.id == id => {}
-            _ => return false,
+        if !self.is_in_flight(id, offset) {
+            return false;
         }
 
-        self.spans.set_state(offset, State::Pending);
-        self.commit(offset..offset + 1);
+        self.spans.set_state(Class::Active, offset, State::Pending);
+        self.update_delivery(id);
+        self.commit();
         self.wake();
         true
     }
@@ -596,9 +696,11 @@ impl Window {
     pub(super) fn dead_letter(&mut self, record: Exhausted) {
         debug_assert!(self.is_claimed(record), "invariant 2");
 
-        self.spans.set_state(record.offset, State::Done);
+        self.spans
+            .set_state(Class::Active, record.offset, State::Done);
+        self.release_keys(record.offset..record.offset + 1);
         self.counters.dead_lettered += 1;
-        self.commit(record.offset..record.offset + 1);
+        self.commit();
     }
 
     /// Marks the waiting and the new records among `offsets` as Done, and returns them for the
@@ -607,23 +709,26 @@ impl Window {
         debug_assert!(!offsets.is_empty());
         debug_assert!(offsets.start <= self.next(), "invariant 1");
 
-        // New records are Pending only within this call, so they need no room in the window.
-        self.spans.extend_to(offsets.end, State::Pending);
-
         let mut skipped = Skipped::default();
-        for span in self.spans.isolate(offsets.clone()) {
-            if span.state.is_waiting() {
-                span.state = State::Done;
+
+        // The blocked records come first, so that no record in `offsets` is unblocked on the way.
+        for class in [Class::Blocked, Class::Ready] {
+            while let Some(span) = self.spans.take(class, offsets.clone(), |_| true) {
                 skipped.count += span.len();
-                skipped.end = span.offsets.end;
+                skipped.end = skipped.end.max(span.offsets.end);
+                self.release_keys(span.offsets);
             }
         }
 
+        if offsets.end > self.next() {
+            skipped.count += offsets.end - self.next();
+            skipped.end = offsets.end;
+            self.spans.extend_to(offsets.end, State::Done);
+        }
+
         // A commit can wake members, which must not happen if nothing has changed.
-        if skipped.count == 0 {
-            self.spans.normalize();
-        } else {
-            self.commit(offsets);
+        if skipped.count > 0 {
+            self.commit();
         }
 
         skipped
@@ -634,63 +739,91 @@ impl Window {
 impl Window {
     /// Returns the deadline of a delivery made at `now`, or `Timestamp::MAX`.
     pub(super) fn deadline(&self, now: Timestamp) -> Timestamp {
-        self.leases.deadline(now)
+        let leases = self.leases.as_deref();
+
+        leases.map_or(Timestamp::MAX, |leases| leases.deadline(now))
     }
 
     /// Returns the earliest deadline of a delivery, or `Timestamp::MAX`.
     #[inline]
     pub(super) fn next_deadline(&self) -> Timestamp {
-        self.leases.next_deadline(&self.spans)
+        let leases = self.leases.as_deref();
+
+        leases.map_or(Timestamp::MAX, Leases::next_deadline)
     }
 
     /// Nacks the deliveries whose deadline has passed.
+    #[inline]
     pub(super) fn expire(&mut self, moment: Moment) {
-        if !self.leases.is_enabled() {
-            return;
+        while let Some(id) = self.find_expired(moment.now) {
+            self.expire_delivery(id, moment);
+        }
+    }
+
+    /// Returns the delivery that must expire next, if its deadline has passed.
+    #[inline]
+    fn find_expired(&self, now: Timestamp) -> Option<DeliveryId> {
+        let leases = self.leases.as_deref()?;
+        let id = leases.find_expired(now)?;
+        if !self.config.is_partition_order() {
+            return Some(id);
         }
 
-        while let Some((offset, delivery)) = self.leases.first_expired(&self.spans, moment.now) {
-            let InFlight { id, member, .. } = delivery;
+        // All have the same deadline. The lowest uses an attempt, which releases the later ones.
+        let mut ids = self.spans.in_flight().map(|(_, delivery)| delivery.id);
+        ids.find(|&id| !leases.is_suspended(id))
+    }
 
-            self.notifications.expired.push_with(|| {
-                let spans = self.spans.of_delivery(id);
-                ExpiredLease {
-                    member,
-                    offset,
-                    count: spans.map(|(span, _)| span.end - span.start).sum(),
-                }
-            });
+    #[cold]
+    fn expire_delivery(&mut self, id: DeliveryId, moment: Moment) {
+        let member = self.holder_of(id).expect("invariant 6");
+        let offset = self.records_of(id).next().expect("invariant 6").start;
+        let count = self.records_of(id).map(|run| run.end - run.start).sum();
 
-            // The caller may be the timer, which must not run user code, so the dead letters are
-            // left to the next acquire.
-            if let Ok(settled) = self.settle(id, ALL_OFFSETS, Outcome::Nack(None), moment) {
-                for record in settled.exhausted {
-                    self.spans.set_state(record.offset, State::Exhausted(None));
-                }
-                self.spans.normalize();
-            }
+        self.notifications.expired.push_with(|| ExpiredLease {
+            member,
+            offset,
+            count,
+        });
 
-            // In the other orders, the other members can already acquire the records.
-            if self.config.is_partition_order() {
-                self.notifications.stalled = Some(member);
-                self.pending_stalls.push(member);
-            }
+        let settled = self.settle(id, ALL_OFFSETS, Outcome::Nack(None), moment);
+        let settled = settled.expect("the delivery is in flight");
+        let leases = self.leases.as_mut().expect("the group has a lease");
+
+        // The caller may be the timer, which must not run user code, so the dead letters are left
+        // to the next acquire.
+        for record in settled.exhausted {
+            self.spans
+                .set_state(Class::Active, record.offset, State::Exhausted(None));
+            leases.unclaimed.insert(record.offset);
+        }
+
+        // In the other orders, the other members can already acquire the records.
+        if self.config.is_partition_order() {
+            self.notifications.stalled = Some(member);
+            leases.pending_stalls.push(member);
         }
     }
 
     /// Notes that the notification of a stalled member has been handled.
     pub(super) fn finish_stall(&mut self, member: MemberId) {
-        self.pending_stalls.retain(|&pending| pending != member);
+        if let Some(leases) = &mut self.leases {
+            leases.pending_stalls.retain(|&pending| pending != member);
+        }
     }
 
     /// Returns `true` if a lease of `member` is running, or has expired and the thread that was
     /// notified has yet to mark the member as stalled.
     pub(crate) fn may_stall(&self, member: MemberId) -> bool {
-        self.pending_stalls.contains(&member) || self.has_running_lease(member)
+        let Some(leases) = &self.leases else {
+            return false;
+        };
+
+        leases.pending_stalls.contains(&member) || self.has_running_lease(member)
     }
 
-    /// Keeps the leases of `ids`, which must be sorted, from expiring until the result is passed to
-    /// [`resume_leases`](Self::resume_leases).
+    /// Keeps the leases of `ids`, which must be distinct, from expiring until the result is passed
+    /// to [`resume_leases`](Self::resume_leases).
     pub(crate) fn suspend_leases(
         &mut self,
         ids: &[DeliveryId],
@@ -700,29 +833,16 @@ impl Window {
         // It is too late for a lease whose deadline has passed, even if the timer has not run yet.
         self.expire(moment);
 
-        self.leases.suspend(&self.spans, ids, how, moment.now)
+        match &mut self.leases {
+            Some(leases) => leases.suspend(&self.deliveries, ids, how, moment.now),
+            None => Vec::new(),
+        }
     }
 
     /// Ends the suspensions of one call of [`suspend_leases`](Self::suspend_leases).
     pub(crate) fn resume_leases(&mut self, suspensions: &[Suspension], now: Timestamp) {
-        self.leases.resume(&mut self.spans, suspensions, now);
-        self.extend_common_deadline(now);
-    }
-
-    /// In partition order, gives all records in flight their latest deadline, or `at_least` if that
-    /// is later. One expiry releases the later records anyway, so they share one lease.
-    fn extend_common_deadline(&mut self, at_least: Timestamp) {
-        if !(self.config.is_partition_order() && self.leases.is_enabled()) {
-            return;
-        }
-
-        let mut deadline = at_least;
-        for (_, delivery) in self.spans.in_flight() {
-            deadline = deadline.max(delivery.deadline);
-        }
-
-        for delivery in self.spans.in_flight_mut() {
-            delivery.deadline = deadline;
+        if let Some(leases) = &mut self.leases {
+            leases.resume(&mut self.deliveries, suspensions, now);
         }
     }
 }
@@ -740,15 +860,14 @@ impl Window {
             return;
         }
 
-        self.release_where(|_, holder| holder == member);
-        self.spans.normalize();
+        self.release_where(ALL_OFFSETS, |holder| holder == member);
         self.wake();
     }
 
     /// Marks the records that `member` has in flight as collected: it may not settle them until it
     /// receives more, or learns that there are no more.
     pub(super) fn mark_collected(&mut self, member: MemberId) {
-        for delivery in self.spans.in_flight_mut() {
+        for delivery in self.deliveries.values_mut() {
             if delivery.member == member {
                 delivery.is_collected = true;
             }
@@ -763,10 +882,8 @@ impl Window {
     /// Empties the window and restarts it at `offset`, which fences every delivery.
     pub(super) fn reset(&mut self, offset: u64) {
         self.spans.reset(offset);
+        self.fence_all();
         self.next_retry = 0;
-        if let Some(keys) = &mut self.keys {
-            **keys = Keys::default();
-        }
 
         self.wake();
     }
@@ -807,11 +924,28 @@ impl Window {
     pub(crate) fn make_read_only(&mut self) {
         self.read_only = true;
 
-        // This fences every delivery, and keeps its records in the stats as unsettled.
-        for span in self.spans.iter_mut() {
-            if span.state != State::Done {
+        // The records stay in the stats as unsettled.
+        for class in [Class::Ready, Class::Blocked, Class::Active] {
+            let mut offsets = ALL_OFFSETS;
+
+            while let Some(mut span) = self.spans.take(class, offsets.clone(), |_| true) {
+                offsets.start = span.offsets.end;
                 span.state = State::Pending;
+                self.spans.put(span);
             }
+        }
+        self.fence_all();
+    }
+
+    /// Forgets all deliveries and keys, after the caller has removed the active and blocked spans.
+    fn fence_all(&mut self) {
+        self.deliveries.clear();
+
+        if let Some(keys) = &mut self.keys {
+            **keys = Keys::default();
+        }
+        if let Some(leases) = &mut self.leases {
+            leases.end_all();
         }
     }
 

@@ -1,12 +1,14 @@
 //! The window's records, stored as runs of consecutive offsets that have the same state.
 
+use std::iter;
 use std::ops::Range;
 
+use super::sorted_map::SortedMap;
 use crate::time::Timestamp;
 use crate::types::MemberId;
 
 /// The fencing token of one delivery. The default value is the id of no delivery.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct DeliveryId(u64);
 
 impl DeliveryId {
@@ -26,7 +28,7 @@ pub(super) enum State {
     Retry(Timestamp),
     /// Needs a dead letter. The id is that of the caller building it, if one has claimed it.
     Exhausted(Option<DeliveryId>),
-    /// Settled, but not committed until the records before it are Done too.
+    /// Settled, but not committed until the records before it are Done too. No span has this state.
     Done,
 }
 
@@ -35,24 +37,35 @@ impl State {
     pub(super) fn is_waiting(self) -> bool {
         matches!(self, Self::Pending | Self::Blocked | Self::Retry(_))
     }
+
+    pub(super) fn is_in_flight_with(self, id: DeliveryId) -> bool {
+        matches!(self, Self::InFlight(delivery) if delivery.id == id)
+    }
+
+    fn class(self) -> Class {
+        match self {
+            Self::Pending | Self::Retry(_) => Class::Ready,
+            Self::Blocked => Class::Blocked,
+            Self::InFlight(_) | Self::Exhausted(_) => Class::Active,
+            Self::Done => unreachable!("no span is Done"),
+        }
+    }
+}
+
+/// The states whose spans are stored together. A search in one class visits no span of another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Class {
+    /// InFlight and Exhausted.
+    Active,
+    /// Pending and Retry.
+    Ready,
+    Blocked,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct InFlight {
     pub(super) id: DeliveryId,
     pub(super) member: MemberId,
-    /// When the records were delivered.
-    pub(super) since: Timestamp,
-    /// `Timestamp::MAX` if there is no lease.
-    pub(super) deadline: Timestamp,
-    /// Whether the member has waited for more records, during a close, instead of settling these.
-    pub(super) is_collected: bool,
-}
-
-impl InFlight {
-    pub(super) fn is_overdue(&self, now: Timestamp) -> bool {
-        self.deadline <= now && self.deadline != Timestamp::MAX
-    }
 }
 
 #[derive(Clone, Debug)]
@@ -66,86 +79,141 @@ pub(super) struct Span {
 }
 
 impl Span {
-    fn new(offsets: Range<u64>, state: State) -> Self {
-        Self {
-            offsets,
-            attempts: 0,
-            was_deferred: false,
-            state,
-        }
-    }
-
     pub(super) fn len(&self) -> u64 {
         self.offsets.end - self.offsets.start
     }
 
-    fn can_merge_with(&self, other: &Self) -> bool {
-        if self.state != other.state {
-            return false;
-        }
-
-        // The history of a settled record no longer matters.
-        self.state == State::Done
-            || (self.attempts == other.attempts && self.was_deferred == other.was_deferred)
+    /// Returns `true` if `upper` follows this span directly, and differs only in its offsets.
+    pub(super) fn can_merge_with(&self, upper: &Self) -> bool {
+        self.offsets.end == upper.offsets.start
+            && self.state == upper.state
+            && self.attempts == upper.attempts
+            && self.was_deferred == upper.was_deferred
     }
 }
 
-/// Spans that cover `committed..next` in order, without holes.
+/// The spans of the unsettled records among `committed..next`. The offsets between them are Done.
 ///
-/// They are *normalized* if no two neighbors can be merged, and the first is not Done.
+/// To change the state of records, a caller [takes](Self::take) them out and [puts](Self::put) them
+/// back. Those that it does not put back are Done. No two waiting spans can be merged.
 #[derive(Clone, Debug)]
 pub(super) struct Spans {
     committed: u64,
-    spans: Vec<Span>,
+    next: u64,
+    /// The number of records in all spans.
+    unsettled: u64,
+    /// The spans of each [`Class`]. The key is the span's end, which stays the same while its
+    /// records are settled in order.
+    classes: [SortedMap<u64, Span>; 3],
 }
 
+/// Queries.
 impl Spans {
-    pub(super) fn new(committed: u64) -> Self {
-        Self {
-            committed,
-            spans: Vec::new(),
-        }
-    }
-
-    /// Removes all spans and sets both `committed` and `next` to `offset`.
-    pub(super) fn reset(&mut self, offset: u64) {
-        self.spans.clear();
-        self.committed = offset;
-    }
-
     pub(super) fn committed(&self) -> u64 {
         self.committed
     }
 
     /// Returns the first offset that is not in the window yet.
     pub(super) fn next(&self) -> u64 {
-        self.spans
-            .last()
-            .map_or(self.committed, |span| span.offsets.end)
+        self.next
     }
 
+    /// Returns the number of records that are not Done.
+    pub(super) fn unsettled(&self) -> u64 {
+        self.unsettled
+    }
+
+    /// Returns the number of spans.
+    pub(super) fn len(&self) -> usize {
+        self.classes.iter().map(SortedMap::len).sum()
+    }
+
+    #[inline]
+    pub(super) fn has(&self, class: Class) -> bool {
+        !self.classes[class as usize].is_empty()
+    }
+
+    /// Returns the spans of one class in order.
+    pub(super) fn of_class(&self, class: Class) -> impl Iterator<Item = &Span> {
+        self.classes[class as usize].values()
+    }
+
+    /// Returns all spans in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Span> {
-        self.spans.iter()
+        iter::successors(self.first(), |span| self.first_from(span.offsets.end))
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Span> {
-        self.spans.iter_mut()
+    /// Returns the span of the oldest unsettled record.
+    #[inline]
+    pub(super) fn first(&self) -> Option<&Span> {
+        // The oldest record cannot be waiting for an earlier one.
+        let active = self.first_of(Class::Active);
+        let Some(ready) = self.first_of(Class::Ready) else {
+            return active;
+        };
+
+        match active {
+            Some(active) if active.offsets.start < ready.offsets.start => Some(active),
+            _ => Some(ready),
+        }
+    }
+
+    #[inline]
+    pub(super) fn first_of(&self, class: Class) -> Option<&Span> {
+        self.classes[class as usize].first().map(|(_, span)| span)
+    }
+
+    /// Returns the first span that ends after `offset`.
+    fn first_from(&self, offset: u64) -> Option<&Span> {
+        self.classes
+            .iter()
+            .filter_map(|spans| spans.first_above(offset))
+            .min_by_key(|span| span.offsets.start)
+    }
+
+    /// Returns the first span of `class` that overlaps `offsets` and whose state matches.
+    #[inline]
+    pub(super) fn find(
+        &self,
+        class: Class,
+        offsets: Range<u64>,
+        matches: impl Fn(State) -> bool,
+    ) -> Option<&Span> {
+        let mut from = offsets.start;
+
+        while from < offsets.end {
+            let span = self.classes[class as usize].first_above(from)?;
+            if span.offsets.start < offsets.end && matches(span.state) {
+                return Some(span);
+            }
+            from = span.offsets.end;
+        }
+
+        None
+    }
+
+    pub(super) fn span_of(&self, offset: u64) -> Option<&Span> {
+        self.classes
+            .iter()
+            .filter_map(|spans| spans.first_above(offset))
+            .find(|span| span.offsets.start <= offset)
+    }
+
+    /// Returns the state of a record, if it is in the window.
+    pub(super) fn state_of(&self, offset: u64) -> Option<State> {
+        if !(self.committed..self.next).contains(&offset) {
+            return None;
+        }
+
+        Some(self.span_of(offset).map_or(State::Done, |span| span.state))
     }
 
     pub(super) fn in_flight(&self) -> impl Iterator<Item = (Range<u64>, InFlight)> {
-        self.iter().filter_map(|span| match span.state {
-            State::InFlight(delivery) => Some((span.offsets.clone(), delivery)),
-            _ => None,
-        })
-    }
-
-    /// Returns the spans that are in flight with `id`.
-    pub(super) fn of_delivery(
-        &self,
-        id: DeliveryId,
-    ) -> impl Iterator<Item = (Range<u64>, InFlight)> {
-        self.in_flight()
-            .filter(move |(_, delivery)| delivery.id == id)
+        self.of_class(Class::Active)
+            .filter_map(|span| match span.state {
+                State::InFlight(delivery) => Some((span.offsets.clone(), delivery)),
+                _ => None,
+            })
     }
 
     /// Returns the spans that `member` has in flight.
@@ -156,146 +224,154 @@ impl Spans {
         self.in_flight()
             .filter(move |(_, delivery)| delivery.member == member)
     }
+}
 
-    pub(super) fn in_flight_mut(&mut self) -> impl Iterator<Item = &mut InFlight> {
-        self.iter_mut().filter_map(|span| match &mut span.state {
-            State::InFlight(delivery) => Some(delivery),
-            _ => None,
-        })
-    }
-
-    /// Returns the number of spans.
-    pub(super) fn len(&self) -> usize {
-        self.spans.len()
-    }
-
-    /// Returns the number of records that are not Done.
-    pub(super) fn unsettled(&self) -> u64 {
-        self.iter()
-            .filter(|span| span.state != State::Done)
-            .map(Span::len)
-            .sum()
-    }
-
-    /// Returns the index of the first span that ends after `offset`.
-    fn index_of(&self, offset: u64) -> usize {
-        self.spans
-            .partition_point(|span| span.offsets.end <= offset)
-    }
-
-    pub(super) fn span_of(&self, offset: u64) -> Option<&Span> {
-        let span = self.spans.get(self.index_of(offset))?;
-
-        span.offsets.contains(&offset).then_some(span)
-    }
-
-    pub(super) fn state_of(&self, offset: u64) -> Option<State> {
-        self.span_of(offset).map(|span| span.state)
-    }
-
-    /// Sets the state of one record in the window. The caller must normalize the spans.
-    pub(super) fn set_state(&mut self, offset: u64, state: State) {
-        for span in self.isolate(offset..offset + 1) {
-            span.state = state;
+/// Changes.
+impl Spans {
+    pub(super) fn new(committed: u64) -> Self {
+        Self {
+            committed,
+            next: committed,
+            unsettled: 0,
+            classes: [SortedMap::new(), SortedMap::new(), SortedMap::new()],
         }
+    }
+
+    /// Removes all spans and sets both `committed` and `next` to `offset`.
+    pub(super) fn reset(&mut self, offset: u64) {
+        if self.unsettled > 0 {
+            self.classes.iter_mut().for_each(SortedMap::clear);
+        }
+
+        self.committed = offset;
+        self.next = offset;
+        self.unsettled = 0;
     }
 
     /// Adds the offsets from `next` to `end`, if there are any.
+    #[inline]
     pub(super) fn extend_to(&mut self, end: u64, state: State) {
-        let next = self.next();
-        if end <= next {
+        if end <= self.next {
             return;
         }
 
-        // A healthy window has one span, and a vector would start with space for four.
-        if self.spans.capacity() == 0 {
-            self.spans.reserve_exact(1);
-        }
-        self.spans.push(Span::new(next..end, state));
-    }
+        let offsets = self.next..end;
+        self.next = end;
 
-    /// Adds the record at `next` as Blocked. Normalized spans stay normalized.
-    pub(super) fn push_blocked(&mut self) {
-        // A blocked record has never been delivered, so all of them have the same history.
-        match self.spans.last_mut() {
-            Some(last) if last.state == State::Blocked => last.offsets.end += 1,
-            _ => self.extend_to(self.next() + 1, State::Blocked),
+        if state != State::Done {
+            self.put(Span {
+                offsets,
+                attempts: 0,
+                was_deferred: false,
+                state,
+            });
         }
     }
 
-    /// If `offset` starts a span of several records in flight, and `accept` returns `true` for that
-    /// delivery, marks the record as Done and returns `true`. Normalized spans stay normalized.
+    /// Removes and returns the part within `offsets` of the span that [`find`](Self::find) returns.
+    #[inline]
+    pub(super) fn take(
+        &mut self,
+        class: Class,
+        offsets: Range<u64>,
+        matches: impl Fn(State) -> bool,
+    ) -> Option<Span> {
+        let mut span = self.find(class, offsets.clone(), matches)?.clone();
+        let spans = &mut self.classes[class as usize];
+
+        if offsets.end < span.offsets.end {
+            let upper = spans.get_mut(span.offsets.end).expect("the span exists");
+            upper.offsets.start = offsets.end;
+            span.offsets.end = offsets.end;
+        } else {
+            spans.remove(span.offsets.end);
+        }
+
+        if span.offsets.start < offsets.start {
+            let mut lower = span.clone();
+            lower.offsets.end = offsets.start;
+            spans.insert(offsets.start, lower);
+            span.offsets.start = offsets.start;
+        }
+
+        self.unsettled -= span.len();
+        Some(span)
+    }
+
+    /// Adds a span whose offsets are in the window, and in no other span.
+    #[inline]
+    pub(super) fn put(&mut self, span: Span) {
+        debug_assert!(self.committed <= span.offsets.start && span.offsets.end <= self.next);
+        self.unsettled += span.len();
+
+        match span.state.class() {
+            Class::Active => self.classes[Class::Active as usize].insert(span.offsets.end, span),
+            class => self.put_waiting(class, span),
+        }
+    }
+
+    /// Merges a span with its neighbors, so that an acquire need not visit many equal ones.
+    fn put_waiting(&mut self, class: Class, mut span: Span) {
+        let spans = &mut self.classes[class as usize];
+
+        let lower = spans.get_mut(span.offsets.start);
+        if lower.is_some_and(|lower| lower.can_merge_with(&span)) {
+            let lower = spans.remove(span.offsets.start).expect("the span exists");
+            span.offsets.start = lower.offsets.start;
+        }
+
+        match spans.first_above(span.offsets.end) {
+            Some(upper) if span.can_merge_with(upper) => {
+                let upper = spans.get_mut(upper.offsets.end).expect("the span exists");
+                upper.offsets.start = span.offsets.start;
+            }
+            _ => spans.insert(span.offsets.end, span),
+        }
+    }
+
+    /// Changes the state of one record, which must be in a span of `class`.
+    pub(super) fn set_state(&mut self, class: Class, offset: u64, state: State) {
+        let span = self.take(class, offset..offset + 1, |_| true);
+        let span = span.expect("the record is in this class");
+
+        if state != State::Done {
+            self.put(Span { state, ..span });
+        }
+    }
+
+    /// If `offsets` are a span of several records in flight, and `accept` returns `true` for that
+    /// delivery, marks the first record as Done and returns `true`.
     // Inlined for the same reason as `Cursor::try_ack`.
     #[inline(always)]
-    pub(super) fn finish_first(&mut self, offset: u64, accept: impl Fn(&InFlight) -> bool) -> bool {
-        let mut spans = self.spans.iter_mut().enumerate();
-        let Some((index, span)) = spans.find(|(_, span)| span.offsets.start == offset) else {
+    pub(super) fn finish_first(
+        &mut self,
+        offsets: Range<u64>,
+        accept: impl Fn(&InFlight) -> bool,
+    ) -> bool {
+        let Some(span) = self.classes[Class::Active as usize].get_mut(offsets.end) else {
             return false;
         };
 
-        // Finishing the last record would remove the span, and its neighbors might have to merge.
-        if span.offsets.end == offset + 1 {
+        // Finishing the last record would remove the span, and might end the delivery.
+        if span.offsets.start != offsets.start || span.len() == 1 {
             return false;
         }
         if !matches!(&span.state, State::InFlight(delivery) if accept(delivery)) {
             return false;
         }
 
-        // Move the record from its span to whatever precedes it.
         span.offsets.start += 1;
-        match self.spans[..index].last_mut() {
-            None => self.committed += 1,
-            Some(lower) if lower.state == State::Done => lower.offsets.end += 1,
-            Some(_) => {
-                let done = Span::new(offset..offset + 1, State::Done);
-                self.spans.insert(index, done);
-            }
+        self.unsettled -= 1;
+        if self.committed == offsets.start {
+            self.committed += 1;
         }
 
         true
     }
 
-    /// Splits spans at both ends of `offsets`, and returns the spans between them.
-    pub(super) fn isolate(&mut self, offsets: Range<u64>) -> impl Iterator<Item = &mut Span> {
-        // The lower split comes first, because it shifts the indexes above it.
-        let first = self.split_at(offsets.start);
-        let end = self.split_at(offsets.end);
-
-        self.spans[first..end].iter_mut()
-    }
-
-    /// Makes sure that no span straddles `offset`, and returns the number of spans below it.
-    fn split_at(&mut self, offset: u64) -> usize {
-        let index = self.index_of(offset);
-        let span = match self.spans.get_mut(index) {
-            Some(span) if span.offsets.start < offset => span,
-            _ => return index,
-        };
-
-        let upper = Span {
-            offsets: offset..span.offsets.end,
-            ..span.clone()
-        };
-        span.offsets.end = offset;
-        self.spans.insert(index + 1, upper);
-
-        index + 1
-    }
-
-    /// Merges equal neighbors, and advances `committed` over a first span that is Done.
-    pub(super) fn normalize(&mut self) {
-        self.spans.dedup_by(|upper, lower| {
-            let can_merge = lower.can_merge_with(upper);
-            if can_merge {
-                lower.offsets.end = upper.offsets.end;
-            }
-            can_merge
-        });
-
-        // After the merge, the second span is not Done if the first one is.
-        let first = self.spans.first();
-        if first.is_some_and(|span| span.state == State::Done) {
-            self.committed = self.spans.remove(0).offsets.end;
-        }
+    /// Advances `committed` over the records that are Done.
+    #[inline]
+    pub(super) fn commit(&mut self) {
+        self.committed = self.first().map_or(self.next, |span| span.offsets.start);
     }
 }

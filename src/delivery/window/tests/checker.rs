@@ -10,13 +10,16 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::fixture::{A, B, Fixture};
+use super::indexes::check_indexes;
 use super::operations::{Operation, configs, operations};
 use crate::delivery::acquire::{Acquired, Available};
 use crate::delivery::config::WindowConfig;
 use crate::delivery::intake::{FilterResult, SkipReason};
 use crate::delivery::progress::Progress;
 use crate::delivery::window::spans::State;
-use crate::delivery::window::{DeliveryId, Exhausted, Outcome, SettleErrorKind, Window};
+use crate::delivery::window::{
+    DeliveryId, Exhausted, Outcome, Resume, SettleErrorKind, Suspension, Window,
+};
 use crate::time::Timestamp;
 use crate::types::MemberId;
 use crate::types::policy::{Order, Overflow};
@@ -39,6 +42,7 @@ struct Checker {
     /// The records whose dead letters are being built.
     exhausted: Vec<Exhausted>,
     sleepers: Vec<Sleeper>,
+    suspensions: Vec<Vec<Suspension>>,
 }
 
 impl Checker {
@@ -50,6 +54,7 @@ impl Checker {
             deliveries: vec![],
             exhausted: vec![],
             sleepers: vec![],
+            suspensions: vec![],
         }
     }
 
@@ -71,6 +76,7 @@ impl Checker {
         self.apply(operation);
 
         self.check_structure();
+        check_indexes(&self.fixture);
         self.check_order();
         if !matches!(operation, Operation::Seek { .. }) {
             self.check_transitions(&before, operation);
@@ -112,11 +118,11 @@ impl Checker {
             let mut settled = window.clone();
 
             assert!(
-                !tried.try_ack(DeliveryId::default(), offsets.start),
+                !tried.try_ack(DeliveryId::default(), offsets.clone()),
                 "a wrong id is accepted"
             );
 
-            if tried.try_ack(delivery.id, offsets.start) {
+            if tried.try_ack(delivery.id, offsets.clone()) {
                 let first = offsets.start..offsets.start + 1;
                 let result = settled
                     .settle(delivery.id, first, Outcome::Ack, *moment)
@@ -214,6 +220,21 @@ impl Checker {
                 progress.window.expire(*moment);
                 assert!(progress.window.next_deadline() > moment.now);
             }
+            Operation::Suspend(index) => {
+                let ids = Vec::from_iter(progress.window.deliveries().map(|(id, ..)| id));
+                if !ids.is_empty() {
+                    let id = *index.get(&ids);
+                    let suspensions = progress
+                        .window
+                        .suspend_leases(&[id], Resume::Renew, *moment);
+                    self.suspensions.push(suspensions);
+                }
+            }
+            Operation::Resume if self.suspensions.is_empty() => {}
+            Operation::Resume => {
+                let suspensions = self.suspensions.remove(0);
+                progress.window.resume_leases(&suspensions, moment.now);
+            }
             Operation::Assign(member) => {
                 progress.window.assign(member.map(MemberId));
                 // The group, not the window, wakes a member whose assignment changes.
@@ -299,10 +320,9 @@ impl Checker {
                     }
                 }
 
-                for (_, delivery) in progress.window.spans.of_delivery(id) {
-                    let lease = self.config.lease.unwrap_or(Duration::MAX);
-                    assert!(delivery.deadline >= moment.now.saturating_add(lease));
-                }
+                let lease = self.config.lease.unwrap_or(Duration::MAX);
+                let earliest = moment.now.saturating_add(lease);
+                assert!(self.fixture.deadline(id) >= earliest);
 
                 self.deliveries.push((id, offsets));
             }
@@ -347,7 +367,8 @@ impl Checker {
     /// Invariant 2: only the live id settles a record, and a refused settle changes nothing.
     fn settle(&mut self, id: DeliveryId, offsets: Range<u64>, outcome: Outcome) {
         let before = self.fixture.clone();
-        let own = before.window().spans.of_delivery(id);
+        let own = before.window().spans.in_flight();
+        let own = own.filter(|(_, delivery)| delivery.id == id);
         let live: Vec<_> = own.flat_map(|(offsets, _)| offsets).collect();
         let chosen: Vec<_> = live
             .iter()
@@ -391,8 +412,9 @@ impl Checker {
             let attempts = old.1 + 1;
             match (outcome, old.0, new.0) {
                 (Outcome::Extend(by), State::InFlight(old), State::InFlight(new)) => {
-                    assert!(new.id == old.id && new.deadline >= old.deadline);
-                    assert!(!chosen.contains(&offset) || new.deadline >= now.saturating_add(by));
+                    let deadline = self.fixture.deadline(new.id);
+                    assert!(new.id == old.id && deadline >= before.deadline(old.id));
+                    assert!(!chosen.contains(&offset) || deadline >= now.saturating_add(by));
                 }
                 (_, State::InFlight(_), _) if !chosen.contains(&offset) => {
                     let is_released = releases_later && offset > chosen[0];
@@ -421,7 +443,7 @@ impl Checker {
         self.exhausted.extend(exhausted);
     }
 
-    /// Invariants 1 and 5, and the equation of the counters.
+    /// Invariant 5, and the equation of the counters.
     fn check_structure(&self) {
         let Fixture {
             progress,
@@ -429,30 +451,8 @@ impl Checker {
             moment,
         } = &self.fixture;
 
-        let mut next = progress.window.committed();
-        let mut follows_done = true;
-        let mut unsettled = 0;
-        for span in progress.window.spans.iter() {
-            assert!(
-                span.offsets.start == next && !span.offsets.is_empty(),
-                "{progress:?}"
-            );
-
-            let is_done = span.state == State::Done;
-            assert!(
-                !(is_done && follows_done),
-                "a Done span is not merged or not committed"
-            );
-
-            if !is_done {
-                unsettled += span.len();
-            }
-            next = span.offsets.end;
-            follows_done = is_done;
-        }
-
-        assert!(next <= log.end());
-        assert!(unsettled <= self.config.max_in_flight);
+        assert!(progress.window.next() <= log.end());
+        assert!(progress.window.unsettled() <= self.config.max_in_flight);
 
         let stats = progress.stats(log.end(), moment.now);
         let Counters {
@@ -501,7 +501,7 @@ impl Checker {
                 continue;
             };
 
-            holders.insert((delivery.member.0, delivery.deadline));
+            holders.insert((delivery.member.0, self.fixture.deadline(delivery.id)));
             match self.config.order {
                 Order::Partition => assert!(holders.len() == 1 && !has_waiting, "{holders:?}"),
                 Order::Key => assert!(is_oldest_of_key),
@@ -513,7 +513,7 @@ impl Checker {
     /// Invariants 1 and 4: what an operation other than a seek may do to each record.
     fn check_transitions(&self, before: &Fixture, operation: &Operation) {
         use Operation::{
-            AckThrough, Acquire, DeadLetter, Expire, Offer, Settle, SkipLost, Withhold,
+            AckThrough, Acquire, DeadLetter, Expire, Offer, Settle, SkipLost, Suspend, Withhold,
         };
         let Fixture {
             progress,
@@ -523,7 +523,7 @@ impl Checker {
         assert!(progress.window.committed() >= before.window().committed());
         assert!(progress.window.spans.next() >= before.window().spans.next());
 
-        let may_expire = matches!(operation, Acquire { .. } | Expire);
+        let may_expire = matches!(operation, Acquire { .. } | Expire | Suspend(_));
         let offered = before.progress.accepted_end()..progress.accepted_end();
         let is_withheld = |offset| progress.withheld.contains(offset);
         let is_excluded = |offset| match self.filter_result(offset) {
@@ -544,9 +544,18 @@ impl Checker {
             _ => 0..0,
         };
 
+        let has_expired = |id| {
+            let is_running = before.window().is_lease_running(id);
+            may_expire && is_running && before.deadline(id) <= moment.now
+        };
+        let follows_expiry = |offset| {
+            let mut deliveries = before.window().deliveries();
+            self.config.order == Order::Partition
+                && deliveries.any(|(id, _, last)| last < offset && has_expired(id))
+        };
+
         for (offset, (old, new)) in (0..).zip(zip(before.records(), self.fixture.records())) {
-            let is_overdue =
-                matches!(old.0, State::InFlight(d) if may_expire && d.deadline <= moment.now);
+            let is_overdue = matches!(old.0, State::InFlight(d) if has_expired(d.id));
             let is_allowed = match (old.0, new.0) {
                 (State::Done, state) => state == State::Done,
                 (_, State::Done) => match operation {
@@ -557,8 +566,9 @@ impl Checker {
                     }
                     Withhold { .. } => old.0.is_waiting() && is_withheld(offset),
                     SkipLost | Acquire { .. } => {
+                        let is_returned = is_overdue || follows_expiry(offset);
                         let is_lost =
-                            offset < log.start.offset && (old.0.is_waiting() || is_overdue);
+                            offset < log.start.offset && (old.0.is_waiting() || is_returned);
                         is_lost || droppable.contains(&offset)
                     }
                     _ => false,
@@ -569,6 +579,10 @@ impl Checker {
                 (_, state) if is_overdue => {
                     let is_later = self.config.order == Order::Partition && new.1 == old.1;
                     new.1 == old.1 + 1 || (is_later && !matches!(state, State::Retry(_)))
+                }
+                // That expiry releases a later delivery even if its own lease is suspended.
+                (State::InFlight(old_delivery), _) if follows_expiry(offset) => {
+                    !before.window().is_lease_running(old_delivery.id) && new.1 == old.1
                 }
                 (State::InFlight(old_delivery), state) if may_expire => {
                     matches!(state, State::InFlight(d) if d.id == old_delivery.id) && new.1 == old.1

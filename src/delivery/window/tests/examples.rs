@@ -97,13 +97,13 @@ fn try_ack_handles_all_but_the_last_record_of_a_delivery() {
 
         let window = &mut fixture.progress.window;
         assert_eq!(
-            [3, 4, 5].map(|offset| window.try_ack(second, offset)),
+            [3, 4, 5].map(|offset| window.try_ack(second, offset..6)),
             [true, true, false]
         );
         assert_eq!(window.committed(), 0);
 
         assert_eq!(
-            [0, 1, 2].map(|offset| window.try_ack(first, offset)),
+            [0, 1, 2].map(|offset| window.try_ack(first, offset..3)),
             [true, true, false]
         );
         assert_eq!((window.committed(), window.counters.acked), (2, 4));
@@ -198,7 +198,7 @@ fn drop_oldest_drops_the_oldest_new_records() {
 }
 
 #[test]
-fn neighbors_that_a_lease_has_exhausted_share_a_span() {
+fn records_that_a_lease_has_exhausted_are_claimed_in_order() {
     let config = WindowConfig {
         lease: Some(ms(5)),
         retry: RetryPolicy::immediate(1),
@@ -212,5 +212,10 @@ fn neighbors_that_a_lease_has_exhausted_share_a_span() {
     fixture.progress.window.expire(fixture.moment);
 
     assert_eq!(fixture.records(), [(State::Exhausted(None), 1); 2]);
-    assert_eq!(fixture.window().spans.len(), 1);
+
+    for offset in 0..2 {
+        let acquired = fixture.acquire(A, 1);
+        assert!(matches!(acquired, Acquired::Exhausted(record) if record.offset == offset));
+    }
+    assert!(fixture.is_empty_for(A));
 }

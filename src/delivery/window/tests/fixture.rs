@@ -99,6 +99,16 @@ impl Fixture {
         &self.progress.window
     }
 
+    /// Returns the deadline of a delivery that is in flight.
+    pub(super) fn deadline(&self, id: DeliveryId) -> Timestamp {
+        let window = self.window();
+
+        match &window.leases {
+            Some(leases) => leases.deadline_of(&window.deliveries[&id]),
+            None => Timestamp::MAX,
+        }
+    }
+
     pub(super) fn acquire(&mut self, member: MemberId, max: u64) -> Acquired {
         self.progress
             .acquire(member, &mut self.log, max, self.moment, &mut Vec::new())
@@ -144,8 +154,10 @@ impl Fixture {
 
         let mut records = vec![(State::Done, 0); window.committed() as usize];
         for span in window.spans.iter() {
+            records.resize(span.offsets.start as usize, (State::Done, 0));
             records.extend(span.offsets.clone().map(|_| (span.state, span.attempts)));
         }
+        records.resize(window.next() as usize, (State::Done, 0));
 
         for offset in records.len() as u64..self.log.end() {
             if self.progress.intake.is_settled(window, offset) {

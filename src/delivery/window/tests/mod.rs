@@ -3,4 +3,5 @@
 mod checker;
 mod examples;
 mod fixture;
+mod indexes;
 mod operations;

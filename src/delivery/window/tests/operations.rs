@@ -44,6 +44,10 @@ pub(super) enum Operation {
     DeadLetter(Index),
     Advance(u64),
     Expire,
+    /// Suspends the lease of one of the deliveries in flight.
+    Suspend(Index),
+    /// Ends the oldest suspension.
+    Resume,
     Assign(Option<u64>),
     Leave(u64),
     SetPaused(bool),
@@ -132,6 +136,8 @@ pub(super) fn operations() -> impl Strategy<Value = Operation> {
         20 => any::<Index>().prop_map(Operation::DeadLetter),
         25 => (1..5_u64).prop_map(Operation::Advance),
         10 => Just(Operation::Expire),
+        8 => any::<Index>().prop_map(Operation::Suspend),
+        8 => Just(Operation::Resume),
         10 => option::weighted(0.9, member()).prop_map(Operation::Assign),
         5 => member().prop_map(Operation::Leave),
         8 => prop::bool::weighted(0.25).prop_map(Operation::SetPaused),

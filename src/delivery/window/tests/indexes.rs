@@ -1,0 +1,130 @@
+//! Checks of everything that the window stores only to avoid a scan.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::collection;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use super::fixture::Fixture;
+use crate::delivery::window::Window;
+use crate::delivery::window::sorted_map::SortedMap;
+use crate::delivery::window::spans::{Class, Span, State};
+
+/// Recomputes the counters and the indexes from the spans.
+pub(super) fn check_indexes(fixture: &Fixture) {
+    let window = fixture.window();
+
+    let classes = [Class::Active, Class::Ready, Class::Blocked];
+    let spans = classes
+        .iter()
+        .flat_map(|&class| window.spans.of_class(class));
+    let mut spans = Vec::from_iter(spans);
+    spans.sort_by_key(|span| span.offsets.start);
+
+    check_spans(window, &spans);
+    check_deliveries(window);
+
+    if let Some(leases) = &window.leases {
+        leases.assert_matches(&window.deliveries);
+
+        let unclaimed = spans
+            .iter()
+            .filter(|span| span.state == State::Exhausted(None));
+        let unclaimed = BTreeSet::from_iter(unclaimed.flat_map(|span| span.offsets.clone()));
+        assert_eq!(leases.unclaimed, unclaimed);
+    }
+
+    if let Some(keys) = window.keys.as_ref().filter(|_| !window.is_read_only()) {
+        let offsets = spans.iter().flat_map(|span| span.offsets.clone());
+        let records = offsets.map(|offset| (offset, fixture.log.keys[offset as usize]));
+        keys.assert_matches(&Vec::from_iter(records));
+    }
+}
+
+/// Invariant 1, and the queries that do not visit every span.
+fn check_spans(window: &Window, spans: &[&Span]) {
+    let first_where = |matches: fn(State) -> bool| {
+        let first = spans.iter().find(|span| matches(span.state));
+        first.map_or(window.next(), |span| span.offsets.start)
+    };
+    assert_eq!(window.committed(), first_where(|_| true));
+    assert_eq!(window.first_waiting(), first_where(State::is_waiting));
+    assert_eq!(
+        window.unsettled(),
+        spans.iter().map(|span| span.len()).sum()
+    );
+
+    let offsets = spans.iter().map(|span| span.offsets.clone());
+    assert!(window.unsettled_records().eq(offsets));
+
+    for pair in spans.windows(2) {
+        assert!(pair[0].offsets.end <= pair[1].offsets.start, "{pair:?}");
+
+        let must_merge = pair[0].state.is_waiting() && pair[0].can_merge_with(pair[1]);
+        assert!(!must_merge, "{pair:?}");
+    }
+
+    let first_active = first_where(|state| !state.is_waiting());
+    let mut committable = Vec::new();
+
+    for offset in window.committed()..window.next() {
+        let span = spans.iter().find(|span| span.offsets.contains(&offset));
+        let state = span.map_or(State::Done, |span| span.state);
+        assert_eq!(window.spans.state_of(offset), Some(state));
+
+        if state == State::Done && offset < first_active {
+            committable.push(offset);
+        }
+    }
+    assert!(window.settled_behind_waiting().flatten().eq(committable));
+}
+
+/// Invariant 6.
+fn check_deliveries(window: &Window) {
+    let mut expected = BTreeMap::<_, Vec<_>>::new();
+
+    for (offsets, delivery) in window.spans.in_flight() {
+        assert_eq!(window.holder_of(delivery.id), Some(delivery.member));
+        expected.entry(delivery.id).or_default().push(offsets);
+    }
+
+    assert_eq!(window.deliveries.len(), expected.len());
+    for (id, spans) in expected {
+        assert_eq!(Vec::from_iter(window.records_of(id)), spans);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        rng_seed: RngSeed::Fixed(0),
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn sorted_map_behaves_as_a_btree_map(keys in collection::vec(0..12_u64, 0..60)) {
+        let mut map = SortedMap::new();
+        let mut expected = BTreeMap::new();
+
+        // Each key is inserted if it is absent, and removed otherwise.
+        for (value, key) in keys.into_iter().enumerate() {
+            let removed = map.remove(key);
+            assert_eq!(removed, expected.remove(&key));
+
+            if removed.is_none() {
+                map.insert(key, value);
+                expected.insert(key, value);
+            }
+
+            assert!(map.values().eq(expected.values()));
+            assert_eq!((map.len(), map.first()), (expected.len(), expected.first_key_value()));
+
+            for key in 0..12 {
+                let above = expected.range(key + 1..).next().map(|(_, value)| value);
+                assert_eq!(map.first_above(key), above);
+                assert_eq!(map.get_mut(key), expected.get_mut(&key));
+            }
+        }
+    }
+}
